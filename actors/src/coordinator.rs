@@ -83,7 +83,6 @@ impl Coordinator {
             unreplicated: Unreplicated::default(),
             write_trouble: WriteTrouble::default(),
             former_readers: FormerReaders::default(),
-            refusers: crate::refusers::Refusers::default(),
             rights: crate::rights::Rights::default(),
             started: now,
             #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use rsc_core::member::Termination;
+use rsc_core::warnings::Sign;
 use rsc_core::{
     Command, Context, Counts, Decision, Group, Loaded, Reply, Transition, Waiting, WriteKind,
     decide_while_some_wait, validate,
@@ -87,6 +87,7 @@ pub(crate) struct Decided {
     pub(crate) replies: Vec<Reply>,
     /// Of those that wait no longer.
     pub(crate) released: Vec<HeartbeatResponse>,
+    pub(crate) signs: Vec<Sign>,
     transitions: Vec<Transition>,
     counts: Counts,
     version: u64,
@@ -94,23 +95,9 @@ pub(crate) struct Decided {
 
 impl Decided {
     pub(crate) fn of(decision: Decision) -> (Group, Self) {
-        let Decision { group, replies, released, transitions, counts, .. } = decision;
+        let Decision { group, replies, released, transitions, signs, counts, .. } = decision;
         let version = group.metadata_version;
-        (group, Decided { replies, released, transitions, counts, version })
-    }
-
-    /// Members that reported shards that were not theirs, or kept theirs for too long, or were evicted.
-    pub(crate) fn fenced(&self) -> impl Iterator<Item = (&str, Termination)> {
-        self.transitions.iter().filter_map(|transition| match transition {
-            Transition::MemberGone { member_id, cause, .. } => {
-                let is_fenced = matches!(
-                    cause,
-                    Termination::OwnershipViolation | Termination::RebalanceTimeout | Termination::Evicted
-                );
-                is_fenced.then_some((member_id.as_str(), *cause))
-            }
-            _ => None,
-        })
+        (group, Decided { replies, released, transitions, signs, counts, version })
     }
 }
 
@@ -156,6 +143,9 @@ pub(crate) fn tell(group: &GroupKey, decision: &Decided) {
             T::MigrationStep { resharding_id, step, state, shard_count } => {
                 meter::migration_step(step);
                 tracing::info!(%group, version, resharding_id, step, ?state, shard_count, "migration step");
+            }
+            T::Warning { member_id, kind, message } => {
+                tracing::warn!(%group, version, member_id, ?kind, detail = message, "a consumer does not do as it is told");
             }
             T::GroupStable {} => tracing::info!(%group, version, "group is stable"),
             T::Released { member_id, shards } => {

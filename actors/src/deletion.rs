@@ -301,6 +301,7 @@ pub(crate) fn unhealthy(
         healthy: false,
         error_code: None,
         message: None,
+        warnings: Vec::new(),
         created_at: Timestamp::default(),
         updated_at: Timestamp::default(),
     };

@@ -15,10 +15,9 @@ use rsc_core::{Command, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use rsc_store::MutexTokens;
-use tokio::sync::oneshot;
 
 use crate::gate::Running;
-use crate::inbox::{Closed, Inbox, Queued, Request, Work};
+use crate::inbox::{Closed, Inbox, Queued, Work};
 use crate::memory::Memory;
 use crate::provisioning;
 use crate::refusal::{Failure, Refusal};
@@ -165,12 +164,10 @@ impl GroupActor {
             return Some(Work::Batch(vec![queued]));
         }
         if self.provisioning == Provisioning::Done {
-            let (reply, _) = oneshot::channel();
-            return Some(Work::Batch(vec![Queued {
-                request: Request::Command(Command::Provisioned),
-                reply,
-                span: tracing::Span::none(),
-            }]));
+            return Some(Work::unasked(Command::Provisioned));
+        }
+        if let Some(due) = self.memory.as_mut().and_then(|memory| memory.suspicions.take_due()) {
+            return Some(Work::unasked(Command::Warn(due)));
         }
         let work = self.inbox.take(BATCH_LIMIT);
         if work.is_none() && (self.tick_due || self.waits_due) {

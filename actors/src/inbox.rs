@@ -88,6 +88,12 @@ pub(crate) enum Work {
 }
 
 impl Work {
+    /// A command of the actor's own, for whose answer nobody waits.
+    pub(crate) fn unasked(command: Command) -> Self {
+        let (reply, _) = oneshot::channel();
+        Work::Batch(vec![Queued { request: Request::Command(command), reply, span: Span::none() }])
+    }
+
     /// What the requests are part of.
     pub(crate) fn spans(&self) -> impl Iterator<Item = &Span> {
         let (batch, deletion) = match self {

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use rsc_core::recent::Changes;
+use rsc_core::warnings::Suspicions;
 use rsc_core::{Group, Loaded, Settings, Stamp, Tombstone, Write, WriteKind, partial};
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::{GroupKey, Timestamp};
@@ -47,6 +48,8 @@ pub(crate) struct Memory {
     is_decided: bool,
     /// Heartbeats whose answers are held back.
     pub(crate) waits: Waits,
+    /// Who may be worth a warning.
+    pub(crate) suspicions: Suspicions,
     /// When a turn last found that somebody else had written.
     pub(crate) others_wrote_at: Option<Instant>,
 }
@@ -70,6 +73,7 @@ impl Memory {
             not_at_once_until: None,
             is_decided: false,
             waits: Waits::default(),
+            suspicions: Suspicions::default(),
             others_wrote_at: None,
         }
     }
@@ -136,6 +140,7 @@ impl Memory {
         self.lost_writes = None;
         self.watch.group_gone();
         self.exists = false;
+        self.suspicions = Suspicions::default();
     }
 
     /// The remembered stamp.

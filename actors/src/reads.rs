@@ -1,6 +1,5 @@
 //! Reads (protocol 8): from the store after the request arrived, without the mutex, without writing.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,7 +14,6 @@ use crate::blocked;
 use crate::deletion::unhealthy;
 use crate::listing::response;
 use crate::refusal::Refusal;
-use crate::refusers::Refuser;
 use crate::service_watch::look_interval;
 use crate::shared::Shared;
 use crate::turn::DELETED;
@@ -37,8 +35,6 @@ pub struct Look {
     pub blocked: Option<Refusal>,
     /// Another instance serves the group, or did until it ended: whether that one is in service is not known here.
     pub is_served_elsewhere: bool,
-    /// Members that are fenced again and again, as far as this instance has seen.
-    pub refusers: BTreeMap<String, Refuser>,
 }
 
 /// What a read found.
@@ -119,8 +115,7 @@ pub(crate) async fn look(shared: &Arc<Shared>, group: &GroupKey) -> Result<Look,
                 blocked.is_some() || actor.is_some_and(|actor| actor.status.facts().health.is_some());
             let read_at = if is_blocked { found.updated_at } else { now.max(found.updated_at) };
             let (expires_nobody_before, is_served_elsewhere) = service(shared, &found, read_at);
-            let refusers = shared.refusers.of(group, read_at, shared.lease());
-            Ok(Look { group: *found, read_at, expires_nobody_before, is_served_elsewhere, blocked, refusers })
+            Ok(Look { group: *found, read_at, expires_nobody_before, is_served_elsewhere, blocked })
         }
         Presence::Unhealthy(refusal) => Err(refusal),
         Presence::NoGroup(_) => Err(Refusal::not_found(group)),

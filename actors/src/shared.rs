@@ -7,7 +7,6 @@ use rsc_store::GroupStore;
 
 use crate::former_readers::FormerReaders;
 use crate::gate::Gate;
-use crate::refusers::Refusers;
 use crate::registry::Registry;
 use crate::replication::Unreplicated;
 use crate::resharding::Resharding;
@@ -33,7 +32,6 @@ pub(crate) struct Shared {
     pub(crate) unreplicated: Unreplicated,
     pub(crate) write_trouble: WriteTrouble,
     pub(crate) former_readers: FormerReaders,
-    pub(crate) refusers: Refusers,
     pub(crate) rights: Rights,
     pub(crate) started: Instant,
     /// Lets tests make a decision or an actor panic.

@@ -209,7 +209,7 @@ async fn run_batch(
             Attempt::Done(decided) => {
                 tell(bench.group, &decided);
                 if let Some(known) = &memory.known {
-                    bench.shared.refusers.note(&known.group, decided.fenced(), bench.shared.lease());
+                    memory.suspicions.count(decided.signs, &known.group, &bench.shared.settings.timing);
                 }
                 let mut replies = batch.succeed(decided.replies);
                 if let Some(known) = &memory.known {

@@ -17,6 +17,7 @@ use crate::partial::Checksum;
 use crate::record::LoadError;
 use crate::settings::Settings;
 use crate::shards::ShardSet;
+use crate::warnings::Warning;
 use crate::write::WriteKind;
 
 #[derive(Serialize, Deserialize)]
@@ -58,6 +59,8 @@ pub(crate) struct GroupRecord<'g> {
     metadata_correction: Option<Correction>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
     correction_starters: Vec<CorrectionStarter>,
+    #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
+    consumer_warnings: Option<Vec<Warning>>,
     #[serde(default)]
     created_at: Option<Timestamp>,
     #[serde(default)]
@@ -177,6 +180,7 @@ impl GroupRecord<'_> {
             active_resharding_id: self.active_resharding_id,
             metadata_correction: self.metadata_correction,
             correction_starters: self.correction_starters,
+            warnings: self.consumer_warnings.unwrap_or_default(),
             created_at: self.created_at.unwrap_or(updated_at),
             updated_at,
             unknown: self.unknown,
@@ -290,6 +294,7 @@ fn record(group: &Group, has_token: impl Fn(u32) -> bool) -> GroupRecord<'_> {
         active_resharding_id: group.active_resharding_id.clone(),
         metadata_correction: group.metadata_correction.clone(),
         correction_starters: group.correction_starters.clone(),
+        consumer_warnings: (!group.warnings.is_empty()).then(|| group.warnings.clone()),
         created_at: Some(group.created_at),
         updated_at: Some(group.updated_at),
         overlay: None,

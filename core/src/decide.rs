@@ -10,6 +10,7 @@ use crate::migration::{self, MigrationStep};
 use crate::record::Loaded;
 use crate::turn::{Context, Counts, Transition, Turn};
 use crate::waiting::{self, Waiting};
+use crate::warnings::{self, Sign, Warning, WarningKind};
 use crate::write::{Write, WriteKind};
 use crate::{correction, handover, holds, maintenance, membership, ownership, partial, recent, view};
 
@@ -33,6 +34,8 @@ pub enum Command {
     },
     /// Every shard's stream exists now: members may be admitted.
     Provisioned,
+    /// Consumers have done again and again what they must not.
+    Warn(Vec<Warning>),
     /// An operator ends a membership (protocol 8).
     Evict {
         /// The member.
@@ -78,6 +81,8 @@ pub struct Decision {
     pub released: Vec<HeartbeatResponse>,
     /// What happened, for people.
     pub transitions: Vec<Transition>,
+    /// What is worth a warning if it goes on.
+    pub signs: Vec<Sign>,
     /// What happened, for metrics.
     pub counts: Counts,
 }
@@ -128,7 +133,15 @@ pub fn decide_while_some_wait(
         .iter()
         .map(|command| match command {
             Command::Heartbeat { path_member_id, request } => {
-                Some(heartbeat(&mut turn, path_member_id, request))
+                let answer = heartbeat(&mut turn, path_member_id, request);
+                if matches!(answer, Answer::Status(Status::FencedMemberEpoch | Status::UnknownMemberId, _)) {
+                    warnings::sign(&mut turn, WarningKind::Zombie, request);
+                }
+                Some(answer)
+            }
+            Command::Warn(due) => {
+                warnings::record(&mut turn, due);
+                None
             }
             Command::Tick => None,
             Command::LostWrites { observed_metadata_version } => {
@@ -300,8 +313,8 @@ pub(crate) fn finish(
     }
     let is_news = turn.leave_out_repetitions();
     let write = changed.then(|| write_of(&turn, before, is_news));
-    let Turn { group, transitions, counts, .. } = turn;
-    Decision { group, write, replies, released, transitions, counts }
+    let Turn { group, transitions, signs, counts, .. } = turn;
+    Decision { group, write, replies, released, transitions, signs, counts }
 }
 
 fn write_of(turn: &Turn<'_>, before: &Loaded, is_news: bool) -> Write {

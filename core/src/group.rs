@@ -12,6 +12,7 @@ use crate::member::Member;
 use crate::migration::Migration;
 use crate::settings::Settings;
 use crate::shards::ShardSet;
+use crate::warnings::Warning;
 use crate::{correction, maintenance};
 
 /// The cache lease that a record without `maxRoutingCacheTtlMs` may have handed out: the protocol's default.
@@ -63,6 +64,8 @@ pub struct Group {
     pub metadata_correction: Option<Correction>,
     /// Who has begun or restarted a round and has not synchronised since (protocol 5).
     pub correction_starters: Vec<CorrectionStarter>,
+    /// Consumers that do not do as they are told; for people, never read by a rule.
+    pub warnings: Vec<Warning>,
     /// When the group was created.
     pub created_at: Timestamp,
     /// When the record was last written; time never runs behind it.
@@ -272,6 +275,7 @@ impl Group {
         of_members
             .chain(of_starters)
             .chain(self.holds.iter().map(|hold| self.hold_end(hold)))
+            .chain(self.warnings.iter().map(|warning| warning.end(settings)))
             .chain(self.grants_from)
             .chain(self.longer_routing_leases_end())
             .chain(correction::deadlines(self, settings))
@@ -340,6 +344,7 @@ impl Group {
             metadata_sync_in_progress: self.metadata_correction.is_some(),
             error_code: None,
             message: None,
+            warnings: self.warnings.iter().map(|warning| warning.message(self)).collect(),
             created_at: self.created_at,
             updated_at: self.updated_at,
         }

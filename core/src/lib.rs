@@ -4,7 +4,7 @@
 //! (the state, 1 and 3), [`mod@decide`] (the list of 4.1 in its order), `membership` (4.1.4-8), `ownership`
 //! (4.1.9-10), `handover` (4.2), `holds` (4.3), [`assignment`] (4.4), `correction` and
 //! `lost_claims` (5), `maintenance` (4.1.1), [`waiting`] (4.5), [`migration`] (6), `view` (what a member is answered), [`succession`] (5, the actor's
-//! own evidence), [`lifecycle`] (3), [`record`], [`aggregate`], [`partial`] and [`recent`] (2), [`validate`] (the invariants).
+//! own evidence), [`lifecycle`] (3), [`record`], [`aggregate`], [`partial`] and [`recent`] (2), [`validate`] (the invariants), [`warnings`] (for people).
 
 #[macro_use]
 pub mod fault;
@@ -34,6 +34,7 @@ pub mod turn;
 pub mod validate;
 pub mod view;
 pub mod waiting;
+pub mod warnings;
 pub mod write;
 
 pub use decide::{Command, Decision, Reply, decide, decide_while_some_wait};

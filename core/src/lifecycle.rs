@@ -76,6 +76,7 @@ pub fn create(
         active_resharding_id: None,
         metadata_correction: None,
         correction_starters: Vec::new(),
+        warnings: Vec::new(),
         created_at: now.max(deleted_at),
         updated_at: now.max(deleted_at),
         unknown: serde_json::Map::new(),

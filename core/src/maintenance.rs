@@ -10,7 +10,7 @@ use crate::group::{Group, HoldCause, RoutingCap};
 use crate::member::{Member, Termination};
 use crate::settings::millis;
 use crate::turn::{Transition, Turn};
-use crate::{correction, holds, membership};
+use crate::{correction, holds, membership, warnings};
 
 /// Terminal members that a record remembers at most, whatever the retention.
 const TERMINAL_REMEMBERED: usize = 1_000;
@@ -37,6 +37,7 @@ pub(crate) fn run(turn: &mut Turn<'_>, loss_is_known: bool) {
         prune(turn);
     }
     holds::drop_ended(turn);
+    warnings::drop_ended(turn);
     if turn.group.grants_from.is_some_and(|from| turn.now >= from) {
         turn.group.grants_from = None;
         turn.structural = true;

@@ -10,6 +10,7 @@ use crate::member::{Live, Member, Superseded, Termination};
 use crate::settings::millis;
 use crate::shards::ShardSet;
 use crate::turn::{Transition, Turn};
+use crate::warnings::{self, WarningKind};
 use crate::{correction, holds, ownership};
 
 /// Superseded incarnations that are always remembered; younger ones than a lease are kept beyond that, up
@@ -142,6 +143,7 @@ pub(crate) fn join_of_a_live_member(turn: &mut Turn<'_>, request: &HeartbeatRequ
             return Answer::retry("this incarnation was superseded, and its successor is yet to be heard");
         }
         let reason = format!("memberId {id} is used by two running processes: give each its own");
+        warnings::sign(turn, WarningKind::DuplicateId, request);
         return Answer::Status(Status::InvalidRequest, reason);
     }
     let same_instance = request.instance_id.is_some() && request.instance_id == member.instance_id;
@@ -190,6 +192,7 @@ fn supersede(turn: &mut Turn<'_>, request: &HeartbeatRequest) {
     let held = turn.member(&request.member_id).map(Member::holding).unwrap_or_default();
     holds::set(turn, &request.member_id, &held, HoldCause::Superseded, None);
     turn.counts.superseded += 1;
+    warnings::sign(turn, WarningKind::DuplicateId, request);
     admit(turn, request);
     turn.note(Transition::MemberSuperseded { member_id: request.member_id.clone(), held: held.to_string() });
 }
@@ -213,6 +216,7 @@ fn counted_sequence(request: &HeartbeatRequest) -> Option<u64> {
 /// Makes the sender of `request` the accepted incarnation, with a new epoch and nothing held.
 fn admit(turn: &mut Turn<'_>, request: &HeartbeatRequest) {
     correction::freeze_holds(turn, &request.member_id);
+    warnings::drop_for_join(turn, request);
     let epoch = turn.change_membership();
     let (now, settings) = (turn.now, &turn.context.settings);
     let (ttl, join_metadata_version) = (settings.member_lease_ttl_ms, turn.group.metadata_version);

@@ -10,6 +10,7 @@ use crate::group::HoldCause;
 use crate::member::{Member, Revoking, Termination};
 use crate::shards::ShardSet;
 use crate::turn::{Transition, Turn};
+use crate::warnings::{self, WarningKind};
 use crate::{correction, handover, holds, membership};
 
 /// What a heartbeat reports, as sets.
@@ -147,6 +148,7 @@ fn fence_for_claims(
     }
     membership::terminate(turn, id, MemberState::Fenced, Termination::OwnershipViolation);
     turn.counts.ownership_violations += 1;
+    warnings::sign(turn, WarningKind::FencedAgain, request);
     Answer::fenced(format!(
         "neither held nor assignable, and reported all the same: {}; stop reading and rejoin with epoch 0",
         illegal.named()

@@ -327,6 +327,7 @@ pub fn catch_up<'w>(
         active_resharding_id: now.active_resharding_id.clone(),
         metadata_correction: now.metadata_correction.clone(),
         correction_starters: now.correction_starters.clone(),
+        warnings: now.warnings.clone(),
         created_at: now.created_at,
         updated_at: now.updated_at,
         unknown: now.unknown.clone(),

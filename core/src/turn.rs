@@ -10,6 +10,7 @@ use crate::group::Group;
 use crate::member::{Member, Termination};
 use crate::settings::Settings;
 use crate::shards::ShardSet;
+use crate::warnings::{Sign, WarningKind};
 
 /// What a turn knows about the world outside the record.
 #[derive(Clone, Debug)]
@@ -121,6 +122,15 @@ pub enum Transition {
         /// The count producers route with.
         shard_count: u32,
     },
+    /// A consumer does not do as it is told.
+    Warning {
+        /// The member.
+        member_id: String,
+        /// What it does.
+        kind: WarningKind,
+        /// The same for people, with what helps.
+        message: String,
+    },
     /// An operator put an older record back (protocol 3).
     Restored {},
     /// The group became `STABLE`: a rebalance is over.
@@ -143,6 +153,7 @@ impl Transition {
             Transition::GroupStable {}
                 | Transition::CorrectionBegun { again: false, .. }
                 | Transition::CorrectionEnded {}
+                | Transition::Warning { .. }
         )
     }
 }
@@ -195,6 +206,7 @@ pub(crate) struct Turn<'c> {
     pub(crate) transitions: Vec<Transition>,
     /// Members that have answered again without what they were granted: the history has told it before.
     pub(crate) still_unread: BTreeSet<String>,
+    pub(crate) signs: Vec<Sign>,
     pub(crate) counts: Counts,
 }
 
@@ -214,6 +226,7 @@ impl<'c> Turn<'c> {
             removed: Vec::new(),
             transitions: Vec::new(),
             still_unread: BTreeSet::new(),
+            signs: Vec::new(),
             counts: Counts::default(),
         }
     }

@@ -196,6 +196,9 @@ pub struct GroupResponse {
     /// The same for people (addition).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
+    /// Consumers that do not do as they are told, a sentence each; also where the group is `STABLE` (addition).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// When the group was created.
     #[serde(default)]
     pub created_at: Timestamp,

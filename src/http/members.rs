@@ -31,6 +31,9 @@ pub(super) struct Members<'a> {
     /// Another coordinator serves the group: when that one expires and fences is told as the record has it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     served_elsewhere: bool,
+    /// Consumers that do not do as they are told, a sentence each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
     members: Vec<MemberRow<'a>>,
 }
 
@@ -104,6 +107,7 @@ impl<'a> Members<'a> {
             expires_nobody_before: look.expires_nobody_before,
             blocked: why_blocked(look),
             served_elsewhere: look.is_served_elsewhere,
+            warnings: group.warnings.iter().map(|warning| warning.message(group)).collect(),
             members: group.members.iter().map(|(id, member)| MemberRow::of(look, id, member)).collect(),
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_actors::Look;
+use rsc_core::warnings::WarningKind;
 use rsc_core::{Group, HoldCause, Member, ShardSet};
 use rsc_protocol::{Timestamp, counted};
 use serde::Serialize;
@@ -58,6 +59,10 @@ pub(super) enum Reason {
     Silent,
     /// A member is fenced, comes back and reports again what is not its own: nothing else is told of it, for no wait for it ends.
     FencedAgain,
+    /// A process that is no member any more goes on reporting shards; also where the group is stable.
+    Zombie,
+    /// Processes with one member id take each other's place; also where the group is stable.
+    DuplicateId,
 }
 
 /// Everything that a group waits for. A group with live members that is not stable has at least one.
@@ -73,9 +78,11 @@ pub(super) fn of<'a>(look: &'a Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a
     rows.extend(holds(look, view));
     rows.extend(heartbeats(look, view));
     rows.extend(not_confirmed(look));
-    rows.extend(no_member(view));
-    rows.retain(|row| row.member_id.is_none_or(|id| !look.refusers.contains_key(id)));
-    rows.splice(0..0, fenced_again(look));
+    rows.extend(no_member(group, view));
+    let is_fenced_again =
+        |id: &str| group.warnings.iter().any(|it| it.kind == WarningKind::FencedAgain && it.member_id == id);
+    rows.retain(|row| !row.member_id.is_some_and(is_fenced_again));
+    rows.splice(0..0, warnings(group));
     let told = rows.iter().filter(|row| row.silent_since.is_some() || row.reason == Reason::FencedAgain);
     let told: BTreeSet<&str> = told.filter_map(|row| row.member_id).collect();
     rows.extend(silent(look, &told));
@@ -94,40 +101,19 @@ fn blocked<'a>(why: &str) -> ReasonRow<'a> {
     }
 }
 
-fn fenced_again(look: &Look) -> impl Iterator<Item = ReasonRow<'_>> {
-    let holders = look.group.holders();
-    look.refusers.iter().map(move |(id, refuser)| {
-        let mut shared: BTreeMap<&str, ShardSet> = BTreeMap::new();
-        for shard in refuser.shards.iter() {
-            if let Some(holder) = holders.get(&shard).filter(|holder| *holder != id) {
-                shared.entry(holder).or_default().insert(shard);
-            }
-        }
-        let shared = shared.iter().map(|(holder, shards)| {
-            format!("; {} granted to {holder:?}: two may be reading there", shards.named_are())
-        });
-        let process = match &refuser.instance_id {
-            Some(instance) => format!("end its process (instance id {instance:?})"),
-            None => "end its process".to_owned(),
-        };
-        ReasonRow {
-            reason: Reason::FencedAgain,
-            member_id: Some(id),
-            shard_indexes: refuser.shards.iter().collect(),
-            until: None,
-            silent_since: None,
-            since: Some(refuser.since),
-            message: format!(
-                "member {id:?} was fenced {} times since {}, last at {}: it comes back each time and reports again that it reads shards \
-                 that are not its own. It may be reading {}{}. Neither waiting nor evicting it helps: {process}. If it stops, others \
-                 read its shards when its last lease is over",
-                refuser.times,
-                refuser.since,
-                refuser.last,
-                refuser.shards.named(),
-                shared.collect::<String>()
-            ),
-        }
+fn warnings(group: &Group) -> impl Iterator<Item = ReasonRow<'_>> {
+    group.warnings.iter().map(|warning| ReasonRow {
+        reason: match warning.kind {
+            WarningKind::Zombie => Reason::Zombie,
+            WarningKind::FencedAgain => Reason::FencedAgain,
+            WarningKind::DuplicateId => Reason::DuplicateId,
+        },
+        member_id: Some(&warning.member_id),
+        shard_indexes: warning.shards.iter().collect(),
+        until: None,
+        silent_since: None,
+        since: Some(warning.since),
+        message: warning.message(group),
     })
 }
 
@@ -295,13 +281,19 @@ fn not_confirmed(look: &Look) -> Vec<ReasonRow<'_>> {
     rows
 }
 
-fn no_member<'a>(view: &Assignments<'a>) -> Option<ReasonRow<'a>> {
+fn no_member<'a>(group: &Group, view: &Assignments<'a>) -> Option<ReasonRow<'a>> {
     let unowned = view.unowned_shards.iter().filter(|row| row.target_member_id.is_none());
     let shards: ShardSet = unowned.map(|row| row.shard_index).collect();
     (!shards.is_empty()).then(|| ReasonRow {
         reason: Reason::NoMember,
         member_id: None,
-        message: format!("there is no live member to own {}: start a consumer", shards.named()),
+        message: match group.live_members().next() {
+            None => format!("there is no live member to own {}: start a consumer", shards.named()),
+            Some(_) => format!(
+                "every live member is leaving, and nobody stays to own {}: start a consumer",
+                shards.named()
+            ),
+        },
         shard_indexes: shards.iter().collect(),
         until: None,
         silent_since: None,

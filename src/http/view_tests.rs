@@ -1,7 +1,8 @@
 //! What `/members` and `/assignments` make of states that are hard to reach over the network.
 
-use rsc_actors::{Look, Refuser};
+use rsc_actors::Look;
 use rsc_core::member::{Grant, Live, Revoking, Unread};
+use rsc_core::warnings::{Warning, WarningKind};
 use rsc_core::{Group, Hold, HoldCause, Member, Settings, ShardSet, lifecycle};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{GroupKey, RevokingState, Timestamp};
@@ -70,7 +71,6 @@ fn look(group: &Group) -> Look {
         expires_nobody_before: None,
         is_served_elsewhere: false,
         blocked: None,
-        refusers: std::collections::BTreeMap::new(),
     }
 }
 
@@ -320,15 +320,17 @@ fn of_who_is_fenced_again_and_again_no_end_is_told_but_who_else_reads_its_shards
     join(&mut group, "b", &[1]);
     member(&mut group, "b").current.insert(1);
     member(&mut group, "a").granted.insert(0, Grant { metadata_version: 1, left_out: false });
-    let refuser = Refuser {
+    let warning = Warning {
+        kind: WarningKind::FencedAgain,
+        member_id: "a".to_owned(),
         instance_id: Some("i-1".to_owned()),
         since: NOW,
         last: NOW.plus(5),
         times: 3,
         shards: ShardSet::from([0, 1]),
     };
-    let look = Look { refusers: [("a".to_owned(), refuser)].into(), ..look(&group) };
-    let view = serde_json::to_value(Assignments::of(&look)).unwrap();
+    group.warnings.push(warning);
+    let view = assignments(&group);
     let rows = view["reasons"].as_array().unwrap();
     assert_eq!(rows.len(), 1, "{rows:?}");
     assert_eq!((&rows[0]["reason"], &rows[0]["until"]), (&json!("FENCED_AGAIN"), &Value::Null));
@@ -428,4 +430,14 @@ fn a_group_with_members_that_is_not_stable_says_why() {
         }
     }
     assert!(looked_at > 5_000 && unstable > 4_000, "{looked_at} {unstable}");
+}
+
+#[test]
+fn who_leaves_is_live_and_no_owner() {
+    let mut group = group();
+    join(&mut group, "a", &[]);
+    member(&mut group, "a").state = rsc_protocol::admin::MemberState::Leaving;
+    group.targets.clear();
+    let said = assignments(&group)["reasons"].to_string();
+    assert!(said.contains("every live member is leaving") && !said.contains("no live member"), "{said}");
 }

@@ -14,7 +14,7 @@ use super::arguments::{ChangeArguments, Common, GroupArguments};
 use super::client::Client;
 use super::command::command;
 use super::failure::{Exit, Failure};
-use super::plans::{self, Creation, Plan, Wish};
+use super::plans::{self, Creation, Plan, REJOINING, Wish};
 use super::reads::{monitored, word};
 use super::screen::{Screen, escaped};
 use super::views::{Assignments, Members};
@@ -77,7 +77,7 @@ pub(crate) struct RollbackArguments {
     pub(super) common: Common,
 }
 
-/// End a membership at once; its shards are held until its lease would have run out.
+/// End a membership at once; its shards are held until its lease would have run out, or it joins again.
 ///
 /// The client may join again: stop its process, or take its credentials, to keep it away.
 #[derive(Args, Clone, Debug)]
@@ -265,7 +265,7 @@ pub(super) async fn evict(
                 }
             ),
         };
-        format!("member {id:?} is {}: {held}; it may join again", word(evicted.state))
+        format!("member {id:?} is {}: {held}; it may join again{REJOINING}", word(evicted.state))
     } else {
         format!("member {id:?} was {} already: nothing was changed", word(evicted.state))
     };
@@ -276,19 +276,22 @@ async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> 
     let known: GroupResponse = client.fetch(&monitored(stream, group, &[])).await?;
     let members: Members = client.fetch(&monitored(stream, group, &["members"])).await?;
     let member = members.members.iter().find(|member| member.member_id == id);
-    let member = member.ok_or_else(|| unknown_member(stream, group, id))?;
     let assignments: Assignments = client.fetch(&monitored(stream, group, &["assignments"])).await?;
+    let member = member.ok_or_else(|| unknown_member(stream, group, id, &assignments))?;
     Ok(match (plans::of_eviction(&known, &members, member), assignments.fenced_again(id)) {
         // What it is when the eviction comes nobody knows.
         (Plan::Done(_), Some(why)) => Plan::Done(format!(
             "member {id:?} would be fenced once more, or is FENCED already, and nothing would be changed: {why}"
         )),
+        (Plan::Done(what), None) => Plan::Done(what + &assignments.warnings_of(id, "; ").concat()),
         (plan, _) => plan,
     })
 }
 
-pub(super) fn unknown_member(stream: &str, group: &str, id: &str) -> Failure {
+pub(super) fn unknown_member(stream: &str, group: &str, id: &str, assignments: &Assignments) -> Failure {
+    // A process may go on for longer than its member is remembered.
+    let warnings = escaped(&assignments.warnings_of(id, "; ").concat());
     let see = command("members", &[stream, group], "");
-    let message = format!("NOT_FOUND: group {stream}/{group} has no member {id:?}: see {see}");
+    let message = format!("NOT_FOUND: group {stream}/{group} has no member {id:?}: see {see}{warnings}");
     Failure { code: Some(ErrorCode::NotFound), ..Failure::new(Exit::NotFound, message) }
 }

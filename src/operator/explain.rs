@@ -29,8 +29,8 @@ use crate::wait_end::Then;
 const SHOWN: usize = 5;
 
 /// Before the commands that put out who is late.
-const LATE: &str =
-    "to have it sooner, put out who is late, or end its process with SIGKILL (SIGTERM lets it finish first):";
+const LATE: &str = "to have it sooner, end the process of who is late with SIGKILL (SIGTERM lets it finish first). Evicting it helps only \
+    if it stops reading when it is fenced:";
 
 /// Before the commands that put out who does not read.
 const IDLE: &str =
@@ -66,7 +66,7 @@ pub(super) async fn explain(
     let known = match member {
         Some(id) => {
             let known = facts.member(id);
-            Some(known.ok_or_else(|| unknown_member(&facts.stream, &facts.group, id))?)
+            Some(known.ok_or_else(|| unknown_member(&facts.stream, &facts.group, id, &facts.assignments))?)
         }
         None => None,
     };
@@ -147,7 +147,8 @@ fn of_group(facts: &Facts) -> Vec<String> {
     if facts.is_stable() {
         let shards = counted(u64::try_from(assignments.shards().len()).unwrap_or(u64::MAX), "shard");
         let read = if live == 1 { "reads" } else { "read" };
-        lines.push(format!("{name} is stable: {} {read} {shards}", counted(live, "member")));
+        let but = if assignments.warnings().next().is_some() { ", but needs a person" } else { "" };
+        lines.push(format!("{name} is stable{but}: {} {read} {shards}", counted(live, "member")));
     } else {
         lines.push(format!(
             "{name} is not stable: it is {}, with {}",
@@ -215,11 +216,14 @@ fn of_shard(facts: &Facts, index: u32, row: &Shard<'_>) -> Vec<String> {
     let mut lines =
         vec![format!("shard {index} of {}/{} is {}: {whose}", facts.stream, facts.group, row.state())];
     lines.push(format!("- {}", why(facts, index, row)));
-    for hold in facts.assignments.holds.iter().filter(|hold| hold.shard_index == index) {
-        if let Some(why) = facts.assignments.fenced_again(&hold.member_id) {
-            lines.push(format!("- {why}"));
-            continue;
+    let holds = || facts.assignments.holds.iter().filter(|hold| hold.shard_index == index);
+    for warning in facts.assignments.warnings() {
+        let mut parties = holds().map(|hold| hold.member_id.as_str()).chain(row.target);
+        if warning.shard_indexes.contains(&index) || parties.any(|id| warning.is_about(id)) {
+            lines.push(format!("- {}", warning.message));
         }
+    }
+    for hold in holds().filter(|hold| facts.assignments.fenced_again(&hold.member_id).is_none()) {
         lines.push(format!(
             "- it is on hold for {:?} ({}) until {}: that one may still be reading",
             hold.member_id, hold.cause, hold.until
@@ -246,7 +250,7 @@ fn of_member(facts: &Facts, member: &Member) -> Vec<String> {
     let id = &member.member_id;
     let mut lines = vec![format!("member {id:?} of {}/{} is {}", facts.stream, facts.group, member.state)];
     let fenced_again = facts.assignments.fenced_again(id);
-    lines.extend(fenced_again.map(|why| format!("- {why}")));
+    lines.extend(facts.assignments.warnings_of(id, "- "));
     if !member.is_live() {
         let cause = member.termination.as_deref().map_or("is gone", gone);
         let at = member.terminated_at.map(|at| format!(", at {at}")).unwrap_or_default();

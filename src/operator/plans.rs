@@ -391,5 +391,12 @@ pub(super) fn of_eviction(group: &GroupResponse, members: &Members, member: &Mem
             }
         ),
     };
-    Plan::Done(format!("member {id:?} ({}) would be fenced; {held}; it could join again", member.state))
+    Plan::Done(format!(
+        "member {id:?} ({}) would be fenced; {held}; it could join again{REJOINING}",
+        member.state
+    ))
 }
+
+/// Behind "it may join again" (protocol 4.3).
+pub(super) const REJOINING: &str =
+    ", which can end a hold at once: if it does not stop reading when it is told, end its process";

@@ -92,6 +92,9 @@ pub(super) async fn groups(client: &Client, screen: &Screen) -> Result<(), Failu
         let why = group.message.as_deref().unwrap_or("it takes no heartbeats");
         screen.say(&escaped(&format!("{}/{}: {why}", group.stream_prefix, group.consumer_group)))?;
     }
+    for GroupResponse { stream_prefix, consumer_group, warnings, .. } in &list.groups {
+        say_warnings(screen, warnings.iter().map(|it| format!("{stream_prefix}/{consumer_group}: {it}")))?;
+    }
     for key in &list.missing {
         screen.say(&escaped(&format!("{key} is in the index and has no record: run rsc doctor")))?;
     }
@@ -142,7 +145,8 @@ pub(super) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
     // What blocks the group is its trouble, below.
     let is_told = |reason: &&Reason| Some(&reason.message) != group.message.as_ref();
     for reason in assignments.reasons.iter().flatten().filter(is_told) {
-        screen.say(&escaped(&format!("waits: {}", reason.message)))?;
+        let kind = if reason.is_warning() { "warning" } else { "waits" };
+        screen.say(&escaped(&format!("{kind}: {}", reason.message)))?;
     }
     if let Some(message) = &group.message {
         screen.say(&escaped(&format!("trouble: {message}")))?;
@@ -193,7 +197,15 @@ pub(super) async fn members(client: &Client, screen: &Screen, of: &GroupArgument
     }
     let members: Members = answer.read()?;
     member_table(screen, &members)?;
+    say_warnings(screen, &members.warnings)?;
     say_blocked(screen, members.blocked.as_deref())
+}
+
+fn say_warnings(
+    screen: &Screen,
+    warnings: impl IntoIterator<Item: std::fmt::Display>,
+) -> Result<(), Failure> {
+    warnings.into_iter().try_for_each(|warning| screen.say(&escaped(&format!("warning: {warning}"))))
 }
 
 /// Below times that do not go on.
@@ -300,9 +312,7 @@ pub(super) async fn assignments(
         screen.say(&note)?;
     }
     say_blocked(screen, assignments.blocked.as_deref())?;
-    for refuser in assignments.refusers() {
-        screen.say(&escaped(&refuser.message))?;
-    }
+    say_warnings(screen, assignments.warnings().map(|row| &row.message))?;
     for violation in &assignments.invariant_violations {
         screen.say(&escaped(&format!("violated: {}: {}", violation.invariant, violation.detail)))?;
     }

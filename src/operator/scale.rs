@@ -135,6 +135,9 @@ pub(super) async fn scale(
             accepted.affected_consumer_groups.join(", ")
         )))?;
     }
+    if accepted.target_shard_count == 0 && accepted.resharding_id != NOOP {
+        say("warning: publishing fails from now on: the stream has no shard to write to");
+    }
     if arguments.wait && accepted.resharding_id != NOOP {
         let waiting = Waiting { client, arguments, accepted: &accepted };
         waiting.until_over().await?;

@@ -60,6 +60,7 @@ fn sentence(transition: &Value) -> String {
             counted_in("shardCount", "shard")
         ),
         "GROUP_STABLE" => "the rebalance is over: every member reads exactly its target".to_owned(),
+        "WARNING" => format!("warning: {}", text("message")),
         "RESTORED" => "an operator put an older record back".to_owned(),
         _ => transition.to_string(),
     }

@@ -23,6 +23,8 @@ pub(super) struct Members {
     pub(super) blocked: Option<String>,
     #[serde(default)]
     pub(super) served_elsewhere: bool,
+    #[serde(default)]
+    pub(super) warnings: Vec<String>,
     pub(super) members: Vec<Member>,
 }
 
@@ -205,18 +207,40 @@ pub(super) struct Reason {
     reason: String,
     #[serde(default)]
     member_id: Option<String>,
+    #[serde(default)]
+    pub(super) shard_indexes: Vec<u32>,
     pub(super) message: String,
+}
+
+impl Reason {
+    /// Whether it is about a consumer that does not do as it is told: no wait ends that.
+    pub(super) fn is_warning(&self) -> bool {
+        matches!(self.reason.as_str(), "FENCED_AGAIN" | "ZOMBIE" | "DUPLICATE_ID")
+    }
+
+    pub(super) fn is_about(&self, member: &str) -> bool {
+        self.member_id.as_deref() == Some(member)
+    }
 }
 
 impl Assignments {
     /// What is to be said of a member that is fenced again and again: no wait for it ends.
     pub(super) fn fenced_again(&self, member: &str) -> Option<&str> {
-        self.refusers().find(|row| row.member_id.as_deref() == Some(member)).map(|row| row.message.as_str())
+        self.warnings()
+            .find(|row| row.reason == "FENCED_AGAIN" && row.is_about(member))
+            .map(|row| row.message.as_str())
     }
 
-    /// The same of all such members.
-    pub(super) fn refusers(&self) -> impl Iterator<Item = &Reason> {
-        self.reasons.iter().flatten().filter(|row| row.reason == "FENCED_AGAIN")
+    pub(super) fn warnings(&self) -> impl Iterator<Item = &Reason> {
+        self.reasons.iter().flatten().filter(|row| row.is_warning())
+    }
+
+    /// Those about one member, each behind `before`.
+    pub(super) fn warnings_of(&self, member: &str, before: &str) -> Vec<String> {
+        self.warnings()
+            .filter(|row| row.is_about(member))
+            .map(|row| format!("{before}{}", row.message))
+            .collect()
     }
 }
 

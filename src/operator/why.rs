@@ -72,6 +72,9 @@ impl Alike<'_> {
         }
         let target = row.target.unwrap_or_default();
         match row.waits_for {
+            Some("MEMBER") if facts.members.members.iter().any(|member| member.is_live()) => {
+                format!("every live member is leaving, and nobody stays to own {it}: start a consumer")
+            }
             Some("MEMBER") => {
                 format!("there is no live member that {they} could be assigned to: start a consumer")
             }

@@ -219,6 +219,13 @@ async fn a_consumer_that_refuses_to_drain_is_named_with_its_shards_and_the_time_
 }
 
 #[tokio::test]
+async fn a_fenced_consumer_that_goes_on_reading_is_shown_although_the_group_is_stable() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(4_000, 20_000).start();
+    run_alone("zombie", &daemon.url()).await;
+}
+
+#[tokio::test]
 async fn ten_thousand_shards_and_a_thousand_members_stay_usable() {
     let daemon = Daemon::memory().long_lease().start();
     run_alone("many", &daemon.url()).await;

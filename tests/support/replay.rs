@@ -75,7 +75,10 @@ impl Replay {
         let transitions = entry["transitions"].as_array().unwrap();
         // Alone these move no version.
         let is_note = |row: &Value| {
-            matches!(row["type"].as_str(), Some("GROUP_STABLE" | "CORRECTION_BEGUN" | "CORRECTION_ENDED"))
+            matches!(
+                row["type"].as_str(),
+                Some("GROUP_STABLE" | "CORRECTION_BEGUN" | "CORRECTION_ENDED" | "WARNING")
+            )
         };
         let step = u64::from(!transitions.iter().all(is_note));
         assert_eq!(number("metadataVersion"), self.version + step, "after version {}: {entry}", self.version);

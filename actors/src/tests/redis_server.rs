@@ -119,7 +119,9 @@ impl RedisServer {
         });
         let moves_it = |entry: &serde_json::Value| {
             let mut kinds = entry["transitions"].as_array().unwrap().iter().map(|row| row["type"].as_str());
-            !kinds.all(|kind| matches!(kind, Some("GROUP_STABLE" | "CORRECTION_BEGUN" | "CORRECTION_ENDED")))
+            !kinds.all(|kind| {
+                matches!(kind, Some("GROUP_STABLE" | "CORRECTION_BEGUN" | "CORRECTION_ENDED" | "WARNING"))
+            })
         };
         entries.filter(moves_it).map(|entry| entry["metadataVersion"].as_u64().unwrap()).collect()
     }

@@ -48,3 +48,4 @@ mod rule_6_rollback;
 mod rule_8_eviction;
 #[path = "../support/mod.rs"]
 mod support;
+mod warnings;

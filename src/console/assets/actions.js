@@ -122,7 +122,7 @@ export function evict({ group, member, readersLeft, session, tags, onDone }) {
   const holds = [...new Set([...member.reads, ...member.draining])].sort((a, b) => a - b);
   new Dialog(["Evict a member of ", named(group.name), " of ", named(group.stream)], [
     h("p", {}, chip(tags, member.id), " ", h("strong", { class: "name" }, member.id), " is fenced at once. ", holds.length ? `It may still be reading: ${plural(holds.length, "shard")} (${ranges(holds)}), on hold until its lease would have run out; then ${readersLeft ? "others read" : "nobody reads until a consumer joins: no other is live"}.` : "It holds no shard."),
-    h("p", { class: "quiet" }, "A client that works hears of it and may join again: eviction ends a membership and bans nobody. Stop its process to keep it away."),
+    h("p", { class: "quiet" }, "A client that works hears of it and may join again, which can end the hold at once: eviction ends a membership and bans nobody. If it does not stop reading when it is told, or has to stay away, end its process."),
     asked.fields,
   ], [{ text: "Evict", danger: true, run: async (dialog) => {
     await remove(administered(group, "members", member.id), asked.body());

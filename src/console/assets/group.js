@@ -207,6 +207,7 @@ export class GroupPage {
     replace(this.head,
       summary.healthy ? badge(summary.state, `big ${stateKind(summary.state)}`) : badge(summary.errorCode || "UNHEALTHY", "big bad"),
       summary.metadataSyncInProgress ? badge("correction round", "big bad") : null,
+      summary.warnings?.length ? badge("needs a person", "big bad") : null,
       summary.activeMigration ? badge("migration runs", "big busy") : null,
       summary.healthy || assignments ? h("dl", { class: "facts" },
         fact("Shards", amount(summary.shardCount)), fact("Read", amount(read)), fact("Members", amount(summary.liveMembers)),

@@ -39,6 +39,7 @@ function words(one) {
     case "HELD": return ["on hold for ", member, `: ${one.shards}`];
     case "MIGRATION_STEP": return [`migration ${one.reshardingId}: ${String(one.step).toLowerCase().replaceAll("_", " ")}, ${one.state}, producers use ${plural(one.shardCount, "shard")}`];
     case "GROUP_STABLE": return ["the rebalance is over: every member reads exactly its target"];
+    case "WARNING": return [`warning: ${one.message}`];
     case "RESTORED": return ["an operator put an older record back"];
     default: return [JSON.stringify(one)];
   }

@@ -179,7 +179,7 @@ export class OverviewPage {
     const owned = Object.values(group.currentAssignmentSummary).reduce((sum, one) => sum + one, 0);
     return [
       h("a", { href: `#/group/${path(group.streamPrefix, group.consumerGroup)}`, class: "group-link", "data-key": `group-${name(group)}` }, h("span", { class: "name" }, group.consumerGroup), h("small", {}, " of ", group.streamPrefix)),
-      group.healthy ? [badge(group.state, stateKind(group.state)), group.metadataSyncInProgress ? badge("correction round", "bad") : null, this.need(group)]
+      group.healthy ? [badge(group.state, stateKind(group.state)), group.metadataSyncInProgress ? badge("correction round", "bad") : null, warning(group), this.need(group)]
         : [badge(group.errorCode || "UNHEALTHY", "bad"), h("p", { class: "refusal" }, plainly(group.message || ""))],
       group.healthy ? [amount(group.shardCount), group.state === "RECONCILING" ? h("small", { title: "shards that members read, of those in the target" }, `${count(owned)} of ${count(wanted)} read`) : null] : unknown(),
       group.healthy ? amount(group.liveMembers) : unknown(),
@@ -200,7 +200,7 @@ export class OverviewPage {
   /** Those that need a person first, then those that are changing, then those that nobody reads. */
   weight(group) {
     if (!group.healthy) return 0;
-    if (this.needs.has(name(group)) || group.metadataSyncInProgress) return 1;
+    if (this.needs.has(name(group)) || group.metadataSyncInProgress || group.warnings?.length) return 1;
     return group.state === "RECONCILING" || group.state === "ASSIGNING" || group.activeMigration ? 2 : group.liveMembers === 0 ? 3 : 4;
   }
 
@@ -237,6 +237,11 @@ export class OverviewPage {
   tick() {
     tick(this.element);
   }
+}
+
+function warning({ warnings = [] }) {
+  if (!warnings.length) return null;
+  return [badge("needs a person", "bad"), h("p", { class: "refusal" }, "A consumer does not do as it is told: the group's page says who, and what helps.")];
 }
 
 function unknown() {

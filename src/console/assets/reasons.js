@@ -17,7 +17,10 @@ const WORDS = {
   NO_MEMBER: "no member",
   SILENT: "silent",
   FENCED_AGAIN: "fenced again and again",
+  ZOMBIE: "fenced, and still reads",
+  DUPLICATE_ID: "one id, several processes",
 };
+const KINDS = { DRAINING: "busy", HOLD: "busy", CORRECTION: "busy", FENCED_AGAIN: "bad", ZOMBIE: "bad", DUPLICATE_ID: "bad" };
 
 const SOONER = "end its process with SIGKILL; SIGTERM lets it finish first.";
 
@@ -29,7 +32,7 @@ function isLate(member) {
 export class Reasons {
   constructor(tags, { mayWrite }) {
     this.tags = tags;
-    this.sooner = `To have that sooner, ${mayWrite ? "evict it, or " : ""}${SOONER}`;
+    this.sooner = `To have that sooner, ${SOONER}${mayWrite ? " Evicting it helps only if it stops reading when it is fenced." : ""}`;
     this.list = h("ul", { class: "reasons" });
     this.element = h("div", {}, this.list);
   }
@@ -71,7 +74,7 @@ export class Reasons {
       if (row.until) numbers.push(fact("at most", countdown(millis(row.until), "any moment")));
     }
     return h("li", { "data-reason": row.reason },
-      h("div", { class: "reason-head" }, badge(WORDS[row.reason] || row.reason, row.reason === "DRAINING" || row.reason === "HOLD" || row.reason === "CORRECTION" ? "busy" : ""), row.memberId ? [chip(this.tags, row.memberId), h("span", { class: "name" }, row.memberId)] : null),
+      h("div", { class: "reason-head" }, badge(WORDS[row.reason] || row.reason, KINDS[row.reason] || ""), row.memberId ? [chip(this.tags, row.memberId), h("span", { class: "name" }, row.memberId)] : null),
       numbers.length ? h("dl", { class: "facts" }, numbers) : null,
       h("p", { class: "message" }, row.message),
       row.reason === "DRAINING" && !row.silentSince && isLate(member) ? h("p", { class: "message" }, this.sooner) : null);

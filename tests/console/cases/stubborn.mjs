@@ -27,7 +27,7 @@ export default async function ({ page, url, until }) {
   assert.ok(Math.abs(free - fenced - 8) <= 1, `${fenced} ${free}`);
   assert.match(await told(), /others may read when its lease has run out/);
   // There is nothing to do about it yet.
-  assert.doesNotMatch(await told(), /evict/);
+  assert.doesNotMatch(await told(), /evict/i);
   const left = async () => Number(/fenced in (\d+) s/.exec(await told())?.[1] ?? NaN);
   const before = await left();
   assert.ok(before <= 21, `${before} s`);
@@ -37,7 +37,7 @@ export default async function ({ page, url, until }) {
   assert.match(await told(), new RegExp(`shards ${draining[0]}`));
   assert.match(await page.locator(".members tr", { hasText: "stubborn" }).innerText(), /2 shards[\s\S]*in flight[\s\S]*fenced in/);
 
-  await until("little of its time is left", async () => /To have that sooner, evict it/.test(await told()));
+  await until("little of its time is left", async () => /To have that sooner, end its process.*Evicting it helps only/.test(await told()));
   assert.ok((await left()) <= 8);
 
   // Nothing helps: it is fenced, and what it may still be reading is on hold.
