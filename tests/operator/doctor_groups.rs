@@ -16,12 +16,15 @@ struct Scene {
 impl Scene {
     async fn new() -> Self {
         let redis = RedisServer::start();
-        let daemon = Daemon::redis(&redis).long_lease().start();
+        let mut daemon = Daemon::redis(&redis).long_lease().start();
         let api = daemon.api();
         let stream = Stream::create(&api, "orders", 4, &["a", "b"]).await;
         let group = stream.group();
         let mut members = vec![Member::new(&api, group, "m0"), Member::new(&api, group, "m1")];
         beat_until_stable(&api, group, &mut members).await;
+        // Killed within a turn it would leave a mutex, which the doctor names.
+        daemon.terminate();
+        daemon.wait_for_exit();
         Scene { redis, groups: stream.groups }
     }
 

@@ -104,7 +104,9 @@ async fn redis_restarted_empty_fails_closed_for_known_groups_until_an_operator_d
     let before = api.group(&group).await;
     redis.restart_empty();
     wait_until("the daemon has found the new server", async || {
-        api.get("/readyz").await.status == StatusCode::OK
+        // The group's actor has a connection of its own.
+        let refusal = api.try_heartbeat(&group, &heartbeat("newcomer")).await.json();
+        refusal["errorCode"] != "REDIS_UNAVAILABLE" && api.get("/readyz").await.status == StatusCode::OK
     })
     .await;
     for _ in 0..3 {
