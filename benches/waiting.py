@@ -242,6 +242,8 @@ async def everybody(members, port):
 
 async def crowd(rsc, count):
     """Lets so many members of one group wait with one coordinator."""
+    # What is freed goes back to the system at once: else each look at /metrics, which loads the group, counts as the members' memory.
+    os.environ.setdefault("MIMALLOC_PURGE_DELAY", "0")
     # Nobody expires, and no wait ends by itself while it is measured.
     settings = {"HEARTBEAT_INTERVAL": "190s", "MEMBER_LEASE_TTL": "600s", "REBALANCE_TIMEOUT": "600s", "STALE_MEMBER_RETENTION": "1200s"}
     with Place(rsc, **{f"RSC_COORDINATION__{name}": value for name, value in settings.items()}) as place:

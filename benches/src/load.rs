@@ -34,7 +34,27 @@ pub(crate) struct Outcome {
     pub(crate) latency: Histogram<u64>,
 }
 
+impl Outcome {
+    /// Takes in another part of the same load.
+    pub(crate) fn add(&mut self, more: &Outcome) -> Result<()> {
+        self.heartbeats += more.heartbeats;
+        self.took += more.took;
+        Ok(self.latency.add(&more.latency)?)
+    }
+}
+
 impl Line {
+    /// Its members leave, with everything given back.
+    pub(crate) async fn leave(mut self) -> Result<()> {
+        self.members.iter_mut().for_each(Member::leave);
+        self.round().await.map(drop)
+    }
+
+    /// Whether this member's heartbeats go over it.
+    pub(crate) fn carries(&self, path: &str) -> bool {
+        self.members.iter().any(|member| member.path == path)
+    }
+
     pub(crate) async fn open(port: u16, authorization: Option<&str>, members: Vec<Member>) -> Result<Self> {
         Ok(Line { connection: Connection::open(port, authorization).await?, members, next: 0 })
     }
@@ -60,7 +80,7 @@ impl Line {
     async fn send(mut self, plan: Plan) -> Result<(Self, Histogram<u64>)> {
         let mut latency = histogram()?;
         let end = plan.start + plan.duration;
-        let (mut due, mut change_due) = (plan.start + plan.offset, 0.0);
+        let (mut due, mut change_due) = (plan.start + plan.offset, plan.phase);
         while due < end {
             let mut began = Instant::now();
             if plan.pause.is_zero() {
@@ -93,6 +113,8 @@ struct Plan {
     offset: Duration,
     /// The part of the heartbeats that change something.
     changing: f64,
+    /// 0 to 1: lines do not change something all at once, which would leave most turns without a change.
+    phase: f64,
 }
 
 fn histogram() -> Result<Histogram<u64>> {
@@ -133,7 +155,14 @@ pub(crate) async fn send(
     let mut sending = JoinSet::new();
     for (line, number) in lines.into_iter().zip(0..) {
         let offset = pause * number / count;
-        sending.spawn(line.send(Plan { start, duration, pause, offset, changing }));
+        sending.spawn(line.send(Plan {
+            start,
+            duration,
+            pause,
+            offset,
+            changing,
+            phase: f64::from(number) / f64::from(count),
+        }));
     }
     let (mut lines, mut latency) = (Vec::new(), histogram()?);
     while let Some(ended) = sending.join_next().await {

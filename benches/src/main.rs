@@ -84,9 +84,15 @@ pub(crate) struct Run {
     /// Only these shapes, as in 1x1000; all without it.
     #[arg(long, value_delimiter = ',')]
     pub(crate) shapes: Vec<String>,
-    /// Only the coordinator at saturation, without changes: for a profiler.
+    /// Only the coordinator at saturation: for a profiler.
     #[arg(long)]
     pub(crate) brief: bool,
+    /// With --brief: so many percent of the heartbeats change something.
+    #[arg(long, default_value_t = 0, requires = "brief", value_parser = clap::value_parser!(u8).range(0..=100))]
+    pub(crate) changing: u8,
+    /// With --brief: so many coordinators share the load.
+    #[arg(long, default_value_t = 1, requires = "brief", value_parser = clap::value_parser!(u8).range(1..=8))]
+    pub(crate) coordinators: u8,
 }
 
 #[derive(clap::Args)]
@@ -94,6 +100,9 @@ pub(crate) struct Served {
     /// The port of 127.0.0.1 to listen on.
     #[arg(long)]
     pub(crate) port: u16,
+    /// HTTP threads of the wire [default: as actix-web has it, one for each core]
+    #[arg(long, env = "WIRE_WORKERS")]
+    pub(crate) workers: Option<std::num::NonZeroUsize>,
 }
 
 fn main() -> anyhow::Result<()> {

@@ -38,6 +38,12 @@ impl Member {
         Member { path, state, sequence: 0 }
     }
 
+    /// Its next heartbeat is its last.
+    pub(crate) fn leave(&mut self) {
+        self.state.member_epoch = rsc_protocol::heartbeat::EPOCH_LEAVE;
+        self.state.owned_shards.clear();
+    }
+
     /// The next heartbeat as JSON.
     pub(crate) fn next(&mut self, changes: bool) -> Result<Vec<u8>> {
         Ok(serde_json::to_vec(self.request(changes))?)

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// Ticks a second that Linux counts processor time in, on every platform we measure on.
-const TICKS: u64 = 100;
-
-/// User and system time of a process so far, all its threads.
+/// Processor time of the threads of a process so far. `stat` counts in steps of 10 ms, too coarse for one join; no thread of what is measured
+/// ends meanwhile.
 pub(crate) fn cpu(pid: u32) -> Result<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("process {pid}"))?;
-    // The name, which may contain anything, ends with the last parenthesis.
-    let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
-    let ticks = |at: usize| fields.get(at).and_then(|text| text.parse::<u64>().ok()).context("/proc/…/stat");
-    Ok(Duration::from_millis((ticks(11)? + ticks(12)?) * 1_000 / TICKS))
+    let mut nanoseconds = 0;
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).with_context(|| format!("process {pid}"))? {
+        let stat = fs::read_to_string(thread?.path().join("schedstat")).context("/proc/…/schedstat")?;
+        nanoseconds += stat.split(' ').next().unwrap_or_default().parse::<u64>()?;
+    }
+    Ok(Duration::from_nanos(nanoseconds))
 }
 
 /// Memory that a process occupies, bytes.

@@ -26,9 +26,9 @@ pub(crate) struct Figures {
 
 impl Figures {
     /// Processor times are of the load generator, the servers, Redis.
-    pub(crate) fn new(outcome: &Outcome, before: [Duration; 3], after: [Duration; 3], scripts: u64) -> Self {
+    pub(crate) fn new(outcome: &Outcome, cpu: [Duration; 3], scripts: u64) -> Self {
         let count = outcome.heartbeats.max(1) as f64;
-        let each = |at: usize| (after[at] - before[at]).as_secs_f64() * 1e6 / count;
+        let each = |at: usize| cpu[at].as_secs_f64() * 1e6 / count;
         Figures {
             per_second: count / outcome.took.as_secs_f64(),
             load_us: each(0),

@@ -17,6 +17,9 @@ use crate::report::{Figures, Latencies, Report, Row};
 /// Connections of the load generator, at most one for each member.
 const CONNECTIONS: usize = 64;
 
+/// How long one load lasts before it is the next one's turn.
+const SLICE: Duration = Duration::from_millis(250);
+
 /// Groups, and members of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Shape {
@@ -24,8 +27,10 @@ pub(crate) struct Shape {
     pub(crate) members: usize,
 }
 
-const SHAPES: [Shape; 5] = [
+const SHAPES: [Shape; 6] = [
     Shape { groups: 1, members: 10 },
+    // The smallest group that keeps all connections busy.
+    Shape { groups: 1, members: CONNECTIONS },
     Shape { groups: 50, members: 10 },
     Shape { groups: 1, members: 1_000 },
     Shape { groups: 1, members: 5_000 },
@@ -62,32 +67,73 @@ pub(crate) fn run(run: &Run) -> Result<()> {
 
 async fn measure(run: &Run, shape: Shape) -> Result<Row> {
     let seconds = Duration::from_secs(run.seconds);
-    let mut scene = Scene::open(Server::Coordinators(&run.program.rsc, 1), shape).await?;
-    let steady = scene.saturate(seconds, 0.0).await?;
-    let mut row = Row::new(shape, steady);
+    let ours = |count| Scene::open(Server::Coordinators(&run.program.rsc, count), shape, None);
     if run.brief {
-        return Ok(row);
+        let mut scene = ours(run.coordinators.into()).await?;
+        let spent = scene.send(seconds, Pace::Saturated, f64::from(run.changing) / 100.0).await?;
+        return Ok(Row::new(shape, spent.figures()));
     }
-    for changing in [0.01, 0.05] {
-        row.changing.push(scene.saturate(seconds, changing).await?);
-    }
-    let half = row.steady.per_second / 2.0;
-    row.latencies = Some(scene.latencies(seconds, half).await?);
-    drop(scene);
+    let (two, changing, steady) = (ours(2).await?, ours(1).await?, ours(1).await?);
+    // Everybody is sent the same bytes.
+    let header = steady.authorization.clone();
+    let mut scenes = [steady, Scene::open(Server::Wire, shape, header.clone()).await?, changing, two];
+    let loads = [(0, 0.0), (1, 0.0), (2, 0.01), (2, 0.05), (3, 0.0)];
+    let spent = in_turns(&mut scenes, &loads, seconds).await?;
+    let mut row = Row::new(shape, spent[0].figures());
+    row.wire = Some(spent[1].figures());
+    row.changing = vec![spent[2].figures(), spent[3].figures()];
+    row.two_coordinators = Some(spent[4].figures());
 
-    let mut scene = Scene::open(Server::Wire, shape).await?;
-    row.wire = Some(scene.saturate(seconds, 0.0).await?);
-    row.wire_latencies = Some(scene.latencies(seconds, half).await?);
-    drop(scene);
+    let [steady, wire, changing, two] = scenes;
+    drop((changing, two));
+    let half = Pace::PerSecond(row.steady.per_second / 2.0);
+    row.latencies = Some(steady.latencies(seconds, half).await?);
+    row.wire_latencies = Some(wire.latencies(seconds, half).await?);
 
-    let members = u32::try_from(shape.members)?;
-    let mut scene = Scene::open(Server::Naive(members), shape).await?;
-    row.naive = Some(scene.saturate(seconds, 0.0).await?);
-    drop(scene);
-
-    let mut scene = Scene::open(Server::Coordinators(&run.program.rsc, 2), shape).await?;
-    row.two_coordinators = Some(scene.saturate(seconds, 0.0).await?);
+    // One of its answers can take longer than a slice.
+    let mut naive = Scene::open(Server::Naive(u32::try_from(shape.members)?), shape, header).await?;
+    row.naive = Some(naive.send(seconds, Pace::Saturated, 0.0).await?.figures());
     Ok(row)
+}
+
+/// What each load costs (which scene, and the part of heartbeats that change something), a slice of each in turn: a shared machine is a
+/// third faster in one second than in the next, and a ratio is to say nothing about that.
+async fn in_turns(scenes: &mut [Scene], loads: &[(usize, f64)], each: Duration) -> Result<Vec<Spent>> {
+    // Leases may have ended while the others were set up.
+    for scene in &mut *scenes {
+        scene.lines = load::settle(std::mem::take(&mut scene.lines)).await?.0;
+    }
+    let mut sums: Vec<Spent> = Vec::new();
+    for _ in 0..each.as_millis() / SLICE.as_millis() {
+        for (at, (scene, changing)) in loads.iter().enumerate() {
+            let spent = scenes[*scene].send(SLICE, Pace::Saturated, *changing).await?;
+            match sums.get_mut(at) {
+                Some(sum) => sum.add(&spent)?,
+                None => sums.push(spent),
+            }
+        }
+    }
+    Ok(sums)
+}
+
+/// What a load has cost.
+struct Spent {
+    outcome: Outcome,
+    /// Of the load generator, the servers, Redis.
+    cpu: [Duration; 3],
+    scripts: u64,
+}
+
+impl Spent {
+    fn add(&mut self, more: &Spent) -> Result<()> {
+        self.cpu = [0, 1, 2].map(|at| self.cpu[at] + more.cpu[at]);
+        self.scripts += more.scripts;
+        self.outcome.add(&more.outcome)
+    }
+
+    fn figures(&self) -> Figures {
+        Figures::new(&self.outcome, self.cpu, self.scripts)
+    }
 }
 
 /// Servers, and members that have settled with them.
@@ -96,20 +142,28 @@ pub(crate) struct Scene {
     pub(crate) lines: Vec<Line>,
     /// The header to heartbeat with.
     pub(crate) authorization: Option<String>,
+    /// Processor times after the last load: what servers put off until later counts with the next one.
+    counted: Option<[Duration; 3]>,
 }
 
 impl Scene {
-    async fn open(server: Server<'_>, shape: Shape) -> Result<Self> {
-        Scene::with_shards(server, shape, shape.members).await
+    /// `header`: for a server that hands out no tokens.
+    async fn open(server: Server<'_>, shape: Shape, header: Option<String>) -> Result<Self> {
+        Scene::with_shards(server, shape, shape.members, header).await
     }
 
     /// The same, with so many shards in each group.
-    pub(crate) async fn with_shards(server: Server<'_>, shape: Shape, shards: usize) -> Result<Self> {
+    pub(crate) async fn with_shards(
+        server: Server<'_>,
+        shape: Shape,
+        shards: usize,
+        header: Option<String>,
+    ) -> Result<Self> {
         let place = Place::start(server)?;
         let is_ours = matches!(server, Server::Coordinators(..));
         let authorization = match is_ours {
             true => Some(prepare(place.ports[0], shape.groups, shards).await?),
-            false => None,
+            false => header,
         };
         let count = CONNECTIONS.min(shape.groups * shape.members);
         let mut of_lines: Vec<Vec<Member>> = (0..count).map(|_| Vec::new()).collect();
@@ -128,33 +182,28 @@ impl Scene {
         if !matches!(server, Server::Naive(_)) {
             lines = load::settle(lines).await?.0;
         }
-        Ok(Scene { place, lines, authorization })
+        Ok(Scene { place, lines, authorization, counted: None })
     }
 
-    async fn send(&mut self, duration: Duration, pace: Pace, changing: f64) -> Result<Outcome> {
-        let (lines, outcome) = load::send(std::mem::take(&mut self.lines), duration, pace, changing).await?;
-        self.lines = lines;
-        Ok(outcome)
+    /// In one piece: a backlog has to be able to grow.
+    async fn latencies(mut self, duration: Duration, pace: Pace) -> Result<Latencies> {
+        Ok(Latencies::of(&self.send(duration, pace, 0.0).await?.outcome))
     }
 
-    /// As fast as it goes.
-    async fn saturate(&mut self, duration: Duration, changing: f64) -> Result<Figures> {
+    async fn send(&mut self, duration: Duration, pace: Pace, changing: f64) -> Result<Spent> {
         let pids = self.place.pids();
         let (redis, servers) =
             if pids.len() > self.place.ports.len() { pids.split_at(1) } else { pids.split_at(0) };
         let times = || anyhow::Ok([cpu(std::process::id())?, cpu_of_all(servers)?, cpu_of_all(redis)?]);
         let scripts = || if redis.is_empty() { Ok(0) } else { self.place.scripts() };
         let (before, scripts_before) = (times()?, scripts()?);
-        let (lines, outcome) =
-            load::send(std::mem::take(&mut self.lines), duration, Pace::Saturated, changing).await?;
+        let (lines, outcome) = load::send(std::mem::take(&mut self.lines), duration, pace, changing).await?;
         let (after, scripts_after) = (times()?, scripts()?);
         self.lines = lines;
-        Ok(Figures::new(&outcome, before, after, scripts_after - scripts_before))
-    }
-
-    async fn latencies(&mut self, duration: Duration, rate: f64) -> Result<Latencies> {
-        let outcome = self.send(duration, Pace::PerSecond(rate), 0.0).await?;
-        Ok(Latencies::of(&outcome))
+        let before =
+            self.counted.replace(after).map_or(before, |[_, servers, redis]| [before[0], servers, redis]);
+        let cpu = [0, 1, 2].map(|at| after[at].saturating_sub(before[at]));
+        Ok(Spent { outcome, cpu, scripts: scripts_after - scripts_before })
     }
 }
 

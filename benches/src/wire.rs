@@ -48,7 +48,11 @@ async fn heartbeat(
 
 pub(crate) fn serve(served: &Served) -> Result<()> {
     let server = HttpServer::new(|| App::new().route(ROUTE, web::post().to(heartbeat)));
-    let server = server.bind(("127.0.0.1", served.port))?;
+    let server = match served.workers {
+        Some(workers) => server.workers(workers.get()),
+        None => server,
+    };
+    let server = server.keep_alive(std::time::Duration::from_secs(75)).bind(("127.0.0.1", served.port))?;
     actix_web::rt::System::new().block_on(server.run())?;
     Ok(())
 }
