@@ -11,8 +11,7 @@ const ELSEWHERE: &str = " (as the record has it: another coordinator serves the 
 const AFTER_ANOTHER: &str = " at the latest (another coordinator served the group and has recorded nothing for a while: if it has not ended, it is sooner)";
 
 /// What to do about a member that sends heartbeats and does not read.
-const NOT_READING: &str =
-    "its own code does not begin to read them; look at that consumer, or evict it and end its process";
+const NOT_READING: &str = "its own code does not begin to read them, or does not report them with its epoch; look at that consumer, or evict it and end its process";
 
 /// Whether a member has left what it was granted unread for so long that it does not just take its time.
 pub(crate) fn is_idle(unread_since: Timestamp, lease_ms: i64, now: Timestamp) -> bool {

@@ -111,7 +111,8 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         mutex_acquire_timeout: coordination.mutex_acquire_timeout,
         index_refresh_interval: coordination.index_refresh_interval,
         mailbox_capacity: count(coordination.mailbox_capacity),
-        workers: cores(),
+        // The HTTP server has the other half.
+        workers: (cores() / 2).max(1),
         provisioning_enabled: config.streams.provisioning_enabled,
         default_shard_count: config.streams.default_shard_count,
         max_shard_count: config.streams.max_shard_count,

@@ -31,7 +31,7 @@ pub(crate) async fn attempt(
     let loaded = memory.known.as_ref()?;
     let group = &loaded.group;
     // While another instance works on the group, what is remembered is hardly ever what is stored.
-    let others_work = memory.others_wrote_at.is_some_and(|at| at.elapsed() < shared.lease());
+    let others_work = memory.others_work(shared.lease());
     let is_plain = !shared.settings.waits_for_replicas
         && !memory.may_hold_mutex
         && memory.lost_writes.is_none()

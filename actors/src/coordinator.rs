@@ -142,7 +142,7 @@ impl Coordinator {
         request: HeartbeatRequest,
     ) -> Result<HeartbeatResponse, Refusal> {
         request.check().map_err(|error| Refusal::invalid(error.to_string()))?;
-        let request = Box::new(request);
+        let request = Arc::new(request);
         let command = Command::Heartbeat { path_member_id: path_member_id.to_owned(), request };
         match submit(&self.shared, group, Request::Command(command)).await? {
             Answered::Heartbeat(response) => Ok(*response),
@@ -152,8 +152,9 @@ impl Coordinator {
 
     /// Watches over the calling thread for as long as its actix system runs: whoever brings heartbeats to [`Coordinator::heartbeat`] calls
     /// this once on each thread that does. While such a thread stands still members go unheard, and must not lose their place for it
-    /// (protocol 4.1 rule 1).
+    /// (protocol 4.1 rule 1). What the thread brings at the same time is handed to the actors together.
     pub fn watch_this_thread(&self) {
+        crate::gathering::begin_here();
         actix_rt::spawn(keep_bringing(Arc::clone(&self.shared.watchdog)));
     }
 

@@ -34,6 +34,8 @@ const LOOKS_PER_INTERVAL: u32 = 60;
 const LONGEST_LOOK_PAUSE: Duration = Duration::from_millis(50);
 /// So many times as long it waits between looks at a group that is stable.
 const PATIENCE_WITH_A_STABLE_GROUP: u32 = 5;
+/// One instant of Redis time comes out a little differently on our clock after each turn; that is worth no new timer.
+const SAME_DEADLINE: Duration = Duration::from_millis(5);
 /// The longest pause between two attempts at provisioning.
 const LONGEST_PROVISIONING_PAUSE: Duration = Duration::from_secs(30);
 
@@ -55,7 +57,8 @@ pub(crate) struct GroupActor {
     one_by_one: std::collections::VecDeque<Queued>,
     /// Turns in a row that could not take the mutex.
     busy_turns: u32,
-    timer: Option<SpawnHandle>,
+    /// With when it is due.
+    timer: Option<(SpawnHandle, Instant)>,
     /// It was set for a lease that may have been renewed since.
     timer_may_be_early: bool,
     /// Ends the waiting of heartbeats.
@@ -133,10 +136,12 @@ impl GroupActor {
         if self.memory.is_none() {
             return;
         }
+        // First: who closes the gate nudges afterwards.
+        let is_nudged = self.inbox.take_nudge();
         if self.shared.gate.is_terminating() {
             return self.end(Closed::Terminating, ctx);
         }
-        if self.inbox.take_nudge() {
+        if is_nudged {
             self.timer_may_be_early = false;
             self.arm_timer(Instant::now(), ctx);
         }
@@ -307,13 +312,12 @@ impl GroupActor {
         }
     }
 
-    /// One timer, replaced by each turn.
+    /// One timer, set by each turn.
     fn set_timer(&mut self, deadline: Option<Instant>, ctx: &mut Context<Self>) {
-        if let Some(timer) = self.timer.take() {
-            ctx.cancel_future(timer);
-        }
         if let Some(deadline) = deadline {
             self.arm_timer(deadline, ctx);
+        } else if let Some((timer, _)) = self.timer.take() {
+            ctx.cancel_future(timer);
         }
     }
 
@@ -321,7 +325,10 @@ impl GroupActor {
     fn arm_timer(&mut self, deadline: Instant, ctx: &mut Context<Self>) {
         let not_before = self.last_tick.map(|last| last + self.shared.settings.tick_interval);
         let at = not_before.map_or(deadline, |not_before| deadline.max(not_before));
-        if let Some(timer) = self.timer.take() {
+        if self.timer.is_some_and(|(_, due)| at <= due && due <= at + SAME_DEADLINE) {
+            return;
+        }
+        if let Some((timer, _)) = self.timer.take() {
             ctx.cancel_future(timer);
         }
         let timer = ctx.run_later(at.saturating_duration_since(Instant::now()), |actor, ctx| {
@@ -332,7 +339,7 @@ impl GroupActor {
             actor.tick_due = true;
             actor.advance(ctx);
         });
-        self.timer = Some(timer);
+        self.timer = Some((timer, at));
     }
 
     /// Whether leases have been renewed since the timer was set, so that nothing is due yet; when something will be.
@@ -361,7 +368,7 @@ impl GroupActor {
     /// recorded there.
     fn look_at_others(&mut self, ctx: &mut Context<Self>) {
         let Some(memory) = &self.memory else { return };
-        let others_work = memory.others_wrote_at.is_some_and(|at| at.elapsed() < self.shared.lease());
+        let others_work = memory.others_work(self.shared.lease());
         if self.looks || memory.waits.is_empty() || !others_work {
             return;
         }

@@ -6,7 +6,7 @@
 //! the crashed one left it.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use actix::Addr;
 use rsc_core::Command;
@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 use tracing::Span;
 
 use crate::group_actor::{GroupActor, Wake};
-use crate::meter;
 use crate::refusal::Refusal;
+use crate::{gathering, meter};
 
 /// Something asked of one group.
 #[derive(Debug)]
@@ -158,7 +158,11 @@ impl Inbox {
     }
 
     /// Queues a request; the answer comes through `reply`.
-    pub(crate) fn push(&self, request: Request, reply: oneshot::Sender<Reply>) -> Result<(), NotQueued> {
+    pub(crate) fn push(
+        self: &Arc<Self>,
+        request: Request,
+        reply: oneshot::Sender<Reply>,
+    ) -> Result<(), NotQueued> {
         let mut state = self.state();
         if let Some(closed) = state.closed {
             return Err(NotQueued::Closed(closed, request, reply));
@@ -168,8 +172,18 @@ impl Inbox {
         }
         state.queue.push_back(Queued { request, reply, span: Span::current() });
         meter::queued(1);
-        Self::wake(&mut state);
+        if !gathering::wake_later(self) {
+            Self::wake(&mut state);
+        }
         Ok(())
+    }
+
+    /// Wakes the actor, unless it has taken everything meanwhile.
+    pub(crate) fn wake_for_queue(&self) {
+        let mut state = self.state();
+        if !state.queue.is_empty() {
+            Self::wake(&mut state);
+        }
     }
 
     /// Asks the actor to look whether time alone has work to do.
@@ -184,11 +198,16 @@ impl Inbox {
         std::mem::take(&mut self.state().nudged)
     }
 
-    /// The next requests in order: up to `limit` commands, or one deletion. `None`: nothing waits. From here
+    /// The next requests in order: up to `limit` commands, or one deletion. `None`: nothing waits. From then
     /// on the actor is told again of what comes.
     pub(crate) fn take(&self, limit: usize) -> Option<Work> {
         let mut state = self.state();
-        state.woken = false;
+        // An actor that gets work looks again by itself when that is done.
+        state.woken = !state.queue.is_empty();
+        if state.nudged {
+            // It came after the actor asked, while that counted as woken.
+            Self::wake(&mut state);
+        }
         match state.queue.pop_front() {
             Some(Queued { request: Request::Delete(request), reply, span }) => {
                 meter::dequeued(1);
@@ -234,5 +253,20 @@ impl Inbox {
     /// Requests that wait.
     pub(crate) fn depth(&self) -> usize {
         self.state().queue.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_nudge_that_comes_while_the_actor_looks_for_work_wakes_it_again() {
+        let inbox = Arc::new(Inbox::new(1));
+        inbox.push(Request::Command(Command::Tick), oneshot::channel().0).unwrap();
+        assert!(inbox.take(1).is_some() && !inbox.take_nudge());
+        inbox.nudge();
+        assert!(inbox.take(1).is_none() && inbox.state().woken);
+        assert!(inbox.take_nudge() && inbox.take(1).is_none() && !inbox.state().woken);
     }
 }

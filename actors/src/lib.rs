@@ -47,6 +47,7 @@
 //! | `rsc_terminating` | | gauge: 1 once terminating |
 
 mod at_once;
+mod attempt;
 mod batch;
 mod blocked;
 mod claim;
@@ -57,6 +58,7 @@ mod deletion;
 mod doubt;
 mod former_readers;
 mod gate;
+mod gathering;
 mod give_back;
 mod group_actor;
 mod inbox;

@@ -10,6 +10,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::MutexTokens;
 
 use crate::service_watch::ServiceWatch;
+use crate::settings::CoordinatorSettings;
 use crate::waits::Waits;
 
 /// An actor's memory. A turn owns it while it runs.
@@ -50,6 +51,8 @@ pub(crate) struct Memory {
     pub(crate) waits: Waits,
     /// Who may be worth a warning.
     pub(crate) suspicions: Suspicions,
+    /// The record may have fields that tell of its last writes.
+    pub(crate) has_recent_fields: bool,
     /// When a turn last found that somebody else had written.
     pub(crate) others_wrote_at: Option<Instant>,
 }
@@ -74,6 +77,7 @@ impl Memory {
             is_decided: false,
             waits: Waits::default(),
             suspicions: Suspicions::default(),
+            has_recent_fields: false,
             others_wrote_at: None,
         }
     }
@@ -141,6 +145,24 @@ impl Memory {
         self.watch.group_gone();
         self.exists = false;
         self.suspicions = Suspicions::default();
+    }
+
+    /// Whether another instance has written within the last lease.
+    pub(crate) fn others_work(&self, lease: std::time::Duration) -> bool {
+        self.others_wrote_at.is_some_and(|at| at.elapsed() < lease)
+    }
+
+    /// A small group tells of its last writes only while another instance works on it: renewed leases shall not make that one load all of it.
+    pub(crate) fn keep_recent_fields(&mut self, write: &mut Write, settings: &CoordinatorSettings) {
+        if self.others_work(settings.lease()) && settings.timing.partial_writes.from_members > 0 {
+            write.is_remembered |= write.renews_leases();
+            self.has_recent_fields = true;
+        } else if !write.is_remembered
+            && write.revision().is_some()
+            && std::mem::take(&mut self.has_recent_fields)
+        {
+            write.removed_overlay.extend(rsc_core::recent::slots());
+        }
     }
 
     /// The remembered stamp.

@@ -1,12 +1,33 @@
 //! The metrics that the crate's documentation lists, in one place.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use metrics::{counter, gauge, histogram};
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use rsc_core::{Counts, Violation};
+use rsc_protocol::Status;
 
 use crate::inbox::{Answered, Reply};
 use crate::service_watch::OutOfService;
+
+/// What every heartbeat or turn counts, looked up once: the recorder has to be there before the first one.
+struct Hot {
+    queue_depth: Gauge,
+    heartbeats_ok: Counter,
+    turns_done: Counter,
+    commits_applied: Counter,
+    batch_commands: Histogram,
+    turn_seconds: Histogram,
+}
+
+static HOT: LazyLock<Hot> = LazyLock::new(|| Hot {
+    queue_depth: gauge!("rsc_actor_queue_depth"),
+    heartbeats_ok: counter!("rsc_heartbeat_total", "status" => Status::Ok.as_str()),
+    turns_done: counter!("rsc_turn_total", "outcome" => "done"),
+    commits_applied: counter!("rsc_turn_commit_total", "outcome" => "applied"),
+    batch_commands: histogram!("rsc_turn_batch_commands"),
+    turn_seconds: histogram!("rsc_turn_seconds"),
+});
 
 fn count(n: usize) -> u64 {
     u64::try_from(n).unwrap_or(u64::MAX)
@@ -19,12 +40,12 @@ fn float(n: usize) -> f64 {
 
 /// Requests have joined a queue.
 pub(crate) fn queued(requests: usize) {
-    gauge!("rsc_actor_queue_depth").increment(float(requests));
+    HOT.queue_depth.increment(float(requests));
 }
 
 /// Requests have left a queue.
 pub(crate) fn dequeued(requests: usize) {
-    gauge!("rsc_actor_queue_depth").decrement(float(requests));
+    HOT.queue_depth.decrement(float(requests));
 }
 
 /// Answers are held back.
@@ -40,6 +61,7 @@ pub(crate) fn waits_ended(heartbeats: usize) {
 /// A request was answered.
 pub(crate) fn replied(reply: &Reply) {
     match reply {
+        Ok(Answered::Heartbeat(response)) if response.status == Status::Ok => HOT.heartbeats_ok.increment(1),
         Ok(Answered::Heartbeat(response)) => {
             counter!("rsc_heartbeat_total", "status" => response.status.as_str()).increment(1);
         }
@@ -55,9 +77,12 @@ pub(crate) fn refused(code: &'static str) {
 
 /// A turn came to its end.
 pub(crate) fn turn(outcome: &'static str, batch: usize, took: Duration) {
-    counter!("rsc_turn_total", "outcome" => outcome).increment(1);
-    histogram!("rsc_turn_batch_commands").record(float(batch));
-    histogram!("rsc_turn_seconds").record(took.as_secs_f64());
+    match outcome {
+        "done" => HOT.turns_done.increment(1),
+        _ => counter!("rsc_turn_total", "outcome" => outcome).increment(1),
+    }
+    HOT.batch_commands.record(float(batch));
+    HOT.turn_seconds.record(took.as_secs_f64());
 }
 
 /// Too few replicas have a commit.
@@ -72,7 +97,10 @@ pub(crate) fn unreplicated_groups(groups: usize) {
 
 /// One attempt to commit, by what became of it.
 pub(crate) fn committed(outcome: &'static str) {
-    counter!("rsc_turn_commit_total", "outcome" => outcome).increment(1);
+    match outcome {
+        "applied" => HOT.commits_applied.increment(1),
+        _ => counter!("rsc_turn_commit_total", "outcome" => outcome).increment(1),
+    }
 }
 
 /// What a recorded decision did.

@@ -207,6 +207,7 @@ fn load(shared: &Shared, group: &GroupKey, memory: &mut Memory, fields: &RawFiel
         Ok(loaded) => {
             memory.known = Some(loaded);
             memory.exists = true;
+            memory.has_recent_fields = rsc_core::recent::are_in(fields);
             memory.maybe_unreplicated = true;
             Stored::Known { has_ttl }
         }

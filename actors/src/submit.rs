@@ -28,7 +28,7 @@ pub(crate) async fn submit(shared: &Arc<Shared>, group: &GroupKey, request: Requ
         }
         let handle = match shared.registry.get(group) {
             Some(handle) => handle,
-            None => match reads::presence(shared, group).await {
+            None => match Box::pin(reads::presence(shared, group)).await {
                 Ok(Presence::Healthy(..) | Presence::Unhealthy(_)) => shared.registry.ensure(shared, group),
                 Ok(Presence::NoGroup(reason)) => {
                     if reason != DELETED {

@@ -94,6 +94,8 @@ impl Table {
     fn decide(&mut self, some: std::ops::Range<usize>, changes: bool) -> Result<bool> {
         let members = &mut self.members[some];
         let commands: Vec<_> = members.iter_mut().map(|member| command(member, changes)).collect();
+        // As an actor does it.
+        self.context.quiet_until = self.known.group.quiet_until(&self.context.settings);
         let decision = decide(&self.known, &commands, &self.context);
         let mut is_calm = true;
         for (member, reply) in members.iter_mut().zip(&decision.replies) {
@@ -113,7 +115,7 @@ impl Table {
 }
 
 fn command(member: &mut Member, changes: bool) -> Command {
-    let request = Box::new(member.request(changes).clone());
+    let request = Arc::new(member.request(changes).clone());
     Command::Heartbeat { path_member_id: request.member_id.clone(), request }
 }
 

@@ -44,15 +44,15 @@ fn check(work: &str, expected: u64) {
 
 #[test]
 fn a_decision_on_fifty_heartbeats() {
-    check("decision", 4_890_000);
+    check("decision", 3_770_000);
 }
 
 #[test]
 fn a_change_in_a_large_group() {
-    check("change", 8_240_000);
+    check("change", 3_860_000);
 }
 
 #[test]
 fn a_turn_with_one_heartbeat() {
-    check("turn", 453_000);
+    check("turn", 380_000);
 }

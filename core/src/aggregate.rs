@@ -12,6 +12,7 @@ use crate::group::{ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionStarter, 
 use crate::handover;
 use crate::member::Grant;
 use crate::member_record::MemberRecord;
+use crate::members::Members;
 use crate::migration::records as migrations;
 use crate::partial::Checksum;
 use crate::record::LoadError;
@@ -167,7 +168,7 @@ impl GroupRecord<'_> {
             metadata_token: self.metadata_token,
             state: self.state,
             shard_count: self.shard_count,
-            members: BTreeMap::new(),
+            members: Members::default(),
             targets: self.target_assignments.into_owned(),
             holds: self.holds,
             fencing_tokens: self.fencing_tokens.into_iter().map(|row| (row.shard_index, row.token)).collect(),
@@ -242,7 +243,7 @@ pub fn aggregate(group: &Group) -> Result<String, serde_json::Error> {
     serde_json::to_string(&GroupRecord {
         members: members.collect(),
         target_assignments: Cow::Borrowed(&group.targets),
-        ..record(group, |_| true)
+        ..record(group, group.fencing_tokens.iter())
     })
 }
 
@@ -262,13 +263,12 @@ pub(crate) fn without_members(
     tokens: &BTreeSet<u32>,
     overlay: Checksum,
 ) -> Result<String, serde_json::Error> {
-    let record = record(group, |shard| tokens.contains(&shard));
+    let record = record(group, tokens.iter().filter_map(|shard| group.fencing_tokens.get_key_value(shard)));
     serde_json::to_string(&GroupRecord { overlay: Some(overlay), ..record })
 }
 
 /// What a record says of the group itself.
-fn record(group: &Group, has_token: impl Fn(u32) -> bool) -> GroupRecord<'_> {
-    let tokens = group.fencing_tokens.iter().filter(|(shard, _)| has_token(**shard));
+fn record<'g>(group: &'g Group, tokens: impl Iterator<Item = (&'g u32, &'g u64)>) -> GroupRecord<'g> {
     GroupRecord {
         stream_prefix: group.key.stream_prefix().to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),

@@ -94,8 +94,7 @@ pub fn assign_around(
     for (id, share, mine) in &mut targets {
         let theirs = returning.get(*id).into_iter().flat_map(ShardSet::iter);
         let missing = *share - mine.len();
-        mine.extend(theirs.filter(|shard| unclaimed.contains(shard)).take(missing).collect::<Vec<_>>());
-        unclaimed.retain(|shard| !mine.contains(*shard));
+        mine.extend(theirs.filter(|shard| unclaimed.remove(shard)).take(missing));
     }
     let mut free = unclaimed.into_iter();
     targets

@@ -195,9 +195,9 @@ pub(crate) fn forgive_starter(turn: &mut Turn<'_>, request: &HeartbeatRequest) {
     let is_the_starter = |starter: &CorrectionStarter| {
         starter.member_id == request.member_id && starter.instance_id == request.instance_id
     };
-    let synchronises =
-        turn.member(&request.member_id).is_some_and(|member| synchronises(turn, request, member));
-    if synchronises && turn.group.correction_starters.iter().any(is_the_starter) {
+    if turn.group.correction_starters.iter().any(is_the_starter)
+        && turn.member(&request.member_id).is_some_and(|member| synchronises(turn, request, member))
+    {
         turn.group.correction_starters.retain(|starter| !is_the_starter(starter));
         turn.structural = true;
     }

@@ -1,11 +1,14 @@
 //! What is done with commands: the list of protocol 4.1, in its order.
 
+use std::sync::Arc;
+
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
 use rsc_protocol::{ErrorCode, HeartbeatRequest, HeartbeatResponse, PROTOCOL_VERSION, Status};
 
 use crate::eviction::{self, Evicted};
 use crate::group::Group;
+use crate::members::Ids;
 use crate::migration::{self, MigrationStep};
 use crate::record::Loaded;
 use crate::turn::{Context, Counts, Transition, Turn};
@@ -23,7 +26,7 @@ pub enum Command {
         /// The id the path names.
         path_member_id: String,
         /// The body.
-        request: Box<HeartbeatRequest>,
+        request: Arc<HeartbeatRequest>,
     },
     /// Time has passed: maintenance only (protocol 4.1.1).
     Tick,
@@ -127,6 +130,8 @@ pub fn decide_while_some_wait(
     context: &Context,
 ) -> Decision {
     let mut turn = Turn::new(copy, context);
+    turn.touched.reserve(commands.len());
+    turn.only_heartbeats = commands.iter().all(|command| matches!(command, Command::Heartbeat { .. }));
     let loss_is_known = correction::is_about_to_begin(&turn, commands);
     maintenance::run(&mut turn, loss_is_known);
     let answers: Vec<Option<Answer>> = commands
@@ -212,7 +217,11 @@ fn heartbeat(turn: &mut Turn<'_>, path_member_id: &str, request: &HeartbeatReque
         return membership::terminal(turn, request);
     }
     if request.member_epoch == EPOCH_JOIN {
-        return membership::join_of_a_live_member(turn, request);
+        let answer = membership::join_of_a_live_member(turn, request);
+        if matches!(answer, Answer::View) {
+            warnings::sign(turn, WarningKind::KeepsJoining, request);
+        }
+        return answer;
     }
     // 7: leaving.
     if request.member_epoch == EPOCH_LEAVE {
@@ -237,7 +246,7 @@ fn answer_all(
     answers: Vec<Option<Answer>>,
     waiting: &Waiting,
 ) -> (Vec<Reply>, Vec<HeartbeatResponse>) {
-    let mut answered_by_view = std::collections::BTreeSet::new();
+    let mut answered_by_view = Ids::with_capacity_and_hasher(commands.len(), Default::default());
     let mut replies: Vec<Reply> = commands
         .iter()
         .zip(answers)
@@ -296,10 +305,7 @@ pub(crate) fn finish(
     turn.structural |= before.overlay.is_some() && turn.context.settings.partial_writes.from_members == 0;
     let changed = turn.structural || !turn.touched.is_empty();
     if turn.structural {
-        let restart = planted!(TargetRestartsDrainClock) && turn.membership_changed;
-        handover::update_deadlines(&mut turn.group, turn.now, restart);
-        handover::note_unread(&mut turn);
-        handover::forget_read(&mut turn.group);
+        handover::update_members(&mut turn);
         correction::note_acknowledgements(&mut turn);
         let state = turn.group.derived_state();
         if state == GroupState::Stable && turn.group.state != state {
@@ -312,6 +318,7 @@ pub(crate) fn finish(
         turn.group.updated_at = turn.now;
     }
     let is_news = turn.leave_out_repetitions();
+    turn.touched.sort_unstable();
     let write = changed.then(|| write_of(&turn, before, is_news));
     let Turn { group, transitions, signs, counts, .. } = turn;
     Decision { group, write, replies, released, transitions, signs, counts }
@@ -320,14 +327,10 @@ pub(crate) fn finish(
 fn write_of(turn: &Turn<'_>, before: &Loaded, is_news: bool) -> Write {
     let group = &turn.group;
     let live = turn.touched.iter().filter_map(|id| {
-        let live = serde_json::to_string(&group.members.get(id)?.live).ok()?;
+        let live = group.members.get(id)?.live.to_json()?;
         Some((id.clone(), live))
     });
-    let kind = if turn.structural {
-        partial::structure(before, group, &turn.touched, turn.context.settings.partial_writes)
-    } else {
-        WriteKind::LeaseOnly
-    };
+    let kind = if turn.structural { partial::structure(before, turn) } else { WriteKind::LeaseOnly };
     // What a join in this turn rewrites stays: the store removes after it has set.
     let stray_live: &[String] = if turn.structural { &before.stray_live } else { &[] };
     let removed_live = turn.removed.iter().chain(stray_live);

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::handover;
 use crate::member::Member;
+use crate::members::{Members, with_targets};
 use crate::migration::Migration;
 use crate::settings::Settings;
 use crate::shards::ShardSet;
@@ -38,7 +39,7 @@ pub struct Group {
     /// The count producers route with.
     pub shard_count: u32,
     /// Every member that is remembered, by id.
-    pub members: BTreeMap<String, Member>,
+    pub members: Members,
     /// Who should own what, for each assignable member.
     pub targets: BTreeMap<String, ShardSet>,
     /// Shards that somebody outside the accepted membership may still be reading (protocol 4.3).
@@ -246,8 +247,7 @@ impl Group {
         if self.assignment_epoch < self.group_epoch {
             return GroupState::Assigning;
         }
-        let converged = self.live_members().all(|(id, member)| {
-            let target = self.targets.get(id);
+        let converged = with_targets(self.live_members(), &self.targets).all(|(_, member, target)| {
             let reads_it = target.map_or(member.current.is_empty(), |target| member.current == *target);
             reads_it && member.revoking.is_empty() && !handover::holds_beyond_target(member, target)
         });

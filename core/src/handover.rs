@@ -5,6 +5,7 @@ use rsc_protocol::Timestamp;
 
 use crate::group::Group;
 use crate::member::{Grant, Member, Unread};
+use crate::members::with_targets;
 use crate::settings::millis;
 use crate::shards::ShardSet;
 use crate::turn::{Transition, Turn};
@@ -25,7 +26,7 @@ pub(crate) fn is_grantable(turn: &Turn<'_>, id: &str, shard: u32) -> bool {
 /// it did not get that far, or if the record's target is none that this protocol could have made.
 pub(crate) fn reconcile(turn: &mut Turn<'_>) {
     let is_behind = turn.group.assignment_epoch < turn.group.group_epoch;
-    let is_known = turn.is_quiet() && !turn.structural;
+    let is_known = turn.is_local() || (turn.is_quiet() && !turn.structural);
     debug_assert!(!is_known || covers(&turn.group), "a decision has left a target that does not fit");
     if turn.membership_changed || is_behind || !(is_known || covers(&turn.group)) {
         recompute(turn);
@@ -108,7 +109,7 @@ fn entitlement(turn: &Turn<'_>, id: &str) -> (View, ShardSet) {
         return (View::default(), ShardSet::new());
     };
     let target = turn.group.target(id);
-    let revoking = member.holding().minus(&target);
+    let revoking = member.held().filter(|shard| !target.contains(*shard)).collect();
     let (mut assigned, mut pending, mut granted) = (ShardSet::new(), ShardSet::new(), ShardSet::new());
     for shard in target.iter() {
         let grant = member.granted.get(&shard);
@@ -224,7 +225,31 @@ fn draw_fencing_token(group: &mut Group, shard: u32, now: Timestamp) {
 
 /// Whether the member might be touching a shard that is not its target.
 pub(crate) fn holds_beyond_target(member: &Member, target: Option<&ShardSet>) -> bool {
+    // Nearly everybody has just its target.
+    if let Some(target) = target
+        && member.revoking.is_empty()
+        && member.current == *target
+        && member.granted.keys().copied().eq(target.iter())
+    {
+        return false;
+    }
     member.held().any(|shard| !target.is_some_and(|target| target.contains(shard)))
+}
+
+/// Brings the members' drain clocks and notes up to date after a structural change.
+pub(crate) fn update_members(turn: &mut Turn<'_>) {
+    note_unread(turn);
+    if turn.is_local() {
+        for id in &turn.touched {
+            if let Some(member) = turn.group.members.get_mut(id) {
+                update_deadline(member, turn.group.targets.get(id), turn.now, false);
+            }
+        }
+    } else {
+        let restart = planted!(TargetRestartsDrainClock) && turn.membership_changed;
+        update_deadlines(&mut turn.group, turn.now, restart);
+        forget_read(&mut turn.group);
+    }
 }
 
 /// Forgets it of who reports all of it: a coordinator of before leaves the note as it is.
@@ -239,7 +264,7 @@ pub(crate) fn forget_read(group: &mut Group) {
 
 /// Notes since when members do not report what they were granted: of those that this turn has changed, or of all where the
 /// target is new.
-pub(crate) fn note_unread(turn: &mut Turn<'_>) {
+fn note_unread(turn: &mut Turn<'_>) {
     let (now, targets) = (turn.now, &turn.group.targets);
     let note = |id: &String, member: &mut Member| {
         let is_unread = targets.get(id).is_some_and(|target| member.unread_of(target).next().is_some());
@@ -259,14 +284,17 @@ pub(crate) fn note_unread(turn: &mut Turn<'_>) {
 /// it when it no longer does; a newer target does not restart it (protocol 4.2). `restart`: it does, a fault
 /// planted for the simulation.
 pub(crate) fn update_deadlines(group: &mut Group, now: Timestamp, restart: bool) {
-    let targets = &group.targets;
-    for (id, member) in &mut group.members {
-        let holds_more = member.is_live() && holds_beyond_target(member, targets.get(id));
-        if !holds_more {
-            member.rebalance_deadline_at = None;
-        } else if member.rebalance_deadline_at.is_none() || restart {
-            let allowed = member.rebalance_timeout_ms.max(member.live.member_lease_ttl_ms);
-            member.rebalance_deadline_at = Some(now.plus(millis(allowed)));
-        }
+    for (_, member, target) in with_targets(group.members.iter_mut(), &group.targets) {
+        update_deadline(member, target, now, restart);
+    }
+}
+
+fn update_deadline(member: &mut Member, target: Option<&ShardSet>, now: Timestamp, restart: bool) {
+    let holds_more = member.is_live() && holds_beyond_target(member, target);
+    if !holds_more {
+        member.rebalance_deadline_at = None;
+    } else if member.rebalance_deadline_at.is_none() || restart {
+        let allowed = member.rebalance_timeout_ms.max(member.live.member_lease_ttl_ms);
+        member.rebalance_deadline_at = Some(now.plus(millis(allowed)));
     }
 }

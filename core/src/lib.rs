@@ -21,6 +21,7 @@ mod lost_claims;
 mod maintenance;
 pub mod member;
 mod member_record;
+pub mod members;
 mod membership;
 pub mod migration;
 mod ownership;

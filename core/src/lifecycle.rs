@@ -10,6 +10,7 @@ use crate::aggregate::whole;
 use crate::correction;
 use crate::decide::{finish, history_entry};
 use crate::group::Group;
+use crate::members::Members;
 use crate::migration::Migration;
 use crate::record::Loaded;
 use crate::settings::{Settings, millis};
@@ -63,7 +64,7 @@ pub fn create(
         metadata_token: metadata_token.to_owned(),
         state: GroupState::Empty,
         shard_count,
-        members: BTreeMap::new(),
+        members: Members::default(),
         targets: BTreeMap::new(),
         holds: Vec::new(),
         fencing_tokens: BTreeMap::new(),

@@ -89,6 +89,7 @@ fn fence_stuck_drainers(turn: &mut Turn<'_>) {
         holds::set(turn, &id, &held, HoldCause::RebalanceTimeout, None);
         membership::terminate(turn, &id, MemberState::Fenced, Termination::RebalanceTimeout);
         turn.counts.rebalance_timeouts += 1;
+        warnings::sign_of_timeout(turn, &id);
     }
 }
 
@@ -99,10 +100,10 @@ fn prune(turn: &mut Turn<'_>) {
         !member.is_live() && member.terminated_at.is_none_or(|at| now.since(at) >= retention)
     });
     let over = over.into_iter().chain(beyond_memory(turn)).collect::<BTreeSet<_>>();
+    turn.group.members.retain(|id, _| !over.contains(id));
     for id in over {
-        turn.group.members.remove(&id);
         turn.group.correction_starters.retain(|starter| starter.member_id != id);
-        turn.touched.remove(&id);
+        turn.touched.shift_remove(&id);
         turn.removed.push(id);
         turn.structural = true;
     }

@@ -97,6 +97,16 @@ pub struct Live {
     pub lost_claims: ShardSet,
 }
 
+impl Live {
+    /// As its field has it.
+    pub(crate) fn to_json(&self) -> Option<String> {
+        // Room for the usual: growing costs as much as writing.
+        let mut json = Vec::with_capacity(320 + 192 * self.shard_progress.len());
+        serde_json::to_writer(&mut json, self).ok()?;
+        String::from_utf8(json).ok()
+    }
+}
+
 /// One entry of *granted* (protocol 1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {

@@ -192,7 +192,10 @@ fn supersede(turn: &mut Turn<'_>, request: &HeartbeatRequest) {
     let held = turn.member(&request.member_id).map(Member::holding).unwrap_or_default();
     holds::set(turn, &request.member_id, &held, HoldCause::Superseded, None);
     turn.counts.superseded += 1;
-    warnings::sign(turn, WarningKind::DuplicateId, request);
+    // A client without `instanceId` whose joins go unanswered supersedes itself.
+    if request.instance_id.is_some() || turn.member(&request.member_id).is_some_and(|former| former.heard) {
+        warnings::sign(turn, WarningKind::DuplicateId, request);
+    }
     admit(turn, request);
     turn.note(Transition::MemberSuperseded { member_id: request.member_id.clone(), held: held.to_string() });
 }
@@ -220,7 +223,7 @@ fn admit(turn: &mut Turn<'_>, request: &HeartbeatRequest) {
     let epoch = turn.change_membership();
     let (now, settings) = (turn.now, &turn.context.settings);
     let (ttl, join_metadata_version) = (settings.member_lease_ttl_ms, turn.group.metadata_version);
-    let mut former = turn.group.members.remove(&request.member_id);
+    let mut former = turn.member(&request.member_id).cloned();
     if let Some(former) = &mut former {
         turn.returning.insert(request.member_id.clone(), std::mem::take(&mut former.former_target));
     }

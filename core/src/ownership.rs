@@ -7,7 +7,7 @@ use rsc_protocol::admin::MemberState;
 
 use crate::decide::Answer;
 use crate::group::HoldCause;
-use crate::member::{Member, Revoking, Termination};
+use crate::member::{Grant, Member, Revoking, Termination};
 use crate::shards::ShardSet;
 use crate::turn::{Transition, Turn};
 use crate::warnings::{self, WarningKind};
@@ -162,31 +162,29 @@ fn accept(turn: &mut Turn<'_>, request: &HeartbeatRequest, report: Report) {
     let (progress, dropped) = progress_rows(request);
     turn.counts.progress_rows_dropped += dropped;
     let Some(member) = turn.member(id) else { return };
-    let held_before = member.holding();
-    let granted: BTreeMap<_, _> = member
-        .granted
-        .iter()
-        .filter(|(shard, grant)| {
-            let is_newer =
-                grant.metadata_version > request.metadata_version && !planted!(OldReportReleasesNewGrant);
-            report.names(**shard) || is_newer
-        })
-        .map(|(shard, grant)| (*shard, *grant))
-        .collect();
+    let stays = |shard: u32, grant: &Grant| {
+        let is_newer =
+            grant.metadata_version > request.metadata_version && !planted!(OldReportReleasesNewGrant);
+        report.names(shard) || is_newer
+    };
     let reports_ownership = !report.owned.is_empty() || !report.draining.is_empty();
     let differs = member.current != report.owned
         || member.revoking != report.draining
-        || member.granted.len() != granted.len()
+        || member.granted.iter().any(|(shard, grant)| !stays(*shard, grant))
         || (reports_ownership && !member.reported_ownership);
     let member = if differs { turn.change(id) } else { turn.touch(id) };
     let Some(member) = member else { return };
+    member.live.shard_progress = progress;
+    if !differs {
+        return;
+    }
+    let held_before = member.holding();
+    member.granted.retain(|shard, grant| stays(*shard, grant));
     // Who begins or ends to read something does not just go on as before.
     member.unread = member.unread.filter(|_| member.current == report.owned);
-    member.live.shard_progress = progress;
     member.reported_ownership |= reports_ownership;
     member.current = report.owned;
     member.revoking = report.draining;
-    member.granted = granted;
     let released = held_before.minus(&member.holding());
     if !released.is_empty() {
         if let Some(unread) = &mut member.unread

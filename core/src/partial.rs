@@ -14,6 +14,7 @@ use crate::member_record::MemberRecord;
 use crate::record::{LoadError, Loaded};
 use crate::settings::{PartialWrites, Settings};
 use crate::shards::ShardSet;
+use crate::turn::Turn;
 use crate::write::{RawFields, WriteKind};
 
 /// The field with the group but for its members, where an overlay lies over the aggregate.
@@ -70,15 +71,9 @@ struct MemberField {
     target_assignment: Option<ShardSet>,
 }
 
-/// How `group`, which was made of `before`, is written: what differs, or all of it where that is much. `touched`: members
-/// whose live fields are written, too.
-pub(crate) fn structure(
-    before: &Loaded,
-    group: &Group,
-    touched: &BTreeSet<String>,
-    settings: PartialWrites,
-) -> WriteKind {
-    partial(before, group, touched, settings).unwrap_or_else(|| aggregate::whole(group))
+/// How what `turn` has made of `before` is written: what differs, or all of it where that is much.
+pub(crate) fn structure(before: &Loaded, turn: &Turn<'_>) -> WriteKind {
+    partial(before, turn).unwrap_or_else(|| aggregate::whole(&turn.group))
 }
 
 /// Whether a group of so many members is written partially.
@@ -86,12 +81,8 @@ pub(crate) fn is_large(members: usize, settings: PartialWrites) -> bool {
     settings.from_members > 0 && members >= settings.from_members
 }
 
-fn partial(
-    before: &Loaded,
-    group: &Group,
-    touched: &BTreeSet<String>,
-    settings: PartialWrites,
-) -> Option<WriteKind> {
+fn partial(before: &Loaded, turn: &Turn<'_>) -> Option<WriteKind> {
+    let (group, settings) = (&turn.group, turn.context.settings.partial_writes);
     if !is_large(group.members.len(), settings) {
         return None;
     }
@@ -100,14 +91,13 @@ fn partial(
         .clone()
         .unwrap_or_else(|| Overlay { aggregate_revision: before.stamp.revision, ..Overlay::default() });
     let former = &before.group;
-    let members = differing(&former.members, &group.members, |id, one, other| {
-        if touched.contains(id) { is_same_but_for_live(one, other) } else { one == other }
-    });
-    let targets = differing(&former.targets, &group.targets, |_, one, other| one == other);
-    let changed: BTreeSet<&String> = members.into_iter().chain(targets).collect();
+    let changed = changed_members(former, turn);
     overlay.members.extend(changed.iter().map(|id| ((*id).clone(), group.store_revision)));
-    let tokens = differing(&former.fencing_tokens, &group.fencing_tokens, |_, one, other| one == other);
-    overlay.tokens.extend(tokens);
+    // They are drawn with grants.
+    if turn.counts.grants > 0 || !turn.is_local() {
+        let tokens = differing(&former.fencing_tokens, &group.fencing_tokens, |_, one, other| one == other);
+        overlay.tokens.extend(tokens);
+    }
     let is_much = |changed: usize, of: usize| changed.saturating_mul(settings.one_in) > of;
     if is_much(overlay.members.len(), group.members.len())
         || is_much(overlay.tokens.len(), group.fencing_tokens.len())
@@ -130,13 +120,30 @@ fn partial(
     })
 }
 
+/// Members whose field has to be written. The live fields of those that were touched are written in any case.
+fn changed_members<'g>(former: &'g Group, turn: &'g Turn<'_>) -> BTreeSet<&'g String> {
+    let Turn { group, touched, .. } = turn;
+    if turn.is_local() {
+        let both = |id| former.members.get(id).zip(group.members.get(id));
+        return touched
+            .iter()
+            .filter(|id| !both(*id).is_some_and(|(one, other)| is_same_but_for_live(one, other)))
+            .collect();
+    }
+    let members = differing(&former.members, &group.members, |id, one, other| {
+        if touched.contains(id) { is_same_but_for_live(one, other) } else { one == other }
+    });
+    let targets = differing(&former.targets, &group.targets, |_, one, other| one == other);
+    members.into_iter().chain(targets).collect()
+}
+
 /// Keys whose values differ, or that one of the maps lacks. Walks both once.
-fn differing<'m, K: Ord, V>(
-    before: &'m BTreeMap<K, V>,
-    now: &'m BTreeMap<K, V>,
+fn differing<'m, K: Ord + 'm, V: 'm, Map: IntoIterator<Item = (&'m K, &'m V)>>(
+    before: Map,
+    now: Map,
     is_same: impl Fn(&K, &V, &V) -> bool,
 ) -> Vec<&'m K> {
-    let (mut before, mut now) = (before.iter().peekable(), now.iter().peekable());
+    let (mut before, mut now) = (before.into_iter().peekable(), now.into_iter().peekable());
     let mut found = Vec::new();
     loop {
         let order = match (before.peek(), now.peek()) {
@@ -236,6 +243,7 @@ pub(crate) fn lay_over(
     (group.members, group.targets) = (former.members, former.targets);
     former.fencing_tokens.append(&mut group.fencing_tokens);
     group.fencing_tokens = former.fencing_tokens;
+    let mut changes = Vec::new();
     for (field, value) in fields.range(MEMBER_FIELD_PREFIX.to_owned()..) {
         let Some(id) = field.strip_prefix(MEMBER_FIELD_PREFIX) else { break };
         let found: MemberField = match serde_json::from_slice(value) {
@@ -254,17 +262,12 @@ pub(crate) fn lay_over(
             Some(target) => group.targets.insert(id.to_owned(), target),
             None => group.targets.remove(id),
         };
-        match found.member {
-            Some(member) => {
-                member.check(id)?;
-                let member = member.into_member(group, settings);
-                group.members.insert(id.to_owned(), member);
-            }
-            None => {
-                group.members.remove(id);
-            }
+        if let Some(member) = &found.member {
+            member.check(id)?;
         }
+        changes.push((id.to_owned(), found.member.map(|member| member.into_member(group, settings))));
     }
+    group.members.apply(changes);
     if checksum != Some(overlay.checksum()) {
         return refuse(format!(
             "fields {GROUP_FIELD}, {MEMBER_FIELD_PREFIX}* and aggregate were not written one after the other: {GROUP_FIELD} says {checksum:?}, found are {:?}",
@@ -286,20 +289,20 @@ pub fn catch_up<'w>(
     live: impl Iterator<Item = &'w String>,
 ) -> Option<Group> {
     let now = &known.group;
-    if former.store_revision == now.store_revision {
-        for id in live {
-            if let (Some(of), Some(now)) = (former.members.get_mut(id), now.members.get(id)) {
-                of.live.clone_from(&now.live);
-            }
+    for id in live {
+        if let (Some(of), Some(now)) = (former.members.get_mut(id), now.members.get(id)) {
+            of.live.clone_from(&now.live);
         }
+    }
+    if former.store_revision == now.store_revision {
         former.updated_at = now.updated_at;
         return Some(former);
     }
     let overlay = known.overlay.as_ref().filter(|it| it.aggregate_revision <= former.store_revision)?;
     let Group { mut members, mut targets, mut fencing_tokens, store_revision, .. } = former;
     let written = overlay.members.iter().filter(|(_, revision)| **revision > store_revision);
-    for id in written.map(|(id, _)| id).chain(live) {
-        copy_one(&mut members, &now.members, id);
+    members.apply(written.clone().map(|(id, _)| (id.clone(), now.members.get(id).cloned())));
+    for (id, _) in written {
         copy_one(&mut targets, &now.targets, id);
     }
     for shard in &overlay.tokens {

@@ -33,8 +33,14 @@ fn slot(live_revision: u64) -> String {
     format!("write:{}", live_revision % REMEMBERED_WRITES)
 }
 
+/// Whether a record has any such field.
+#[must_use]
+pub fn are_in(fields: &RawFields) -> bool {
+    fields.keys().any(|name| name.starts_with("write:"))
+}
+
 /// Every such field.
-pub(crate) fn slots() -> impl Iterator<Item = String> {
+pub fn slots() -> impl Iterator<Item = String> {
     (0..REMEMBERED_WRITES).map(slot)
 }
 

@@ -1,23 +1,26 @@
 //! Sets of shards of one stream.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use rsc_protocol::ShardRef;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smallvec::SmallVec;
 
 /// Runs of shards that people are told of before the rest is counted.
 const MOST_NAMED: usize = 12;
 
 /// A set of shard indexes, ordered; in JSON `[{"shardIndex": 0}, …]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ShardSet(BTreeSet<u32>);
+pub struct ShardSet(
+    /// Ascending, each once. A heartbeat makes a dozen sets of a few shards: those need no allocation.
+    SmallVec<[u32; 12]>,
+);
 
 impl ShardSet {
     /// The empty set.
     #[must_use]
     pub const fn new() -> Self {
-        ShardSet(BTreeSet::new())
+        ShardSet(SmallVec::new_const())
     }
 
     /// Whether the set names no shard.
@@ -35,17 +38,17 @@ impl ShardSet {
     /// Whether `shard` is in the set.
     #[must_use]
     pub fn contains(&self, shard: u32) -> bool {
-        self.0.contains(&shard)
+        self.0.binary_search(&shard).is_ok()
     }
 
     /// Adds a shard; `true` if it was not there.
     pub fn insert(&mut self, shard: u32) -> bool {
-        self.0.insert(shard)
+        self.0.binary_search(&shard).map_err(|at| self.0.insert(at, shard)).is_err()
     }
 
     /// Removes a shard; `true` if it was there.
     pub fn remove(&mut self, shard: u32) -> bool {
-        self.0.remove(&shard)
+        self.0.binary_search(&shard).map(|at| self.0.remove(at)).is_ok()
     }
 
     /// The shards in ascending order.
@@ -56,12 +59,18 @@ impl ShardSet {
     /// The shards of `self` that are not in `other`.
     #[must_use]
     pub fn minus(&self, other: &ShardSet) -> ShardSet {
-        self.0.difference(&other.0).copied().collect()
+        ShardSet(self.iter().filter(|shard| !other.contains(*shard)).collect())
     }
 
     /// Adds every shard of `shards`.
     pub fn extend(&mut self, shards: impl IntoIterator<Item = u32>) {
+        let last = self.len().saturating_sub(1);
         self.0.extend(shards);
+        if !self.0[last..].is_sorted_by(|one, next| one < next) {
+            // This sort merges what is in order already.
+            self.0.sort();
+            self.0.dedup();
+        }
     }
 
     /// For people: `shard 4`, `shards 0-3, 7`, and where they are many how many more.
@@ -114,7 +123,9 @@ impl fmt::Display for ShardSet {
 
 impl FromIterator<u32> for ShardSet {
     fn from_iter<I: IntoIterator<Item = u32>>(shards: I) -> Self {
-        ShardSet(shards.into_iter().collect())
+        let mut set = ShardSet::new();
+        set.extend(shards);
+        set
     }
 }
 
@@ -166,7 +177,34 @@ impl<'de> Deserialize<'de> for ShardSet {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::collection::vec;
+
     use super::ShardSet;
+
+    proptest::proptest! {
+        #[test]
+        fn it_does_what_a_set_does(steps in vec((0..4, 0..20_u32, vec(0..20_u32, 0..9)), 0..30)) {
+            let (mut set, mut model) = (ShardSet::new(), BTreeSet::new());
+            for (step, one, some) in steps {
+                match step {
+                    0 => assert_eq!(set.insert(one), model.insert(one)),
+                    1 => assert_eq!(set.remove(one), model.remove(&one)),
+                    2 => {
+                        model.extend(&some);
+                        set.extend(some);
+                    }
+                    _ => {
+                        model.retain(|shard| !some.contains(shard));
+                        set = set.minus(&some.into_iter().collect());
+                    }
+                }
+                assert!(set.iter().eq(model.iter().copied()));
+                assert_eq!(set.contains(one), model.contains(&one));
+            }
+        }
+    }
 
     #[test]
     fn shards_are_named_in_runs_and_counted_beyond_some() {

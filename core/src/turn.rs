@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::group::Group;
 use crate::member::{Member, Termination};
+use crate::members::Ids;
 use crate::settings::Settings;
 use crate::shards::ShardSet;
 use crate::warnings::{Sign, WarningKind};
@@ -199,9 +200,11 @@ pub(crate) struct Turn<'c> {
     pub(crate) structural: bool,
     pub(crate) version_moved: bool,
     pub(crate) membership_changed: bool,
+    /// Every command is a heartbeat.
+    pub(crate) only_heartbeats: bool,
     /// The former targets of members that come back in this turn.
     pub(crate) returning: BTreeMap<String, ShardSet>,
-    pub(crate) touched: BTreeSet<String>,
+    pub(crate) touched: Ids,
     pub(crate) removed: Vec<String>,
     pub(crate) transitions: Vec<Transition>,
     /// Members that have answered again without what they were granted: the history has told it before.
@@ -221,8 +224,9 @@ impl<'c> Turn<'c> {
             structural: false,
             version_moved: false,
             membership_changed: false,
+            only_heartbeats: false,
             returning: BTreeMap::new(),
-            touched: BTreeSet::new(),
+            touched: Ids::default(),
             removed: Vec::new(),
             transitions: Vec::new(),
             still_unread: BTreeSet::new(),
@@ -259,6 +263,11 @@ impl<'c> Turn<'c> {
         self.context.quiet_until.is_some_and(|until| self.now < until)
     }
 
+    /// Whether nothing has changed of targets, and of members but those that are `touched`: the others need not be looked through.
+    pub(crate) fn is_local(&self) -> bool {
+        self.is_quiet() && self.only_heartbeats && !self.membership_changed
+    }
+
     pub(crate) fn member(&self, id: &str) -> Option<&Member> {
         self.group.members.get(id)
     }
@@ -266,7 +275,9 @@ impl<'c> Turn<'c> {
     /// A member to change its live part only.
     pub(crate) fn touch(&mut self, id: &str) -> Option<&mut Member> {
         let member = self.group.members.get_mut(id)?;
-        self.touched.insert(id.to_owned());
+        if !self.touched.contains(id) {
+            self.touched.insert(id.to_owned());
+        }
         Some(member)
     }
 
@@ -284,7 +295,7 @@ impl<'c> Turn<'c> {
             } else {
                 member.holds(shard)
             };
-            other != id && holds
+            holds && other != id
         })
     }
 

@@ -8,6 +8,7 @@ use rsc_protocol::Timestamp;
 
 use crate::group::Group;
 use crate::handover;
+use crate::members::with_targets;
 use crate::migration::Migration;
 use crate::shards::ShardSet;
 
@@ -82,7 +83,7 @@ impl Group {
                     Some(holder) => holder.replace(id),
                     None => beyond.insert(shard, id),
                 };
-                if let Some(other) = other.filter(|other| other != id) {
+                if let Some(other) = other.filter(|other| !std::ptr::eq(*other, id.as_str())) {
                     findings.require(false, "one-holder", || format!("shard {shard}: {other} and {id}"));
                 }
             }
@@ -159,7 +160,7 @@ impl Group {
     }
 
     fn validate_members(&self, findings: &mut Findings) {
-        for (id, member) in &self.members {
+        for (id, member, target) in with_targets(self.members.iter(), &self.targets) {
             let live = &member.live;
             findings.require(
                 live.confirmed_member_epoch <= live.member_epoch && live.member_epoch <= self.group_epoch,
@@ -181,7 +182,7 @@ impl Group {
             findings.require(member.is_live() || member.holds_nothing(), "terminal-holds-nothing", || {
                 format!("{id} is no member any more and holds shards: {}", listed(member.holding().iter()))
             });
-            let beyond = member.is_live() && handover::holds_beyond_target(member, self.targets.get(id));
+            let beyond = member.is_live() && handover::holds_beyond_target(member, target);
             findings.require(
                 beyond == member.rebalance_deadline_at.is_some(),
                 "drain-clock",

@@ -4,12 +4,14 @@
 //! and recorded with it; to its member it is an answer that was long on its way.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
 use crate::decide::Answer;
 use crate::group::Group;
 use crate::handover::{self, View};
+use crate::members::Ids;
 use crate::settings::Settings;
 use crate::shards::ShardSet;
 use crate::turn::Turn;
@@ -19,7 +21,7 @@ use crate::{correction, membership, view};
 #[derive(Clone, Debug)]
 pub struct Held {
     /// What was asked, without the progress that is recorded.
-    pub request: Box<HeartbeatRequest>,
+    pub request: Arc<HeartbeatRequest>,
     /// Its time is over: the next turn answers it whatever the view is.
     is_due: bool,
     /// The member's last heartbeat was this one as long as it is of this instant.
@@ -53,7 +55,7 @@ impl Held {
         };
         let recorded_at = group.members.get(&request.member_id)?.live.last_heartbeat_at;
         let request = HeartbeatRequest { shard_progress: Vec::new(), ..request.clone() };
-        Some(Held { request: Box::new(request), is_due: false, recorded_at, shown })
+        Some(Held { request: Arc::new(request), is_due: false, recorded_at, shown })
     }
 }
 
@@ -129,11 +131,7 @@ pub fn longest_wait_ms(settings: &Settings) -> u64 {
 
 /// Answers those whose time is over or whose view has changed. `renewed` are the members of which this turn has applied a
 /// newer heartbeat.
-pub(crate) fn answer(
-    turn: &mut Turn<'_>,
-    waiting: &Waiting,
-    renewed: &BTreeSet<&str>,
-) -> Vec<HeartbeatResponse> {
+pub(crate) fn answer(turn: &mut Turn<'_>, waiting: &Waiting, renewed: &Ids<&str>) -> Vec<HeartbeatResponse> {
     let may_differ = turn.structural || turn.group.store_revision != waiting.revision;
     let concerned: Vec<&Held> = if may_differ {
         waiting.held.values().collect()
@@ -144,7 +142,7 @@ pub(crate) fn answer(
         let concerned: BTreeSet<&str> = restless.chain(renewed.iter().copied()).collect();
         concerned.into_iter().filter_map(|id| waiting.held.get(id)).collect()
     };
-    let is_renewed = |held: &Held| renewed.contains(held.request.member_id.as_str());
+    let is_renewed = |held: &Held| renewed.contains(&held.request.member_id.as_str());
     concerned.into_iter().filter_map(|held| look(turn, held, is_renewed(held))).collect()
 }
 

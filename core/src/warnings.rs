@@ -3,8 +3,6 @@
 //! A decision names [`Sign`]s and records nothing of them: one refused heartbeat is the ordinary end of a membership. [`Suspicions`] counts
 //! them in an actor's memory. What goes on becomes a [`Warning`] in the record, so that every coordinator tells of it. No rule reads one.
 
-use std::collections::BTreeMap;
-
 use rsc_protocol::{HeartbeatRequest, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +12,10 @@ use crate::settings::{Settings, millis};
 use crate::shards::ShardSet;
 use crate::turn::{Transition, Turn};
 
-/// Warnings in one record, at most: names are whatever a sender invents.
-pub const MOST_WARNINGS: usize = 16;
+/// Warnings of one kind in one record, at most: names are whatever a sender invents.
+pub const MOST_WARNINGS: usize = 6;
+/// Shards that one of them names, at most: each write of the group carries them.
+const MOST_SHARDS: usize = 64;
 /// Parties whose signs are counted, at most.
 const MOST_SUSPICIONS: usize = 256;
 /// Members that a sentence names as the other readers.
@@ -31,6 +31,10 @@ pub enum WarningKind {
     FencedAgain,
     /// Processes with one member id take each other's place.
     DuplicateId,
+    /// It reports shards with epoch 0 each time, where reports do not count.
+    KeepsJoining,
+    /// It is fenced by the rebalance timeout, comes back, and is fenced so again.
+    NeverDrains,
 }
 
 /// Something that a consumer has done again and again.
@@ -41,11 +45,17 @@ pub struct Warning {
     pub kind: WarningKind,
     /// Who.
     pub member_id: String,
+    /// It has done so under other ids, too.
+    #[serde(default)]
+    pub has_other_ids: bool,
     /// The process that did it last, if it says which.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_id: Option<String>,
     /// What it reported, of the shards that are read.
     pub shards: ShardSet,
+    /// How many more it reported.
+    #[serde(default)]
+    pub more_shards: usize,
     /// The first time.
     pub since: Timestamp,
     /// The last time that is on record.
@@ -62,25 +72,69 @@ pub struct Sign {
     epoch: Option<i64>,
 }
 
-/// For how long after the last sign it counts as going on, in milliseconds. Coming back and being fenced takes some heartbeats.
-fn lifetime(settings: &Settings) -> i64 {
-    millis(settings.member_lease_ttl_ms.max(settings.heartbeat_interval_ms.saturating_mul(4)))
-}
-
 impl Warning {
+    /// For how long after the last sign it counts as going on, in milliseconds. Coming back and being fenced takes some heartbeats.
+    fn lifetime(&self, settings: &Settings) -> i64 {
+        let lease = settings.member_lease_ttl_ms.max(settings.heartbeat_interval_ms.saturating_mul(4));
+        millis(match self.kind {
+            WarningKind::NeverDrains => lease.saturating_mul(2).saturating_add(settings.rebalance_timeout_ms),
+            _ => lease,
+        })
+    }
+
     /// When it is dropped unless it happens again.
     pub(crate) fn end(&self, settings: &Settings) -> Timestamp {
-        self.last.plus(lifetime(settings))
+        self.last.plus(self.lifetime(settings))
     }
 
     fn is_like(&self, other: &Warning) -> bool {
-        self.kind == other.kind && self.member_id == other.member_id
+        // Who takes a new id after each fence is known by its process, or by what it does not let go of.
+        let is_renamed = || {
+            (self.instance_id.is_some()
+                && self.instance_id == other.instance_id
+                && self.shards.iter().any(|it| other.shards.contains(it)))
+                || (!self.shards.is_empty() && self.shards == other.shards)
+        };
+        self.kind == other.kind
+            && (self.member_id == other.member_id || (self.kind == WarningKind::FencedAgain && is_renamed()))
+    }
+
+    fn has_room(&self, recorded: &[Warning]) -> bool {
+        recorded.iter().filter(|other| other.kind == self.kind).count() < MOST_WARNINGS
+    }
+
+    /// Whether these signs are to be recorded now.
+    fn is_due(&self, group: &Group, settings: &Settings) -> bool {
+        if let Some(recorded) = group.warnings.iter().find(|recorded| recorded.is_like(self)) {
+            // However often it happens, it costs a few writes in a lease.
+            return self.last.since(recorded.last) >= self.lifetime(settings) / 4;
+        }
+        // Less than that a lost answer, or one restart, explains.
+        let persists =
+            self.times >= 3 && self.last.since(self.since) >= millis(settings.heartbeat_interval_ms);
+        self.has_room(&group.warnings)
+            && match self.kind {
+                WarningKind::FencedAgain | WarningKind::NeverDrains => {
+                    self.times >= 2 + u64::from(self.has_other_ids)
+                }
+                // Who hears no answer may read until its lease is over, and so long its shards are held.
+                WarningKind::Zombie => {
+                    persists && !group.holds.iter().any(|hold| hold.member_id == self.member_id)
+                }
+                WarningKind::DuplicateId | WarningKind::KeepsJoining => persists,
+            }
     }
 
     fn add(&mut self, later: Warning) {
         let times = self.times.saturating_add(later.times);
-        *self =
-            Warning { since: self.since.min(later.since), last: self.last.max(later.last), times, ..later };
+        let has_other_ids = self.has_other_ids || later.has_other_ids || self.member_id != later.member_id;
+        *self = Warning {
+            since: self.since.min(later.since),
+            last: self.last.max(later.last),
+            times,
+            has_other_ids,
+            ..later
+        };
     }
 
     /// For people: who does what, what it means for `group`, and what helps.
@@ -90,16 +144,29 @@ impl Warning {
         let instance =
             self.instance_id.as_ref().map(|it| format!(" (instance id {it:?})")).unwrap_or_default();
         let remedy = format!("Neither waiting nor evicting it helps: end its process{instance}");
-        let shards =
-            if self.shards.is_empty() { "shards that there are not".to_owned() } else { self.shards.named() };
+        let shards = match self.more_shards {
+            _ if self.shards.is_empty() => "shards that there are not".to_owned(),
+            0 => self.shards.named(),
+            more => format!("{}, and {more} above these", self.shards.named()),
+        };
+        let other_ids = if self.has_other_ids { ", under this id and others" } else { "" };
         match self.kind {
+            WarningKind::KeepsJoining => format!(
+                "member {id:?} joins with every heartbeat (memberEpoch 0), {times} times from {since} to {last}, instead of sending the epoch \
+                 that it was given: what it reports does not count. It reports that it reads {shards}{}. {remedy}, and mend its client",
+                self.other_readers(group)
+            ),
+            WarningKind::NeverDrains => format!(
+                "member {id:?} was fenced {times} times from {since} to {last} because it did not give shards back in time: whenever it comes \
+                 back it gets shards again, and the wait may begin anew. Look what its handlers hang in, or end its process{instance}"
+            ),
             WarningKind::Zombie => format!(
                 "a process of {id:?} is no member any more and does not stop: it was told so {times} times from {since} to {last}, and \
                  still reports that it reads {shards}{}. {remedy}",
                 self.other_readers(group)
             ),
             WarningKind::FencedAgain => format!(
-                "member {id:?} was fenced {times} times since {since}, last at {last}: it comes back each time and reports again that it \
+                "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}: it comes back each time and reports again that it \
                  reads shards that are not its own. It may be reading {shards}{}. {remedy}. If it stops, others read its shards when its \
                  last lease is over",
                 self.other_readers(group)
@@ -132,8 +199,8 @@ impl Warning {
 /// The signs that one actor has seen lately.
 #[derive(Debug, Default)]
 pub struct Suspicions {
-    /// `times`: those that have not been handed on.
-    seen: BTreeMap<(WarningKind, String, Option<i64>), Warning>,
+    /// Oldest first, with a zombie's epoch. `times`: those that have not been handed on.
+    seen: Vec<(Option<i64>, Warning)>,
     due: Vec<Warning>,
 }
 
@@ -141,26 +208,27 @@ impl Suspicions {
     /// Counts the signs of a decision that has left `group`.
     pub fn count(&mut self, signs: Vec<Sign>, group: &Group, settings: &Settings) {
         let Some(now) = signs.first().map(|sign| sign.once.last) else { return };
-        self.seen.retain(|_, seen| seen.end(settings) > now);
+        self.seen.retain(|(_, seen)| seen.end(settings) > now);
         for Sign { once, epoch } in signs {
-            let party = (once.kind, once.member_id.clone(), epoch);
-            if self.seen.len() >= MOST_SUSPICIONS && !self.seen.contains_key(&party) {
-                continue;
-            }
-            let seen = self.seen.entry(party).or_insert_with(|| Warning { times: 0, ..once.clone() });
-            seen.add(once);
-            let is_due = match group.warnings.iter().find(|recorded| recorded.is_like(seen)) {
-                // However often it happens, it costs a few writes in a lease.
-                Some(recorded) => now.since(recorded.last) >= lifetime(settings) / 4,
-                None if group.warnings.len() >= MOST_WARNINGS => false,
-                None if seen.kind == WarningKind::FencedAgain => seen.times >= 2,
-                // Less than that a lost answer, or one restart, explains.
-                None => seen.times >= 3 && now.since(seen.since) >= millis(settings.heartbeat_interval_ms),
+            let known =
+                self.seen.iter().position(|(_, seen)| seen.is_like(&once)).map(|at| self.seen.remove(at));
+            let mut seen = match known {
+                Some((of, mut seen)) if of == epoch => {
+                    seen.add(once);
+                    seen
+                }
+                _ => once,
             };
-            if is_due {
+            if seen.is_due(group, settings) {
                 self.due.push(seen.clone());
                 seen.times = 0;
             }
+            if self.seen.len() >= MOST_SUSPICIONS {
+                // Strangers can only pass for zombies: they push out nobody else.
+                self.seen
+                    .remove(self.seen.iter().position(|(_, it)| it.kind == WarningKind::Zombie).unwrap_or(0));
+            }
+            self.seen.push((epoch, seen));
         }
     }
 
@@ -176,12 +244,37 @@ pub(crate) fn sign(turn: &mut Turn<'_>, kind: WarningKind, request: &HeartbeatRe
     let shards: ShardSet =
         ownership::claims(request).iter().filter(|shard| read_set.contains(*shard)).collect();
     let epoch = (kind == WarningKind::Zombie).then_some(request.member_epoch);
-    if epoch.is_some() && shards.is_empty() {
+    if shards.is_empty() && matches!(kind, WarningKind::Zombie | WarningKind::KeepsJoining) {
         return;
     }
-    let (member_id, instance_id) = (request.member_id.clone(), request.instance_id.clone());
-    let once = Warning { kind, member_id, instance_id, shards, since: turn.now, last: turn.now, times: 1 };
+    let more_shards = shards.len().saturating_sub(MOST_SHARDS);
+    let shards = shards.iter().take(MOST_SHARDS).collect();
+    let once = Warning {
+        instance_id: request.instance_id.clone(),
+        shards,
+        more_shards,
+        ..once(turn, kind, &request.member_id)
+    };
     turn.signs.push(Sign { once, epoch });
+}
+
+/// Notes that a member is fenced by the rebalance timeout.
+pub(crate) fn sign_of_timeout(turn: &mut Turn<'_>, id: &str) {
+    turn.signs.push(Sign { once: once(turn, WarningKind::NeverDrains, id), epoch: None });
+}
+
+fn once(turn: &Turn<'_>, kind: WarningKind, id: &str) -> Warning {
+    Warning {
+        kind,
+        member_id: id.to_owned(),
+        has_other_ids: false,
+        instance_id: turn.member(id).and_then(|member| member.instance_id.clone()),
+        shards: ShardSet::new(),
+        more_shards: 0,
+        since: turn.now,
+        last: turn.now,
+        times: 1,
+    }
 }
 
 /// Records warnings; the history tells of each when it begins. No epoch and no version moves.
@@ -190,7 +283,7 @@ pub(crate) fn record(turn: &mut Turn<'_>, warnings: &[Warning]) {
         let recorded = &mut turn.group.warnings;
         if let Some(known) = recorded.iter_mut().find(|known| known.is_like(warning)) {
             known.add(warning.clone());
-        } else if recorded.len() < MOST_WARNINGS {
+        } else if warning.has_room(recorded) {
             recorded.push(warning.clone());
             let (member_id, message) = (warning.member_id.clone(), warning.message(&turn.group));
             turn.note(Transition::Warning { member_id, kind: warning.kind, message });

@@ -137,7 +137,7 @@ impl Write {
         };
         let changed = changed.iter().map(|member| (MEMBER_FIELD_PREFIX, member));
         let live = self.live.iter().map(|member| (LIVE_FIELD_PREFIX, member));
-        changed.chain(live).map(|(prefix, (id, json))| (format!("{prefix}{id}").into(), json.as_str().into()))
+        changed.chain(live).map(|(prefix, (id, json))| ([prefix, id].concat().into(), json.as_str().into()))
     }
 
     /// Does to `fields`, whose stamp is `before`, what a store does with this write. For models of one.

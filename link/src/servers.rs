@@ -178,7 +178,8 @@ impl Servers {
         match self {
             Servers::One(node) => node.link(lane, key).command(command, deadline).await,
             Servers::Cluster(cluster) => {
-                let answers = cluster.pipeline(lane, key, std::slice::from_ref(command), deadline).await?;
+                let answers =
+                    Box::pin(cluster.pipeline(lane, key, std::slice::from_ref(command), deadline)).await?;
                 first(answers)
             }
         }

@@ -35,7 +35,7 @@ impl Keys {
     }
 
     fn of_group(&self, group: &GroupKey, what: &str) -> String {
-        format!("{}:{{{}}}:{what}", self.prefix, group.joined())
+        [&self.prefix, ":{", group.stream_prefix(), ":", group.consumer_group(), "}:", what].concat()
     }
 
     /// The hash that is the group's one truth.

@@ -165,7 +165,7 @@ impl Coordinator {
             .then_some(Command::LostWrites { observed_metadata_version: self.seen_version });
         let beats = jobs.iter().map(|job| Command::Heartbeat {
             path_member_id: job.request.member_id.clone(),
-            request: Box::new((*job.request).clone()),
+            request: (*job.request).clone().into(),
         });
         let evictions = self.evictions.iter().map(|id| Command::Evict { member_id: id.clone() });
         let mut commands: Vec<Command> = loss.into_iter().chain(evictions).chain(beats).collect();

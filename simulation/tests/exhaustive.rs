@@ -276,10 +276,8 @@ impl Model for World {
         match step {
             Step::Decide(side) => {
                 let request = state.sides[side].request.take()?;
-                let command = Command::Heartbeat {
-                    path_member_id: request.member_id.clone(),
-                    request: Box::new(request),
-                };
+                let command =
+                    Command::Heartbeat { path_member_id: request.member_id.clone(), request: request.into() };
                 self.turn(&mut state, command, Some(side));
             }
             Step::Receive(side) => {

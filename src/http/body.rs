@@ -112,7 +112,7 @@ fn check_headers(request: &HttpRequest, limit: usize) -> Result<(), ApiError> {
     }
     let kinds = headers.get_all(CONTENT_TYPE);
     for kind in kinds {
-        if !kind.to_str().is_ok_and(is_json) {
+        if kind != "application/json" && !kind.to_str().is_ok_and(is_json) {
             return Err(ApiError::new(
                 ErrorCode::UnsupportedMediaType,
                 "the body is not declared as JSON: send Content-Type: application/json",

@@ -42,16 +42,19 @@ pub(super) async fn heartbeat(
 pub(super) fn is_one(request: &ServiceRequest) -> bool {
     *request.method() == Method::POST
         && request.uri().query().is_none()
-        && is_path_of_one(request.uri().path())
+        && segments(request.uri().path()).is_some()
 }
 
-fn is_path_of_one(path: &str) -> bool {
-    const ANY: &str = "*";
-    const SEGMENTS: [&str; 10] =
-        ["", "coord", "v1", "streams", ANY, "groups", ANY, "members", ANY, "heartbeat"];
-    let mut segments = path.split('/');
-    SEGMENTS.iter().all(|wanted| segments.next().is_some_and(|it| it == *wanted || *wanted == ANY))
-        && segments.next().is_none()
+/// Stream, group and member in the path of a heartbeat.
+fn segments(path: &str) -> Option<[&str; 3]> {
+    fn name_behind<'p>(before: &str, path: &'p str) -> Option<(&'p str, &'p str)> {
+        let rest = path.strip_prefix(before)?;
+        rest.split_at_checked(rest.bytes().position(|byte| byte == b'/')?)
+    }
+    let (stream, rest) = name_behind("/coord/v1/streams/", path)?;
+    let (group, rest) = name_behind("/groups/", rest)?;
+    let (member, rest) = name_behind("/members/", rest)?;
+    (rest == "/heartbeat").then_some([stream, group, member])
 }
 
 /// What its route does with a heartbeat, without the route.
@@ -59,7 +62,8 @@ pub(super) async fn answer_directly(
     mut request: ServiceRequest,
     state: Data<ServerState>,
 ) -> ServiceResponse {
-    let answer = match read(&mut request, &state).await {
+    // On the heap, and gone when the waiting begins.
+    let answer = match Box::pin(read(&mut request, &state)).await {
         Err(error) => Err(error),
         Ok((path, body)) => {
             if may_wait(&body) {
@@ -78,7 +82,7 @@ async fn read(
     state: &Data<ServerState>,
 ) -> Result<(MemberPath, HeartbeatRequest), ApiError> {
     access::admit(Access::Member, request, state).await.map_err(|refused| refused.error)?;
-    let path = names::member(request.uri().path())?;
+    let path = names::member_of(segments(request.uri().path()).unwrap_or_default())?;
     let payload = request.take_payload();
     Ok((path, body::read(request.request(), payload, state).await?))
 }

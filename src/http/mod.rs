@@ -53,7 +53,7 @@ use std::time::Instant;
 
 use actix_web::body::BoxBody;
 use actix_web::dev::{ServiceFactory, ServiceRequest, ServiceResponse};
-use actix_web::http::header::{CACHE_CONTROL, HeaderValue};
+use actix_web::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use actix_web::middleware::from_fn;
 use actix_web::web::Data;
 use actix_web::{App, Error, HttpResponse};
@@ -109,5 +109,13 @@ pub(crate) fn application(
 
 /// A JSON answer that no cache keeps.
 fn answer(mut builder: actix_web::HttpResponseBuilder, body: &impl Serialize) -> HttpResponse {
-    builder.insert_header((CACHE_CONTROL, HeaderValue::from_static("no-store"))).json(body)
+    // Room for the answer to a heartbeat.
+    let mut json = Vec::with_capacity(640);
+    if let Err(error) = serde_json::to_writer(&mut json, body) {
+        return HttpResponse::from_error(error);
+    }
+    builder
+        .insert_header((CACHE_CONTROL, const { HeaderValue::from_static("no-store") }))
+        .insert_header((CONTENT_TYPE, const { HeaderValue::from_static("application/json") }))
+        .body(json)
 }

@@ -104,9 +104,14 @@ fn group(path: &str) -> Result<GroupKey, ApiError> {
 }
 
 /// The names in the path of a heartbeat.
-pub(super) fn member(path: &str) -> Result<MemberPath, ApiError> {
-    let group = group(path)?;
-    let member_id = decode("memberId", below_streams(path, 4))?;
+fn member(path: &str) -> Result<MemberPath, ApiError> {
+    member_of([0, 2, 4].map(|index| below_streams(path, index)))
+}
+
+/// The same of the three segments as they were sent.
+pub(super) fn member_of([stream, group, member]: [&str; 3]) -> Result<MemberPath, ApiError> {
+    let group = GroupKey::new(decode("streamPrefix", stream)?, decode("consumerGroup", group)?)?;
+    let member_id = decode("memberId", member)?;
     check_member_id(&member_id)?;
     Ok(MemberPath { group, member_id })
 }
@@ -141,6 +146,9 @@ fn below_streams(path: &str, index: usize) -> &str {
 
 /// Decodes one segment; `field` names it in the refusal.
 fn decode(field: &str, segment: &str) -> Result<String, ApiError> {
+    if !segment.as_bytes().contains(&b'%') {
+        return Ok(segment.to_owned());
+    }
     let mut sequences = segment.split('%');
     let mut at = sequences.next().map_or(0, str::len);
     for sequence in sequences {

@@ -119,8 +119,12 @@ impl Observed {
         if let Some(value) = header_value(&self.request_id) {
             answer.headers_mut().insert(X_REQUEST_ID, value);
         }
-        security_headers::add(&mut answer);
-        if is_terminating(&answer) {
+        let state = answer.request().app_data::<Data<ServerState>>();
+        let (is_https, is_terminating) =
+            state.map_or((false, false), |state| (state.is_https, state.coordinator.is_terminating()));
+        let may_be_shown = route != routes::HEARTBEAT || answer.status() != StatusCode::OK;
+        security_headers::add(answer.headers_mut(), is_https, may_be_shown);
+        if is_terminating {
             // Sends clients that keep their connection to another instance.
             answer.response_mut().head_mut().set_connection_type(ConnectionType::Close);
         }
@@ -206,11 +210,6 @@ impl Observed {
 
 fn shortened(path: &str) -> &str {
     path.char_indices().nth(LONGEST_LOGGED_PATH).map_or(path, |(end, _)| &path[..end])
-}
-
-fn is_terminating(answer: &ServiceResponse) -> bool {
-    let state = answer.request().app_data::<Data<ServerState>>();
-    state.is_some_and(|state| state.coordinator.is_terminating())
 }
 
 fn is_mutation(method: &Method) -> bool {

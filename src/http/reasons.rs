@@ -31,6 +31,9 @@ pub(super) struct ReasonRow<'a> {
     /// Since when it is so, where that is on record.
     #[serde(skip_serializing_if = "Option::is_none")]
     since: Option<Timestamp>,
+    /// Of `DRAINING`: records in flight in these shards, if the member has said so of each.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    in_flight: Option<u64>,
     /// The same for people.
     message: String,
 }
@@ -63,6 +66,10 @@ pub(super) enum Reason {
     Zombie,
     /// Processes with one member id take each other's place; also where the group is stable.
     DuplicateId,
+    /// A member reports shards with epoch 0 each time: nothing else is told of it.
+    KeepsJoining,
+    /// A member is fenced by the rebalance timeout again and again.
+    NeverDrains,
 }
 
 /// Everything that a group waits for. A group with live members that is not stable has at least one.
@@ -79,9 +86,12 @@ pub(super) fn of<'a>(look: &'a Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a
     rows.extend(heartbeats(look, view));
     rows.extend(not_confirmed(look));
     rows.extend(no_member(group, view));
-    let is_fenced_again =
-        |id: &str| group.warnings.iter().any(|it| it.kind == WarningKind::FencedAgain && it.member_id == id);
-    rows.retain(|row| !row.member_id.is_some_and(is_fenced_again));
+    let no_wait_ends = |id: &str| {
+        group.warnings.iter().any(|it| {
+            matches!(it.kind, WarningKind::FencedAgain | WarningKind::KeepsJoining) && it.member_id == id
+        })
+    };
+    rows.retain(|row| !row.member_id.is_some_and(no_wait_ends));
     rows.splice(0..0, warnings(group));
     let told = rows.iter().filter(|row| row.silent_since.is_some() || row.reason == Reason::FencedAgain);
     let told: BTreeSet<&str> = told.filter_map(|row| row.member_id).collect();
@@ -91,6 +101,7 @@ pub(super) fn of<'a>(look: &'a Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a
 
 fn blocked<'a>(why: &str) -> ReasonRow<'a> {
     ReasonRow {
+        in_flight: None,
         reason: Reason::Blocked,
         member_id: None,
         shard_indexes: Vec::new(),
@@ -103,10 +114,13 @@ fn blocked<'a>(why: &str) -> ReasonRow<'a> {
 
 fn warnings(group: &Group) -> impl Iterator<Item = ReasonRow<'_>> {
     group.warnings.iter().map(|warning| ReasonRow {
+        in_flight: None,
         reason: match warning.kind {
             WarningKind::Zombie => Reason::Zombie,
             WarningKind::FencedAgain => Reason::FencedAgain,
             WarningKind::DuplicateId => Reason::DuplicateId,
+            WarningKind::KeepsJoining => Reason::KeepsJoining,
+            WarningKind::NeverDrains => Reason::NeverDrains,
         },
         member_id: Some(&warning.member_id),
         shard_indexes: warning.shards.iter().collect(),
@@ -120,6 +134,7 @@ fn warnings(group: &Group) -> impl Iterator<Item = ReasonRow<'_>> {
 fn correction(group: &Group) -> Option<ReasonRow<'_>> {
     let round = group.metadata_correction.as_ref()?;
     Some(ReasonRow {
+        in_flight: None,
         reason: Reason::Correction,
         member_id: None,
         shard_indexes: Vec::new(),
@@ -137,6 +152,7 @@ fn correction(group: &Group) -> Option<ReasonRow<'_>> {
 fn grants_wait(look: &Look) -> Option<ReasonRow<'_>> {
     let until = look.group.grants_from.filter(|until| *until > look.read_at)?;
     Some(ReasonRow {
+        in_flight: None,
         reason: Reason::GrantsWait,
         member_id: None,
         shard_indexes: Vec::new(),
@@ -167,6 +183,7 @@ fn draining<'a>(look: &Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
             None => "in flight: unknown".to_owned(),
         };
         ReasonRow {
+            in_flight,
             reason: Reason::Draining,
             member_id: Some(member_id),
             message: format!(
@@ -204,6 +221,7 @@ fn holds<'a>(look: &'a Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     }
     let row =
         |((member_id, end), (cause, shards)): ((&'a str, Timestamp), (HoldCause, ShardSet))| ReasonRow {
+            in_flight: None,
             reason: Reason::Hold,
             member_id: Some(member_id),
             message: format!(
@@ -238,6 +256,7 @@ fn heartbeats<'a>(look: &Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     let row = |(member_id, shards): (&'a str, ShardSet)| {
         let end = wait_end(&look.group, member_id, looked_at(look));
         ReasonRow {
+            in_flight: None,
             reason: Reason::Heartbeat,
             member_id: Some(member_id),
             message: format!(
@@ -264,6 +283,7 @@ fn not_confirmed(look: &Look) -> Vec<ReasonRow<'_>> {
             let since = member.unread.map(|unread| unread.since);
             let lease = member.live.member_lease_expires_at.since(member.live.last_heartbeat_at).max(0);
             rows.push(ReasonRow {
+                in_flight: None,
                 reason: Reason::NotConfirmed,
                 member_id: Some(member_id),
                 message: format!(
@@ -285,6 +305,7 @@ fn no_member<'a>(group: &Group, view: &Assignments<'a>) -> Option<ReasonRow<'a>>
     let unowned = view.unowned_shards.iter().filter(|row| row.target_member_id.is_none());
     let shards: ShardSet = unowned.map(|row| row.shard_index).collect();
     (!shards.is_empty()).then(|| ReasonRow {
+        in_flight: None,
         reason: Reason::NoMember,
         member_id: None,
         message: match group.live_members().next() {
@@ -306,6 +327,7 @@ fn silent<'a>(look: &'a Look, told: &BTreeSet<&str>) -> Vec<ReasonRow<'a>> {
     let row = |(member_id, member): (&'a String, &Member)| {
         let end = wait_end(&look.group, member_id, looked_at(look));
         Some(ReasonRow {
+            in_flight: None,
             reason: Reason::Silent,
             member_id: Some(member_id),
             message: end.silence_of(&format!("member {member_id:?}"), Then::Read)?,

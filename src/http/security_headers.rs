@@ -1,20 +1,21 @@
 //! Headers that keep browsers from doing more with an answer than it is meant for (protocol 8).
 
-use actix_web::dev::ServiceResponse;
 use actix_web::http::header::{
-    CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY, STRICT_TRANSPORT_SECURITY, X_CONTENT_TYPE_OPTIONS,
-    X_FRAME_OPTIONS,
+    CONTENT_SECURITY_POLICY, HeaderMap, HeaderValue, REFERRER_POLICY, STRICT_TRANSPORT_SECURITY,
+    X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
 };
-use actix_web::web::Data;
 
-use super::ServerState;
-
-/// Adds them. What an answer says itself (a page with scripts of its own) stays.
-pub(super) fn add<B>(answer: &mut ServiceResponse<B>) {
-    let is_https = answer.request().app_data::<Data<ServerState>>().is_some_and(|state| state.is_https);
-    let headers = answer.headers_mut();
+/// Adds them. What an answer says itself (a page with scripts of its own) stays. `may_be_shown`: a browser can be made to show it as a page;
+/// not so the answer to a JSON `POST` that was accepted, which no form and no link can send.
+pub(super) fn add(headers: &mut HeaderMap, is_https: bool, may_be_shown: bool) {
+    headers.insert(X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
+    if is_https {
+        headers.insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000"));
+    }
+    if !may_be_shown {
+        return;
+    }
     for (name, value) in [
-        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (X_FRAME_OPTIONS, "DENY"),
         (REFERRER_POLICY, "no-referrer"),
         (CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
@@ -22,8 +23,5 @@ pub(super) fn add<B>(answer: &mut ServiceResponse<B>) {
         if !headers.contains_key(&name) {
             headers.insert(name, HeaderValue::from_static(value));
         }
-    }
-    if is_https {
-        headers.insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000"));
     }
 }

@@ -322,6 +322,8 @@ fn of_who_is_fenced_again_and_again_no_end_is_told_but_who_else_reads_its_shards
     member(&mut group, "a").granted.insert(0, Grant { metadata_version: 1, left_out: false });
     let warning = Warning {
         kind: WarningKind::FencedAgain,
+        has_other_ids: false,
+        more_shards: 0,
         member_id: "a".to_owned(),
         instance_id: Some("i-1".to_owned()),
         since: NOW,
@@ -440,4 +442,17 @@ fn who_leaves_is_live_and_no_owner() {
     group.targets.clear();
     let said = assignments(&group)["reasons"].to_string();
     assert!(said.contains("every live member is leaving") && !said.contains("no live member"), "{said}");
+}
+
+#[test]
+fn what_is_in_flight_is_told_of_the_shards_of_each_reason() {
+    let mut group = group();
+    join(&mut group, "a", &[]);
+    // The second one was removed.
+    for (shard, in_flight) in [(1, 3), (99, 4)] {
+        let revoking = rsc_core::member::Revoking { state: rsc_protocol::RevokingState::Draining, in_flight };
+        member(&mut group, "a").revoking.insert(shard, revoking);
+    }
+    let rows = &assignments(&group)["reasons"];
+    assert_eq!([&rows[0]["inFlight"], &rows[1]["inFlight"]], [3, 4]);
 }

@@ -163,7 +163,9 @@ fn of_group(facts: &Facts) -> Vec<String> {
     // Putting out who comes back each time is no use.
     let members = || {
         let members = facts.members.members.iter();
-        members.filter(|member| assignments.fenced_again(&member.member_id).is_none())
+        members.filter(|member| {
+            !assignments.warnings().any(|row| row.reason != "ZOMBIE" && row.is_about(&member.member_id))
+        })
     };
     let late: Vec<&Member> = members().filter(|member| is_late(facts, member)).collect();
     let idle = members().filter(|member| member.idle_since(facts.members.now()).is_some());

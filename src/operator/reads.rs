@@ -238,12 +238,15 @@ fn member_table(screen: &Screen, members: &Members) -> Result<(), Failure> {
     for member in rows {
         let mut gives_back: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
         gives_back.extend(member.holding().iter().filter(|shard| !member.target_shards.contains(*shard)));
+        // Also what it was told to give back, and still reports as its own.
+        let mut reads = member.assigned_shards.minus(&member.unread_shards);
+        reads.extend(member.current_shards.iter());
         let is_live = member.is_live();
         sheet.row([
             field(&member.member_id),
             state(&member.state),
             plain(member.member_epoch),
-            plain(ranges(&member.assigned_shards.minus(&member.unread_shards))),
+            plain(ranges(&reads)),
             plain(ranges(&member.pending_shards)),
             plain(if is_live { ranges(&gives_back) } else { NOTHING.to_owned() }),
             plain(if is_live { span(member.lease_remaining_ms) } else { NOTHING.to_owned() }),

@@ -204,7 +204,7 @@ struct Unowned {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Reason {
     #[serde(default)]
-    reason: String,
+    pub(super) reason: String,
     #[serde(default)]
     member_id: Option<String>,
     #[serde(default)]
@@ -215,7 +215,10 @@ pub(super) struct Reason {
 impl Reason {
     /// Whether it is about a consumer that does not do as it is told: no wait ends that.
     pub(super) fn is_warning(&self) -> bool {
-        matches!(self.reason.as_str(), "FENCED_AGAIN" | "ZOMBIE" | "DUPLICATE_ID")
+        matches!(
+            self.reason.as_str(),
+            "FENCED_AGAIN" | "ZOMBIE" | "DUPLICATE_ID" | "KEEPS_JOINING" | "NEVER_DRAINS"
+        )
     }
 
     pub(super) fn is_about(&self, member: &str) -> bool {

@@ -1,6 +1,9 @@
 //! The metrics that the crate's documentation lists, counted in one place for both stores.
 
-use metrics::counter;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use metrics::{Counter, Histogram, counter, histogram};
 use rsc_core::WriteKind;
 
 use crate::types::{AtOnce, Conflict, Entered, Outcome, StoreError};
@@ -88,8 +91,11 @@ pub(crate) fn wrote(operation: Operation, outcome: &Outcome) {
 
 /// Counts a write without a critical section of its own. One that was declined comes again within one.
 pub(crate) fn wrote_at_once(outcome: &AtOnce) {
+    static APPLIED: LazyLock<Counter> = LazyLock::new(
+        || counter!("rsc_store_commit_total", "operation" => "at_once", "outcome" => "applied"),
+    );
     let outcome = match outcome {
-        AtOnce::Applied { .. } => "applied",
+        AtOnce::Applied { .. } => return APPLIED.increment(1),
         AtOnce::Declined => "declined",
         AtOnce::Unknown(_) => "unknown",
         AtOnce::NotApplied(_) => "not_applied",
@@ -110,4 +116,14 @@ pub(crate) fn history_failed() {
 /// Counts a script call that was sent again with the script's text.
 pub(crate) fn script_resent(command: &'static str) {
     counter!("rsc_store_script_resent_total", "command" => command).increment(1);
+}
+
+/// Records how long a script took. The series of nearly every turn is looked up once.
+pub(crate) fn ran(script: &'static str, took: Duration) {
+    static AT_ONCE: LazyLock<Histogram> =
+        LazyLock::new(|| histogram!("rsc_store_command_seconds", "command" => "at_once"));
+    match script {
+        "at_once" => AT_ONCE.record(took),
+        _ => histogram!("rsc_store_command_seconds", "command" => script).record(took),
+    }
 }

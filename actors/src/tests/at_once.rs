@@ -102,3 +102,48 @@ fn after_an_attempt_in_vain_there_is_none_for_a_while() {
         assert_eq!(ttl("PTTL", &[]), -1, "the critical section has taken the TTL off");
     });
 }
+
+/// The actor has a thread of its own, and all the time it needs to start with the first one alone.
+#[test]
+fn what_a_thread_brings_at_the_same_time_is_one_turn_also_if_the_first_caller_goes_away() {
+    in_system(async {
+        let server = RedisServer::start();
+        let store = TestStore::that_renews_at_once(server.store());
+        let coordinator = start(patient("a"), &store);
+        coordinator.watch_this_thread();
+        let mut member = settled_member(&coordinator).await;
+        let pause = || std::thread::sleep(std::time::Duration::from_millis(20));
+        let mut sizes = Vec::new();
+        // An actor that has just ended a turn looks into its inbox by itself.
+        while sizes.last() != Some(&Some(4)) {
+            assert!(sizes.len() < 10, "{sizes:?}");
+            for _ in 0..3 {
+                pause();
+                futures_util::FutureExt::now_or_never(member.beat(&coordinator, &orders()));
+            }
+            member.beat_ok(&coordinator, &orders()).await;
+            sizes.push(coordinator.actor(&orders()).await.unwrap().last_batch_size);
+        }
+    });
+}
+
+#[test]
+fn leases_that_another_instance_renews_in_a_small_group_are_taken_in_without_loading_it() {
+    in_system(async {
+        super::metrics::record();
+        let server = RedisServer::start();
+        let both = ["a", "b"].map(|name| start(patient(name), &server.store()));
+        let mut member = settled_member(&both[0]).await;
+        let taken_in = || super::metrics::counter("rsc_store_enter_total outcome=changed");
+        let before = taken_in();
+        for coordinator in both.iter().cycle().take(14) {
+            member.beat_ok(coordinator, &orders()).await;
+        }
+        assert!(taken_in() >= before + 10, "{}", taken_in() - before);
+        let key = rsc_protocol::keys::Keys::default().metadata(&orders());
+        let tells = || server.run::<Vec<String>>(redis::cmd("HKEYS").arg(&key)).concat().contains("write:");
+        assert!(tells());
+        Member::new("m2").beat_ok(&start(patient("c"), &server.store()), &orders()).await;
+        assert!(!tells(), "who works alone cleans up with the next change");
+    });
+}

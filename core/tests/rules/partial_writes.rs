@@ -118,7 +118,7 @@ fn protocol_2_a_member_that_joins_or_goes_is_laid_over_the_aggregate() {
     bench.send(beat.owned(&shards));
     bench.pass(LEASE);
     bench.turn(&[Command::Tick]);
-    let left: Vec<_> = bench.group().members.into_keys().collect();
+    let left: Vec<_> = bench.group().members.keys().cloned().collect();
     assert_eq!(left, ["d"], "the others were forgotten");
 }
 

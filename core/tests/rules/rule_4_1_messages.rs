@@ -33,7 +33,7 @@ fn rule_4_1_2_another_protocol_version_is_told_so_before_anything_else() {
     for version in [0, 2, -1] {
         let mut request = bench.request("p").epoch(-7);
         request.protocol_version = version;
-        let command = Command::Heartbeat { path_member_id: "q".to_owned(), request: Box::new(request) };
+        let command = Command::Heartbeat { path_member_id: "q".to_owned(), request: request.into() };
         let replies = bench.turn(&[command]);
         let Reply::Heartbeat(answer) = &replies[0] else { panic!("{replies:?}") };
         assert_eq!(answer.status, Status::UnsupportedProtocol);
@@ -47,7 +47,7 @@ fn rule_4_1_2_a_member_id_that_differs_from_the_path_is_an_invalid_request() {
     let (mut bench, mut p) = one_settled();
     for path in ["q", "P", "p "] {
         let request = p.request(&mut bench, true);
-        let command = Command::Heartbeat { path_member_id: path.to_owned(), request: Box::new(request) };
+        let command = Command::Heartbeat { path_member_id: path.to_owned(), request: request.into() };
         let replies = bench.turn(&[command]);
         let Reply::Heartbeat(answer) = &replies[0] else { panic!("{replies:?}") };
         assert_eq!(answer.status, Status::InvalidRequest);

@@ -292,7 +292,7 @@ fn rule_4_1_a_steady_heartbeat_writes_leases_only_and_moves_nothing_else() {
     assert_eq!(after.store_revision, before.store_revision);
     // Nothing but the live fields and the hash's time has moved.
     after.updated_at = before.updated_at;
-    for (id, member) in &mut after.members {
+    for (id, member) in after.members.iter_mut() {
         assert_eq!(member.live.last_heartbeat_at, bench.now);
         member.live = before.members[id].live.clone();
     }

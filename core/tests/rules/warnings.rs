@@ -3,7 +3,7 @@
 use rsc_core::Command;
 use rsc_core::warnings::{MOST_WARNINGS, Suspicions, WarningKind};
 
-use crate::support::{Bench, Client, LEASE, settle};
+use crate::support::{Bench, Client, LEASE, REBALANCE, settle};
 
 /// What an actor does after a turn.
 fn follow_up(bench: &mut Bench, suspicions: &mut Suspicions) {
@@ -17,6 +17,8 @@ fn follow_up(bench: &mut Bench, suspicions: &mut Suspicions) {
 fn evicted(bench: &mut Bench, client: &mut Client) {
     settle(bench, &mut [client]);
     bench.turn(&[Command::Evict { member_id: client.id.clone() }]);
+    bench.pass(LEASE);
+    bench.tick();
 }
 
 fn ignores(bench: &mut Bench, suspicions: &mut Suspicions, client: &mut Client, times: usize, pause: i64) {
@@ -80,13 +82,69 @@ fn a_superseded_process_that_keeps_joining_is_a_duplicate_and_one_restart_is_not
 
 #[test]
 fn invented_names_fill_neither_the_record_nor_redis_with_writes() {
-    let (mut bench, mut suspicions) = (Bench::new(4), Suspicions::default());
+    let (mut bench, mut suspicions) = (Bench::new(1_000), Suspicions::default());
     for _ in 0..3 {
         bench.pass(2_000);
         for number in 0..100 {
-            let mut stranger = Client { epoch: 1, owned: vec![0], ..Client::old(&format!("s{number}")) };
+            let mut stranger =
+                Client { epoch: 1, owned: (0..1_000).collect(), ..Client::old(&format!("s{number}")) };
             ignores(&mut bench, &mut suspicions, &mut stranger, 1, 0);
         }
     }
     assert_eq!((bench.group().warnings.len(), bench.mark()), (MOST_WARNINGS, MOST_WARNINGS));
+    assert!(bench.fields["aggregate"].len() < 10_000);
+    assert!(bench.group().response().warnings[0].contains("shards 0-63, and 936 above these"));
+}
+
+#[test]
+fn who_reports_shards_with_epoch_0_each_time_is_named_for_that() {
+    let (mut bench, mut suspicions) = (Bench::new(4), Suspicions::default());
+    ignores(&mut bench, &mut suspicions, &mut Client::new("unanswered", "u-1"), 4, 3_000);
+    assert_eq!(bench.group().warnings, []);
+    ignores(&mut bench, &mut suspicions, &mut Client { owned: vec![0], ..Client::new("m", "m-1") }, 4, 3_000);
+    assert_eq!(bench.group().warnings[0].kind, WarningKind::KeepsJoining);
+}
+
+#[test]
+fn who_takes_a_new_id_after_each_fence_is_known_by_its_shards() {
+    let (mut bench, mut suspicions) = (Bench::new(4), Suspicions::default());
+    settle(&mut bench, &mut [&mut Client::new("good", "g-1")]);
+    for id in ["bad0", "bad1", "bad2"] {
+        assert_eq!(bench.group().warnings, []);
+        let mut bad = Client::old(id);
+        bad.beat(&mut bench);
+        bad.owned = vec![0, 1];
+        ignores(&mut bench, &mut suspicions, &mut bad, 1, 1_000);
+    }
+    let said = bench.group().response().warnings.concat();
+    assert!(
+        said.contains("\"bad2\" was fenced 3 times") && said.contains("under this id and others"),
+        "{said}"
+    );
+}
+
+#[test]
+fn who_runs_into_the_rebalance_timeout_twice_in_a_row_is_named() {
+    let (mut bench, mut suspicions) = (Bench::new(4), Suspicions::default());
+    let mut client = Client::new("m", "m-1");
+    for before in 0..2 {
+        (client.epoch, client.owned) = (0, Vec::new());
+        settle(&mut bench, &mut [&mut client]);
+        client.epoch = -1;
+        ignores(&mut bench, &mut suspicions, &mut client, 7, REBALANCE / 6);
+        assert_eq!(bench.group().warnings.len(), before);
+    }
+    assert_eq!(bench.group().warnings[0].kind, WarningKind::NeverDrains);
+}
+
+#[test]
+fn who_only_hears_no_answers_is_not_blamed() {
+    let (mut bench, mut suspicions) = (Bench::new(4), Suspicions::default());
+    let mut client = Client::new("m", "m-1");
+    settle(&mut bench, &mut [&mut client]);
+    bench.turn(&[Command::Evict { member_id: client.id.clone() }]);
+    ignores(&mut bench, &mut suspicions, &mut client, 4, 3_000);
+    assert_eq!(bench.group().warnings, [], "it may read until its lease is over");
+    ignores(&mut bench, &mut suspicions, &mut Client::old("joiner"), 6, 3_000);
+    assert_eq!(bench.group().warnings, [], "each join looks like another process");
 }

@@ -147,6 +147,15 @@ impl Bench {
         let loaded = load(&self.key, &fields, &self.settings).expect("what we wrote partially loads");
         let decision = decide(&loaded, commands, &context);
         assert_eq!(decision.group, expected.group, "the record is another one after partial writes");
+        if self.last.as_ref().is_some_and(|last| last.group == loaded.group) {
+            context.quiet_until = loaded.group.quiet_until(&self.settings);
+            let spared = decide(&loaded, commands, &context);
+            assert_eq!(
+                (&spared.group, &spared.write, &spared.replies),
+                (&decision.group, &decision.write, &decision.replies),
+                "who is not looked at in a quiet group makes no difference"
+            );
+        }
         if let Some(write) = &decision.write {
             write.apply(&mut fields, &loaded.stamp, &format!("write-{}", self.turns));
             let stored = load(&self.key, &fields, &self.settings).expect("what we wrote partially loads");
@@ -242,7 +251,7 @@ impl Bench {
 }
 
 pub fn heartbeat(request: HeartbeatRequest) -> Command {
-    Command::Heartbeat { path_member_id: request.member_id.clone(), request: Box::new(request) }
+    Command::Heartbeat { path_member_id: request.member_id.clone(), request: request.into() }
 }
 
 /// Builders on a request.

@@ -42,7 +42,7 @@ impl Job {
         match self {
             Job::Heartbeat { request, .. } => Command::Heartbeat {
                 path_member_id: request.member_id.clone(),
-                request: Box::new((**request).clone()),
+                request: (**request).clone().into(),
             },
             Job::Migrate { id, step, .. } => {
                 Command::Migrate { resharding_id: id.clone(), step: (**step).clone() }

@@ -216,7 +216,7 @@ export class GroupPage {
         fact("Written", ago(summary.updatedAt)),
         actor ? fact("Actor", h("span", { title: `revision ${actor.revision}, ${actor.turns} turns, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` }, `${actor.state.toLowerCase().replaceAll("_", " ")}, mailbox ${count(actor.mailboxDepth)}, ${plural(actor.restarts, "restart")}${actor.lastTurnMs === null ? "" : `, last turn ${count(actor.lastTurnMs)} ms`}`)) : null,
         actor?.redisTimeBehindMs ? fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the record`) : null,
-        actor && actor.running && !actor.inService && !assignments?.servedElsewhere ? fact("Out of service", "nobody is expired for one lease") : null) : null);
+        actor && actor.running && !actor.inService && !assignments?.servedElsewhere ? fact("This instance", "has just begun, or was interrupted: it expires nobody for one lease") : null) : null);
   }
 
   /** Once a second. */

@@ -64,7 +64,7 @@ export class Members {
       h("span", { class: "member" }, chip(this.tags, member.id), h("span", { class: "name" }, member.id), member.name && member.name !== member.id ? h("small", {}, member.name) : null),
       [badge(member.state, member.live ? (member.draining.length ? "busy" : "good") : "off"), member.termination ? h("small", {}, ENDINGS[member.termination] || member.termination) : null],
       member.live ? this.bar(member) : h("small", {}, "over ", member.endedAt === null ? "" : ago(member.endedAt)),
-      [h("span", { class: "number", title: member.reads.join(", ") }, count(member.reads.length)), member.live && member.target.length !== member.reads.length ? h("small", { title: "shards of its target" }, ` of ${count(member.target.length)}`) : null, member.reads.length ? h("small", { class: "ranges" }, ranges(member.reads, 4)) : null,
+      [h("span", { class: "number", title: member.reads.join(", ") }, plural(member.reads.length, "shard")), member.live && member.target.length !== member.reads.length ? h("small", { title: "shards of its target" }, ` of ${count(member.target.length)}`) : null, member.reads.length ? h("small", { class: "ranges" }, ranges(member.reads, 4)) : null,
         member.unread.length ? h("small", { class: "alarm-text" }, `granted ${ranges(member.unread, 4)}, not reading yet`, member.unreadSince === null ? "" : [", for ", h("span", { "data-since": member.unreadSince }, duration(storeNow() - member.unreadSince))]) : null],
       member.draining.length ? h("span", { class: "alarm-text" },
         plural(member.draining.length, "shard"), h("small", {}, ranges(member.draining, 4)),

@@ -19,8 +19,10 @@ const WORDS = {
   FENCED_AGAIN: "fenced again and again",
   ZOMBIE: "fenced, and still reads",
   DUPLICATE_ID: "one id, several processes",
+  KEEPS_JOINING: "joins with every heartbeat",
+  NEVER_DRAINS: "never gives back",
 };
-const KINDS = { DRAINING: "busy", HOLD: "busy", CORRECTION: "busy", FENCED_AGAIN: "bad", ZOMBIE: "bad", DUPLICATE_ID: "bad" };
+const KINDS = { DRAINING: "busy", HOLD: "busy", CORRECTION: "busy", FENCED_AGAIN: "bad", ZOMBIE: "bad", DUPLICATE_ID: "bad", KEEPS_JOINING: "bad", NEVER_DRAINS: "bad" };
 
 const SOONER = "end its process with SIGKILL; SIGTERM lets it finish first.";
 
@@ -62,13 +64,13 @@ export class Reasons {
     if (row.reason === "DRAINING" && member) {
       const since = member.drainsSince;
       numbers.push(
-        fact("shards", ranges(row.shardIndexes)),
-        fact("in flight", amount(member.inFlight, { why: "the member has not reported that it gives them back" })),
+        shardsOf(row),
+        fact("in flight", amount(row.inFlight ?? null, { why: "the member has not reported that it gives them back" })),
         fact("for", since === null ? "unknown" : h("span", { "data-since": since }, duration(storeNow() - since))),
         row.silentSince ? silence(row) : fact("fenced in", countdown(member.fencedAt, "any moment")),
         fact("free in at most", countdown(millis(row.until), "any moment")));
     } else {
-      if (row.shardIndexes?.length) numbers.push(fact("shards", ranges(row.shardIndexes)));
+      if (row.shardIndexes?.length) numbers.push(shardsOf(row));
       if (row.silentSince) numbers.push(silence(row));
       else if (row.since) numbers.push(fact("for", h("span", { "data-since": millis(row.since) }, duration(storeNow() - millis(row.since)))));
       if (row.until) numbers.push(fact("at most", countdown(millis(row.until), "any moment")));
@@ -94,3 +96,6 @@ function fact(name, value) {
   return h("div", {}, h("dt", {}, name), h("dd", {}, value));
 }
 
+function shardsOf({ shardIndexes }) {
+  return fact(shardIndexes.length === 1 ? "shard" : "shards", ranges(shardIndexes));
+}

@@ -73,20 +73,18 @@ pub(super) async fn commit_at_once(
     if !write.is_none_or(Write::renews_leases) {
         return AtOnce::Declined;
     }
-    let mut arguments = Vec::with_capacity(5 + write.map_or(0, |write| 8 + 2 * write.live.len()));
-    arguments.extend(stamp_texts(expected));
-    arguments.extend([times.start(), times.end()].map(|time| time.as_millis().to_string()));
-    let mut stamp = expected.clone();
-    if let Some(write) = write {
-        let change = Change::of(expected, write);
-        arguments
-            .extend(change.set.into_iter().flat_map(|(name, text)| [name.into_owned(), text.into_owned()]));
-        stamp = change.stamp;
-    }
+    let change = write.map(|write| Change::of(expected, write));
+    let (stamp, times) =
+        (stamp_texts(expected), [times.start(), times.end()].map(|time| time.as_millis().to_string()));
+    let set = change.as_ref().map_or(&[][..], |change| &change.set);
+    let fields = set.iter().flat_map(|(name, text)| [name.as_ref(), text.as_ref()]);
+    let arguments: Vec<&str> = stamp.iter().chain(&times).map(String::as_str).chain(fields).collect();
     let keys = [store.keys.metadata(group), store.keys.mutex(group), store.keys.tombstone(group)];
     let answer = store.run(&SCRIPTS.at_once, &keys.each_ref().map(String::as_str), &arguments).await;
     let outcome = match answer.map(reply::at_once) {
-        Ok(Ok(Some(now))) => AtOnce::Applied { stamp, now },
+        Ok(Ok(Some(now))) => {
+            AtOnce::Applied { stamp: change.map_or_else(|| expected.clone(), |it| it.stamp), now }
+        }
         Ok(Ok(None)) => AtOnce::Declined,
         Ok(Err(error)) | Err(Failure::Unknown(error)) => AtOnce::Unknown(error),
         Err(failure) => AtOnce::NotApplied(failure.into_error()),

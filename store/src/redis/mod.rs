@@ -142,13 +142,12 @@ impl RedisStore {
             tracing::debug!(script = script.name, "the server had forgotten a script");
             meter::script_resent(script.name);
             let command = script_call("EVAL", script.source, keys, arguments);
-            answer = self.servers.command(lane, key, &command, deadline).await;
+            answer = Box::pin(self.servers.command(lane, key, &command, deadline)).await;
         }
-        metrics::histogram!("rsc_store_command_seconds", "command" => script.name)
-            .record(started.elapsed().as_secs_f64());
+        meter::ran(script.name, started.elapsed());
         match answer {
             Err(Failure::Refused(refusal)) if start_check::is_about_rights(&refusal) => {
-                let named = self.name_missing_rights(refusal, script, keys).await;
+                let named = Box::pin(self.name_missing_rights(refusal, script, keys)).await;
                 Err(Failure::Refused(named.about(key)))
             }
             answer => answer.map_err(|failure| failure.about(key)),
@@ -235,8 +234,10 @@ fn no_index(error: StoreError, key: &str) -> StoreError {
 
 /// The command that runs a script, by its hash or its text.
 fn script_call<A: ToRedisArgs>(command: &str, script: &str, keys: &[&str], arguments: &[A]) -> Cmd {
-    let mut call = ::redis::cmd(command);
-    call.arg(script).arg(keys.len()).arg(keys).arg(arguments);
+    // Room for the usual: a name and a lease are some 300 bytes.
+    let count = 3 + keys.len() + arguments.len();
+    let mut call = Cmd::with_capacity(count, count * 160);
+    call.arg(command).arg(script).arg(keys.len()).arg(keys).arg(arguments);
     call
 }
 

@@ -108,10 +108,9 @@ pub(super) fn entered(value: Value, mutex: &str) -> Result<Entered, StoreError> 
 
 /// What *at once* answered: Redis time if it was written.
 pub(super) fn at_once(value: Value) -> Result<Option<Timestamp>, StoreError> {
-    let (kind, mut reply) = Reply::of(value, "")?;
-    match kind.as_str() {
-        "applied" => reply.now().map(Some),
-        "declined" => Ok(None),
+    match value {
+        Value::Int(now) => Ok(Some(Timestamp::from_millis(now))),
+        Value::Nil => Ok(None),
         _ => Err(unexpected("a script's answer is of no kind that it has")),
     }
 }

@@ -1,4 +1,4 @@
-//! The scripts that do the work on the server, one file each under `src/scripts/`, each with `common.lua`
+//! The scripts that do the work on the server, one file each under `src/scripts/`, each but `at_once.lua` with `common.lua`
 //! in front of it; those that look into shards have `proof.lua` in between.
 
 use std::sync::LazyLock;
@@ -96,7 +96,7 @@ macro_rules! script {
 pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
     enter: script!("enter"),
     commit: script!("commit"),
-    at_once: script!("at_once"),
+    at_once: Script::new("at_once", include_str!("../scripts/at_once.lua")),
     create: script!("create"),
     delete: script!("delete"),
     read: script!("read"),

@@ -1,4 +1,4 @@
--- Put in front of every script (a Redis script cannot import another one).
+-- Put in front of every script but at_once.lua (a Redis script cannot import another one).
 --
 -- Two rules hold for all scripts that write. Whatever can be refused (a check, memory, permissions, a
 -- read-only server) is refused before or by the first write, so that an error reply always means that

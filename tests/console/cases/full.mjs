@@ -18,7 +18,7 @@ export default async function ({ page, url, ask, until }) {
   const recorded = async () => {
     await until("what was recorded last is there", async () => /what was recorded last/.test(await page.locator(".group-page").innerText()));
     assert.equal(await page.locator(".cells .cell").count(), 4);
-    assert.match((await page.locator(".members tbody tr").innerText()).replace(/\s+/g, " "), /worker-a.* as recorded last 4 0–3/);
+    assert.match((await page.locator(".members tbody tr").innerText()).replace(/\s+/g, " "), /worker-a.* as recorded last 4 shards 0–3/);
     await until("the history is there", async () => /worker-a joined/.test((await page.locator(".history").innerText()).replace(/\s+/g, " ")));
     assert.doesNotMatch(await page.locator(".group-page").innerText(), /any moment|no heartbeat|silent|not live/i);
   };
