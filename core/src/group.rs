@@ -13,7 +13,7 @@ use crate::members::{Members, with_targets};
 use crate::migration::Migration;
 use crate::settings::Settings;
 use crate::shards::ShardSet;
-use crate::warnings::Warning;
+use crate::warnings::{self, Warning};
 use crate::{correction, maintenance};
 
 /// The cache lease that a record without `maxRoutingCacheTtlMs` may have handed out: the protocol's default.
@@ -344,7 +344,7 @@ impl Group {
             metadata_sync_in_progress: self.metadata_correction.is_some(),
             error_code: None,
             message: None,
-            warnings: self.warnings.iter().map(|warning| warning.message(self)).collect(),
+            warnings: warnings::messages(self),
             created_at: self.created_at,
             updated_at: self.updated_at,
         }

@@ -6,7 +6,7 @@
 use rsc_protocol::{HeartbeatRequest, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::group::Group;
+use crate::group::{Group, Hold, HoldCause};
 use crate::ownership;
 use crate::settings::{Settings, millis};
 use crate::shards::ShardSet;
@@ -85,6 +85,19 @@ impl Warning {
     /// When it is dropped unless it happens again.
     pub(crate) fn end(&self, settings: &Settings) -> Timestamp {
         self.last.plus(self.lifetime(settings))
+    }
+
+    /// Whether such a hold is set anew for as long as this goes on: its end frees nothing.
+    #[must_use]
+    pub fn renews(&self, hold: &Hold) -> bool {
+        let is_its = hold.member_id == self.member_id;
+        match self.kind {
+            WarningKind::FencedAgain => {
+                is_its || (self.has_other_ids && hold.cause == HoldCause::OwnershipViolation)
+            }
+            WarningKind::DuplicateId | WarningKind::KeepsJoining => is_its,
+            WarningKind::Zombie | WarningKind::NeverDrains => false,
+        }
     }
 
     fn is_like(&self, other: &Warning) -> bool {
@@ -236,6 +249,18 @@ impl Suspicions {
     pub fn take_due(&mut self) -> Option<Vec<Warning>> {
         (!self.due.is_empty()).then(|| std::mem::take(&mut self.due))
     }
+}
+
+/// Everything about its consumers for which a group needs a person: its warnings, and who has been heard for a lease and does not read.
+pub(crate) fn messages(group: &Group) -> Vec<String> {
+    let idle = group.live_members().filter_map(|(id, member)| {
+        let since = member.unread?.since;
+        let is_idle = member.live.last_heartbeat_at.since(since) >= millis(member.live.member_lease_ttl_ms);
+        (is_idle && group.warnings.iter().all(|warning| warning.member_id != *id)).then(|| {
+            format!("member {id:?} sends heartbeats and does not read what it was granted, since {since}: look at that consumer")
+        })
+    });
+    group.warnings.iter().map(|warning| warning.message(group)).chain(idle.take(MOST_WARNINGS)).collect()
 }
 
 /// Notes what `request` is a sign of.

@@ -64,6 +64,9 @@ struct HoldRow<'a> {
     member_id: &'a str,
     cause: HoldCause,
     until: Timestamp,
+    /// It is set anew again and again, by a consumer that `reasons` names: `until` frees nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    renewed: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -206,7 +209,7 @@ impl<'a> View<'a> {
                 row(WaitsFor::Holder, Some(holder), wait_end(self.group, holder, self.looked).free_at)
             }
             (None, Some(hold)) => {
-                row(WaitsFor::Hold, Some(hold.member_id.as_str()), Some(self.group.hold_end(hold)))
+                row(WaitsFor::Hold, Some(hold.member_id.as_str()), free_at(self.group, hold))
             }
             _ => row(WaitsFor::Heartbeat, None, None),
         }
@@ -226,7 +229,7 @@ impl<'a> View<'a> {
                     (None, None) => WaitsFor::Member,
                     (Some(_), None) => WaitsFor::Heartbeat,
                 },
-                until: hold.map(|hold| self.group.hold_end(hold)),
+                until: hold.and_then(|hold| free_at(self.group, hold)),
             }
         })
         .collect()
@@ -282,13 +285,13 @@ fn rows_at(group: &Group, looked: LookedAt) -> Vec<AssignmentRow> {
     shards.extend(view.holders.keys().copied());
     let row = |shard_index| {
         let (target, holder) = (view.targets.get(&shard_index), view.holders.get(&shard_index));
-        let hold = view.holds.get(&shard_index).map(|hold| group.hold_end(hold));
+        let hold = view.holds.get(&shard_index).map(|hold| free_at(group, hold));
         let (state, until) = match (target, holder) {
             (_, Some(holder)) if target != Some(holder) => {
                 (ShardState::Draining, wait_end(group, holder, looked).free_at)
             }
             (_, Some(_)) => (ShardState::Owned, None),
-            (_, None) if hold.is_some() => (ShardState::Held, hold),
+            (_, None) if hold.is_some() => (ShardState::Held, hold.flatten()),
             (Some(_), None) => (ShardState::Pending, None),
             (None, None) => (ShardState::Unowned, None),
         };
@@ -315,7 +318,13 @@ fn hold_row<'a>(group: &Group, hold: &'a Hold) -> HoldRow<'a> {
         member_id: &hold.member_id,
         cause: hold.cause,
         until: group.hold_end(hold),
+        renewed: free_at(group, hold).is_none(),
     }
+}
+
+/// When a hold lets its shard go; `None`: not before a person has stopped its party.
+pub(super) fn free_at(group: &Group, hold: &Hold) -> Option<Timestamp> {
+    (!group.warnings.iter().any(|warning| warning.renews(hold))).then(|| group.hold_end(hold))
 }
 
 pub(super) fn looked_at(look: &Look) -> LookedAt {

@@ -9,7 +9,7 @@ use rsc_protocol::{Timestamp, counted};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::assignments::{Assignments, WaitsFor, looked_at, wait_end, why_blocked};
+use super::assignments::{Assignments, WaitsFor, free_at, looked_at, wait_end, why_blocked};
 use crate::wait_end::Then;
 
 /// One thing that the group waits for.
@@ -212,8 +212,7 @@ fn holds<'a>(look: &'a Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
         .collect();
     let mut of_members: BTreeMap<(&str, Timestamp), (HoldCause, ShardSet)> = BTreeMap::new();
     for hold in group.holds.iter().filter(|hold| waiting.contains(hold.shard_index)) {
-        let end = group.hold_end(hold);
-        if end > look.read_at {
+        if let Some(end) = free_at(group, hold).filter(|end| *end > look.read_at) {
             let (_, shards) =
                 of_members.entry((&hold.member_id, end)).or_insert((hold.cause, ShardSet::new()));
             shards.insert(hold.shard_index);

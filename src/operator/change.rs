@@ -283,14 +283,14 @@ async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> 
         (Plan::Done(_), Some(why)) => Plan::Done(format!(
             "member {id:?} would be fenced once more, or is FENCED already, and nothing would be changed: {why}"
         )),
-        (Plan::Done(what), None) => Plan::Done(what + &assignments.warnings_of(id, "; ").concat()),
+        (Plan::Done(what), None) => Plan::Done(what + &assignments.warnings_of(id)),
         (plan, _) => plan,
     })
 }
 
 pub(super) fn unknown_member(stream: &str, group: &str, id: &str, assignments: &Assignments) -> Failure {
     // A process may go on for longer than its member is remembered.
-    let warnings = escaped(&assignments.warnings_of(id, "; ").concat());
+    let warnings = escaped(&assignments.warnings_of(id));
     let see = command("members", &[stream, group], "");
     let message = format!("NOT_FOUND: group {stream}/{group} has no member {id:?}: see {see}{warnings}");
     Failure { code: Some(ErrorCode::NotFound), ..Failure::new(Exit::NotFound, message) }

@@ -225,7 +225,7 @@ fn of_shard(facts: &Facts, index: u32, row: &Shard<'_>) -> Vec<String> {
             lines.push(format!("- {}", warning.message));
         }
     }
-    for hold in holds().filter(|hold| facts.assignments.fenced_again(&hold.member_id).is_none()) {
+    for hold in holds().filter(|hold| !hold.renewed) {
         lines.push(format!(
             "- it is on hold for {:?} ({}) until {}: that one may still be reading",
             hold.member_id, hold.cause, hold.until
@@ -251,17 +251,17 @@ fn of_shard(facts: &Facts, index: u32, row: &Shard<'_>) -> Vec<String> {
 fn of_member(facts: &Facts, member: &Member) -> Vec<String> {
     let id = &member.member_id;
     let mut lines = vec![format!("member {id:?} of {}/{} is {}", facts.stream, facts.group, member.state)];
-    let fenced_again = facts.assignments.fenced_again(id);
-    lines.extend(facts.assignments.warnings_of(id, "- "));
+    for warning in facts.assignments.warnings() {
+        if warning.is_about(id) || warning.shard_indexes.iter().any(|it| member.target_shards.contains(*it)) {
+            lines.push(format!("- {}", warning.message));
+        }
+    }
     if !member.is_live() {
         let cause = member.termination.as_deref().map_or("is gone", gone);
         let at = member.terminated_at.map(|at| format!(", at {at}")).unwrap_or_default();
         lines.push(format!("- it {cause}{at}: it owns nothing, and may join again"));
-        if fenced_again.is_some() {
-            return lines;
-        }
         let mut held: BTreeMap<Timestamp, ShardSet> = BTreeMap::new();
-        for hold in facts.assignments.holds.iter().filter(|hold| hold.member_id == *id) {
+        for hold in facts.assignments.holds.iter().filter(|hold| hold.member_id == *id && !hold.renewed) {
             held.entry(hold.until).or_default().insert(hold.shard_index);
         }
         for (until, shards) in held {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use rsc_core::ShardSet;
+use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationResponse, MigrationsResponse, UnreadGroup};
 use rsc_protocol::{Timestamp, counted};
 use serde_json::{Value, json};
@@ -90,7 +91,23 @@ pub(super) async fn migrations(
         return screen.say("there was no migration");
     }
     sheet.print()?;
-    why_not_over(&all, &elsewhere).iter().try_for_each(|note| screen.say(note))
+    let warnings = warnings(client, all.iter().chain(&elsewhere)).await;
+    warnings.iter().chain(&why_not_over(&all, &elsewhere)).try_for_each(|note| screen.say(note))
+}
+
+/// Consumers that may hold running migrations up, a line each. Escaped. What cannot be read is left out.
+pub(super) async fn warnings(
+    client: &Client,
+    rows: impl IntoIterator<Item = &MigrationResponse>,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for row in rows.into_iter().filter(|row| !row.state.is_over() && !row.drain.is_empty()) {
+        let (stream, name) = (&row.stream_prefix, &row.consumer_group);
+        if let Ok(group) = client.fetch::<GroupResponse>(&monitored(stream, name, &[])).await {
+            lines.extend(group.warnings.iter().map(|it| escaped(&format!("warning: {stream}/{name}: {it}"))));
+        }
+    }
+    lines
 }
 
 /// The running ones of one group's migrations, as the other groups record them that they wait for: who reads for those is told
@@ -202,11 +219,13 @@ impl<'r> ToDo<'r> {
     }
 
     /// Whether the migrations come to their end, as far as that can be known.
-    pub(super) fn outlook(&self) -> &'static str {
+    pub(super) fn outlook(&self, has_warnings: bool) -> &'static str {
         if !(self.unread.is_empty() && self.others.is_empty()) {
             "it does not go on by itself"
         } else if !self.stalled.is_empty() {
             "nothing has moved for long: look at who has to read what is left"
+        } else if has_warnings {
+            "it may not go on by itself: a consumer does not do as it is told"
         } else if !self.foreign.is_empty() {
             "it goes on if readers that no coordinator knows do"
         } else if self.is_read {

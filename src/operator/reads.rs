@@ -51,6 +51,14 @@ pub(super) fn is_read(group: &GroupResponse) -> bool {
     group.healthy || group.metadata_version > 0
 }
 
+fn health(group: &GroupResponse) -> &'static str {
+    match (group.healthy, group.warnings.is_empty()) {
+        (false, _) => "no",
+        (true, false) => "warning",
+        (true, true) => "yes",
+    }
+}
+
 /// The state as it stands on the wire.
 pub(super) fn word(value: impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
@@ -80,7 +88,7 @@ pub(super) async fn groups(client: &Client, screen: &Screen) -> Result<(), Failu
             known(is_read.then_some(group.shard_count)),
             known(is_read.then_some(group.live_members)),
             group.active_migration.as_ref().map_or_else(|| plain(NOTHING), |_| state("running")),
-            state(if group.healthy { "yes" } else { "no" }),
+            state(health(group)),
         ]);
     }
     if sheet.is_empty() {
@@ -118,7 +126,7 @@ pub(super) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
     let title = escaped(&format!("{stream}/{name}"));
     let mut sheet = screen.table(&["GROUP", &title]).texts(&[(&title, 0)]);
     sheet.row([plain("state"), state(&assignments.state)]);
-    sheet.row([plain("healthy"), state(if group.healthy { "yes" } else { "no" })]);
+    sheet.row([plain("healthy"), state(health(&group))]);
     let total = assignments.shards().len();
     let shards = match total == assignments.shard_count as usize {
         true => format!("{total}, {owned} of them owned"),

@@ -16,7 +16,7 @@ use super::arguments::{ChangeArguments, Common};
 use super::change::confirm;
 use super::client::Client;
 use super::failure::{Exit, Failure};
-use super::migrations::{ToDo, has_yet_to_be_given_back, why_not_over, would_be_held_up};
+use super::migrations::{ToDo, has_yet_to_be_given_back, warnings, why_not_over, would_be_held_up};
 use super::plans;
 use super::screen::{Screen, escaped, field, plain, present, ranges, span};
 use super::table::wrapped;
@@ -236,6 +236,7 @@ impl Waiting<'_> {
         let mut answered = Instant::now();
         let mut progress = Progress::new();
         let mut rows = self.accepted.migrations.clone();
+        let mut warned = Vec::new();
         loop {
             match self.look().await {
                 Ok(found) => {
@@ -255,7 +256,8 @@ impl Waiting<'_> {
                         progress.end();
                         return Ok(());
                     }
-                    progress.show(&rows);
+                    warned = warnings(self.client, &rows).await;
+                    progress.show(&rows, &warned);
                 }
                 Err(failure) if failure.exit == Exit::Unreachable && answered.elapsed() < PATIENCE => {
                     progress.note(&failure.message);
@@ -268,7 +270,7 @@ impl Waiting<'_> {
             let left = self.arguments.timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
             if left.is_some_and(|left| left.is_zero()) {
                 progress.end();
-                return Err(self.stuck(&rows));
+                return Err(self.stuck(&rows, &warned));
             }
             tokio::time::sleep(left.map_or(INTERVAL, |left| left.min(INTERVAL))).await;
         }
@@ -284,13 +286,14 @@ impl Waiting<'_> {
         Ok(rows)
     }
 
-    fn stuck(&self, rows: &[MigrationResponse]) -> Failure {
+    fn stuck(&self, rows: &[MigrationResponse], warnings: &[String]) -> Failure {
         let mut lines = vec![format!(
             "migration {} is not over after {}; {}",
             self.accepted.resharding_id,
             humantime::format_duration(self.arguments.timeout.unwrap_or_default()),
-            ToDo::of(rows).outlook()
+            ToDo::of(rows).outlook(!warnings.is_empty())
         )];
+        lines.extend_from_slice(warnings);
         lines.extend(why_not_over(rows, &[]));
         Failure::failed(lines.join("\n"))
     }
@@ -326,10 +329,10 @@ impl Progress {
         Progress { bar, width: usize::from(width.unwrap_or(80)), said: Vec::new() }
     }
 
-    fn show(&mut self, rows: &[MigrationResponse]) {
+    fn show(&mut self, rows: &[MigrationResponse], warnings: &[String]) {
         // Every group's record tells of the same shards.
         let (done, all) = drained(rows);
-        let lines = why_not_over(rows, &[]);
+        let lines = [warnings, &why_not_over(rows, &[])].concat();
         let Some(bar) = &self.bar else {
             if self.said != lines {
                 let head = if all > 0 {

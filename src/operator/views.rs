@@ -165,6 +165,8 @@ pub(super) struct Hold {
     pub(super) member_id: String,
     pub(super) cause: String,
     pub(super) until: Timestamp,
+    #[serde(default)]
+    pub(super) renewed: bool,
 }
 
 #[derive(Deserialize)]
@@ -238,12 +240,9 @@ impl Assignments {
         self.reasons.iter().flatten().filter(|row| row.is_warning())
     }
 
-    /// Those about one member, each behind `before`.
-    pub(super) fn warnings_of(&self, member: &str, before: &str) -> Vec<String> {
-        self.warnings()
-            .filter(|row| row.is_about(member))
-            .map(|row| format!("{before}{}", row.message))
-            .collect()
+    /// Those about one member, to go behind a sentence.
+    pub(super) fn warnings_of(&self, member: &str) -> String {
+        self.warnings().filter(|row| row.is_about(member)).map(|row| format!("; {}", row.message)).collect()
     }
 }
 
@@ -323,7 +322,8 @@ impl Assignments {
             row.held_by = pending.held_by.as_deref();
         }
         for hold in &self.holds {
-            let row = shards.entry(hold.shard_index).or_default();
+            // A hold may outlast a shard that was removed.
+            let Some(row) = shards.get_mut(&hold.shard_index) else { continue };
             if row.holder.is_none() && row.held_by.is_none() {
                 row.held_by = Some(&hold.member_id);
             }

@@ -81,10 +81,7 @@ impl Alike<'_> {
             Some("HOLD") => format!(
                 "{:?} may still be reading {it}, and {it_is} held{}{}",
                 row.held_by.unwrap_or_default(),
-                row.until
-                    .filter(|_| row.held_by.is_none_or(|id| facts.assignments.fenced_again(id).is_none()))
-                    .map(|until| format!(" until {until}"))
-                    .unwrap_or_default(),
+                row.until.map(|until| format!(" until {until}")).unwrap_or_default(),
                 if row.target.is_none() {
                     format!("; nobody is there to read {it} after that: start a consumer")
                 } else {

@@ -29,6 +29,11 @@ async fn a_member_that_never_reads_what_it_was_granted_is_named_with_what_to_do_
         assert!(explained.contains(part), "{part} is missing in {explained}");
     }
     beat_idly(&mut lazy).await;
+    let groups = cli.run(&["groups"]).await.expect_success().stdout;
+    assert!(
+        groups.contains("warning: orders/g: member \"lazy\" sends heartbeats and does not read"),
+        "{groups}"
+    );
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
     let row: Vec<&str> =
         members.lines().find(|line| line.starts_with("lazy ")).unwrap().split_whitespace().collect();

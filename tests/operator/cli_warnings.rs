@@ -126,3 +126,30 @@ async fn who_takes_all_shards_away_is_warned_also_where_nobody_is_asked() {
         Cli::of(&daemon).run(&["scale", "orders", "0", "--reason", "over"]).await.expect_success().stderr;
     assert!(said.contains("publishing fails from now on"), "{said}");
 }
+
+#[tokio::test]
+async fn neither_a_hold_that_is_renewed_nor_a_migration_behind_it_is_promised_an_end() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(15_000, 60_000).short_caches().start();
+    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let stream = Stream::create(&api, "orders", 6, &["g"]).await;
+    for shard in 2..6 {
+        redis.command::<String>(&["XADD", &format!("orders:{shard}"), "*", "a", "b"]).await;
+    }
+    let [mut bad, mut good] = ["bad", "good"].map(|id| Member::simple(&api, stream.group(), id));
+    bad.beat().await;
+    cli.run(&["evict", "orders", "g", "bad", "--reason", "hangs"]).await.expect_success();
+    wait_until("waiting says who is in the way", async || {
+        good.beat().await;
+        beat_stubbornly(&mut bad).await;
+        let said =
+            cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "100ms"]).await.stderr;
+        said.contains("it may not go on by itself") && said.contains("member \"bad\" was fenced")
+    })
+    .await;
+    let said = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
+    assert!(said.contains("member \"bad\" was fenced"), "{said}");
+    let said = cli.run(&["assignments", "orders", "g"]).await.expect_success().stdout;
+    let without_time = said.lines().filter(|line| line.contains("HELD") && line.trim_end().ends_with('-'));
+    assert_eq!(without_time.count(), 6, "{said}");
+}

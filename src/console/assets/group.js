@@ -147,7 +147,7 @@ export class GroupPage {
     this.showHead(actor, assignments);
     this.map.update(this.model);
     this.reasons.update(assignments, this.model, undefined, summary.activeMigration && !this.model.isBlocked ? this.migrations.stalled : []);
-    this.members.update(this.model, {});
+    this.members.update(this.model, { reasons: assignments.reasons });
     replace(this.memberNote, leaseSummary(this.model));
     this.members.tick();
     const more = Promise.all([

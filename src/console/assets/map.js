@@ -236,6 +236,7 @@ export class ShardMap {
         row("May be read by", member(shard.holder)),
         row("Should be read by", member(shard.target)),
         shard.state === "DRAINING" ? [row("In flight", amount(shard.inFlight, { why: "the member has not reported that it gives this shard back" })), row("Drains for", shard.since === null ? "unknown" : duration(storeNow() - shard.since)), shard.silentSince === null ? row("Fenced in", countdown(shard.fencedAt, "any moment")) : row("No heartbeat for", duration(storeNow() - shard.silentSince)), row("Free in at most", countdown(shard.until, "any moment"))] : null,
+        shard.isRemoved ? row("Being removed", "producers are not told of it; it is read until it is empty") : null,
         shard.state === "HELD" ? [row("On hold for", member(shard.heldFor)), row("Because", CAUSES[shard.cause] || "it was fenced"), row("Free in", countdown(shard.until, "any moment"))] : null,
         shard.waitsFor ? row("It", WAITS[shard.waitsFor] || shard.waitsFor) : null));
   }
@@ -255,6 +256,7 @@ export function chip(tags, id) {
 function note(shard) {
   if (shard.state === "DRAINING") return `${shard.inFlight === null ? "?" : count(shard.inFlight)} in flight`;
   if (shard.state === "HELD") return shard.until === null ? "on hold" : `hold ${duration(Math.max(0, shard.until - storeNow()))}`;
+  if (shard.state === "OWNED" && shard.isRemoved) return "being removed";
   if (shard.state === "PENDING") return shard.waitsFor === "HOLD" ? "waits for hold" : "next heartbeat";
   if (shard.state === "UNOWNED") return "no member";
   return shard.reads ? "" : "granted";

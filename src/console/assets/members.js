@@ -29,7 +29,8 @@ export class Members {
     this.element = h("div", {}, this.body, this.pager);
   }
 
-  update(model, { lease }) {
+  update(model, { lease, reasons = [] }) {
+    this.claims = new Map(reasons.filter((row) => row.reason === "ZOMBIE" || row.reason === "FENCED_AGAIN").map((row) => [row.memberId, row.shardIndexes]));
     this.model = model;
     this.lease = lease;
     this.show();
@@ -44,7 +45,7 @@ export class Members {
     this.page = Math.min(this.page, pages - 1);
     const shown = found.slice(this.page * PAGE, (this.page + 1) * PAGE);
     this.search.hidden = this.model.members.length <= 8 && !this.filter;
-    const facts = JSON.stringify([this.page, pages, found.length, shown, this.model.members.length]);
+    const facts = JSON.stringify([this.page, pages, found.length, shown, this.model.members.length, [...this.claims]]);
     if (facts === this.facts) return;
     this.facts = facts;
     const columns = ["Member", "State", "Lease", "Reads", "Gives back", "Epoch", "Heard"];
@@ -63,8 +64,8 @@ export class Members {
     const cells = [
       h("span", { class: "member" }, chip(this.tags, member.id), h("span", { class: "name" }, member.id), member.name && member.name !== member.id ? h("small", {}, member.name) : null),
       [badge(member.state, member.live ? (member.draining.length ? "busy" : "good") : "off"), member.termination ? h("small", {}, ENDINGS[member.termination] || member.termination) : null],
-      member.live ? this.bar(member) : h("small", {}, "over ", member.endedAt === null ? "" : ago(member.endedAt)),
-      [h("span", { class: "number", title: member.reads.join(", ") }, plural(member.reads.length, "shard")), member.live && member.target.length !== member.reads.length ? h("small", { title: "shards of its target" }, ` of ${count(member.target.length)}`) : null, member.reads.length ? h("small", { class: "ranges" }, ranges(member.reads, 4)) : null,
+      member.live ? this.bar(member) : h("small", {}, "ended ", member.endedAt === null ? "" : ago(member.endedAt)),
+      !member.live && this.claims.has(member.id) ? h("span", { class: "alarm-text" }, `still reports ${ranges(this.claims.get(member.id), 4)}`) : [h("span", { class: "number", title: member.reads.join(", ") }, plural(member.reads.length, "shard")), member.live && member.target.length !== member.reads.length ? h("small", { title: "shards of its target" }, ` should read ${count(member.target.length)}`) : null, member.reads.length ? h("small", { class: "ranges" }, ranges(member.reads, 4)) : null,
         member.unread.length ? h("small", { class: "alarm-text" }, `granted ${ranges(member.unread, 4)}, not reading yet`, member.unreadSince === null ? "" : [", for ", h("span", { "data-since": member.unreadSince }, duration(storeNow() - member.unreadSince))]) : null],
       member.draining.length ? h("span", { class: "alarm-text" },
         plural(member.draining.length, "shard"), h("small", {}, ranges(member.draining, 4)),

@@ -86,11 +86,12 @@ export function groupModel(assignments, members) {
     if (one.state === "DRAINING") continue;
     const hold = holds.get(one.index);
     if (one.holder !== null) one.state = "OWNED";
-    else if (hold && millis(hold.until) > now) Object.assign(one, { state: "HELD", heldFor: hold.memberId, cause: hold.cause, until: millis(hold.until) });
+    else if (hold && millis(hold.until) > now) Object.assign(one, { state: "HELD", heldFor: hold.memberId, cause: hold.cause, until: hold.renewed ? null : millis(hold.until) });
     else if (one.target !== null) one.state = "PENDING";
   }
   // Nothing can be recorded: what was recorded last stands, and no time runs that it names.
   const isBlocked = Boolean(assignments.reasons?.some((row) => row.reason === "BLOCKED"));
+  for (const one of shards.values()) one.isRemoved = one.index >= assignments.shardCount;
   if (isBlocked) for (const one of shards.values()) Object.assign(one, { since: null, until: null, fencedAt: null, silentSince: null });
   const all = [...shards.values()].sort((a, b) => a.index - b.index);
   const counts = Object.fromEntries(Object.keys(STATES).map((state) => [state, 0]));

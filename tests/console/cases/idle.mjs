@@ -17,7 +17,7 @@ export default async function ({ page, url, ask, until }) {
   const why = async (reason) => (await page.locator(`.reasons li[data-reason="${reason}"]`).allInnerTexts()).join(" ").replace(/\s+/g, " ");
   await until("it says since when, and what to do", async () => /not confirmed .*lazy.*for \d+ s.*look at that consumer, or evict it/i.test(await why("NOT_CONFIRMED")));
   const row = (await page.locator(".members tr", { hasText: "lazy" }).innerText()).replace(/\s+/g, " ");
-  assert.match(row, /0 shards of 4 granted 0–3, not reading yet, for \d+ s/);
+  assert.match(row, /0 shards should read 4 granted 0–3, not reading yet, for \d+ s/);
   await idle.stop();
 
   // It says that it reads, and does not.
