@@ -244,10 +244,7 @@ fn work_that_gets_on_is_waited_for() {
         for count in 1..=groups.len() {
             eventually("the next one's turn comes", async || store.calls("provision") == count).await;
             tokio::time::sleep(Duration::from_millis(800)).await;
-            store.let_go("provision");
-            if count < groups.len() {
-                store.hold("provision");
-            }
+            store.hold("provision");
         }
         creation.await.unwrap().expect("no step took as long as nobody waits");
     });

@@ -94,7 +94,8 @@ impl TestStore {
         self.cut.store(cut, Ordering::SeqCst);
     }
 
-    /// Makes every call of this kind wait before it is made.
+    /// Makes every call of this kind wait before it is made. Those that wait already go on: unlike between `let_go` and `hold`, no later one
+    /// slips through with them.
     pub(crate) fn hold(&self, call: &'static str) {
         self.gates.lock().unwrap().insert(call, watch::channel(true).0);
     }
@@ -107,8 +108,9 @@ impl TestStore {
     }
 
     async fn pass_gate(&self, call: &'static str) {
-        *self.calls.lock().unwrap().entry(call).or_default() += 1;
         let gate = self.gates.lock().unwrap().get(call).map(watch::Sender::subscribe);
+        // Only now: a test that sees the count knows at which gate the call stands.
+        *self.calls.lock().unwrap().entry(call).or_default() += 1;
         if let Some(mut gate) = gate {
             let _let_go = gate.wait_for(|held| !held).await;
         }
