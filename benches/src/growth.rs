@@ -60,7 +60,7 @@ pub(crate) fn run(program: &Program) -> Result<()> {
         println!("| --- | ---: | ---: | ---: | ---: |");
         for (what, costs) in ["one more joins", "it leaves"].iter().zip(beyond) {
             let mean = |of: fn(&Cost) -> f64| costs.iter().map(of).sum::<f64>() / f64::from(TIMES);
-let most_ms = costs.iter().map(|cost| cost.cpu_ms).fold(0.0, f64::max);
+            let most_ms = costs.iter().map(|cost| cost.cpu_ms).fold(0.0, f64::max);
             let most = costs.iter().map(|cost| cost.megabytes).fold(0.0, f64::max);
             println!(
                 "| {what} | {:.1} | {most_ms:.0} | {:.2} | {most:.2} |",

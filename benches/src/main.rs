@@ -75,6 +75,9 @@ pub(crate) struct Program {
 pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) program: Program,
+    /// Another build of it, measured in turns with the first: what a change has brought.
+    #[arg(long, conflicts_with = "brief")]
+    pub(crate) baseline: Option<PathBuf>,
     /// Where report.md and report.json are written.
     #[arg(long, default_value = "target/bench")]
     pub(crate) out: PathBuf,

@@ -57,7 +57,7 @@ impl Coordinator {
         member.last_heartbeat_ms = now;
         member.lease_until_ms = now + 15_000;
         member.capacity = request.runtime_consumer_capacity.available_concurrency;
-        let answer = wire::answer(request, member.assigned.iter().copied());
+        let answer = rsc_bench::answer(request, member.assigned.iter().copied());
         group.version += 1;
         let _: () = redis.set(&key, serde_json::to_vec(&group)?).await?;
         let _: () = redis.del(LOCK).await?;

@@ -27,6 +27,7 @@ pub(crate) enum Server<'a> {
     /// So many coordinators on one Redis.
     Coordinators(&'a Path, usize),
     Wire,
+    Floor,
     /// Its groups have so many members.
     Naive(u32),
 }
@@ -53,27 +54,29 @@ impl Place {
                     place.serve(rsc)?;
                 }
             }
-            Server::Wire | Server::Naive(_) => {
-                let port = free_port()?;
-                let mut command = Command::new(ourselves);
-                match server {
-                    Server::Naive(members) => {
-                        command.args([
-                            "naive",
-                            "--redis-port",
-                            &redis_port,
-                            "--members",
-                            &members.to_string(),
-                        ]);
-                    }
-                    _ => drop(command.arg("wire")),
-                }
-                command.args(["--port", &port.to_string()]);
-                place.run(command, port)?;
-                place.ports.push(port);
+            Server::Wire => place.serve_other(&ourselves, &["wire"])?,
+            Server::Floor => {
+                place.serve_other(&ourselves.with_file_name("rsc-floor"), &["--redis-port", &redis_port])?;
+            }
+            Server::Naive(members) => {
+                let members = members.to_string();
+                place.serve_other(
+                    &ourselves,
+                    &["naive", "--redis-port", &redis_port, "--members", &members],
+                )?;
             }
         }
         Ok(place)
+    }
+
+    /// A server that the coordinator is compared with.
+    fn serve_other(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
+        let port = free_port()?;
+        let mut command = Command::new(program);
+        command.args(arguments).args(["--port", &port.to_string()]);
+        self.run(command, port)?;
+        self.ports.push(port);
+        Ok(())
     }
 
     /// One more coordinator.

@@ -76,6 +76,9 @@ pub(crate) struct Row {
     /// With 1 % and with 5 % of heartbeats that change something.
     pub(crate) changing: Vec<Figures>,
     pub(crate) wire: Option<Figures>,
+    pub(crate) floor: Option<Figures>,
+    /// Of another build, steady and with 5 % of changes.
+    pub(crate) baseline: Vec<Figures>,
     pub(crate) naive: Option<Figures>,
     pub(crate) two_coordinators: Option<Figures>,
     /// At half of the steady rate.
@@ -90,6 +93,8 @@ impl Row {
             steady,
             changing: Vec::new(),
             wire: None,
+            floor: None,
+            baseline: Vec::new(),
             naive: None,
             two_coordinators: None,
             latencies: None,
@@ -141,8 +146,8 @@ impl Report {
     pub(crate) fn to_markdown(&self) -> String {
         let mut text = String::from(
             "What a heartbeat costs, as the part of it that the wire alone costs (100 %: recording is free).\n\n\
-             | groups x members | steady | 1 % change | 5 % change | two coordinators | naive |\n\
-             | --- | ---: | ---: | ---: | ---: | ---: |\n",
+             | groups x members | steady | 1 % change | 5 % change | two coordinators | floor | naive |\n\
+             | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",
         );
         for row in &self.rows {
             let cells = [
@@ -150,6 +155,7 @@ impl Report {
                 row.changing.first(),
                 row.changing.get(1),
                 row.two_coordinators.as_ref(),
+                row.floor.as_ref(),
                 row.naive.as_ref(),
             ];
             let cells = cells.map(|figures| row.part(figures)).join(" | ");
@@ -165,6 +171,9 @@ impl Report {
                 ("5 % change", row.changing.get(1)),
                 ("two coordinators", row.two_coordinators.as_ref()),
                 ("wire", row.wire.as_ref()),
+                ("baseline, steady", row.baseline.first()),
+                ("baseline, 5 % change", row.baseline.get(1)),
+                ("floor", row.floor.as_ref()),
                 ("naive", row.naive.as_ref()),
             ];
             for (name, figures) in measured {

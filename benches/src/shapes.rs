@@ -76,19 +76,27 @@ async fn measure(run: &Run, shape: Shape) -> Result<Row> {
     let (two, changing, steady) = (ours(2).await?, ours(1).await?, ours(1).await?);
     // Everybody is sent the same bytes.
     let header = steady.authorization.clone();
-    let mut scenes = [steady, Scene::open(Server::Wire, shape, header.clone()).await?, changing, two];
-    let loads = [(0, 0.0), (1, 0.0), (2, 0.01), (2, 0.05), (3, 0.0)];
+    let other = |server| Scene::open(server, shape, header.clone());
+    let mut scenes = vec![steady, other(Server::Wire).await?, changing, two, other(Server::Floor).await?];
+    let mut loads = vec![(0, 0.0), (1, 0.0), (2, 0.01), (2, 0.05), (3, 0.0), (4, 0.0)];
+    if let Some(baseline) = &run.baseline {
+        for changing in [0.0, 0.05] {
+            loads.push((scenes.len(), changing));
+            scenes.push(other(Server::Coordinators(baseline, 1)).await?);
+        }
+    }
     let spent = in_turns(&mut scenes, &loads, seconds).await?;
     let mut row = Row::new(shape, spent[0].figures());
     row.wire = Some(spent[1].figures());
     row.changing = vec![spent[2].figures(), spent[3].figures()];
     row.two_coordinators = Some(spent[4].figures());
+    row.floor = Some(spent[5].figures());
+    row.baseline = spent[6..].iter().map(Spent::figures).collect();
 
-    let [steady, wire, changing, two] = scenes;
-    drop((changing, two));
+    scenes.truncate(2);
     let half = Pace::PerSecond(row.steady.per_second / 2.0);
-    row.latencies = Some(steady.latencies(seconds, half).await?);
-    row.wire_latencies = Some(wire.latencies(seconds, half).await?);
+    row.latencies = Some(scenes.remove(0).latencies(seconds, half).await?);
+    row.wire_latencies = Some(scenes.remove(0).latencies(seconds, half).await?);
 
     // One of its answers can take longer than a slice.
     let mut naive = Scene::open(Server::Naive(u32::try_from(shape.members)?), shape, header).await?;

@@ -1,0 +1,37 @@
+//! What the servers have in common that the coordinator is compared with.
+
+use rsc_protocol::heartbeat::{AssignedShard, Assignment};
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+
+/// The answer to whoever reads just what it reports. Who has nothing yet is given one shard, as most members of the shapes have.
+#[must_use]
+pub fn echo(request: &HeartbeatRequest) -> HeartbeatResponse {
+    let owned = request.owned_shards.iter().map(|shard| shard.shard_index);
+    answer(request, owned.chain(request.owned_shards.is_empty().then_some(0)))
+}
+
+/// An answer of the usual size that assigns `owned`.
+pub fn answer(request: &HeartbeatRequest, owned: impl Iterator<Item = u32>) -> HeartbeatResponse {
+    let assigned = owned.map(|shard_index| AssignedShard { shard_index, fencing_token: Some(1_234) });
+    HeartbeatResponse {
+        response_to: request.request_id.clone(),
+        status: Status::Ok,
+        member_id: request.member_id.clone(),
+        member_epoch: 7,
+        heartbeat_interval_ms: 3_000,
+        rebalance_timeout_ms: 60_000,
+        group_epoch: 7,
+        assignment_epoch: 7,
+        metadata_version: 1_234,
+        assignment: Assignment {
+            assigned_shards: assigned.collect(),
+            pending_shards: Vec::new(),
+            revoking_shards: Vec::new(),
+            metadata_version: 1_234,
+        },
+        assignment_lease_ms: 13_500,
+        metadata_token: "0123456789abcdef".to_owned(),
+        max_wait_ms: 3_000,
+        reason: String::new(),
+    }
+}
