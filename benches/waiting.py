@@ -242,8 +242,6 @@ async def everybody(members, port):
 
 async def crowd(rsc, count):
     """Lets so many members of one group wait with one coordinator."""
-    # What is freed goes back to the system at once: else each look at /metrics, which loads the group, counts as the members' memory.
-    os.environ.setdefault("MIMALLOC_PURGE_DELAY", "0")
     # Nobody expires, and no wait ends by itself while it is measured.
     settings = {"HEARTBEAT_INTERVAL": "190s", "MEMBER_LEASE_TTL": "600s", "REBALANCE_TIMEOUT": "600s", "STALE_MEMBER_RETENTION": "1200s"}
     with Place(rsc, **{f"RSC_COORDINATION__{name}": value for name, value in settings.items()}) as place:
@@ -269,10 +267,13 @@ async def crowd(rsc, count):
         before = Process(place.daemon.pid)
         for member in members:
             await member.ask(place.port, 190_000)
-        until("everybody waits", lambda: place.metric("rsc_heartbeats_waiting") == count)
+        await asyncio.sleep(5)
         waiting = Process(place.daemon.pid)
         await asyncio.sleep(10)
         later = Process(place.daemon.pid)
+        # Only now: a look at /metrics loads the group, which would count as the members' memory.
+        if place.metric("rsc_heartbeats_waiting") != count:
+            sys.exit("not everybody waits")
         took = []
         for _ in range(100):
             asked = time.monotonic()
@@ -281,7 +282,7 @@ async def crowd(rsc, count):
     print(f"\n| {count} members that wait with one coordinator | |\n| --- | ---: |")
     print(f"| memory without them, MB | {alone.memory_kb / 1_024:.0f} |")
     print(f"| each one's open connection, KB | {(before.memory_kb - alone.memory_kb) / count:.1f} |")
-    print(f"| each one's waiting, KB more | {(waiting.memory_kb - before.memory_kb) / count:.1f} |")
+    print(f"| each one's waiting, KB more | {(max(waiting.memory_kb, later.memory_kb) - before.memory_kb) / count:.1f} |")
     print(f"| threads before, and while they wait | {before.threads}, {waiting.threads} |")
     print(f"| processor time while they wait, % of a core | {(later.cpu - waiting.cpu) * 10:.1f} |")
     print(f"| another group's heartbeat meanwhile, median, ms | {statistics.median(took):.1f} |")

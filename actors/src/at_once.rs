@@ -45,7 +45,15 @@ pub(crate) async fn attempt(
     let known = memory.known.take()?;
     let context = context(shared, memory, now);
     let copy = memory.copy(&known);
-    let decided = decide_on(shared, &known, copy, &batch.commands, &memory.waits.views, &context);
+    let decided = decide_on(
+        shared,
+        &known,
+        copy,
+        &batch.commands,
+        &memory.waits.views,
+        &context,
+        &mut memory.validator,
+    );
     let Some(decision) = decided.ok().filter(renews_leases) else {
         memory.known = Some(known);
         return None;
@@ -71,7 +79,7 @@ pub(crate) async fn attempt(
             let mut decision = decision;
             let write = decision.write.take();
             let (group, decided) = Decided::of(decision);
-            memory.remember(known, group, stamp, write.as_ref());
+            memory.remember(known, group, stamp, write.as_ref(), &bench.shared.settings.timing);
             Some(Attempt::Done(decided))
         }
         AtOnce::Declined => {

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use rsc_core::{Command, Decision, Group, Loaded, Waiting, Write, WriteKind};
+use rsc_core::{Command, Decision, Loaded, Write, WriteKind};
 use rsc_protocol::Timestamp;
 use rsc_store::{Conflict, Outcome};
 use tracing::Span;
@@ -69,9 +69,7 @@ pub(crate) async fn in_section(
         batch.keep_newest_of_each_member(&bench.shared.settings.timing);
     }
     let context = context(bench.shared, memory, now);
-    let copy = memory.copy(&known);
-    let (lost, waiting) = (memory.lost_writes, &memory.waits.views);
-    let decided = decide_after_losses(bench.shared, &known, copy, batch, lost, waiting, &context);
+    let decided = decide_after_losses(bench.shared, &known, memory, batch, &context);
     let Ok(mut decision) = decided else {
         memory.known = Some(known);
         bench.leave(memory, token).await;
@@ -107,7 +105,7 @@ pub(crate) async fn in_section(
         memory.lost_writes = None;
         let (group, decided) = Decided::of(decision);
         let stamp = known.stamp.clone();
-        memory.remember(known, group, stamp, None);
+        memory.remember(known, group, stamp, None, &bench.shared.settings.timing);
         bench.leave(memory, token).await;
         return Attempt::Done(decided);
     };
@@ -137,7 +135,7 @@ pub(crate) async fn in_section(
             tally.committed_at = Some(now);
             let write = decision.write.take();
             let (group, decided) = Decided::of(decision);
-            memory.remember(known, group, stamp, write.as_ref());
+            memory.remember(known, group, stamp, write.as_ref(), &bench.shared.settings.timing);
             Attempt::Done(decided)
         }
         Outcome::Conflict(conflict) => {
@@ -191,18 +189,17 @@ fn join_late(bench: &Bench<'_>, batch: &mut Batch, since: Instant) -> usize {
 fn decide_after_losses(
     shared: &Shared,
     known: &Loaded,
-    copy: Group,
+    memory: &mut Memory,
     batch: &Batch,
-    lost_writes: Option<u64>,
-    waiting: &Waiting,
     context: &rsc_core::Context,
 ) -> Result<Decision, Panicked> {
-    let Some(observed_metadata_version) = lost_writes else {
-        return decide_on(shared, known, copy, &batch.commands, waiting, context);
+    let (copy, waiting, validator) = (memory.copy(known), &memory.waits.views, &mut memory.validator);
+    let Some(observed_metadata_version) = memory.lost_writes else {
+        return decide_on(shared, known, copy, &batch.commands, waiting, context, validator);
     };
     let mut commands = vec![Command::LostWrites { observed_metadata_version }];
     commands.extend(batch.commands.iter().cloned());
-    let mut decision = decide_on(shared, known, copy, &commands, waiting, context)?;
+    let mut decision = decide_on(shared, known, copy, &commands, waiting, context, validator)?;
     // Nobody waits for the answer to this actor's own observation.
     decision.replies.remove(0);
     Ok(decision)

@@ -293,6 +293,7 @@ async fn try_admit(shared: &Arc<Shared>, claim: Claim) -> Result<Group, Refusal>
         &[Command::Provisioned],
         &Waiting::default(),
         &context,
+        &mut Default::default(),
     )
     .map_err(|_| Refusal::internal())?;
     let Some(write) = decision.write.clone() else { return Err(Refusal::internal()) };

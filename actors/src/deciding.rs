@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
+use rsc_core::validate::Validator;
 use rsc_core::warnings::Sign;
 use rsc_core::{
     Command, Context, Counts, Decision, Group, Loaded, Reply, Transition, Waiting, WriteKind,
@@ -41,6 +42,7 @@ pub(crate) fn decide_on(
     commands: &[Command],
     waiting: &Waiting,
     context: &Context,
+    validator: &mut Validator,
 ) -> Result<Decision, Panicked> {
     // Unwind safe: what the closure touches is moved in, or given up together with the decision.
     let decided = catch_unwind(AssertUnwindSafe(|| {
@@ -50,7 +52,7 @@ pub(crate) fn decide_on(
     }));
     match decided {
         Ok(decision) => {
-            check(&loaded.group, &decision, context);
+            check(&loaded.group, &decision, context, validator);
             Ok(decision)
         }
         Err(_) => {
@@ -63,12 +65,12 @@ pub(crate) fn decide_on(
 
 /// The invariants, counted and logged and never in the way of the service. In release builds only what a
 /// structural change leaves behind is checked.
-fn check(before: &Group, decision: &Decision, context: &Context) {
-    let structural = matches!(&decision.write, Some(write) if write.kind != WriteKind::LeaseOnly);
-    let mut violations = Vec::new();
-    if structural || cfg!(debug_assertions) {
-        violations.extend(decision.group.validate());
-    }
+fn check(before: &Group, decision: &Decision, context: &Context, validator: &mut Validator) {
+    let mut violations = match &decision.write {
+        Some(write) if write.kind != WriteKind::LeaseOnly => validator.check(before, &decision.group, write),
+        _ if cfg!(debug_assertions) => decision.group.validate(),
+        _ => Vec::new(),
+    };
     if cfg!(debug_assertions) {
         violations.extend(validate::validate_transition(before, &decision.group, context.now));
     }

@@ -224,7 +224,15 @@ async fn plan(
             // Maintenance first: members whose lease is over must not stand in the way.
             let context = context(bench.shared, memory, now);
             let (copy, nobody) = (known.group.clone(), Waiting::default());
-            let group = match decide_on(bench.shared, known, copy, &[Command::Tick], &nobody, &context) {
+            let group = match decide_on(
+                bench.shared,
+                known,
+                copy,
+                &[Command::Tick],
+                &nobody,
+                &context,
+                &mut Default::default(),
+            ) {
                 Ok(decision) => decision.group,
                 Err(_) => known.group.clone(),
             };

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use rsc_core::recent::Changes;
+use rsc_core::validate::Validator;
 use rsc_core::warnings::Suspicions;
 use rsc_core::{Group, Loaded, Settings, Stamp, Tombstone, Write, WriteKind, partial};
 use rsc_protocol::heartbeat::MAX_COUNTER;
@@ -47,6 +48,8 @@ pub(crate) struct Memory {
     pub(crate) not_at_once_until: Option<Instant>,
     /// `known` is what a decision has left, and not only what was loaded.
     is_decided: bool,
+    /// Knows whether `known` was found valid.
+    pub(crate) validator: Validator,
     /// Heartbeats whose answers are held back.
     pub(crate) waits: Waits,
     /// Who may be worth a warning.
@@ -75,6 +78,7 @@ impl Memory {
             redis_is_behind: None,
             not_at_once_until: None,
             is_decided: false,
+            validator: Validator::default(),
             waits: Waits::default(),
             suspicions: Suspicions::default(),
             has_recent_fields: false,
@@ -84,7 +88,7 @@ impl Memory {
 
     /// What comes now has not been decided on.
     fn not_quiet(&mut self) {
-        (self.quiet_until, self.is_decided) = (None, false);
+        (self.quiet_until, self.is_decided, self.validator) = (None, false, Validator::default());
     }
 
     /// What was remembered may not be what is stored.
@@ -110,12 +114,20 @@ impl Memory {
     }
 
     /// Remembers what a decision has made of `known`, and was recorded by `write`; `None`: nothing has changed.
-    pub(crate) fn remember(&mut self, mut known: Loaded, group: Group, stamp: Stamp, write: Option<&Write>) {
+    pub(crate) fn remember(
+        &mut self,
+        mut known: Loaded,
+        group: Group,
+        stamp: Stamp,
+        write: Option<&Write>,
+        settings: &Settings,
+    ) {
         let former = known.follow(group, stamp, write);
         let live = write.iter().flat_map(|write| &write.live).map(|(id, _)| id);
         self.spare = spare_of(former, &known, live);
-        if write.is_some_and(|write| write.kind != WriteKind::LeaseOnly) {
-            self.quiet_until = None;
+        if let Some(write) = write.filter(|write| write.kind != WriteKind::LeaseOnly) {
+            self.quiet_until =
+                self.quiet_until.and_then(|until| known.group.quiet_after(until, write, settings));
         }
         self.is_decided = true;
         self.known = Some(known);
@@ -128,7 +140,7 @@ impl Memory {
         let revision = known.stamp.revision;
         let Some(ids) = known.take_in(changes, settings) else { return false };
         if known.stamp.revision != revision {
-            (self.quiet_until, self.is_decided) = (None, false);
+            (self.quiet_until, self.is_decided, self.validator) = (None, false, Validator::default());
         }
         self.maybe_unreplicated = true;
         self.spare = spare.and_then(|(_, former)| spare_of(former, known, ids.iter()));

@@ -94,7 +94,7 @@ impl Table {
     fn decide(&mut self, some: std::ops::Range<usize>, changes: bool) -> Result<bool> {
         let members = &mut self.members[some];
         let commands: Vec<_> = members.iter_mut().map(|member| command(member, changes)).collect();
-        // As an actor does it.
+        // As an actor tells it.
         self.context.quiet_until = self.known.group.quiet_until(&self.context.settings);
         let decision = decide(&self.known, &commands, &self.context);
         let mut is_calm = true;

@@ -77,8 +77,10 @@ async fn measure(run: &Run, shape: Shape) -> Result<Row> {
     // Everybody is sent the same bytes.
     let header = steady.authorization.clone();
     let other = |server| Scene::open(server, shape, header.clone());
-    let mut scenes = vec![steady, other(Server::Wire).await?, changing, two, other(Server::Floor).await?];
-    let mut loads = vec![(0, 0.0), (1, 0.0), (2, 0.01), (2, 0.05), (3, 0.0), (4, 0.0)];
+    let mut scenes =
+        vec![steady, other(Server::Wire).await?, changing, two, other(Server::Floor).await?, ours(1).await?];
+    // Each has a server of its own: what that puts off until later is counted with the same load.
+    let mut loads = vec![(0, 0.0), (1, 0.0), (2, 0.01), (5, 0.05), (3, 0.0), (4, 0.0)];
     if let Some(baseline) = &run.baseline {
         for changing in [0.0, 0.05] {
             loads.push((scenes.len(), changing));

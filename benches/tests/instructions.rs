@@ -49,7 +49,7 @@ fn a_decision_on_fifty_heartbeats() {
 
 #[test]
 fn a_change_in_a_large_group() {
-    check("change", 3_860_000);
+    check("change", 2_650_000);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::group::{ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionStarter, 
 use crate::handover;
 use crate::member::Grant;
 use crate::member_record::MemberRecord;
-use crate::members::Members;
+use crate::members::{Members, Targets};
 use crate::migration::records as migrations;
 use crate::partial::Checksum;
 use crate::record::LoadError;
@@ -39,7 +39,7 @@ pub(crate) struct GroupRecord<'g> {
     #[serde(default, deserialize_with = "null_is_default")]
     members: BTreeMap<String, MemberRecord>,
     #[serde(default, deserialize_with = "null_is_default")]
-    target_assignments: Cow<'g, BTreeMap<String, ShardSet>>,
+    target_assignments: Cow<'g, Targets>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
     holds: Vec<Hold>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
@@ -243,7 +243,7 @@ pub fn aggregate(group: &Group) -> Result<String, serde_json::Error> {
     serde_json::to_string(&GroupRecord {
         members: members.collect(),
         target_assignments: Cow::Borrowed(&group.targets),
-        ..record(group, group.fencing_tokens.iter())
+        ..record(group, BTreeMap::from_iter(&group.fencing_tokens).into_iter())
     })
 }
 
@@ -260,7 +260,7 @@ pub(crate) fn whole(group: &Group) -> WriteKind {
 /// The same without members and targets, and with the fencing tokens of some shards: the field `group` (protocol 2).
 pub(crate) fn without_members(
     group: &Group,
-    tokens: &BTreeSet<u32>,
+    tokens: &[u32],
     overlay: Checksum,
 ) -> Result<String, serde_json::Error> {
     let record = record(group, tokens.iter().filter_map(|shard| group.fencing_tokens.get_key_value(shard)));

@@ -1,8 +1,9 @@
 //! Who should own what (protocol 4.4): balanced, sticky, deterministic, pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use foldhash::HashSet;
 
 use crate::group::Group;
+use crate::members::Targets;
 use crate::shards::ShardSet;
 
 /// Assigns every shard of `shards` to one of `members` (ids in ascending order, each once).
@@ -11,23 +12,19 @@ use crate::shards::ShardSet;
 /// change their owner among `members` is the least that balance allows; a balanced assignment comes out
 /// unchanged. Equal inputs give equal outputs, whatever happened before. No members: no targets.
 #[must_use]
-pub fn assign(
-    previous: &BTreeMap<String, ShardSet>,
-    members: &[&str],
-    shards: impl Into<ShardSet>,
-) -> BTreeMap<String, ShardSet> {
-    assign_around(previous, members, shards, |_, _| Some(0), &BTreeMap::new())
+pub fn assign(previous: &Targets, members: &[&str], shards: impl Into<ShardSet>) -> Targets {
+    assign_around(previous, members, shards, |_, _| Some(0), &Targets::default())
 }
 
 /// The same for the members of `group`, with what each of them has and since when. `returning`: what members had to begin with whose membership had
 /// ended, and who come back.
 pub(crate) fn assign_in(
     group: &Group,
-    returning: &BTreeMap<String, ShardSet>,
-    previous: &BTreeMap<String, ShardSet>,
+    returning: &Targets,
+    previous: &Targets,
     members: &[&str],
     shards: impl Into<ShardSet>,
-) -> BTreeMap<String, ShardSet> {
+) -> Targets {
     let received = |id: &str, shard| group.members.get(id)?.received_at(shard);
     assign_around(previous, members, shards, received, returning)
 }
@@ -40,21 +37,21 @@ pub(crate) fn assign_in(
 /// does not get that one.
 #[must_use]
 pub fn assign_around(
-    previous: &BTreeMap<String, ShardSet>,
+    previous: &Targets,
     members: &[&str],
     shards: impl Into<ShardSet>,
     received: impl Fn(&str, u32) -> Option<u64>,
-    returning: &BTreeMap<String, ShardSet>,
-) -> BTreeMap<String, ShardSet> {
+    returning: &Targets,
+) -> Targets {
     let shards = shards.into();
     let Some(quota) = (shards.len()).checked_div(members.len()) else {
-        return BTreeMap::new();
+        return Targets::default();
     };
     let mut with_one_more = shards.len() % members.len();
 
     // What each member keeps at first: its previous target inside the shard set; a shard that two members
     // are recorded for stays with the first.
-    let mut unclaimed: BTreeSet<u32> = shards.iter().collect();
+    let mut unclaimed: HashSet<u32> = shards.iter().collect();
     let mut kept: Vec<(&str, ShardSet)> = members
         .iter()
         .map(|id| {
@@ -96,7 +93,7 @@ pub fn assign_around(
         let missing = *share - mine.len();
         mine.extend(theirs.filter(|shard| unclaimed.remove(shard)).take(missing));
     }
-    let mut free = unclaimed.into_iter();
+    let mut free = shards.iter().filter(|shard| unclaimed.contains(shard));
     targets
         .into_iter()
         .map(|(id, share, mut mine)| {

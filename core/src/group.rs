@@ -9,11 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::handover;
 use crate::member::Member;
-use crate::members::{Members, with_targets};
+use crate::members::{Members, Targets, with_targets};
 use crate::migration::Migration;
 use crate::settings::Settings;
 use crate::shards::ShardSet;
 use crate::warnings::{self, Warning};
+use crate::write::Write;
 use crate::{correction, maintenance};
 
 /// The cache lease that a record without `maxRoutingCacheTtlMs` may have handed out: the protocol's default.
@@ -41,11 +42,11 @@ pub struct Group {
     /// Every member that is remembered, by id.
     pub members: Members,
     /// Who should own what, for each assignable member.
-    pub targets: BTreeMap<String, ShardSet>,
+    pub targets: Targets,
     /// Shards that somebody outside the accepted membership may still be reading (protocol 4.3).
     pub holds: Vec<Hold>,
-    /// The last fencing token drawn for each shard.
-    pub fencing_tokens: BTreeMap<u32, u64>,
+    /// The last fencing token drawn for each shard; in no order.
+    pub fencing_tokens: foldhash::HashMap<u32, u64>,
     /// Nothing is granted before: members of a deleted group of this name may still be reading until their
     /// leases end.
     pub grants_from: Option<Timestamp>,
@@ -259,8 +260,17 @@ impl Group {
     /// will.
     #[must_use]
     pub fn next_deadline(&self, settings: &Settings) -> Option<Timestamp> {
+        self.next_deadline_with(self.members.values(), settings)
+    }
+
+    /// The same if there were only these members.
+    fn next_deadline_with<'m>(
+        &self,
+        members: impl Iterator<Item = &'m Member>,
+        settings: &Settings,
+    ) -> Option<Timestamp> {
         let retention = crate::settings::millis(settings.stale_member_retention_ms);
-        let of_members = self.members.values().filter_map(|member| {
+        let of_members = members.filter_map(|member| {
             if member.is_live() {
                 let lease = member.live.member_lease_expires_at;
                 Some(member.rebalance_deadline_at.map_or(lease, |deadline| deadline.min(lease)))
@@ -287,6 +297,17 @@ impl Group {
     pub fn quiet_until(&self, settings: &Settings) -> Option<Timestamp> {
         let is_quiet = self.metadata_correction.is_none() && !maintenance::remembers_too_many(self);
         self.next_deadline(settings).filter(|_| is_quiet)
+    }
+
+    /// The same or an earlier instant, where `write` has made this group of one that was quiet `until`: only the members that it changes are
+    /// looked at. `None`: all of them have to be.
+    #[must_use]
+    pub fn quiet_after(&self, until: Timestamp, write: &Write, settings: &Settings) -> Option<Timestamp> {
+        let changed = write.changed_members().filter(|_| self.metadata_correction.is_none())?;
+        // One more that is gone may be one too many to remember.
+        let live = changed.map(|id| self.members.get(id).filter(|member| member.is_live()));
+        let next = self.next_deadline_with(live.collect::<Option<Vec<_>>>()?.into_iter(), settings);
+        Some(next.map_or(until, |next| next.min(until)))
     }
 
     /// Whether a correction round is on that is younger than one lease (protocol 5).

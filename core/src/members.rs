@@ -1,4 +1,4 @@
-//! The members of a group: walked in the order of their ids, found by a hash.
+//! The members of a group, and their targets: walked in the order of their ids, found by a hash.
 //!
 //! Each rule looks its member up anew, some twenty times for a heartbeat. In a tree that costs more the larger the group is (ADR 0028).
 
@@ -9,6 +9,7 @@ use std::ops::Deref;
 use foldhash::fast::RandomState;
 use indexmap::map::{Iter, IterMut, ValuesMut};
 use indexmap::{IndexMap, IndexSet};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::member::Member;
 use crate::shards::ShardSet;
@@ -16,30 +17,36 @@ use crate::shards::ShardSet;
 /// Member ids in the order in which they were added.
 pub(crate) type Ids<T = String> = IndexSet<T, RandomState>;
 
-/// Members by id. Read as a map; changed only in ways that keep the ids ascending, which assignment and partial writes rely on.
-#[derive(Clone, Debug, Default, Eq)]
-pub struct Members(IndexMap<String, Member, RandomState>);
+/// Members by id.
+pub type Members = ById<Member>;
+
+/// Who should own what.
+pub type Targets = ById<ShardSet>;
+
+/// Something of each member. Read as a map; changed only in ways that keep the ids ascending, which assignment and partial writes rely on.
+#[derive(Clone, Debug, Eq)]
+pub struct ById<V>(IndexMap<String, V, RandomState>);
 
 /// The order counts.
-impl PartialEq for Members {
+impl<V: PartialEq> PartialEq for ById<V> {
     fn eq(&self, other: &Self) -> bool {
         self.0.as_slice() == other.0.as_slice()
     }
 }
 
-impl Members {
+impl<V> ById<V> {
     /// Adds a member, or replaces the one of that id, which is returned.
-    pub fn insert(&mut self, id: String, member: Member) -> Option<Member> {
+    pub fn insert(&mut self, id: String, member: V) -> Option<V> {
         self.0.insert_sorted(id, member).1
     }
 
     /// Takes a member out.
-    pub fn remove(&mut self, id: &str) -> Option<Member> {
+    pub fn remove(&mut self, id: &str) -> Option<V> {
         self.0.shift_remove(id)
     }
 
     /// Adds, replaces and (`None`) takes out many, each id once. One by one, each would move all that come behind it.
-    pub(crate) fn apply(&mut self, changes: impl IntoIterator<Item = (String, Option<Member>)>) {
+    pub(crate) fn apply(&mut self, changes: impl IntoIterator<Item = (String, Option<V>)>) {
         let mut is_in_order = true;
         for (id, member) in changes {
             is_in_order &= match member {
@@ -53,47 +60,75 @@ impl Members {
     }
 
     /// Takes many out, in one pass.
-    pub fn retain(&mut self, keep: impl FnMut(&String, &mut Member) -> bool) {
+    pub fn retain(&mut self, keep: impl FnMut(&String, &mut V) -> bool) {
         self.0.retain(keep);
     }
 
     /// One member, to be changed.
-    pub fn get_mut(&mut self, id: &str) -> Option<&mut Member> {
+    pub fn get_mut(&mut self, id: &str) -> Option<&mut V> {
         self.0.get_mut(id)
     }
 
     /// All with their ids, to be changed.
-    pub fn iter_mut(&mut self) -> IterMut<'_, String, Member> {
+    pub fn iter_mut(&mut self) -> IterMut<'_, String, V> {
         self.0.iter_mut()
     }
 
     /// All, to be changed.
-    pub fn values_mut(&mut self) -> ValuesMut<'_, String, Member> {
+    pub fn values_mut(&mut self) -> ValuesMut<'_, String, V> {
         self.0.values_mut()
     }
 }
 
-impl Deref for Members {
-    type Target = IndexMap<String, Member, RandomState>;
+impl<V> Deref for ById<V> {
+    type Target = IndexMap<String, V, RandomState>;
 
     fn deref(&self) -> &Self::Target {
         &self.0
     }
 }
 
-impl<'m> IntoIterator for &'m Members {
-    type Item = (&'m String, &'m Member);
-    type IntoIter = Iter<'m, String, Member>;
+impl<'m, V> IntoIterator for &'m ById<V> {
+    type Item = (&'m String, &'m V);
+    type IntoIter = Iter<'m, String, V>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.0.iter()
     }
 }
 
+impl<V> Default for ById<V> {
+    fn default() -> Self {
+        ById(IndexMap::default())
+    }
+}
+
+impl<V> FromIterator<(String, V)> for ById<V> {
+    fn from_iter<I: IntoIterator<Item = (String, V)>>(entries: I) -> Self {
+        let mut map = IndexMap::from_iter(entries);
+        if !map.keys().is_sorted() {
+            map.sort_unstable_keys();
+        }
+        ById(map)
+    }
+}
+
+impl<V: Serialize> Serialize for ById<V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self)
+    }
+}
+
+impl<'de, V: Deserialize<'de>> Deserialize<'de> for ById<V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(BTreeMap::deserialize(deserializer)?.into_iter().collect())
+    }
+}
+
 /// Each of `members`, whose ids ascend, with its target: one walk along both instead of a search for each.
 pub(crate) fn with_targets<'g, M>(
     members: impl Iterator<Item = (&'g String, M)>,
-    targets: &'g BTreeMap<String, ShardSet>,
+    targets: &'g Targets,
 ) -> impl Iterator<Item = (&'g String, M, Option<&'g ShardSet>)> {
     let mut targets = targets.iter().peekable();
     members.map(move |(id, member)| {

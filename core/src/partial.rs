@@ -22,11 +22,10 @@ pub(crate) const GROUP_FIELD: &str = "group";
 /// The prefix of the fields with a member each.
 pub(crate) const MEMBER_FIELD_PREFIX: &str = "member:";
 
-/// What has been written since the `aggregate` was.
+/// What has been written since the `aggregate` was, or what one write adds to that.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overlay {
-    /// `storeRevision` of the aggregate below.
-    aggregate_revision: u64,
+    checksum: Checksum,
     /// The revision at which each `member:<memberId>` was written.
     members: BTreeMap<String, u64>,
     /// The shards whose fencing tokens were drawn since.
@@ -34,8 +33,16 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    fn checksum(&self) -> Checksum {
-        Checksum { aggregate_revision: self.aggregate_revision, member_revisions: sum(self.members.values()) }
+    /// Nothing yet, over the aggregate of this revision.
+    fn over(aggregate_revision: u64) -> Self {
+        Overlay { checksum: Checksum { aggregate_revision, member_revisions: 0 }, ..Overlay::default() }
+    }
+
+    /// Takes in what a write adds.
+    pub(crate) fn add(&mut self, written: &Overlay) {
+        self.checksum = written.checksum;
+        self.members.extend(written.members.clone());
+        self.tokens.extend(&written.tokens);
     }
 
     /// The fields of the hash that it consists of.
@@ -45,19 +52,22 @@ impl Overlay {
     }
 }
 
-/// Tells whether each field is the one that was written: a sum that a missing, an older and a strange one change.
-fn sum<'r>(revisions: impl Iterator<Item = &'r u64>) -> u64 {
-    revisions.fold(0, |sum, revision| sum.wrapping_add(*revision))
-}
-
 /// What the field `group` says of the rest, so that a load notices when a field is not the one that was written with it.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Checksum {
     /// `storeRevision` of the aggregate below.
     aggregate_revision: u64,
-    /// The revisions of all `member:<memberId>` together.
+    /// The revisions of all `member:<memberId>` together: a sum that a missing, an older and a strange one change.
     member_revisions: u64,
+}
+
+impl Checksum {
+    /// A member's field of revision `former` is written at `revision`.
+    fn replace(&mut self, former: Option<u64>, revision: u64) {
+        self.member_revisions =
+            self.member_revisions.wrapping_sub(former.unwrap_or(0)).wrapping_add(revision);
+    }
 }
 
 /// A field `member:<memberId>`. Without a member: it is gone.
@@ -86,22 +96,26 @@ fn partial(before: &Loaded, turn: &Turn<'_>) -> Option<WriteKind> {
     if !is_large(group.members.len(), settings) {
         return None;
     }
-    let mut overlay = before
-        .overlay
-        .clone()
-        .unwrap_or_else(|| Overlay { aggregate_revision: before.stamp.revision, ..Overlay::default() });
-    let former = &before.group;
+    let none = Overlay::over(before.stamp.revision);
+    let (former, below) = (&before.group, before.overlay.as_ref().unwrap_or(&none));
     let changed = changed_members(former, turn);
-    overlay.members.extend(changed.iter().map(|id| ((*id).clone(), group.store_revision)));
-    // They are drawn with grants.
-    if turn.counts.grants > 0 || !turn.is_local() {
-        let tokens = differing(&former.fencing_tokens, &group.fencing_tokens, |_, one, other| one == other);
-        overlay.tokens.extend(tokens);
+    let mut overlay = Overlay { checksum: below.checksum, ..Overlay::default() };
+    let mut fields = below.members.len();
+    for id in &changed {
+        let revision = below.members.get(*id).copied();
+        fields += usize::from(revision.is_none());
+        overlay.checksum.replace(revision, group.store_revision);
+        overlay.members.insert((*id).clone(), group.store_revision);
     }
+    // They are drawn with grants, and never forgotten.
+    if turn.counts.grants > 0 {
+        let granted = changed.iter().filter_map(|id| group.members.get(*id)).flat_map(|it| it.granted.keys());
+        let is_drawn = |shard: &&u32| former.fencing_tokens.get(*shard) != group.fencing_tokens.get(*shard);
+        overlay.tokens.extend(granted.filter(is_drawn));
+    }
+    let tokens: Vec<u32> = below.tokens.union(&overlay.tokens).copied().collect();
     let is_much = |changed: usize, of: usize| changed.saturating_mul(settings.one_in) > of;
-    if is_much(overlay.members.len(), group.members.len())
-        || is_much(overlay.tokens.len(), group.fencing_tokens.len())
-    {
+    if is_much(fields, group.members.len()) || is_much(tokens.len(), group.fencing_tokens.len()) {
         return None;
     }
     let members = changed.into_iter().map(|id| {
@@ -114,7 +128,7 @@ fn partial(before: &Loaded, turn: &Turn<'_>) -> Option<WriteKind> {
     });
     Some(WriteKind::Partial {
         members: members.collect::<Option<_>>()?,
-        group: aggregate::without_members(group, &overlay.tokens, overlay.checksum()).ok()?,
+        group: aggregate::without_members(group, &tokens, overlay.checksum).ok()?,
         revision: group.store_revision,
         overlay,
     })
@@ -235,15 +249,14 @@ pub(crate) fn lay_over(
         return refuse(format!("field {GROUP_FIELD} is another group's"));
     }
     let checksum = record.overlay.take();
-    let mut overlay =
-        before.unwrap_or_else(|| Overlay { aggregate_revision: group.store_revision, ..Overlay::default() });
+    let mut overlay = before.unwrap_or_else(|| Overlay::over(group.store_revision));
     overlay.tokens = record.token_shards();
     let now = record.into_group(group.key.clone(), settings)?;
     let mut former = std::mem::replace(group, now);
     (group.members, group.targets) = (former.members, former.targets);
-    former.fencing_tokens.append(&mut group.fencing_tokens);
+    former.fencing_tokens.extend(group.fencing_tokens.drain());
     group.fencing_tokens = former.fencing_tokens;
-    let mut changes = Vec::new();
+    let (mut changes, mut targets) = (Vec::new(), Vec::new());
     for (field, value) in fields.range(MEMBER_FIELD_PREFIX.to_owned()..) {
         let Some(id) = field.strip_prefix(MEMBER_FIELD_PREFIX) else { break };
         let found: MemberField = match serde_json::from_slice(value) {
@@ -251,27 +264,26 @@ pub(crate) fn lay_over(
             Err(error) => return refuse(format!("field {field}: {error}")),
         };
         // Left over from before the aggregate.
-        if found.store_revision <= overlay.aggregate_revision {
+        if found.store_revision <= overlay.checksum.aggregate_revision {
             continue;
         }
-        overlay.members.insert(id.to_owned(), found.store_revision);
+        let revision = overlay.members.insert(id.to_owned(), found.store_revision);
+        overlay.checksum.replace(revision, found.store_revision);
         if planted!(OverlayIgnored) && group.members.contains_key(id) {
             continue;
         }
-        match found.target_assignment {
-            Some(target) => group.targets.insert(id.to_owned(), target),
-            None => group.targets.remove(id),
-        };
+        targets.push((id.to_owned(), found.target_assignment));
         if let Some(member) = &found.member {
             member.check(id)?;
         }
         changes.push((id.to_owned(), found.member.map(|member| member.into_member(group, settings))));
     }
     group.members.apply(changes);
-    if checksum != Some(overlay.checksum()) {
+    group.targets.apply(targets);
+    if checksum != Some(overlay.checksum) {
         return refuse(format!(
             "fields {GROUP_FIELD}, {MEMBER_FIELD_PREFIX}* and aggregate were not written one after the other: {GROUP_FIELD} says {checksum:?}, found are {:?}",
-            overlay.checksum()
+            overlay.checksum
         ));
     }
     aggregate::check_targets(group.targets.values())?;
@@ -298,16 +310,13 @@ pub fn catch_up<'w>(
         former.updated_at = now.updated_at;
         return Some(former);
     }
-    let overlay = known.overlay.as_ref().filter(|it| it.aggregate_revision <= former.store_revision)?;
+    let overlay =
+        known.overlay.as_ref().filter(|it| it.checksum.aggregate_revision <= former.store_revision)?;
     let Group { mut members, mut targets, mut fencing_tokens, store_revision, .. } = former;
     let written = overlay.members.iter().filter(|(_, revision)| **revision > store_revision);
     members.apply(written.clone().map(|(id, _)| (id.clone(), now.members.get(id).cloned())));
-    for (id, _) in written {
-        copy_one(&mut targets, &now.targets, id);
-    }
-    for shard in &overlay.tokens {
-        copy_one(&mut fencing_tokens, &now.fencing_tokens, shard);
-    }
+    targets.apply(written.map(|(id, _)| (id.clone(), now.targets.get(id).cloned())));
+    fencing_tokens.extend(overlay.tokens.iter().filter_map(|shard| now.fencing_tokens.get_key_value(shard)));
     Some(Group {
         members,
         targets,
@@ -335,11 +344,4 @@ pub fn catch_up<'w>(
         updated_at: now.updated_at,
         unknown: now.unknown.clone(),
     })
-}
-
-fn copy_one<K: Ord + Clone, V: Clone>(to: &mut BTreeMap<K, V>, from: &BTreeMap<K, V>, key: &K) {
-    match from.get(key) {
-        Some(value) => to.insert(key.clone(), value.clone()),
-        None => to.remove(key),
-    };
 }

@@ -110,7 +110,8 @@ impl Loaded {
             None | Some(WriteKind::LeaseOnly) => {}
             Some(WriteKind::Structural { .. }) => (self.stray_live, self.overlay) = (Vec::new(), None),
             Some(WriteKind::Partial { overlay, .. }) => {
-                (self.stray_live, self.overlay) = (Vec::new(), Some(overlay.clone()));
+                self.stray_live = Vec::new();
+                self.overlay.get_or_insert_default().add(overlay);
             }
         }
         self.stamp = stamp;

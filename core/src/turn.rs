@@ -1,6 +1,6 @@
 //! One turn: what is being changed, what has moved, and what is told about it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::MigrationState;
@@ -8,9 +8,8 @@ use serde::Serialize;
 
 use crate::group::Group;
 use crate::member::{Member, Termination};
-use crate::members::Ids;
+use crate::members::{Ids, Targets};
 use crate::settings::Settings;
-use crate::shards::ShardSet;
 use crate::warnings::{Sign, WarningKind};
 
 /// What a turn knows about the world outside the record.
@@ -203,7 +202,7 @@ pub(crate) struct Turn<'c> {
     /// Every command is a heartbeat.
     pub(crate) only_heartbeats: bool,
     /// The former targets of members that come back in this turn.
-    pub(crate) returning: BTreeMap<String, ShardSet>,
+    pub(crate) returning: Targets,
     pub(crate) touched: Ids,
     pub(crate) removed: Vec<String>,
     pub(crate) transitions: Vec<Transition>,
@@ -225,7 +224,7 @@ impl<'c> Turn<'c> {
             version_moved: false,
             membership_changed: false,
             only_heartbeats: false,
-            returning: BTreeMap::new(),
+            returning: Targets::default(),
             touched: Ids::default(),
             removed: Vec::new(),
             transitions: Vec::new(),

@@ -8,9 +8,11 @@ use rsc_protocol::Timestamp;
 
 use crate::group::Group;
 use crate::handover;
-use crate::members::with_targets;
+use crate::member::Member;
+use crate::members::{Targets, with_targets};
 use crate::migration::Migration;
 use crate::shards::ShardSet;
+use crate::write::Write;
 
 /// An invariant that does not hold, and where.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +49,23 @@ pub const INVARIANTS: &[&str] = &[
     "observable-moves-version",
 ];
 
+/// Checks the structural writes of one group, one after the other. Make a new one when the record is loaded anew.
+#[derive(Debug, Default)]
+pub struct Validator {
+    /// `storeRevision` of the last group that was checked, if it was valid.
+    valid_revision: Option<u64>,
+}
+
+impl Validator {
+    /// What [`Group::validate`] finds of `group`, which `write` makes of `before`.
+    pub fn check(&mut self, before: &Group, group: &Group, write: &Write) -> Vec<Violation> {
+        let is_sound = self.valid_revision == Some(before.store_revision);
+        let violations = if is_sound { group.validate_write(before, write) } else { group.validate() };
+        self.valid_revision = violations.is_empty().then_some(group.store_revision);
+        violations
+    }
+}
+
 struct Findings(Vec<Violation>);
 
 impl Findings {
@@ -64,7 +83,37 @@ impl Group {
         let mut findings = Findings(Vec::new());
         self.validate_holders(&mut findings);
         self.validate_targets(&mut findings);
-        self.validate_members(&mut findings);
+        self.validate_members(with_targets(self.members.iter(), &self.targets), &mut findings);
+        self.validate_itself(findings)
+    }
+
+    /// What [`Group::validate`] finds, of a group that `write` has made of the valid `before`. Where some members have only reported
+    /// what they read and drain, the others are not looked through.
+    #[must_use]
+    pub fn validate_write(&self, before: &Group, write: &Write) -> Vec<Violation> {
+        let concerns_nobody_else = |id: &String| {
+            before.members.get(id).zip(self.members.get(id)).is_some_and(|(former, member)| {
+                former.state == member.state
+                    && before.targets.get(id) == self.targets.get(id)
+                    && member.held().all(|shard| former.holds(shard))
+            })
+        };
+        let is_same_group =
+            (self.group_epoch, self.shard_count, &self.active_resharding_id, &self.migrations)
+                == (before.group_epoch, before.shard_count, &before.active_resharding_id, &before.migrations)
+                && self.metadata_version >= before.metadata_version;
+        let changed =
+            write.changed_members().filter(|ids| is_same_group && ids.clone().all(concerns_nobody_else));
+        let Some(changed) = changed else { return self.validate() };
+        let written: BTreeSet<&String> = changed.chain(write.live.iter().map(|(id, _)| id)).collect();
+        let members =
+            written.into_iter().filter_map(|id| Some((id, self.members.get(id)?, self.targets.get(id))));
+        let mut findings = Findings(Vec::new());
+        self.validate_members(members, &mut findings);
+        self.validate_itself(findings)
+    }
+
+    fn validate_itself(&self, mut findings: Findings) -> Vec<Violation> {
         self.validate_migrations(&mut findings);
         findings.require(self.assignment_epoch <= self.group_epoch, "epoch-order", || {
             format!("assignment epoch {} > group epoch {}", self.assignment_epoch, self.group_epoch)
@@ -159,8 +208,12 @@ impl Group {
         }
     }
 
-    fn validate_members(&self, findings: &mut Findings) {
-        for (id, member, target) in with_targets(self.members.iter(), &self.targets) {
+    fn validate_members<'g>(
+        &self,
+        members: impl Iterator<Item = (&'g String, &'g Member, Option<&'g ShardSet>)>,
+        findings: &mut Findings,
+    ) {
+        for (id, member, target) in members {
             let live = &member.live;
             findings.require(
                 live.confirmed_member_epoch <= live.member_epoch && live.member_epoch <= self.group_epoch,
@@ -226,7 +279,7 @@ pub fn validate_transition(before: &Group, after: &Group, now: Timestamp) -> Vec
         "epoch-monotonic",
         || format!("group {} after {}", after.group_epoch, before.group_epoch),
     );
-    for (shard, token) in &before.fencing_tokens {
+    for (shard, token) in BTreeMap::from_iter(&before.fencing_tokens) {
         findings.require(after.fencing_tokens.get(shard) >= Some(token), "fencing-monotonic", || {
             format!("shard {shard}: {} after {token}", listed(after.fencing_tokens.get(shard)))
         });
@@ -276,12 +329,8 @@ fn validate_grants(before: &Group, after: &Group, now: Timestamp, findings: &mut
     }
 }
 
-type Observable<'g> = (
-    (u64, u64, u32),
-    &'g BTreeMap<String, ShardSet>,
-    Vec<(&'g String, bool, ShardSet)>,
-    &'g BTreeMap<String, Migration>,
-);
+type Observable<'g> =
+    ((u64, u64, u32), &'g Targets, Vec<(&'g String, bool, ShardSet)>, &'g BTreeMap<String, Migration>);
 
 /// What a client can observe and the version must therefore move with: epochs, shard count, target,
 /// membership, grants, migrations.

@@ -43,7 +43,7 @@ pub enum WriteKind {
         members: Vec<(String, String)>,
         /// `storeRevision` of what is written: the expected revision + 1.
         revision: u64,
-        /// What then lies over the aggregate.
+        /// What this adds to what lies over the aggregate.
         overlay: Overlay,
     },
     /// Members' live fields only; `aggregate` and `revision` stay as they are.
@@ -104,6 +104,17 @@ impl Write {
             WriteKind::Structural { revision, .. } | WriteKind::Partial { revision, .. } => Some(*revision),
             WriteKind::LeaseOnly => None,
         }
+    }
+
+    /// The members of which more than the live field is written, those that are gone included; `None`: all of them.
+    #[must_use]
+    pub fn changed_members(&self) -> Option<impl Iterator<Item = &String> + Clone> {
+        let members: &[(String, String)] = match &self.kind {
+            WriteKind::Structural { .. } => return None,
+            WriteKind::Partial { members, .. } => members,
+            WriteKind::LeaseOnly => &[],
+        };
+        Some(members.iter().map(|(id, _)| id))
     }
 
     /// Whether nothing but leases is written: nothing to be told, and no field to remove.

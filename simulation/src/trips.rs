@@ -391,8 +391,11 @@ impl World {
                 let write = pending.decision.write.as_ref();
                 if let Some(known) = &mut coordinator.known {
                     known.follow(group, stamp, write);
-                    let is_whole = write.is_some_and(|write| write.kind != WriteKind::LeaseOnly);
-                    if is_whole || coordinator.quiet_until.is_none_or(|until| until <= pending.now) {
+                    if let Some(write) = write.filter(|write| write.kind != WriteKind::LeaseOnly) {
+                        let after = |until| known.group.quiet_after(until, write, &self.timing.core);
+                        coordinator.quiet_until = coordinator.quiet_until.and_then(after);
+                    }
+                    if coordinator.quiet_until.is_none_or(|until| until <= pending.now) {
                         coordinator.quiet_until = known.group.quiet_until(&self.timing.core);
                     }
                 }

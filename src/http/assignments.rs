@@ -38,7 +38,8 @@ pub(super) struct Assignments<'a> {
     /// Another coordinator serves the group: when that one expires and fences is told as the record has it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     served_elsewhere: bool,
-    target_assignment: &'a BTreeMap<String, ShardSet>,
+    #[schema(value_type = BTreeMap<String, ShardSet>)]
+    target_assignment: &'a rsc_core::members::Targets,
     /// What each live member last reported to own.
     current_assignments: BTreeMap<&'a str, &'a ShardSet>,
     /// What each live member was allowed to read and has not given back.

@@ -439,7 +439,7 @@ fn who_leaves_is_live_and_no_owner() {
     let mut group = group();
     join(&mut group, "a", &[]);
     member(&mut group, "a").state = rsc_protocol::admin::MemberState::Leaving;
-    group.targets.clear();
+    group.targets = Default::default();
     let said = assignments(&group)["reasons"].to_string();
     assert!(said.contains("every live member is leaving") && !said.contains("no live member"), "{said}");
 }

@@ -6,7 +6,7 @@ use rsc_protocol::resharding::{GroupPlan, ShardMove};
 
 use crate::assignment::assign_in;
 use crate::group::Group;
-use crate::shards::ShardSet;
+use crate::members::Targets;
 
 /// What a change to `target` shards would move in `group`: the assignment that its activation makes, and then the one
 /// that is left when every removed shard is given up.
@@ -16,7 +16,7 @@ pub fn of_group(group: &Group, target: u32) -> GroupPlan {
     let members: Vec<&str> = assignable.map(|(id, _)| id.as_str()).collect();
     let mut during = group.read_set().to_set();
     during.extend(0..target);
-    let none = BTreeMap::new();
+    let none = Targets::default();
     let activated = assign_in(group, &none, &group.targets, &members, during.clone());
     let finished = assign_in(group, &none, &activated, &members, 0..target);
     let (before, after, holders) = (owners(&group.targets), owners(&finished), group.holders());
@@ -34,7 +34,7 @@ pub fn of_group(group: &Group, target: u32) -> GroupPlan {
     }
 }
 
-fn owners(targets: &BTreeMap<String, ShardSet>) -> BTreeMap<u32, &str> {
+fn owners(targets: &Targets) -> BTreeMap<u32, &str> {
     targets.iter().flat_map(|(id, target)| target.iter().map(|shard| (shard, id.as_str()))).collect()
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::support::streams::Stream;
 use crate::support::*;
 use rsc_core::member::{Grant, Superseded};
-use rsc_core::validate::{INVARIANTS, validate_transition};
-use rsc_core::{Group, Hold, HoldCause, Migration};
+use rsc_core::validate::{INVARIANTS, Validator, validate_transition};
+use rsc_core::{Group, Hold, HoldCause, Migration, Write, WriteKind};
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::resharding::MigrationState;
 
@@ -58,6 +58,15 @@ fn healthy() -> Group {
 fn running(group: &mut Group) -> &mut Migration {
     let id = group.active_resharding_id.clone().unwrap();
     group.migrations.get_mut(&id).unwrap()
+}
+
+/// One that names the members that differ.
+fn partial_write(before: &Group, now: &Group) -> Write {
+    let differs =
+        |id: &&String| (before.members.get(*id), before.target(id)) != (now.members.get(*id), now.target(id));
+    let members = now.members.keys().filter(differs).map(|id| (id.clone(), String::new())).collect();
+    let kind = WriteKind::Partial { group: String::new(), members, revision: 0, overlay: Default::default() };
+    Write::of(kind, None, now.updated_at)
 }
 
 type Break = fn(&mut Group);
@@ -146,7 +155,13 @@ fn every_invariant_is_found_broken_by_the_check_that_the_document_names() {
         let mut group = healthy.clone();
         broken(&mut group);
         let violations = match by {
-            "Group::validate" => group.validate(),
+            "Group::validate" => {
+                assert_eq!(
+                    group.validate_write(&healthy, &partial_write(&healthy, &group)),
+                    group.validate()
+                );
+                group.validate()
+            }
             _ => validate_transition(&healthy, &group, now),
         };
         assert!(violations.iter().any(|violation| violation.invariant == id), "{id}: {violations:?}");
@@ -177,4 +192,24 @@ fn a_shard_on_hold_may_stay_with_its_holder_but_not_be_granted_anew() {
     let found = validate_transition(&before, &after, now);
     assert_eq!(found.iter().map(|violation| violation.invariant).collect::<Vec<_>>(), ["hold-blocks-grant"]);
     assert_eq!(validate_transition(&before, &after, until), [], "once it has ended");
+}
+
+#[test]
+fn members_that_a_write_leaves_alone_are_spared_only_once_they_were_found_valid() {
+    let next = |group: &Group| Group { store_revision: group.store_revision + 1, ..group.clone() };
+    let healthy = healthy();
+    let mut write = partial_write(&healthy, &healthy);
+    let mut loaded = healthy.clone();
+    loaded.members.get_mut("m").unwrap().live.member_epoch += 9;
+    let mut validator = Validator::default();
+    for before in [&loaded, &next(&loaded)] {
+        assert_eq!(validator.check(before, &next(before), &write).len(), 1, "as long as it is broken");
+    }
+    assert_eq!(validator.check(&healthy, &next(&healthy), &write), []);
+    write.live.push(("m".to_owned(), String::new()));
+    assert_eq!(
+        validator.check(&next(&healthy), &next(&next(&loaded)), &write).len(),
+        1,
+        "a live field counts"
+    );
 }

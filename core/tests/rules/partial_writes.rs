@@ -194,3 +194,14 @@ fn protocol_2_who_remembers_a_late_state_takes_in_what_was_written_since() {
     // `Bench::turn` compares it with the whole each time.
     assert!(bench.taken_in >= before + 3, "{} of 4 times", bench.taken_in - before);
 }
+
+#[test]
+fn a_change_ends_the_quiet_of_a_group_when_a_member_that_it_writes_is_due() {
+    let mut bench = large();
+    report(&mut bench, "m3", true);
+    let (group, write) = (bench.group(), bench.last_write().unwrap());
+    let lease_end = group.members["m3"].live.member_lease_expires_at;
+    let quiet = |until| group.quiet_after(until, write, &bench.settings);
+    assert_eq!(quiet(lease_end.plus(1)), Some(lease_end));
+    assert_eq!(quiet(lease_end.plus(-1)), Some(lease_end.plus(-1)), "another one is due before");
+}

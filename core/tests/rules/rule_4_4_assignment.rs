@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use rsc_core::ShardSet;
 use rsc_core::assignment::{assign, assign_around};
-
-type Targets = BTreeMap<String, ShardSet>;
+use rsc_core::members::Targets;
 
 fn targets(rows: &[(&str, &[u32])]) -> Targets {
     rows.iter().map(|(id, shards)| ((*id).to_owned(), shards.iter().copied().collect())).collect()
@@ -69,14 +68,14 @@ fn case() -> impl Strategy<Value = Case> {
     let owners = prop::collection::vec(prop::option::weighted(0.9, 0_u32..9), 0..40);
     let members = prop::collection::btree_set(0_u32..9, 1..9);
     (owners, members, 0_u32..40).prop_map(|(owners, members, shard_count)| {
-        let mut previous = Targets::new();
+        let mut previous = BTreeMap::<String, ShardSet>::new();
         for (shard, owner) in (0_u32..).zip(owners) {
             if let Some(owner) = owner {
                 previous.entry(format!("m{owner}")).or_default().insert(shard);
             }
         }
         let members = members.into_iter().map(|index| format!("m{index}")).collect();
-        Case { previous, members, shard_count }
+        Case { previous: previous.into_iter().collect(), members, shard_count }
     })
 }
 
@@ -145,7 +144,7 @@ proptest! {
 
 #[test]
 fn rule_4_4_ties_are_decided_by_member_id() {
-    let result = assign(&Targets::new(), &["a", "b", "c"], 0..4);
+    let result = assign(&Targets::default(), &["a", "b", "c"], 0..4);
     assert_eq!(result, targets(&[("a", &[0, 1]), ("b", &[2]), ("c", &[3])]));
     // Three with two each, one of five shards too many: the last id has to be content with one.
     let previous = targets(&[("a", &[0, 1]), ("b", &[2, 3]), ("c", &[4, 5])]);
@@ -173,7 +172,7 @@ fn rule_4_4_members_without_shards_are_standbys_with_an_empty_target() {
     let result = assign(&targets(&[("b", &[0])]), &["a", "b", "c"], 0..2);
     assert_eq!(result, targets(&[("a", &[1]), ("b", &[0]), ("c", &[])]));
     assert_eq!(assign(&result, &["a"], 0..0), targets(&[("a", &[])]), "no shards at all");
-    assert_eq!(assign(&result, &[], 0..2), Targets::new(), "no members");
+    assert_eq!(assign(&result, &[], 0..2), Targets::default(), "no members");
 }
 
 #[test]
@@ -187,7 +186,7 @@ fn rule_4_4_a_shard_that_two_are_recorded_for_gets_one_owner() {
 fn rule_4_4_a_thousand_members_and_ten_thousand_shards() {
     let ids: Vec<String> = (0..1_000).map(|index| format!("member-{index:04}")).collect();
     let mut members: Vec<&str> = ids.iter().map(String::as_str).collect();
-    let all = assign(&Targets::new(), &members, 0..10_000);
+    let all = assign(&Targets::default(), &members, 0..10_000);
     assert!(all.values().all(|set| set.len() == 10));
     let gone = members.split_off(990);
     let without = assign(&all, &members, 0..10_000);
@@ -198,7 +197,7 @@ fn rule_4_4_a_thousand_members_and_ten_thousand_shards() {
 /// A member that was evicted comes back while the next one still waits for its shards: nobody is interrupted, and what is read stays.
 #[test]
 fn who_has_too_many_gives_up_first_what_it_only_waits_for() {
-    let (previous, none) = (targets(&[("b", &[0, 1, 2, 3])]), Targets::new());
+    let (previous, none) = (targets(&[("b", &[0, 1, 2, 3])]), Targets::default());
     let result = assign_around(
         &previous,
         &["a", "b"],
@@ -216,7 +215,7 @@ fn who_has_too_many_gives_up_first_what_it_only_waits_for() {
 fn who_has_too_many_gives_up_what_came_to_it_last() {
     let previous = targets(&[("b", &[0, 1, 2, 3])]);
     let received = |_: &str, shard| Some([7, 9, 8, 3][shard as usize]);
-    let result = assign_around(&previous, &["a", "b"], 0..4, received, &Targets::new());
+    let result = assign_around(&previous, &["a", "b"], 0..4, received, &Targets::default());
     assert_eq!(result, targets(&[("a", &[1, 2]), ("b", &[0, 3])]));
     // What belonged to who comes back goes first, and to it.
     let returning = targets(&[("c", &[0]), ("d", &[3])]);
@@ -234,13 +233,13 @@ fn who_has_too_many_gives_up_what_came_to_it_last() {
 fn a_rolling_restart_moves_nothing_but_the_shards_of_who_restarts() {
     let ids: Vec<String> = (0..100).map(|index| format!("member-{index:02}")).collect();
     let all: Vec<&str> = ids.iter().map(String::as_str).collect();
-    let start = assign(&Targets::new(), &all, 0..1_000);
+    let start = assign(&Targets::default(), &all, 0..1_000);
     let (mut current, mut received, mut moved) = (start.clone(), BTreeMap::new(), 0);
     for (version, leaver) in (1_u64..).zip(&all) {
         let others: Vec<&str> = all.iter().copied().filter(|id| id != leaver).collect();
         for members in [&others, &all] {
             let since = |_: &str, shard| Some(received.get(&shard).copied().unwrap_or_default());
-            let next = assign_around(&current, members, 0..1_000, since, &Targets::new());
+            let next = assign_around(&current, members, 0..1_000, since, &Targets::default());
             for (id, shards) in &next {
                 let before = current.get(id).cloned().unwrap_or_default();
                 for shard in shards.minus(&before).iter() {

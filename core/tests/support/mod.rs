@@ -160,6 +160,15 @@ impl Bench {
             write.apply(&mut fields, &loaded.stamp, &format!("write-{}", self.turns));
             let stored = load(&self.key, &fields, &self.settings).expect("what we wrote partially loads");
             assert_eq!(stored.group, decision.group, "what is written partially is what was decided");
+            assert_eq!(decision.group.validate_write(&loaded.group, write), []);
+            let until = loaded.group.quiet_until(&self.settings).filter(|_| write.revision().is_some());
+            if let Some(until) =
+                until.and_then(|until| decision.group.quiet_after(until, write, &self.settings))
+            {
+                let next = decision.group.next_deadline(&self.settings);
+                assert_eq!(decision.group.quiet_until(&self.settings), next, "it is quiet");
+                assert!(next.is_none_or(|next| until <= next), "{next:?} is due before {until}");
+            }
             let mut known = loaded;
             known.follow(decision.group, stored.stamp.clone(), Some(write));
             assert_eq!(known, stored, "what is remembered is what is stored");
