@@ -51,7 +51,7 @@ pub(crate) struct DeleteArguments {
     /// Why, for the record
     #[arg(long, value_name = "TEXT")]
     reason: String,
-    /// Delete although members are live, or although the record cannot be read
+    /// Delete although members are live, a migration runs, or the record cannot be read
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -200,7 +200,10 @@ pub(super) async fn delete(
     if screen.is_json() {
         return screen.json(&answer.text);
     }
-    screen.say(&escaped(&format!("group {stream}/{group} is deleted; its streams and their records are not")))
+    screen.say(&escaped(&format!(
+        "group {stream}/{group} is deleted; its streams and their records are not. {}",
+        plans::LEFT_IN_REDIS
+    )))
 }
 
 pub(super) async fn roll_back(

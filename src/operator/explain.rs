@@ -211,9 +211,9 @@ fn of_shard(facts: &Facts, index: u32, row: &Shard<'_>) -> Vec<String> {
         (Some(target), Some(holder)) => {
             format!("member {holder:?} holds it, and member {target:?} should own it")
         }
-        (Some(target), None) => format!("nobody holds it, and member {target:?} should own it"),
+        (Some(target), None) => format!("no member has it, and member {target:?} should own it"),
         (None, Some(holder)) => format!("member {holder:?} holds it, and nobody should own it"),
-        (None, None) => "nobody holds it, and nobody should own it".to_owned(),
+        (None, None) => "no member has it, and nobody should own it".to_owned(),
     };
     let mut lines =
         vec![format!("shard {index} of {}/{} is {}: {whose}", facts.stream, facts.group, row.state())];

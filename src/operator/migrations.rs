@@ -263,7 +263,7 @@ impl<'r> ToDo<'r> {
         }
         for (group, keys) in &self.foreign {
             lines.push(format!(
-                "  consumer group {group:?} has readers of its own, which have to go on; if it has none any more, remove it with \
+                "  consumer group {group:?} may have readers of its own, which have to go on; if it has none, remove it with \
                  XGROUP DESTROY from {keys}"
             ));
         }
@@ -285,10 +285,11 @@ pub(super) fn would_be_held_up(rows: &[UnreadGroup]) -> Vec<String> {
         match row.coordinated {
             true => format!(
                 "it would not end by itself: nobody reads for consumer group {group:?}, which has {left}: start a consumer, or \
-                 delete the group if nobody needs it"
+                 delete the group if nobody needs it, and then remove it from these shards with XGROUP DESTROY"
             ),
             false => format!(
-                "it would end only after consumer group {group:?}, which no coordinator knows, has read the {left}"
+                "it would end only after consumer group {group:?}, which no coordinator knows, has read the {left}; if it has no \
+                 readers, remove it from these shards with XGROUP DESTROY"
             ),
         }
     };

@@ -292,10 +292,14 @@ fn delete(known: &GroupResponse, is_forced: bool) -> Plan {
         "state, shards and members unknown".to_owned()
     };
     Plan::Done(format!(
-        "group {}/{} ({what}) would be deleted; its streams and their records would stay",
+        "group {}/{} ({what}) would be deleted; its streams and their records would stay. {LEFT_IN_REDIS}",
         known.stream_prefix, known.consumer_group
     ))
 }
+
+/// What whoever deletes a group has to know.
+pub(super) const LEFT_IN_REDIS: &str = "Its Redis consumer group stays on every shard, and a scale-in waits for what that has not \
+                                        read: if nobody will, remove it with XGROUP DESTROY";
 
 fn why_not_deleted(known: &GroupResponse, is_forced: bool) -> Option<Plan> {
     match known.error_code {

@@ -156,6 +156,11 @@ async fn a_migration_that_nobody_carries_on_says_who_has_to_do_what() {
     let planned = cli.run(&["scale", "orders", "1", "--reason", "r", "--dry-run"]).await.expect_success();
     let forecast = "it would not end by itself: nobody reads for consumer group \"idle\", which has 1 record left in shard 1";
     assert!(planned.stdout.contains(forecast), "{planned:?}");
+    let deletion =
+        cli.run(&["delete", "orders", "idle", "--reason", "r", "--dry-run"]).await.expect_success();
+    for plan in [planned, deletion] {
+        assert!(plan.stdout.contains("XGROUP DESTROY"), "to delete it is not enough: {plan:?}");
+    }
     let id = stream.scale(1).await;
     stream.wait_until("the proof was tried", &id, |row| !row.drain.is_empty()).await;
     let waited = cli.run(&["scale", "orders", "1", "--reason", "r", "--wait", "--timeout", "0s"]).await;

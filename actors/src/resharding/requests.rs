@@ -465,7 +465,19 @@ pub(crate) fn waits_for(next: &stream::Next) -> String {
     match next.todo.first() {
         None => next.waits_for.clone(),
         Some(stream::Todo::Step { group, step, .. }) => {
-            format!("next step: {} in group {group}", step.name())
+            let what = match step {
+                MigrationStep::Prepare { .. } => "record the migration",
+                MigrationStep::Provisioned => "record that the streams exist",
+                MigrationStep::Activate => "tell producers the new count",
+                MigrationStep::BeginDrain => "begin to drain the removed shards",
+                MigrationStep::Retire(_) => "stop assigning the removed shards that are empty",
+                MigrationStep::Reopen(_) => "assign removed shards again that have new records",
+                MigrationStep::BeginDelete => "begin to delete the removed shards' keys",
+                MigrationStep::Finish => "finish the migration",
+                MigrationStep::Rollback { .. } => "record the rollback",
+                MigrationStep::RestoreCount => "tell producers the former count",
+            };
+            format!("next step, in group {group}: {what}")
         }
         Some(stream::Todo::Provision { group, .. }) => {
             format!("next step: create what is missing of the streams of group {group}")

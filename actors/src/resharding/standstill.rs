@@ -23,6 +23,8 @@ type Reader = (String, Option<String>);
 /// What was seen in the removed shards of one stream.
 #[derive(Default)]
 struct Seen {
+    /// The migration that removes them.
+    migration: Option<String>,
     /// What is left, by shard and consumer group.
     left: BTreeMap<(u32, String), Left>,
     /// When something last moved in any of a reader's shards: it works on them one after the other.
@@ -54,10 +56,15 @@ impl Standstills {
     /// Remembers what was found in shards of a stream.
     pub(super) fn note(&self, prefix: &str, groups: &[Group], found: &BTreeMap<u32, ShardProof>) {
         let is_any_left = found.values().any(|proof| matches!(proof, ShardProof::NotEmpty { .. }));
+        let migration = groups.iter().find_map(|group| group.active_resharding_id.as_deref());
         let groups = groups.iter().filter(|_| is_any_left);
         let holders = groups.map(|group| (group.key.consumer_group(), group.holders())).collect();
         let seen = self.0.get_with(prefix.to_owned(), Arc::default);
-        seen.lock().unwrap_or_else(PoisonError::into_inner).note(&holders, found, Instant::now());
+        seen.lock().unwrap_or_else(PoisonError::into_inner).during(migration).note(
+            &holders,
+            found,
+            Instant::now(),
+        );
     }
 
     /// Since when the reader of a shard has got no further in any removed shard, if that is as long as `least`. `now`: the store's time.
@@ -76,6 +83,14 @@ impl Standstills {
 }
 
 impl Seen {
+    /// Between two migrations nobody has looked: what the former one saw says nothing.
+    fn during(&mut self, migration: Option<&str>) -> &mut Self {
+        if self.migration.as_deref() != migration {
+            *self = Seen { migration: migration.map(str::to_owned), ..Seen::default() };
+        }
+        self
+    }
+
     fn note(
         &mut self,
         holders: &BTreeMap<&str, BTreeMap<u32, &str>>,
@@ -181,5 +196,8 @@ mod tests {
         assert_eq!(since(&mut seen, 130), [Some(80), None, Some(0)], "since the last that moved anywhere");
         look(&mut seen, [3, 0, 1], at(131));
         assert_eq!(since(&mut seen, 131), [None, None, Some(0)]);
+        look(seen.during(Some("after a rollback")), [3, 0, 1], at(200));
+        look(seen.during(Some("after a rollback")), [3, 0, 1], at(210));
+        assert_eq!(since(&mut seen, 250), [Some(200), None, Some(200)]);
     }
 }

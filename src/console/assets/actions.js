@@ -75,8 +75,8 @@ function heldUp(rows) {
   return h("div", { class: "refusal" }, rows.map((row) => {
     const left = `${row.recordsIsAtLeast ? "at least " : ""}${plural(row.records, "record")} left in ${shards(row.shards.map((one) => one.shardIndex))}`;
     return h("p", {}, row.coordinated
-      ? ["It would not end by itself: nobody reads for ", named(row.consumerGroup), `, which has ${left}. Start a consumer, or delete the group if nobody needs it.`]
-      : ["It would end only after ", named(row.consumerGroup), `, which no coordinator knows, has read the ${left}.`]);
+      ? ["It would not end by itself: nobody reads for ", named(row.consumerGroup), `, which has ${left}. Start a consumer, or delete the group if nobody needs it, and then remove it from these shards with XGROUP DESTROY.`]
+      : ["It would end only after ", named(row.consumerGroup), `, which no coordinator knows, has read the ${left}. If it has no readers, remove it from these shards with XGROUP DESTROY.`]);
   }));
 }
 
@@ -106,7 +106,7 @@ function showPlan(found, tags) {
 export function rollBack({ group, migration, session, onDone }) {
   const asked = who(session);
   new Dialog(["Roll the migration of ", named(group.stream), " back"], [
-    h("p", {}, `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `, named(group.stream), `; shards that were added are drained before they go. No record is lost.`),
+    h("p", {}, `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `, named(group.stream), `; ${migration.toShardCount > migration.fromShardCount ? "the shards that were added are drained before they go" : "the shards that were to go stay, and are read as before"}. No record is lost.`),
     h("p", { class: "quiet" }, "Migration ", h("span", { class: "name" }, migration.reshardingId), ` from ${count(migration.fromShardCount)} to ${count(migration.toShardCount)}. Once a removed shard's key is deleted, or the migration is over, it cannot be taken back.`),
     heldUp(migration.wayBackHeldUpBy),
     asked.fields,
@@ -134,9 +134,9 @@ export function evict({ group, member, readersLeft, session, tags, onDone }) {
 export function removeGroup({ group, liveMembers, session, onDone }) {
   const asked = who(session);
   const name = textField(["Write the group's name, ", named(group.name)], "", { required: true, spellcheck: "false" });
-  const force = checkField(liveMembers ? `Delete although ${plural(liveMembers, "member is", "members are")} live` : "Delete although members are live, or the record cannot be read");
+  const force = checkField(liveMembers ? `Delete although ${plural(liveMembers, "member is", "members are")} live` : "Delete although members are live, a migration runs, or the record cannot be read");
   new Dialog(["Delete the group ", named(group.name), " of ", named(group.stream)], [
-    h("p", {}, "The group ", h("strong", { class: "name" }, group.name), " of ", h("strong", { class: "name" }, group.stream), " is forgotten: its members are told to stop, and its shards are read by nobody. The records stay in Redis."),
+    h("p", {}, "The group ", h("strong", { class: "name" }, group.name), " of ", h("strong", { class: "name" }, group.stream), " is forgotten: its members are told to stop, and its shards are read by nobody. The records stay in Redis. So does its Redis consumer group, and a scale-in waits for what that has not read: if nobody will, remove it with XGROUP DESTROY."),
     liveMembers ? h("p", {}, badge(plural(liveMembers, "live member"), "bad"), " They are told with their next heartbeat.") : null,
     name.element, force.element, asked.fields,
   ], [{ text: "Delete the group", danger: true, run: async (dialog) => {

@@ -1,7 +1,7 @@
 // Changes of the shard count: how far they are, and what each removed shard still waits for.
 
 import { h, badge, button, replace, table } from "./dom.js";
-import { get, monitored } from "./api.js";
+import { get, monitored, path } from "./api.js";
 import { ago, amount, count, countdown, millis, plural, ranges, shards, time, timeText } from "./format.js";
 import { chip } from "./map.js";
 
@@ -125,11 +125,12 @@ export class Migrations {
   /** What a consumer group that nobody reads for needs. */
   remedy(row, wait) {
     if (wait.reason === "GROUP_MISSING" || wait.reason === "WRONG_TYPE") return null;
-    if (!wait.coordinated) return h("small", {}, `Its own readers have to go on. If it has none any more, remove it: XGROUP DESTROY ${row.streamKey} ${wait.consumerGroup}${row.numbers.length > 1 ? ", and so for each of these shards" : ""}`);
+    const removal = `remove it: XGROUP DESTROY ${row.streamKey} ${wait.consumerGroup}${row.numbers.length > 1 ? ", and so for each of these shards" : ""}`;
+    if (!wait.coordinated) return h("small", {}, `If it has readers of its own, they have to go on. If it has none, ${removal}`);
     if (this.isStalled(row, wait)) return h("small", { class: "alarm-text" }, "Nothing has moved there since ", time(wait.stillSince), `: ${this.stuck(row)}`);
     const isOwn = wait.consumerGroup === this.group.name;
     const isUnread = isOwn ? row.owner === null && !row.nextOwner : this.unread.has(`${row.shardIndex} ${wait.consumerGroup}`);
-    return isUnread ? h("small", { class: "alarm-text" }, "Nobody reads for it: start a consumer, or delete the group if nobody needs it.") : null;
+    return isUnread ? h("small", { class: "alarm-text" }, "Nobody reads for it: start a consumer, or delete the group ", h("a", { href: `#/group/${path(this.group.stream, wait.consumerGroup)}` }, wait.consumerGroup), ` if nobody needs it, and then ${removal}`) : null;
   }
 
   drain({ drain, retiredShards }) {

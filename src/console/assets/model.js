@@ -7,7 +7,7 @@ export const STATES = {
   OWNED: "owned",
   DRAINING: "draining",
   HELD: "on hold",
-  PENDING: "waits to be read",
+  PENDING: "waiting to be read",
   UNOWNED: "unowned",
 };
 

@@ -91,19 +91,24 @@ export class OverviewPage {
     this.readNeeds();
   }
 
-  /** Groups that nobody reads for, and that keep a change of the shard count from its end: one answer for each stream tells. */
+  /** Groups that keep a change of the shard count from its end, because nobody reads for them or gets further: one answer for each stream tells. */
   async readNeeds() {
     if (this.readsNeeds || !this.groups) return;
     this.readsNeeds = true;
-    const unread = new Map(this.groups.filter((group) => group.healthy && group.activeMigration && group.liveMembers === 0).map((group) => [name(group), group]));
+    const changing = new Map(this.groups.filter((group) => group.healthy && group.activeMigration).map((group) => [name(group), group]));
     const needs = new Map();
-    for (const group of new Map([...unread.values()].map((one) => [one.streamPrefix, one])).values()) {
+    for (const group of new Map([...changing.values()].map((one) => [one.streamPrefix, one])).values()) {
       const found = await get(monitored({ stream: group.streamPrefix, name: group.consumerGroup }, "migrations"), { signal: this.abort.signal }).catch(() => null);
       const running = found?.migrations.find((row) => row.reshardingId === found.activeReshardingId);
-      for (const wait of running?.drain.flatMap((row) => row.waitsFor) ?? []) {
+      const waits = running?.drain.flatMap((row) => row.waitsFor) ?? [];
+      // One that no coordinator knows has no row of its own.
+      const stranger = waits.find((wait) => !wait.coordinated && wait.undelivered + wait.pending)?.consumerGroup;
+      if (stranger) needs.set(name(group), { stranger });
+      for (const wait of waits) {
         const waiting = name({ streamPrefix: group.streamPrefix, consumerGroup: wait.consumerGroup });
         const records = (needs.get(waiting)?.records ?? 0) + wait.undelivered + wait.pending;
-        if (wait.coordinated && records && unread.has(waiting)) needs.set(waiting, { records, wayBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK" });
+        const isUnread = changing.get(waiting)?.liveMembers === 0;
+        if (wait.coordinated && records && (isUnread || wait.stillSince)) needs.set(waiting, { records, isUnread, wayBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK" });
       }
     }
     this.readsNeeds = false;
@@ -194,7 +199,9 @@ export class OverviewPage {
     const need = this.needs.get(name(group));
     const lag = group.liveMembers === 0 ? this.details.get(name(group))?.totals?.lag : 0;
     if (!need && lag) return h("p", { class: "message" }, `Nobody reads for it: ${plural(lag, "record waits", "records wait")}.`);
-    return need ? h("p", { class: "refusal" }, `Nobody reads for it, and the change of the shard count waits for ${plural(need.records, "record")} of removed shards: start a consumer${need.wayBack ? ", roll the change back," : ""} or delete the group if nobody needs it.`) : null;
+    if (need?.stranger) return h("p", { class: "refusal" }, "The change of the shard count waits for ", h("span", { class: "name" }, need.stranger), ", which no coordinator knows: the group's page says what helps.");
+    if (need && !need.isUnread) return h("p", { class: "refusal" }, "The change of the shard count stands still: the group's page says whom it waits for.");
+    return need ? h("p", { class: "refusal" }, `Nobody reads for it, and the change of the shard count waits for ${plural(need.records, "record")} of removed shards: start a consumer${need.wayBack ? ", roll the change back," : ""} or delete the group if nobody needs it, and then remove it from these shards with XGROUP DESTROY.`) : null;
   }
 
   /** Those that need a person first, then those that are changing, then those that nobody reads. */
@@ -212,7 +219,7 @@ export class OverviewPage {
     return [
       badge(actor.state.toLowerCase().replaceAll("_", " "), kind),
       actor.running ? h("small", { title: `revision ${actor.revision}, ${actor.turns} turns, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` },
-        `mailbox ${count(actor.mailboxDepth)} · rev ${actor.revision ?? "unknown"} · tick `, actor.lastTickAt ? ago(actor.lastTickAt) : "none yet",
+        `mailbox ${count(actor.mailboxDepth)} · rev ${actor.revision ?? "unknown"} · tick `, actor.lastTickAt ? ago(actor.lastTickAt) : "none due yet",
         actor.restarts ? h("strong", {}, ` · ${plural(actor.restarts, "restart")}`) : " · 0 restarts") : null,
       actor.running && !actor.inService ? h("small", {}, "out of service: nobody is expired for one lease") : null,
     ];

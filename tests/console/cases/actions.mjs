@@ -38,7 +38,7 @@ export default async function ({ page, url, until }) {
   assert.equal(await count(), 6);
 
   await page.getByRole("button", { name: "Roll back" }).click();
-  assert.match(await dialog.innerText(), /Producers go back to 4 shards/);
+  assert.match(await dialog.innerText(), /Producers go back to 4 shards.*the shards that were added are drained/);
   assert.equal(await dialog.getByLabel("Requested by").inputValue(), "ops", "the name is remembered");
   await dialog.getByLabel("Reason").fill("thought better of it");
   await press("Roll back");

@@ -31,5 +31,7 @@ export default async function ({ page, url, ask, until }) {
   assert.equal(await page.locator('.reasons li[data-reason="STALLED"]').count(), 1, "once for both shards");
   assert.match((await page.locator(".migration.active tbody tr").allInnerTexts()).join(" | ").replace(/\s+/g, " "), /^2, 3 [^|]*2 undelivered, 0 pending[^|]*$/);
   assert.match((await page.locator(".migration.active").innerText()).replace(/\s+/g, " "), /Nothing has moved there since .*look at the consumer lazy/);
+  await page.goto(`${url}/console#/`);
+  await until("the overview says so, too", async () => /The change of the shard count stands still/.test(await page.locator("main").innerText()));
   await beating.stop();
 }
