@@ -142,10 +142,8 @@ impl Coordinator {
         request: HeartbeatRequest,
     ) -> Result<HeartbeatResponse, Refusal> {
         request.check().map_err(|error| Refusal::invalid(error.to_string()))?;
-        // Kept until the answer: it is freed cheapest by the thread that made it.
         let request = Arc::new(request);
-        let command =
-            Command::Heartbeat { path_member_id: path_member_id.to_owned(), request: Arc::clone(&request) };
+        let command = Command::Heartbeat { path_member_id: path_member_id.to_owned(), request };
         match submit(&self.shared, group, Request::Command(command)).await? {
             Answered::Heartbeat(response) => Ok(*response),
             Answered::Deleted(_) | Answered::Evicted(_) | Answered::Done => Err(Refusal::internal()),

@@ -60,8 +60,6 @@ pub(super) async fn read<T: DeserializeOwned>(
     state: &Data<ServerState>,
 ) -> Result<T, ApiError> {
     check_headers(request, state.max_body)?;
-    // The server hands over a body that came with its head only after it has begun with the request: that is worth no timer.
-    tokio::task::yield_now().await;
     let body = read_to_end(payload, state.max_body, Some(state.clone())).await?;
     json::parse(&body).map_err(ApiError::invalid)
 }
