@@ -1,5 +1,5 @@
-//! What a heartbeat costs. A load generator that speaks the protocol as members do, against the coordinator, against the wire alone (`wire`)
-//! and against a coordinator with none of our ideas (`naive`), all in one run: a figure of another machine or day says little, their ratio
+//! What a heartbeat costs. A load generator that speaks the protocol as members do, against the coordinator, against the wire alone (`wire`),
+//! against the cheapest recording (`rsc-floor`) and against a coordinator with none of our ideas (`naive`), all in one run: a figure of another machine or day says little, their ratio
 //! says more. What the figures mean: docs/performance.md.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "figures are what this is for")]
 

@@ -1,4 +1,4 @@
-//! The wire: an HTTP route that reads a heartbeat and writes an answer of the usual size. What any coordinator costs at least.
+//! The wire: an HTTP route that reads a heartbeat and writes an answer of the usual size.
 
 use actix_web::web::{Json, Path};
 use actix_web::{App, HttpServer, web};
