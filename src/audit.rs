@@ -4,35 +4,35 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rsc_protocol::audit::{AuditEntry, AuditResponse, AuditRow};
-use rsc_protocol::monitoring::RecordId;
+use rsc_protocol::monitoring::EntryId;
 use rsc_store::{AuditTrail, StoreError};
 
 /// Entries that one process remembers for readers where they are kept nowhere else.
-const REMEMBERED: usize = 1_000;
+const MAX_IN_MEMORY_ENTRIES: usize = 1_000;
 
 /// Where entries go.
-pub(crate) struct Audit {
+pub(crate) struct AuditLog {
     /// `None`: to the log alone.
     trail: Option<(Arc<dyn AuditTrail>, u32)>,
     recent: Mutex<VecDeque<AuditRow>>,
 }
 
-impl Audit {
+impl AuditLog {
     /// `trail`: where they are kept besides the log, and how many.
     pub(crate) fn new(trail: Option<(Arc<dyn AuditTrail>, u32)>) -> Self {
         metrics::counter!("rsc_audit_write_failures_total").absolute(0);
-        Audit { trail, recent: Mutex::default() }
+        AuditLog { trail, recent: Mutex::default() }
     }
 
     /// Keeps an entry. It is on the log when this returns; a store that does not take it delays the caller for one command
     /// timeout at most, and is told on the log together with the entry.
     pub(crate) async fn record(&self, entry: AuditEntry) {
-        let text = Audit::tell(&entry);
-        self.keep(entry, text).await;
+        let text = AuditLog::log(&entry);
+        self.persist(entry, text).await;
     }
 
     /// Writes an entry to the log; returns it as text.
-    pub(crate) fn tell(entry: &AuditEntry) -> String {
+    pub(crate) fn log(entry: &AuditEntry) -> String {
         let text = serde_json::to_string(entry).unwrap_or_default();
         tracing::info!(
             target: "rsc::audit",
@@ -50,12 +50,12 @@ impl Audit {
     }
 
     /// Keeps an entry that is on the log already.
-    pub(crate) async fn keep(&self, entry: AuditEntry, text: String) {
-        let Some((trail, most)) = &self.trail else {
-            self.remember(entry);
+    pub(crate) async fn persist(&self, entry: AuditEntry, text: String) {
+        let Some((trail, max_entries)) = &self.trail else {
+            self.push_recent(entry);
             return;
         };
-        if let Err(error) = trail.append_audit(&text, *most).await {
+        if let Err(error) = trail.append_audit(&text, *max_entries).await {
             metrics::counter!("rsc_audit_write_failures_total").increment(1);
             tracing::error!(
                 target: "rsc::audit",
@@ -66,15 +66,15 @@ impl Audit {
         }
     }
 
-    fn remember(&self, entry: AuditEntry) {
+    fn push_recent(&self, entry: AuditEntry) {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         let now = u64::try_from(entry.at.as_millis()).unwrap_or(0);
         // As Redis numbers the records of a stream.
         let id = match recent.back().map(|row| row.id) {
-            Some(last) if last.milliseconds >= now => last.next().unwrap_or(RecordId::MAX),
-            _ => RecordId { milliseconds: now, sequence: 0 },
+            Some(last) if last.milliseconds >= now => last.next().unwrap_or(EntryId::MAX),
+            _ => EntryId { milliseconds: now, sequence: 0 },
         };
-        if recent.len() >= REMEMBERED {
+        if recent.len() >= MAX_IN_MEMORY_ENTRIES {
             recent.pop_front();
         }
         recent.push_back(AuditRow { id, entry: Some(entry), unreadable: None });
@@ -86,19 +86,19 @@ impl Audit {
     /// When they are in a store that does not answer.
     pub(crate) async fn read(
         &self,
-        before: Option<RecordId>,
+        before: Option<EntryId>,
         limit: usize,
     ) -> Result<AuditResponse, StoreError> {
         let Some((trail, _)) = &self.trail else {
             let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-            let mut below = recent.iter().rev().filter(|row| before.is_none_or(|before| row.id < before));
-            let entries: Vec<_> = below.by_ref().take(limit).cloned().collect();
-            let next = below.next().and(entries.last()).map(|row| row.id);
+            let mut older = recent.iter().rev().filter(|row| before.is_none_or(|before| row.id < before));
+            let entries: Vec<_> = older.by_ref().take(limit).cloned().collect();
+            let next = older.next().and(entries.last()).map(|row| row.id);
             return Ok(AuditResponse { sink: "log".to_owned(), entries, next });
         };
         let page = trail.audit(before, limit).await?;
         let next = page.entries.last().filter(|_| page.more).map(|(id, _)| *id);
-        let row = |(id, text): (RecordId, String)| match serde_json::from_str(&text) {
+        let row = |(id, text): (EntryId, String)| match serde_json::from_str(&text) {
             Ok(entry) => AuditRow { id, entry: Some(entry), unreadable: None },
             Err(_) => AuditRow { id, entry: None, unreadable: Some(text) },
         };

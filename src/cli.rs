@@ -12,7 +12,7 @@ use crate::clients::consume::ConsumeArguments;
 use crate::clients::produce::ProduceArguments;
 use crate::config::{Flag, Sources};
 use crate::dev::DevArguments;
-use crate::operator::OperatorCommand;
+use crate::operator::AdminCommand;
 use crate::tools::backup::BackupArguments;
 use crate::tools::doctor::DoctorArguments;
 use crate::tools::repair::RepairCommand;
@@ -57,7 +57,7 @@ pub(crate) enum Command {
     /// Put records of a backup back
     Restore(RestoreArguments),
     #[command(flatten)]
-    Operator(OperatorCommand),
+    Operator(AdminCommand),
     /// Print a script that completes this command line, for your shell
     Completions {
         /// The shell
@@ -211,8 +211,8 @@ mod tests {
     fn tools_offer_no_flags_of_a_server() {
         for tool in [&["doctor"][..], &["backup", "-"], &["restore", "-"], &["repair", "index"]] {
             let parsed = |flag: &str| Cli::try_parse_from([&["rsc"], tool, &[flag, "127.0.0.1:0"]].concat());
-            let refused = parsed("--listen").unwrap_err().kind();
-            assert_eq!(refused, clap::error::ErrorKind::UnknownArgument, "{tool:?}");
+            let error_kind = parsed("--listen").unwrap_err().kind();
+            assert_eq!(error_kind, clap::error::ErrorKind::UnknownArgument, "{tool:?}");
             assert!(parsed("--redis-url").is_ok(), "{tool:?}");
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use moka::future::Cache;
 use prometheus::{GaugeVec, Opts, Registry, TextEncoder};
-use rsc_actors::{Coordinator, Sighting};
+use rsc_actors::{Coordinator, GroupOverview};
 use rsc_core::{Group, HoldCause, Member};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{GroupState, MemberState};
@@ -16,9 +16,9 @@ use serde::Serialize;
 use crate::http::{ShardState, shard_states};
 
 /// How long a reading of all groups is good enough for the next who scrapes.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// How long one is waited for.
-const PATIENCE: Duration = Duration::from_secs(3);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Says what groups are like.
 pub(crate) struct GroupMetrics {
@@ -38,25 +38,25 @@ impl GroupMetrics {
             "1: this scrape says of every group what it is like"
         );
         metrics::gauge!("rsc_group_metrics_complete").set(0.0);
-        let degraded = Cache::builder().max_capacity(1).time_to_live(FRESH).build();
-        let texts = Cache::builder().max_capacity(1).time_to_live(FRESH).build();
+        let degraded = Cache::builder().max_capacity(1).time_to_live(CACHE_TTL).build();
+        let texts = Cache::builder().max_capacity(1).time_to_live(CACHE_TTL).build();
         GroupMetrics { per_member, texts, degraded }
     }
 
     /// What `health` comes to, asked at most once in a while; one that does not come to its end in time is no good sign.
     pub(crate) async fn is_degraded(&self, health: impl Future<Output = bool>) -> bool {
-        tokio::time::timeout(PATIENCE, self.degraded.get_with((), health)).await.unwrap_or(true)
+        tokio::time::timeout(SCRAPE_TIMEOUT, self.degraded.get_with((), health)).await.unwrap_or(true)
     }
 
     /// The series of all groups as Prometheus reads them; empty while the store does not answer, which
     /// `rsc_group_metrics_complete` tells.
     pub(crate) async fn text(&self, coordinator: &Coordinator) -> Arc<str> {
         let read = async {
-            let sightings = coordinator.sightings().await.map_err(|refusal| refusal.message)?;
-            let text = render(&sightings, self.per_member).map_err(|error| error.to_string())?;
+            let overviews = coordinator.overviews().await.map_err(|error| error.message)?;
+            let text = render(&overviews, self.per_member).map_err(|error| error.to_string())?;
             Ok::<_, String>(Arc::from(text))
         };
-        let text = match tokio::time::timeout(PATIENCE, self.texts.try_get_with((), read)).await {
+        let text = match tokio::time::timeout(SCRAPE_TIMEOUT, self.texts.try_get_with((), read)).await {
             Ok(Ok(text)) => Some(text),
             Ok(Err(reason)) => {
                 tracing::debug!(reason = *reason, "metrics of groups are left out");
@@ -217,12 +217,12 @@ impl Families {
         })
     }
 
-    fn add(&self, seen: &Sighting, per_member: bool) {
-        let (stream, name) = (seen.key.stream_prefix(), seen.key.consumer_group());
+    fn add(&self, overview: &GroupOverview, per_member: bool) {
+        let (stream, name) = (overview.key.stream_prefix(), overview.key.consumer_group());
         let group = [stream, name];
-        set(&self.healthy, &group, if seen.record.is_ok() { 1.0 } else { 0.0 });
-        set(&self.queue_depth, &group, float(seen.actor.mailbox_depth));
-        let Ok(record) = &seen.record else { return };
+        set(&self.healthy, &group, if overview.metadata.is_ok() { 1.0 } else { 0.0 });
+        set(&self.queue_depth, &group, float(overview.actor.mailbox_depth));
+        let Ok(record) = &overview.metadata else { return };
         for state in GROUP_STATES {
             let is_in_it = if record.state == state { 1.0 } else { 0.0 };
             set(&self.state, &[stream, name, &word(&state)], is_in_it);
@@ -232,9 +232,9 @@ impl Families {
         set(&self.metadata_version, &group, whole(record.metadata_version));
         set(&self.shard_count, &group, f64::from(record.shard_count));
         set(&self.correction, &group, if record.metadata_correction.is_some() { 1.0 } else { 0.0 });
-        self.add_shards(record, seen.now);
-        self.add_migration(record, seen.now);
-        self.add_members(record, seen.now, per_member);
+        self.add_shards(record, overview.now);
+        self.add_migration(record, overview.now);
+        self.add_members(record, overview.now, per_member);
     }
 
     fn add_shards(&self, group: &Group, now: Timestamp) {
@@ -272,10 +272,10 @@ impl Families {
         let slowest = live.iter().map(|(_, member)| drain_age(member, now)).max();
         set(&self.drain_age, &[stream, name], seconds(slowest.unwrap_or(0)));
         // A group without members has no lease that could end, and nobody who is silent.
-        if let Some(age) = live.iter().map(|(_, member)| now.since(member.live.last_heartbeat_at)).max() {
+        if let Some(age) = live.iter().map(|(_, member)| now.since(member.lease.last_heartbeat_at)).max() {
             set(&self.heartbeat_age, &[stream, name], seconds(age));
         }
-        let remaining = |member: &Member| member.live.member_lease_expires_at.since(now);
+        let remaining = |member: &Member| member.lease.member_lease_expires_at.since(now);
         if let Some(shortest) = live.iter().map(|(_, member)| remaining(member)).min() {
             set(&self.lease_remaining, &[stream, name], seconds(shortest));
         }
@@ -284,7 +284,7 @@ impl Families {
         }
         for (id, member) in live {
             let labels = [stream, name, id];
-            set(&self.member_heartbeat_age, &labels, seconds(now.since(member.live.last_heartbeat_at)));
+            set(&self.member_heartbeat_age, &labels, seconds(now.since(member.lease.last_heartbeat_at)));
             set(&self.member_lease_remaining, &labels, seconds(remaining(member)));
             set(&self.member_drain_age, &labels, seconds(drain_age(member, now)));
             let target = group.target(id);
@@ -292,7 +292,7 @@ impl Families {
             for (state, count) in [
                 ("READABLE", readable.len()),
                 ("PENDING", target.minus(&readable).len()),
-                ("REVOKING", member.holding().minus(&target).len()),
+                ("REVOKING", member.ownership().minus(&target).len()),
             ] {
                 set(&self.member_shards, &[stream, name, id, state], float(count));
             }
@@ -326,10 +326,10 @@ fn whole(count: u64) -> f64 {
     count as f64
 }
 
-fn render(sightings: &[Sighting], per_member: bool) -> prometheus::Result<String> {
+fn render(overviews: &[GroupOverview], per_member: bool) -> prometheus::Result<String> {
     let families = Families::new()?;
-    for seen in sightings {
-        families.add(seen, per_member);
+    for overview in overviews {
+        families.add(overview, per_member);
     }
     TextEncoder::new().encode_to_string(&families.registry.gather())
 }

@@ -15,12 +15,12 @@ use rustls::sign::CertifiedKey;
 use crate::config::ServerTlsConfig;
 
 /// How often the files are looked at.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The configured certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Unusable(String);
+pub(crate) struct CertificateError(String);
 
 /// The certificate that connections are served with.
 #[derive(Debug)]
@@ -48,11 +48,11 @@ impl Certificate {
     ///
     /// # Errors
     /// When a file cannot be read, or they are no certificate and its key.
-    pub(crate) fn load(config: &ServerTlsConfig) -> Result<Option<Arc<Self>>, Unusable> {
+    pub(crate) fn load(config: &ServerTlsConfig) -> Result<Option<Arc<Self>>, CertificateError> {
         let (Some(certificate_file), Some(key_file)) = (&config.certificate_file, &config.key_file) else {
             return Ok(None);
         };
-        let unusable = |error: anyhow::Error| Unusable(format!("{error:#}"));
+        let unusable = |error: anyhow::Error| CertificateError(format!("{error:#}"));
         let files = Files::read(certificate_file, key_file).map_err(unusable)?;
         let key = Arc::new(files.parse(certificate_file, key_file).map_err(unusable)?);
         Ok(Some(Arc::new(Certificate {
@@ -75,27 +75,27 @@ impl Certificate {
     }
 
     /// Looks at the files for ever. What cannot be used is told, and the former certificate stays.
-    pub(crate) async fn keep_fresh(self: Arc<Self>) {
-        let mut complained_of = None;
+    pub(crate) async fn watch(self: Arc<Self>) {
+        let mut last_error = None;
         loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
-            let again = Arc::clone(&self);
-            let looked = tokio::task::spawn_blocking(move || again.look()).await;
-            match looked {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let certificate = Arc::clone(&self);
+            let result = tokio::task::spawn_blocking(move || certificate.reload()).await;
+            match result {
                 Ok(Ok(true)) => {
-                    complained_of = None;
+                    last_error = None;
                     tracing::info!(
                         file = %self.certificate_file.display(),
                         "the certificate has changed; new connections are served with the new one"
                     );
                 }
-                Ok(Ok(false)) => complained_of = None,
+                Ok(Ok(false)) => last_error = None,
                 Ok(Err(error)) => {
                     let error = format!("{error:#}");
                     // Once for each thing that is wrong, not once for each look.
-                    if complained_of.as_ref() != Some(&error) {
+                    if last_error.as_ref() != Some(&error) {
                         tracing::error!(error, "connections are still served with the former certificate");
-                        complained_of = Some(error);
+                        last_error = Some(error);
                     }
                 }
                 Err(_) => {}
@@ -104,7 +104,7 @@ impl Certificate {
     }
 
     /// Whether the files hold something new, which is used from now on.
-    fn look(&self) -> anyhow::Result<bool> {
+    fn reload(&self) -> anyhow::Result<bool> {
         let files = Files::read(&self.certificate_file, &self.key_file)?;
         if self.current.read().unwrap_or_else(PoisonError::into_inner).read == files {
             return Ok(false);
@@ -162,9 +162,9 @@ mod tests {
     }
 
     fn write(directory: &Path) {
-        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        std::fs::write(directory.join("cert.pem"), made.cert.pem()).unwrap();
-        std::fs::write(directory.join("key.pem"), made.signing_key.serialize_pem()).unwrap();
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        std::fs::write(directory.join("cert.pem"), generated.cert.pem()).unwrap();
+        std::fs::write(directory.join("key.pem"), generated.signing_key.serialize_pem()).unwrap();
     }
 
     #[test]
@@ -174,13 +174,13 @@ mod tests {
         let certificate = Certificate::load(&config(directory.path())).unwrap().unwrap();
         let used = || certificate.current.read().unwrap().key.cert.clone();
         let first = used();
-        assert!(!certificate.look().unwrap());
+        assert!(!certificate.reload().unwrap());
         write(directory.path());
-        assert!(certificate.look().unwrap());
+        assert!(certificate.reload().unwrap());
         let second = used();
         assert_ne!(first, second);
         std::fs::write(directory.path().join("key.pem"), "half").unwrap();
-        let error = format!("{:#}", certificate.look().unwrap_err());
+        let error = format!("{:#}", certificate.reload().unwrap_err());
         assert!(error.contains("server.tls.key-file") && error.contains("key.pem"), "{error}");
         assert_eq!(used(), second);
     }
@@ -189,15 +189,15 @@ mod tests {
     fn what_cannot_be_used_is_refused_by_name() {
         let directory = tempfile::tempdir().unwrap();
         let config = config(directory.path());
-        let refusal = || format!("{:#}", Certificate::load(&config).unwrap_err());
-        assert!(refusal().contains("server.tls.certificate-file: cannot read"), "{}", refusal());
+        let load_error = || format!("{:#}", Certificate::load(&config).unwrap_err());
+        assert!(load_error().contains("server.tls.certificate-file: cannot read"), "{}", load_error());
         write(directory.path());
         let key = std::fs::read(directory.path().join("key.pem")).unwrap();
         write(directory.path());
         std::fs::write(directory.path().join("key.pem"), key).unwrap();
-        assert!(refusal().contains("does not belong to the certificate"), "{}", refusal());
+        assert!(load_error().contains("does not belong to the certificate"), "{}", load_error());
         std::fs::write(directory.path().join("cert.pem"), "").unwrap();
-        assert!(refusal().contains("holds no certificate"), "{}", refusal());
+        assert!(load_error().contains("holds no certificate"), "{}", load_error());
         assert!(Certificate::load(&ServerTlsConfig::default()).unwrap().is_none());
     }
 }

@@ -12,19 +12,19 @@ use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuild
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Lines that wait at most: some megabytes.
-const MOST_WAITING: usize = 32_768;
+const QUEUE_CAPACITY: usize = 32_768;
 /// How long, at the end, a reader may take nothing.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FLUSH_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same, once it has taken nothing for so long.
-const NO_PATIENCE: Duration = Duration::from_millis(100);
+const STALLED_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a reader that takes something is waited for at the end.
-const MOST_PATIENCE: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The one way to standard error.
-static WAY: OnceLock<Way> = OnceLock::new();
+static QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
-struct Way {
-    handed: AtomicU64,
+struct LogQueue {
+    submitted: AtomicU64,
     /// Lines that standard error refused: it is closed, or its disk is full.
     failed: AtomicU64,
     dropped: ErrorCounter,
@@ -35,47 +35,47 @@ struct Way {
     _worker: WorkerGuard,
 }
 
-impl Way {
+impl LogQueue {
     fn lost(&self) -> u64 {
         self.dropped.dropped_lines() as u64 + self.failed.load(Ordering::Relaxed)
     }
 
     /// Lines that are not done, when so many are.
-    fn waiting(&self, done: u64) -> u64 {
+    fn pending(&self, done: u64) -> u64 {
         let dropped = self.dropped.dropped_lines() as u64;
-        self.handed.load(Ordering::Acquire).saturating_sub(dropped.saturating_add(done))
+        self.submitted.load(Ordering::Acquire).saturating_sub(dropped.saturating_add(done))
     }
 }
 
 /// Hands lines over; made for each of them.
 #[derive(Clone)]
-pub(crate) struct Lines(NonBlocking);
+pub(crate) struct LogWriter(NonBlocking);
 
-impl Lines {
+impl LogWriter {
     /// The way to standard error, from now on; once in a process.
     ///
     /// # Errors
     /// When there is one already.
     pub(crate) fn start() -> anyhow::Result<Self> {
         let builder = NonBlockingBuilder::default()
-            .buffered_lines_limit(MOST_WAITING)
+            .buffered_lines_limit(QUEUE_CAPACITY)
             .lossy(true)
             .thread_name("rsc-stderr");
-        let (lines, worker) = builder.finish(Output);
-        let way = Way {
-            handed: AtomicU64::new(0),
+        let (lines, worker) = builder.finish(StderrSink);
+        let queue = LogQueue {
+            submitted: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             dropped: lines.error_counter(),
             done: Mutex::new(0),
             progress: Condvar::new(),
             _worker: worker,
         };
-        WAY.set(way).map_err(|_| anyhow::anyhow!("logging has been started already"))?;
-        Ok(Lines(lines))
+        QUEUE.set(queue).map_err(|_| anyhow::anyhow!("logging has been started already"))?;
+        Ok(LogWriter(lines))
     }
 }
 
-impl<'a> MakeWriter<'a> for Lines {
+impl<'a> MakeWriter<'a> for LogWriter {
     type Writer = Self;
 
     fn make_writer(&'a self) -> Self {
@@ -83,10 +83,10 @@ impl<'a> MakeWriter<'a> for Lines {
     }
 }
 
-impl Write for Lines {
+impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if let Some(way) = WAY.get() {
-            way.handed.fetch_add(1, Ordering::Release);
+        if let Some(queue) = QUEUE.get() {
+            queue.submitted.fetch_add(1, Ordering::Release);
         }
         self.0.write(line)
     }
@@ -97,15 +97,15 @@ impl Write for Lines {
 }
 
 /// The end of the way, used by its thread alone.
-struct Output;
+struct StderrSink;
 
-impl Write for Output {
+impl Write for StderrSink {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let written = io::stderr().write_all(line);
-        if let Some(way) = WAY.get() {
-            way.failed.fetch_add(u64::from(written.is_err()), Ordering::Relaxed);
-            *way.done.lock().unwrap_or_else(PoisonError::into_inner) += 1;
-            way.progress.notify_all();
+        if let Some(queue) = QUEUE.get() {
+            queue.failed.fetch_add(u64::from(written.is_err()), Ordering::Relaxed);
+            *queue.done.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+            queue.progress.notify_all();
         }
         Ok(line.len())
     }
@@ -117,20 +117,21 @@ impl Write for Output {
 
 /// Log lines that were lost so far: dropped because nobody read standard error, or refused by it.
 pub(crate) fn lost() -> u64 {
-    WAY.get().map_or(0, Way::lost)
+    QUEUE.get().map_or(0, LogQueue::lost)
 }
 
 /// Waits until every line is out. `false`: the reader took nothing for [`PATIENCE`], or was not done after [`MOST_PATIENCE`]. To be called before every
 /// end of the process.
 pub(crate) fn flush() -> bool {
-    let Some(way) = WAY.get() else { return true };
-    let latest = Instant::now() + MOST_PATIENCE;
-    let mut done = way.done.lock().unwrap_or_else(PoisonError::into_inner);
-    while way.waiting(*done) > 0 {
+    let Some(queue) = QUEUE.get() else { return true };
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    let mut done = queue.done.lock().unwrap_or_else(PoisonError::into_inner);
+    while queue.pending(*done) > 0 {
         let before = *done;
-        let waited = way.progress.wait_timeout(done, PATIENCE).unwrap_or_else(PoisonError::into_inner);
+        let waited =
+            queue.progress.wait_timeout(done, FLUSH_IDLE_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
         done = waited.0;
-        if (waited.1.timed_out() && *done == before) || Instant::now() > latest {
+        if (waited.1.timed_out() && *done == before) || Instant::now() > deadline {
             return false;
         }
     }
@@ -138,18 +139,18 @@ pub(crate) fn flush() -> bool {
 }
 
 /// Writes to standard error what belongs to no log, behind all lines of the log. Does not wait for a reader that takes nothing.
-pub(crate) fn say(text: &str) {
-    let patience = if flush() { PATIENCE } else { NO_PATIENCE };
-    let (tell, written) = mpsc::channel();
+pub(crate) fn print_line(text: &str) {
+    let timeout = if flush() { FLUSH_IDLE_TIMEOUT } else { STALLED_WRITE_TIMEOUT };
+    let (sender, written) = mpsc::channel();
     let text = format!("{text}\n");
-    let written_beside = text.clone();
+    let thread_text = text.clone();
     // It ends with the process, which does not wait for it.
     let writing = std::thread::Builder::new().name("rsc-say".to_owned()).spawn(move || {
-        let _ = tell.send(io::stderr().write_all(written_beside.as_bytes()));
+        let _ = sender.send(io::stderr().write_all(thread_text.as_bytes()));
     });
     // When even this fails, the exit code remains.
     let _ = match writing {
-        Ok(_) => written.recv_timeout(patience).unwrap_or(Ok(())),
+        Ok(_) => written.recv_timeout(timeout).unwrap_or(Ok(())),
         Err(_) => io::stderr().write_all(text.as_bytes()),
     };
 }

@@ -11,11 +11,11 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
 
 use crate::config::{LogFormat, TelemetryConfig};
-use crate::log_lines::{self, Lines};
-use crate::traces::{self, Traces};
+use crate::log_lines::{self, LogWriter};
+use crate::traces::{self, TraceExporter};
 
 /// The target of the audit trail's lines.
-const AUDIT: &str = "rsc::audit";
+const AUDIT_TARGET: &str = "rsc::audit";
 
 /// Starts writing log lines to standard error, in the configured format and through the configured filter.
 ///
@@ -29,11 +29,11 @@ pub(crate) fn init_logging(telemetry: &TelemetryConfig) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// As [`init_logging`]; when the address of the collector cannot be used.
-pub(crate) fn init_logging_and_traces(telemetry: &TelemetryConfig) -> anyhow::Result<Traces> {
+pub(crate) fn init_logging_and_traces(telemetry: &TelemetryConfig) -> anyhow::Result<TraceExporter> {
     match &telemetry.otlp_endpoint {
-        None => start(telemetry, None).map(|()| Traces::none()),
+        None => start(telemetry, None).map(|()| TraceExporter::disabled()),
         Some(endpoint) => {
-            let (traces, tracer) = Traces::to(endpoint)?;
+            let (traces, tracer) = TraceExporter::start(endpoint)?;
             start(telemetry, Some(tracer)).map(|()| traces)
         }
     }
@@ -42,9 +42,10 @@ pub(crate) fn init_logging_and_traces(telemetry: &TelemetryConfig) -> anyhow::Re
 fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Result<()> {
     let mut filter = EnvFilter::try_new(&telemetry.log_filter).context("telemetry.log-filter")?;
     // The audit trail is on the log whatever else is; who wants it elsewhere names it.
-    if !telemetry.log_filter.contains(AUDIT) {
-        filter = filter
-            .add_directive(format!("{AUDIT}=info").parse().context("the directive of the audit trail")?);
+    if !telemetry.log_filter.contains(AUDIT_TARGET) {
+        filter = filter.add_directive(
+            format!("{AUDIT_TARGET}=info").parse().context("the directive of the audit trail")?,
+        );
     }
     let spans = tracer.map(|tracer| {
         tracing_opentelemetry::layer()
@@ -55,7 +56,7 @@ fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Resu
             .with_filter(Targets::new().with_target(traces::TARGET, Level::TRACE))
     });
     // A standard error that cannot be written must not end the process: without this the failure is told there, too.
-    let lines = fmt::layer().with_writer(Lines::start()?).log_internal_errors(false);
+    let lines = fmt::layer().with_writer(LogWriter::start()?).log_internal_errors(false);
     let lines = match telemetry.log_format {
         LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_filter(filter).boxed(),
@@ -65,11 +66,11 @@ fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Resu
 }
 
 /// Says how many lines were lost, when it is more than `known`, and returns it.
-pub(crate) fn tell_lost(known: u64) -> u64 {
+pub(crate) fn report_lost_lines(reported: u64) -> u64 {
     let lost = log_lines::lost();
-    if lost > known {
+    if lost > reported {
         tracing::warn!(
-            lost = lost - known,
+            lost = lost - reported,
             "log lines were lost: standard error was not read, or could not be written"
         );
     }
@@ -80,7 +81,7 @@ pub(crate) fn tell_lost(known: u64) -> u64 {
 ///
 /// # Errors
 /// When it is none.
-pub(crate) fn read_filter(text: &str) -> Result<String, String> {
+pub(crate) fn parse_filter(text: &str) -> Result<String, String> {
     let read = EnvFilter::try_new(text);
     read.map(|_| text.to_owned()).map_err(|error| format!("{error}; write info, or rsc_client=debug,info"))
 }

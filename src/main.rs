@@ -39,7 +39,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const BAD_CONFIGURATION: u8 = 2;
 
 fn main() -> ExitCode {
-    let _flushing = FlushAtEnd;
+    let _flushing = FlushGuard;
     match cli::parse().command {
         Command::Serve(arguments) => with_configuration(arguments.sources(), |loaded| {
             let _traces = logging::init_logging_and_traces(&loaded.config.telemetry)?;
@@ -79,7 +79,7 @@ fn main() -> ExitCode {
 /// Loads the configuration and goes on with it.
 fn with_configuration(
     sources: config::Sources,
-    run: impl FnOnce(config::Loaded) -> anyhow::Result<ExitCode>,
+    run: impl FnOnce(config::LoadedConfig) -> anyhow::Result<ExitCode>,
 ) -> ExitCode {
     finish(config::load(&sources).map_err(anyhow::Error::from).and_then(run))
 }
@@ -87,12 +87,12 @@ fn with_configuration(
 /// Says in one sentence what went wrong, if something did.
 fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
-        let sentence = format!("{error:#}");
-        complain(&sentence.lines().map(tools::one_line).collect::<Vec<_>>().join("\n"));
+        let message = format!("{error:#}");
+        print_error(&message.lines().map(tools::one_line).collect::<Vec<_>>().join("\n"));
         // A Redis that cannot be used as configured, and files that the configuration names, count as configuration.
         let is_configuration = error.is::<config::ConfigError>()
-            || error.is::<https::Unusable>()
-            || error.is::<tools::Unusable>()
+            || error.is::<https::CertificateError>()
+            || error.is::<tools::UsageError>()
             || error.is::<SettingsError>()
             || error.is::<rsc_client::StartError>()
             || matches!(error.downcast_ref::<StoreError>(), Some(StoreError::Misconfigured(_)));
@@ -110,14 +110,14 @@ fn print(text: &str) -> anyhow::Result<ExitCode> {
 }
 
 /// One line on standard error. When even that cannot be written, the exit code remains.
-fn complain(sentence: &str) {
-    log_lines::say(&format!("error: {sentence}"));
+fn print_error(message: &str) {
+    log_lines::print_line(&format!("error: {message}"));
 }
 
 /// What is on the log is out before the process ends, after a panic too.
-struct FlushAtEnd;
+struct FlushGuard;
 
-impl Drop for FlushAtEnd {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
         log_lines::flush();
     }

@@ -3,16 +3,16 @@
 use std::any::Any;
 
 /// From now on every panic is one log line, in the format of all the others.
-pub(crate) fn log() {
+pub(crate) fn install_hook() {
     std::panic::set_hook(Box::new(|panic| {
-        let place = panic.location().map(ToString::to_string);
+        let location = panic.location().map(ToString::to_string);
         let thread = std::thread::current().name().map(str::to_owned);
-        tracing::error!(place, thread, reason = text_of(panic.payload()), "panic");
+        tracing::error!(location, thread, reason = text_of(panic.payload()), "panic");
     }));
 }
 
 /// What a caught panic said.
-pub(crate) fn text(payload: &(dyn Any + Send)) -> &str {
+pub(crate) fn message(payload: &(dyn Any + Send)) -> &str {
     text_of(payload)
 }
 

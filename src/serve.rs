@@ -18,12 +18,12 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use crate::audit::Audit;
+use crate::audit::AuditLog;
 use crate::config::{Config, ServerConfig};
-use crate::events::Events;
+use crate::events::EventHub;
 use crate::group_metrics::GroupMetrics;
-use crate::http::{self, ServerState};
-use crate::security::{MadeUp, Security};
+use crate::http::{self, AppState};
+use crate::security::{Authenticator, GeneratedCredentials};
 use crate::{https, log_lines, logging, panics, recorder, wiring};
 
 /// How long an idle connection stays open: many heartbeat intervals, so that members keep theirs.
@@ -34,7 +34,7 @@ const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// that was refused can read the answer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that takes nothing of what is sent to it is cut off after this.
-const UNREAD_TIMEOUT: Duration = Duration::from_secs(15);
+const SEND_TIMEOUT: Duration = Duration::from_secs(15);
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 2_048;
 /// What remains of the shutdown timeout for the groups at the least, once requests have been waited for.
@@ -46,7 +46,7 @@ const RESERVED_FOR_GROUPS: Duration = Duration::from_secs(1);
 /// # Errors
 /// When it cannot start, or the server ends without having been asked to.
 pub(crate) fn run(config: Config) -> anyhow::Result<ExitCode> {
-    panics::log();
+    panics::install_hook();
     let metrics = recorder::install()?;
     rt::System::new().block_on(serve(config, metrics))
 }
@@ -54,20 +54,20 @@ pub(crate) fn run(config: Config) -> anyhow::Result<ExitCode> {
 async fn serve(config: Config, metrics: PrometheusHandle) -> anyhow::Result<ExitCode> {
     // First of all, so that a signal during the start is not lost.
     let mut stop = StopSignals::install()?;
-    let mut running = Running::start(&config, metrics).await?;
+    let mut running = RunningServer::start(&config, metrics).await?;
     let signal = tokio::select! {
         signal = stop.next() => signal,
         ended = &mut running.serving => bail!("the HTTP server ended by itself: {ended:?}"),
     };
     running.coordinator.begin_termination();
     tracing::info!(signal, "terminating");
-    rt::spawn(end_at_second(stop));
+    rt::spawn(exit_on_second_signal(stop));
     let complete = running.stop(&config.server).await;
     Ok(if complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// A coordinator with its HTTP surface, at work.
-pub(crate) struct Running {
+pub(crate) struct RunningServer {
     pub(crate) coordinator: Coordinator,
     /// Where it listens: the port that was bound, where port 0 was asked for.
     pub(crate) address: SocketAddr,
@@ -75,20 +75,20 @@ pub(crate) struct Running {
     serving: JoinHandle<std::io::Result<()>>,
     upkeep: JoinHandle<()>,
     /// Reads events while somebody listens.
-    news: JoinHandle<()>,
+    event_poller: JoinHandle<()>,
     /// Keeps the certificate fresh, where there is one.
     certificate: Option<JoinHandle<()>>,
 }
 
-impl Running {
+impl RunningServer {
     /// Starts everything and says on the log where it listens. The store may be away; one that is there and cannot be
     /// used is refused. Must be called inside an actix system.
     pub(crate) async fn start(config: &Config, metrics: PrometheusHandle) -> anyhow::Result<Self> {
         let instance_id = config.server.instance_id_or_random();
         let certificate = https::Certificate::load(&config.server.tls)?;
-        let (security, made_up) = Security::new(&config.security, config.insecure)?;
+        let (auth, generated) = Authenticator::new(&config.security, config.insecure)?;
         let stores = wiring::stores(config, &instance_id)?;
-        let is_usable = match stores.groups.check().await {
+        let is_usable = match stores.groups.preflight().await {
             Ok(()) => true,
             Err(error @ StoreError::Misconfigured(_)) => return Err(error.into()),
             Err(error) => {
@@ -99,36 +99,36 @@ impl Running {
         let coordinator =
             Coordinator::start(wiring::coordinator_settings(config, &instance_id), stores.groups);
         if is_usable {
-            rt::spawn(warn_of_rights(coordinator.clone()));
+            rt::spawn(warn_of_missing_permissions(coordinator.clone()));
         }
-        let events = Arc::<Events>::default();
-        let news = rt::spawn({
+        let events = Arc::<EventHub>::default();
+        let event_poller = rt::spawn({
             let (events, coordinator) = (Arc::clone(&events), coordinator.clone());
             async move { events.run(coordinator).await }
         });
-        let state = Data::new(ServerState {
+        let state = Data::new(AppState {
             coordinator: coordinator.clone(),
             instance_id: instance_id.clone(),
             max_body: usize::try_from(config.server.max_body.as_u64()).unwrap_or(usize::MAX),
             started: Instant::now(),
-            security,
-            audit: Audit::new(stores.audit.map(|trail| (trail, config.audit.redis_max_entries))),
+            auth,
+            audit: AuditLog::new(stores.audit.map(|trail| (trail, config.audit.redis_max_entries))),
             events: Arc::clone(&events),
             is_https: certificate.is_some(),
             group_metrics: GroupMetrics::new(config.telemetry.per_member_metrics),
             metrics: metrics.clone(),
         });
         let (server, address) = listen(config, state, certificate.as_ref())?;
-        let running = Running {
+        let running = RunningServer {
             coordinator,
             address,
             server: server.handle(),
             serving: rt::spawn(server),
-            upkeep: rt::spawn(keep_up(metrics)),
-            news,
-            certificate: certificate.map(|certificate| rt::spawn(certificate.keep_fresh())),
+            upkeep: rt::spawn(run_upkeep(metrics)),
+            event_poller,
+            certificate: certificate.map(|certificate| rt::spawn(certificate.watch())),
         };
-        say_who_may(config, made_up.as_ref());
+        log_security_notices(config, generated.as_ref());
         tracing::info!(
             addr = %address,
             store = running.coordinator.store_kind(),
@@ -142,8 +142,8 @@ impl Running {
     /// Lets what has begun come to its end, once new work is refused (protocol 9): reads go on for the drain
     /// delay, then requests and groups are waited for. `true` when all was over within the shutdown timeout.
     pub(crate) async fn stop(self, config: &ServerConfig) -> bool {
-        let begun = Instant::now();
-        let deadline = begun + config.shutdown_timeout;
+        let started = Instant::now();
+        let deadline = started + config.shutdown_timeout;
         tokio::time::sleep(config.shutdown_drain_delay).await;
         let reserved = RESERVED_FOR_GROUPS.min(config.shutdown_timeout / 4);
         let for_requests = deadline.saturating_duration_since(Instant::now()).saturating_sub(reserved);
@@ -154,19 +154,19 @@ impl Running {
         }
         let for_groups = deadline.saturating_duration_since(Instant::now());
         let groups = self.coordinator.stopped(for_groups).await;
-        if let Err(left) = groups {
+        if let Err(remaining) = groups {
             tracing::warn!(
-                left,
+                remaining,
                 "groups are still at work at the end of server.shutdown-timeout; they are cut off"
             );
         }
         self.upkeep.abort();
-        self.news.abort();
+        self.event_poller.abort();
         if let Some(certificate) = &self.certificate {
             certificate.abort();
         }
         let complete = requests.is_ok() && groups.is_ok();
-        let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(took_ms, complete, "stopped");
         complete
     }
@@ -174,13 +174,13 @@ impl Running {
 
 fn listen(
     config: &Config,
-    state: Data<ServerState>,
+    state: Data<AppState>,
     certificate: Option<&Arc<https::Certificate>>,
 ) -> anyhow::Result<(Server, SocketAddr)> {
-    let asked = config.server.listen;
+    let requested = config.server.listen;
     // Called once on each of its threads.
     let application = move || {
-        state.coordinator.watch_this_thread();
+        state.coordinator.register_request_thread();
         http::application(state.clone())
     };
     let server = HttpServer::new(application)
@@ -191,7 +191,7 @@ fn listen(
         .tcp_nodelay(true)
         .shutdown_timeout(config.server.shutdown_timeout.as_secs().saturating_add(1))
         .disable_signals();
-    let listener = socket(asked);
+    let listener = socket(requested);
     let server = match certificate {
         None => listener.and_then(|listener| server.listen(listener)),
         Some(certificate) => {
@@ -199,8 +199,8 @@ fn listen(
             listener.and_then(|listener| server.listen_rustls_0_23(listener, config))
         }
     };
-    let server = server.with_context(|| format!("server.listen: cannot listen on {asked}"))?;
-    let bound = server.addrs().first().copied().unwrap_or(asked);
+    let server = server.with_context(|| format!("server.listen: cannot listen on {requested}"))?;
+    let bound = server.addrs().first().copied().unwrap_or(requested);
     Ok((server.run(), bound))
 }
 
@@ -209,7 +209,7 @@ fn listen(
 fn socket(address: SocketAddr) -> std::io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
-    socket.set_tcp_user_timeout(Some(UNREAD_TIMEOUT))?;
+    socket.set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
@@ -239,7 +239,7 @@ impl StopSignals {
 }
 
 /// Whoever asks twice does not want to wait. Mutexes that are held expire (protocol 9).
-async fn end_at_second(mut stop: StopSignals) {
+async fn exit_on_second_signal(mut stop: StopSignals) {
     let signal = stop.next().await;
     tracing::warn!(signal, "ended by a second signal");
     log_lines::flush();
@@ -247,34 +247,34 @@ async fn end_at_second(mut stop: StopSignals) {
 }
 
 /// What the user may not do with the shards of the groups that there are: nothing is refused for it until somebody needs it.
-async fn warn_of_rights(coordinator: Coordinator) {
+async fn warn_of_missing_permissions(coordinator: Coordinator) {
     let Ok(list) = coordinator.groups().await else { return };
     let groups = list
         .groups
         .iter()
         .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
         .collect();
-    if let Some(lacking) = coordinator.lacking_rights(&groups, false).await {
-        tracing::warn!(lacking = lacking.said, "rights are missing");
+    if let Some(missing) = coordinator.check_access(&groups, false).await {
+        tracing::warn!(lacking = missing.message, "rights are missing");
     }
 }
 
-async fn keep_up(metrics: PrometheusHandle) {
+async fn run_upkeep(metrics: PrometheusHandle) {
     let mut interval = tokio::time::interval(recorder::UPKEEP_INTERVAL);
     let mut lost = 0;
     loop {
         interval.tick().await;
-        lost = logging::tell_lost(lost);
+        lost = logging::report_lost_lines(lost);
         metrics.run_upkeep();
     }
 }
 
 /// Says on the log who may call, when that is not what a configuration says.
-fn say_who_may(config: &Config, made_up: Option<&MadeUp>) {
+fn log_security_notices(config: &Config, generated: Option<&GeneratedCredentials>) {
     if config.insecure {
         tracing::info!("--insecure: every process on this machine can do everything");
     }
-    if let Some(MadeUp { user, password }) = made_up {
+    if let Some(GeneratedCredentials { user, password }) = generated {
         tracing::warn!(
             user,
             password,

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Two signals within this time are one: whoever ends a whole group of processes tells each of them twice.
-const ONE: Duration = Duration::from_millis(50);
+const DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// What asks this process to end.
 pub(crate) struct Signals {
     kinds: [Signal; 3],
     /// When the last one was taken.
-    taken: Option<Instant>,
+    last_received: Option<Instant>,
 }
 
 impl Signals {
@@ -22,7 +22,7 @@ impl Signals {
     pub(crate) fn listen() -> std::io::Result<Self> {
         let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
         let [interrupt, terminate, hangup] = kinds.map(signal);
-        Ok(Signals { kinds: [interrupt?, terminate?, hangup?], taken: None })
+        Ok(Signals { kinds: [interrupt?, terminate?, hangup?], last_received: None })
     }
 
     /// Resolves when somebody asks.
@@ -35,8 +35,8 @@ impl Signals {
                 _ = hangup.recv() => {}
             }
             let now = Instant::now();
-            if self.taken.is_none_or(|taken| now.duration_since(taken) >= ONE) {
-                self.taken = Some(now);
+            if self.last_received.is_none_or(|last_received| now.duration_since(last_received) >= DEBOUNCE) {
+                self.last_received = Some(now);
                 return;
             }
         }

@@ -19,27 +19,27 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 /// The target of every span that is sent.
 pub(crate) const TARGET: &str = rsc_actors::TRACE_TARGET;
 /// How long one batch may take to be delivered.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the end of the process waits for the last one.
-const LAST_DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What sends traces; dropped, it sends the last ones.
-pub(crate) struct Traces(Option<SdkTracerProvider>);
+pub(crate) struct TraceExporter(Option<SdkTracerProvider>);
 
-impl Traces {
+impl TraceExporter {
     /// Nobody collects them.
-    pub(crate) fn none() -> Self {
-        Traces(None)
+    pub(crate) fn disabled() -> Self {
+        TraceExporter(None)
     }
 
     /// Sends to the collector at `endpoint`, from a thread of its own. Not to be called where futures run.
     ///
     /// # Errors
     /// When the address cannot be used. That nobody answers there is none: it is tried again, and said on the log.
-    pub(crate) fn to(endpoint: &str) -> anyhow::Result<(Self, SdkTracer)> {
+    pub(crate) fn start(endpoint: &str) -> anyhow::Result<(Self, SdkTracer)> {
         rsc_client::install_crypto_provider();
         let client = reqwest::blocking::Client::builder()
-            .timeout(DELIVERY_TIMEOUT)
+            .timeout(EXPORT_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .build()
             .context("telemetry.otlp-endpoint: no client for it can be built")?;
@@ -47,8 +47,8 @@ impl Traces {
             .with_http()
             .with_http_client(client)
             .with_protocol(Protocol::HttpBinary)
-            .with_endpoint(address(endpoint))
-            .with_timeout(DELIVERY_TIMEOUT)
+            .with_endpoint(traces_url(endpoint))
+            .with_timeout(EXPORT_TIMEOUT)
             .build()
             .with_context(|| format!("telemetry.otlp-endpoint: traces cannot be sent to {endpoint}"))?;
         let resource = Resource::builder()
@@ -58,14 +58,14 @@ impl Traces {
         let provider =
             SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
         let tracer = provider.tracer("rsc");
-        Ok((Traces(Some(provider)), tracer))
+        Ok((TraceExporter(Some(provider)), tracer))
     }
 }
 
-impl Drop for Traces {
+impl Drop for TraceExporter {
     fn drop(&mut self) {
         if let Some(provider) = &self.0
-            && let Err(error) = provider.shutdown_with_timeout(LAST_DELIVERY_TIMEOUT)
+            && let Err(error) = provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT)
         {
             tracing::warn!(%error, "the last traces were not delivered (telemetry.otlp-endpoint)");
         }
@@ -73,7 +73,7 @@ impl Drop for Traces {
 }
 
 /// Where traces go: an address without a path is that of a collector, as `OTEL_EXPORTER_OTLP_ENDPOINT` means it.
-fn address(endpoint: &str) -> String {
+fn traces_url(endpoint: &str) -> String {
     match url::Url::parse(endpoint) {
         Ok(url) if url.path() == "/" && url.query().is_none() => {
             format!("{}/v1/traces", endpoint.trim_end_matches('/'))
@@ -104,7 +104,13 @@ pub(crate) fn request_span(method: &str, request_id: &str, headers: &HeaderMap) 
 }
 
 /// What a request came to.
-pub(crate) fn answered(span: &Span, method: &str, route: &'static str, status: u16, error: Option<&str>) {
+pub(crate) fn record_response(
+    span: &Span,
+    method: &str,
+    route: &'static str,
+    status: u16,
+    error: Option<&str>,
+) {
     if span.is_disabled() {
         return;
     }
@@ -144,7 +150,7 @@ mod tests {
             ("http://h:4318/v1/traces", "http://h:4318/v1/traces"),
             ("http://h/api/v1/otlp/traces?x=1", "http://h/api/v1/otlp/traces?x=1"),
         ] {
-            assert_eq!(address(endpoint), expected);
+            assert_eq!(traces_url(endpoint), expected);
         }
     }
 }

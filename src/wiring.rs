@@ -9,7 +9,9 @@ use anyhow::Context;
 use rsc_actors::CoordinatorSettings;
 use rsc_core::settings::PartialWrites;
 use rsc_protocol::keys::Keys;
-use rsc_store::{AuditTrail, GroupStore, LinkSettings, MemoryStore, RedisSettings, RedisStore, TlsSettings};
+use rsc_store::{
+    AuditTrail, ConnectionSettings, GroupStore, MemoryStore, RedisSettings, RedisStore, TlsSettings,
+};
 
 use crate::config::{AuditSink, Config, RedisMode, StoreType};
 use crate::https;
@@ -58,7 +60,7 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
 /// How the store reaches Redis.
 pub(crate) fn redis_settings(config: &Config, keys: Keys, instance_id: &str) -> RedisSettings {
     let redis = &config.redis;
-    let link = LinkSettings {
+    let connection = ConnectionSettings {
         mode: match redis.mode {
             RedisMode::Standalone => rsc_store::RedisMode::Standalone,
             RedisMode::Cluster => rsc_store::RedisMode::Cluster,
@@ -79,15 +81,15 @@ pub(crate) fn redis_settings(config: &Config, keys: Keys, instance_id: &str) -> 
         node_mappings: redis.node_mappings.clone(),
         client_name: format!("rsc:{instance_id}"),
         connect_timeout: redis.connect_timeout,
-        ..RedisSettings::new("").link
+        ..RedisSettings::new("").connection
     };
     RedisSettings {
-        link,
+        connection,
         keys,
         mutex_ttl: config.coordination.mutex_ttl,
         command_timeout: redis.command_timeout,
         wait_replicas: redis.wait_replicas,
-        keeps_audit: config.audit.sink == AuditSink::Redis,
+        audit_enabled: config.audit.sink == AuditSink::Redis,
     }
 }
 
@@ -104,7 +106,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
             max_members_per_group: count(coordination.max_members_per_group),
             routing_cache_ttl_ms: millis(config.producer.routing_cache_ttl),
             publish_margin_ms: millis(config.producer.publish_margin),
-            partial_writes: PartialWrites::from(count(config.store.partial_writes_from)),
+            partial_writes: PartialWrites::new(count(config.store.partial_writes_from)),
         },
         tick_interval: coordination.tick_interval,
         mutex_ttl: coordination.mutex_ttl,
@@ -150,15 +152,18 @@ mod tests {
     fn the_redis_url_and_its_own_keys_reach_the_store() {
         let read = |toml: &str| redis_settings(&config(toml), Keys::default(), "i");
         let settings = read("[redis]\nurls = ['redis://anna:pw@[::1]:7000/3']\ncommand-timeout = '1s'");
-        assert_eq!(settings.link.urls, ["redis://anna:pw@[::1]:7000/3"]);
+        assert_eq!(settings.connection.urls, ["redis://anna:pw@[::1]:7000/3"]);
         assert_eq!(settings.command_timeout, Duration::from_secs(1));
         let settings = read("[redis]\nurls = ['redis://redis.local']\npassword = 'p w'\ndatabase = 9");
-        assert_eq!((settings.link.username, settings.link.password.as_deref()), (None, Some("p w")));
-        assert_eq!(settings.link.database, Some(9));
+        assert_eq!(
+            (settings.connection.username, settings.connection.password.as_deref()),
+            (None, Some("p w"))
+        );
+        assert_eq!(settings.connection.database, Some(9));
         let settings =
             read("[redis]\nmode = 'sentinel'\nurls = ['redis://a', 'redis://b']\nsentinel-master = 'm'");
-        assert_eq!(settings.link.mode, rsc_store::RedisMode::Sentinel { master: "m".into() });
-        assert_eq!(settings.link.urls.len(), 2);
+        assert_eq!(settings.connection.mode, rsc_store::RedisMode::Sentinel { master: "m".into() });
+        assert_eq!(settings.connection.urls.len(), 2);
         assert!(RedisStore::new(&read("[redis]\nurls = ['redis://[::1]']")).is_ok());
     }
 

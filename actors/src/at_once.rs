@@ -9,48 +9,48 @@ use std::time::Instant;
 
 use rsc_core::{Command, Decision, Group, Write};
 use rsc_protocol::heartbeat::EPOCH_JOIN;
-use rsc_store::AtOnce;
+use rsc_store::RenewOutcome;
 
 use crate::batch::Batch;
 use crate::deciding::{Decided, context, decide_on};
-use crate::memory::Memory;
+use crate::memory::ActorState;
 use crate::meter;
-use crate::refusal::Failure;
+use crate::refusal::TxnError;
 use crate::section::judge_service;
-use crate::turn::{Attempt, Bench, Pending, Tally};
-use crate::write_trouble::Whose;
+use crate::turn::{Attempt, Bench, Pending, TxnStats};
+use crate::write_trouble::Scope;
 
 /// Tries it. `None`: nothing was written, and the batch takes a critical section.
 pub(crate) async fn attempt(
     bench: &Bench<'_>,
-    memory: &mut Memory,
+    memory: &mut ActorState,
     batch: &Batch,
-    tally: &mut Tally,
+    tally: &mut TxnStats,
 ) -> Option<Attempt> {
-    let shared = bench.shared;
+    let services = bench.services;
     let loaded = memory.known.as_ref()?;
     let group = &loaded.group;
     // While another instance works on the group, what is remembered is hardly ever what is stored.
-    let others_work = memory.others_work(shared.lease());
-    let is_plain = !shared.settings.waits_for_replicas
+    let others_work = memory.others_work(services.lease());
+    let is_plain = !services.settings.waits_for_replicas
         && !memory.may_hold_mutex
         && memory.lost_writes.is_none()
         && group.metadata_correction.is_none()
         && !others_work
         && memory.not_at_once_until.is_none_or(|until| Instant::now() >= until)
         // The supervisor may have seen a newer one, which is lost if this one is stored: that has to be judged first.
-        && memory.watch.has_seen_last(&loaded.stamp)
+        && memory.watch.is_last_seen(&loaded.store_version)
         && batch.commands.iter().all(|command| changes_nothing(group, command));
     let now = memory.redis_now().filter(|_| is_plain)?;
     let known = memory.known.take()?;
-    let context = context(shared, memory, now);
+    let context = context(services, memory, now);
     let copy = memory.copy(&known);
     let decided = decide_on(
-        shared,
+        services,
         &known,
         copy,
         &batch.commands,
-        &memory.waits.views,
+        &memory.waits.parked,
         &context,
         &mut memory.validator,
     );
@@ -58,48 +58,49 @@ pub(crate) async fn attempt(
         memory.known = Some(known);
         return None;
     };
-    let tolerance = i64::try_from(shared.lease().as_millis()).unwrap_or(i64::MAX) / 100;
+    let tolerance = i64::try_from(services.lease().as_millis()).unwrap_or(i64::MAX) / 100;
     let times = now.plus(-tolerance)..=now.plus(tolerance);
     let before = Instant::now();
-    let store = &shared.store;
-    let outcome = store.commit_at_once(bench.group, &known.stamp, decision.write.as_ref(), times).await;
+    let store = &services.store;
+    let outcome =
+        store.try_renew_leases(bench.group, &known.store_version, decision.write.as_ref(), times).await;
     let after = Instant::now();
     match outcome {
-        AtOnce::Applied { stamp, now } => {
+        RenewOutcome::Applied { version, now } => {
             memory.known = Some(known);
             memory.clock = Some((now, after));
-            judge_service(shared, bench.group, bench.worker, memory, now, (before, after));
+            judge_service(services, bench.group, bench.worker, memory, now, (before, after));
             let known = memory.known.take()?;
             if decision.write.is_some() {
                 meter::committed("applied");
-                shared.write_trouble.clear(bench.group);
-                memory.watch.committed(after, &stamp);
+                services.write_errors.clear(bench.group);
+                memory.watch.on_committed(after, &version);
                 tally.committed_at = Some(now);
             }
             let mut decision = decision;
             let write = decision.write.take();
             let (group, decided) = Decided::of(decision);
-            memory.remember(known, group, stamp, write.as_ref(), &bench.shared.settings.timing);
+            memory.remember(known, group, version, write.as_ref(), &bench.services.settings.timing);
             Some(Attempt::Done(decided))
         }
-        AtOnce::Declined => {
+        RenewOutcome::Declined => {
             // Redis is far away, or everybody is in a hurry: it would be in vain again.
-            memory.not_at_once_until = Some(after + shared.lease() / 15);
+            memory.not_at_once_until = Some(after + services.lease() / 15);
             memory.known = Some(known);
             None
         }
-        AtOnce::Unknown(error) => {
+        RenewOutcome::Unknown(error) => {
             meter::committed("unknown");
-            let expected = known.stamp.clone();
+            let expected = known.store_version.clone();
             memory.mistrust(known);
             Some(Attempt::Lost(Box::new(Pending { decision, expected, error })))
         }
-        AtOnce::NotApplied(error) => {
+        RenewOutcome::NotApplied(error) => {
             meter::committed("not_applied");
-            shared.write_trouble.note(Whose::Groups(bench.group.clone()), &error);
+            services.write_errors.track(Scope::Group(bench.group.clone()), &error);
             tracing::debug!(group = %bench.group, %error, "leases could not be renewed");
             memory.known = Some(known);
-            Some(Attempt::Failed(Failure::Store(error)))
+            Some(Attempt::Failed(TxnError::Store(error)))
         }
     }
 }
@@ -120,5 +121,5 @@ fn changes_nothing(group: &Group, command: &Command) -> bool {
 
 /// Whether nothing has to be told or kept but leases.
 fn renews_leases(decision: &Decision) -> bool {
-    decision.transitions.is_empty() && decision.write.as_ref().is_none_or(Write::renews_leases)
+    decision.transitions.is_empty() && decision.write.as_ref().is_none_or(Write::only_renews_leases)
 }

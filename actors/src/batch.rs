@@ -5,26 +5,26 @@ use std::collections::BTreeSet;
 use rsc_core::{Command, Reply as CoreReply};
 use rsc_protocol::Status;
 
-use crate::inbox::{Answered, Queued, Reply, Request};
-use crate::refusal::{Failure, Refusal};
+use crate::inbox::{Envelope, Reply, Request, Response};
+use crate::refusal::{CoordinatorError, TxnError};
 use crate::turn::Bench;
 
 /// A batch on its way: the commands, and who waits for each.
 pub(crate) struct Batch {
-    pub(crate) requests: Vec<Queued>,
+    pub(crate) requests: Vec<Envelope>,
     pub(crate) commands: Vec<Command>,
-    pub(crate) answered: Vec<(Queued, Reply)>,
+    pub(crate) answered: Vec<(Envelope, Reply)>,
 }
 
 impl Batch {
-    pub(crate) fn of(requests: Vec<Queued>) -> Self {
+    pub(crate) fn of(requests: Vec<Envelope>) -> Self {
         let mut batch = Batch { requests, commands: Vec::new(), answered: Vec::new() };
         batch.read_commands();
         batch
     }
 
     /// Takes in what has come since.
-    pub(crate) fn extend(&mut self, late: Vec<Queued>) {
+    pub(crate) fn extend(&mut self, late: Vec<Envelope>) {
         if !late.is_empty() {
             self.requests.extend(late);
             self.read_commands();
@@ -32,7 +32,7 @@ impl Batch {
     }
 
     fn read_commands(&mut self) {
-        let commands = self.requests.iter().filter_map(|queued| match &queued.request {
+        let commands = self.requests.iter().filter_map(|envelope| match &envelope.request {
             Request::Command(command) => Some(command.clone()),
             Request::Delete(_) => None,
         });
@@ -43,17 +43,17 @@ impl Batch {
         }
     }
 
-    pub(crate) fn fail(self, failure: &Failure, bench: &Bench<'_>) -> Vec<(Queued, Reply)> {
-        let timing = &bench.shared.settings.timing;
+    pub(crate) fn fail(self, failure: &TxnError, bench: &Bench<'_>) -> Vec<(Envelope, Reply)> {
+        let timing = &bench.services.settings.timing;
         let mut replies = self.answered;
-        replies.extend(self.requests.into_iter().map(|queued| {
-            let reply = failure.answer(&queued.request, bench.group, timing);
-            (queued, reply)
+        replies.extend(self.requests.into_iter().map(|envelope| {
+            let reply = failure.answer(&envelope.request, bench.group, timing);
+            (envelope, reply)
         }));
         replies
     }
 
-    pub(crate) fn succeed(self, decided: Vec<CoreReply>) -> Vec<(Queued, Reply)> {
+    pub(crate) fn succeed(self, decided: Vec<CoreReply>) -> Vec<(Envelope, Reply)> {
         let mut replies = self.answered;
         replies.extend(self.requests.into_iter().zip(decided.into_iter().map(reply_of)));
         replies
@@ -65,22 +65,22 @@ impl Batch {
     pub(crate) fn keep_newest_of_each_member(&mut self, timing: &rsc_core::Settings) {
         let mut seen = BTreeSet::new();
         let (mut kept, mut older) = (Vec::new(), Vec::new());
-        for queued in std::mem::take(&mut self.requests).into_iter().rev() {
-            let is_newest = match &queued.request {
+        for envelope in std::mem::take(&mut self.requests).into_iter().rev() {
+            let is_newest = match &envelope.request {
                 Request::Command(Command::Heartbeat { request, .. }) => {
                     seen.insert(request.member_id.clone())
                 }
                 Request::Command(_) | Request::Delete(_) => true,
             };
-            if is_newest { kept.push(queued) } else { older.push(queued) }
+            if is_newest { kept.push(envelope) } else { older.push(envelope) }
         }
         kept.reverse();
         self.requests = kept;
-        for queued in older {
-            let Request::Command(Command::Heartbeat { request, .. }) = &queued.request else { continue };
+        for envelope in older {
+            let Request::Command(Command::Heartbeat { request, .. }) = &envelope.request else { continue };
             let reason = "a newer heartbeat of this member came with it";
-            let response = rsc_core::view::without_group(request, Status::Retry, reason, timing);
-            self.answered.push((queued, Ok(Answered::Heartbeat(Box::new(response)))));
+            let response = rsc_core::view::response_without_group(request, Status::Retry, reason, timing);
+            self.answered.push((envelope, Ok(Response::Heartbeat(Box::new(response)))));
         }
         self.read_commands();
     }
@@ -88,9 +88,9 @@ impl Batch {
 
 fn reply_of(reply: CoreReply) -> Reply {
     match reply {
-        CoreReply::Heartbeat(response) => Ok(Answered::Heartbeat(response)),
-        CoreReply::Refused { code, message } => Err(Refusal::new(code, message)),
-        CoreReply::Evicted(evicted) => Ok(Answered::Evicted(evicted)),
-        CoreReply::Done => Ok(Answered::Done),
+        CoreReply::Heartbeat(response) => Ok(Response::Heartbeat(response)),
+        CoreReply::Rejected { code, message } => Err(CoordinatorError::new(code, message)),
+        CoreReply::Evicted(evicted) => Ok(Response::Evicted(evicted)),
+        CoreReply::Done => Ok(Response::Done),
     }
 }

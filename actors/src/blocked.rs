@@ -8,42 +8,45 @@ use rsc_core::Group;
 use rsc_protocol::{ErrorCode, GroupKey};
 
 use crate::reads::{Presence, presence};
-use crate::refusal::Refusal;
-use crate::shared::Shared;
+use crate::refusal::CoordinatorError;
+use crate::shared::Services;
 
 /// What this instance knows of it. `no_mutex`: the read that has just found the record said so.
-pub(crate) async fn why(
-    shared: &Arc<Shared>,
+pub(crate) async fn write_blocker(
+    services: &Arc<Services>,
     group: &GroupKey,
-    no_mutex: Option<Refusal>,
-) -> Option<Refusal> {
-    if no_mutex.is_some() {
-        return no_mutex;
+    invalid_mutex: Option<CoordinatorError>,
+) -> Option<CoordinatorError> {
+    if invalid_mutex.is_some() {
+        return invalid_mutex;
     }
-    let lease = shared.lease();
-    if shared.write_trouble.recent(lease).is_some() {
+    let lease = services.lease();
+    if services.write_errors.recent(lease).is_some() {
         // Whether it is over, and whether it is everybody's: once a second at most.
-        shared.rights.lacking(shared, &BTreeSet::new(), false).await;
-        if let Some(said) = shared.write_trouble.of(group, lease) {
-            return Some(Refusal::no_writes(group, &said));
+        services.access.check(services, &BTreeSet::new(), false).await;
+        if let Some(message) = services.write_errors.for_group(group, lease) {
+            return Some(CoordinatorError::writes_rejected(group, &message));
         }
     }
-    let actor = shared.registry.get(group)?;
-    let facts = actor.status.facts();
-    let is_of_now = facts.health_at.is_some_and(|at| at.elapsed() <= lease);
-    facts.health.clone().filter(|health| is_of_now && health.code == ErrorCode::MutexUnavailable)
+    let actor = services.registry.get(group)?;
+    let stats = actor.status.stats();
+    let is_recent = stats.error_at.is_some_and(|at| at.elapsed() <= lease);
+    stats.error.clone().filter(|health| is_recent && health.code == ErrorCode::MutexUnavailable)
 }
 
 /// Refuses what is only planned as the change itself would be refused.
-pub(crate) async fn check(shared: &Arc<Shared>, groups: &[Group]) -> Result<(), Refusal> {
+pub(crate) async fn ensure_writable(
+    services: &Arc<Services>,
+    groups: &[Group],
+) -> Result<(), CoordinatorError> {
     // Also where nobody has tried to write for long.
     let keys = groups.iter().map(|group| group.key.clone()).collect();
-    shared.rights.lacking(shared, &keys, false).await;
+    services.access.check(services, &keys, false).await;
     for group in groups {
-        if let Presence::Healthy(_, _, no_mutex) = presence(shared, &group.key).await?
-            && let Some(refusal) = why(shared, &group.key, no_mutex).await
+        if let Presence::Healthy(_, _, invalid_mutex) = presence(services, &group.key).await?
+            && let Some(error) = write_blocker(services, &group.key, invalid_mutex).await
         {
-            return Err(refusal);
+            return Err(error);
         }
     }
     Ok(())

@@ -4,51 +4,51 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use rsc_core::validate::Validator;
-use rsc_core::warnings::Sign;
+use rsc_core::warnings::Anomaly;
 use rsc_core::{
-    Command, Context, Counts, Decision, Group, Loaded, Reply, Transition, Waiting, WriteKind,
-    decide_while_some_wait, validate,
+    Command, Context, Decision, DecisionStats, Group, Loaded, LongPolls, Reply, Transition, WriteKind,
+    decide_with_long_polls, validate,
 };
 use rsc_protocol::{GroupKey, HeartbeatResponse, Timestamp};
 
-use crate::memory::Memory;
+use crate::memory::ActorState;
 use crate::meter;
-use crate::shared::Shared;
+use crate::shared::Services;
 
 /// The state machine panicked. Nothing of its decision is used.
 #[derive(Debug)]
 pub(crate) struct Panicked;
 
 /// What the state machine is told about the world at this moment.
-pub(crate) fn context(shared: &Shared, memory: &Memory, now: Timestamp) -> Context {
+pub(crate) fn context(services: &Services, memory: &ActorState, now: Timestamp) -> Context {
     let at = Instant::now();
     Context {
         now,
-        settings: shared.settings.timing.clone(),
+        settings: services.settings.timing.clone(),
         may_expire: memory.watch.may_expire(at),
         may_grant: memory.watch.may_grant(at),
-        may_hand_out: !memory.replicas_are_short,
-        metadata_token: Shared::metadata_token(),
-        routing_ttl_age_ms: shared.routing_ttl_age_ms(),
-        quiet_until: memory.quiet_until,
+        replicas_in_sync: !memory.replicas_are_short,
+        metadata_token: Services::new_metadata_token(),
+        routing_ttl_age_ms: services.routing_ttl_age_ms(),
+        idle_until: memory.quiet_until,
     }
 }
 
 /// Decides on `commands`; `copy` is one of `loaded`'s group. A panic stays here: it must harm nobody but the command that caused it.
 pub(crate) fn decide_on(
-    shared: &Shared,
+    services: &Services,
     loaded: &Loaded,
     copy: Group,
     commands: &[Command],
-    waiting: &Waiting,
+    waiting: &LongPolls,
     context: &Context,
     validator: &mut Validator,
 ) -> Result<Decision, Panicked> {
     // Unwind safe: what the closure touches is moved in, or given up together with the decision.
     let decided = catch_unwind(AssertUnwindSafe(|| {
         #[cfg(test)]
-        shared.hooks.before_decision(commands);
-        decide_while_some_wait(loaded, copy, commands, waiting, context)
+        services.hooks.before_decision(commands);
+        decide_with_long_polls(loaded, copy, commands, waiting, context)
     }));
     match decided {
         Ok(decision) => {
@@ -57,7 +57,7 @@ pub(crate) fn decide_on(
         }
         Err(_) => {
             meter::decide_panicked();
-            tracing::error!(group = %loaded.group.key, commands = commands.len(), instance = shared.settings.instance_id, "the state machine panicked");
+            tracing::error!(group = %loaded.group.key, commands = commands.len(), instance = services.settings.instance_id, "the state machine panicked");
             Err(Panicked)
         }
     }
@@ -78,7 +78,7 @@ fn check(before: &Group, decision: &Decision, context: &Context, validator: &mut
         return;
     }
     for violation in &violations {
-        meter::violated(violation);
+        meter::invariant_violated(violation);
     }
     let texts: Vec<String> = violations.iter().map(ToString::to_string).collect();
     tracing::error!(group = %before.key, violations = ?texts, "invariants do not hold");
@@ -89,22 +89,30 @@ pub(crate) struct Decided {
     pub(crate) replies: Vec<Reply>,
     /// Of those that wait no longer.
     pub(crate) released: Vec<HeartbeatResponse>,
-    pub(crate) signs: Vec<Sign>,
+    pub(crate) signs: Vec<Anomaly>,
     transitions: Vec<Transition>,
-    counts: Counts,
+    counts: DecisionStats,
     version: u64,
 }
 
 impl Decided {
     pub(crate) fn of(decision: Decision) -> (Group, Self) {
-        let Decision { group, replies, released, transitions, signs, counts, .. } = decision;
+        let Decision {
+            group,
+            replies,
+            long_poll_responses: released,
+            transitions,
+            anomalies: signs,
+            stats: counts,
+            ..
+        } = decision;
         let version = group.metadata_version;
         (group, Decided { replies, released, transitions, signs, counts, version })
     }
 }
 
 /// Tells people what a recorded decision did.
-pub(crate) fn tell(group: &GroupKey, decision: &Decided) {
+pub(crate) fn log_transitions(group: &GroupKey, decision: &Decided) {
     use Transition as T;
     meter::decided(&decision.counts);
     let version = decision.version;

@@ -3,24 +3,24 @@
 
 use std::time::Instant;
 
-use rsc_core::{Command, Group, Stamp, Tombstone, Waiting, lifecycle};
+use rsc_core::{Command, Group, LongPolls, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse, GroupState};
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_store::{MutexToken, Outcome, StoreError};
+use rsc_store::{MutexToken, StoreError, WriteOutcome};
 
 use crate::deciding::{context, decide_on};
-use crate::inbox::{Answered, Reply, Request};
-use crate::memory::{Memory, Reached};
+use crate::inbox::{Reply, Request, Response};
+use crate::memory::{ActorState, Reached};
 use crate::meter;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CoordinatorError, TxnError};
 use crate::section::{Section, Stored, is_unanswered, should_exist};
-use crate::turn::{After, Bench, CONFLICTS_BORNE, DELETED, Tally, UNKNOWNS_BORNE};
-use crate::write_trouble::Whose;
+use crate::turn::{After, Bench, DELETED, MAX_CONFLICT_RETRIES, MAX_UNKNOWN_OUTCOME_RETRIES, TxnStats};
+use crate::write_trouble::Scope;
 
 /// What there is to delete.
 struct Plan {
     /// The stamp it was decided on; `None`: whatever is there.
-    expected: Option<Stamp>,
+    expected: Option<StoreVersion>,
     tombstone: Tombstone,
     snapshot: GroupResponse,
 }
@@ -44,13 +44,13 @@ enum Attempt {
 
 /// Why a deletion ends without another attempt.
 enum Stop {
-    Refused(Refusal),
-    Failed(Failure),
+    Refused(CoordinatorError),
+    Failed(TxnError),
     Gone(&'static str),
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
+impl From<TxnError> for Stop {
+    fn from(failure: TxnError) -> Self {
         Stop::Failed(failure)
     }
 }
@@ -58,9 +58,9 @@ impl From<Failure> for Stop {
 /// Deletes the group of this turn.
 pub(crate) async fn run(
     bench: &mut Bench<'_>,
-    memory: &mut Memory,
+    memory: &mut ActorState,
     request: &DeleteGroupRequest,
-    tally: &mut Tally,
+    tally: &mut TxnStats,
 ) -> (After, Reply) {
     let mut lost: Option<(Plan, StoreError)> = None;
     loop {
@@ -69,28 +69,28 @@ pub(crate) async fn run(
             Ok(Attempt::Deleted(snapshot)) => {
                 forget_in_index(bench).await;
                 tell(bench, request);
-                bench.shared.unreplicated.forget(bench.group);
-                return (After::Deleted, Ok(Answered::Deleted(Box::new(snapshot))));
+                bench.services.replication.remove(bench.group);
+                return (After::Deleted, Ok(Response::Deleted(Box::new(snapshot))));
             }
             Ok(Attempt::Replaced(snapshot)) => {
                 tell(bench, request);
-                return (After::Continue, Ok(Answered::Deleted(Box::new(snapshot))));
+                return (After::Continue, Ok(Response::Deleted(Box::new(snapshot))));
             }
             Err(stop) => stop,
         };
         let ended = match (stop, lost) {
-            (Stop::Refused(refusal), _) => (After::Continue, Err(refusal)),
+            (Stop::Refused(error), _) => (After::Continue, Err(error)),
             (Stop::Gone(reason), _) => {
                 memory.forget_group();
-                bench.shared.unreplicated.forget(bench.group);
-                (After::Gone(reason), Err(Refusal::not_found(bench.group)))
+                bench.services.replication.remove(bench.group);
+                (After::Gone(reason), Err(CoordinatorError::not_found(bench.group)))
             }
             (Stop::Failed(failure), lost) => {
                 fail(bench, failure.after(lost.as_ref().map(|(_, error)| error)), request)
             }
         };
-        if let Err(refusal) = &ended.1 {
-            note_refusal(bench, request, refusal);
+        if let Err(error) = &ended.1 {
+            note_refusal(bench, request, error);
         }
         return ended;
     }
@@ -101,17 +101,17 @@ fn tell(bench: &Bench<'_>, request: &DeleteGroupRequest) {
     tracing::info!(group = %bench.group, requested_by = request.requested_by, reason = request.reason, force = request.force, "group deleted");
 }
 
-fn fail(bench: &Bench<'_>, failure: Failure, request: &DeleteGroupRequest) -> (After, Reply) {
-    let timing = &bench.shared.settings.timing;
+fn fail(bench: &Bench<'_>, failure: TxnError, request: &DeleteGroupRequest) -> (After, Reply) {
+    let timing = &bench.services.settings.timing;
     let reply = failure.answer(&Request::Delete(request.clone()), bench.group, timing);
     (After::Failed(failure), reply)
 }
 
-fn note_refusal(bench: &Bench<'_>, request: &DeleteGroupRequest, refusal: &Refusal) {
-    meter::lifecycle("delete", meter::refused_as(refusal));
+fn note_refusal(bench: &Bench<'_>, request: &DeleteGroupRequest, error: &CoordinatorError) {
+    meter::lifecycle("delete", meter::error_outcome(error));
     let (group, requested_by, code, reason) =
-        (bench.group, &request.requested_by, refusal.code.as_str(), refusal.text());
-    match refusal.in_doubt {
+        (bench.group, &request.requested_by, error.code.as_str(), error.text());
+    match error.in_doubt {
         None => tracing::info!(%group, requested_by, code, reason, "group not deleted"),
         Some(_) => tracing::warn!(%group, requested_by, code, reason, "group perhaps deleted: nobody knows"),
     }
@@ -119,10 +119,10 @@ fn note_refusal(bench: &Bench<'_>, request: &DeleteGroupRequest, refusal: &Refus
 
 async fn attempt(
     bench: &mut Bench<'_>,
-    memory: &mut Memory,
+    memory: &mut ActorState,
     request: &DeleteGroupRequest,
     lost: &mut Option<(Plan, StoreError)>,
-    tally: &mut Tally,
+    tally: &mut TxnStats,
 ) -> Result<Attempt, Stop> {
     let Section { token, now, state, since } = bench.enter(memory).await?;
     let plan = match plan(bench, memory, request, state, now, lost.as_ref().map(|(plan, _)| plan)).await {
@@ -142,7 +142,7 @@ async fn attempt(
         Some(not_sent) => not_sent,
         None => {
             let (expected, tombstone) = (plan.expected.as_ref(), Some(&plan.tombstone));
-            bench.shared.store.delete(bench.group, &token, expected, tombstone).await
+            bench.services.store.delete(bench.group, &token, expected, tombstone).await
         }
     };
     conclude(bench, memory, token, plan, outcome, lost, tally).await
@@ -150,45 +150,49 @@ async fn attempt(
 
 async fn conclude(
     bench: &mut Bench<'_>,
-    memory: &mut Memory,
+    memory: &mut ActorState,
     token: MutexToken,
     plan: Plan,
-    outcome: Outcome,
+    outcome: WriteOutcome,
     lost: &mut Option<(Plan, StoreError)>,
-    tally: &mut Tally,
+    tally: &mut TxnStats,
 ) -> Result<Attempt, Stop> {
     match outcome {
-        Outcome::Applied(_) => {
-            bench.shared.write_trouble.clear(bench.group);
+        WriteOutcome::Applied(_) => {
+            bench.services.write_errors.clear(bench.group);
             Ok(Attempt::Deleted(plan.snapshot))
         }
-        Outcome::Conflict(conflict) => {
+        WriteOutcome::Conflict(conflict) => {
             memory.forget();
             tally.conflicts += 1;
             tracing::debug!(group = %bench.group, ?conflict, "the state moved before the deletion");
-            if tally.conflicts > CONFLICTS_BORNE { Err(Failure::Conflict.into()) } else { Ok(Attempt::Again) }
+            if tally.conflicts > MAX_CONFLICT_RETRIES {
+                Err(TxnError::Conflict.into())
+            } else {
+                Ok(Attempt::Again)
+            }
         }
-        Outcome::Unknown(error) => {
+        WriteOutcome::Unknown(error) => {
             memory.forget();
             memory.may_hold_mutex = true;
             tally.unknowns += 1;
             tracing::warn!(group = %bench.group, %error, "the answer to a deletion was lost; looking what is stored");
-            if tally.unknowns > UNKNOWNS_BORNE {
-                return Err(Failure::Lost(error).into());
+            if tally.unknowns > MAX_UNKNOWN_OUTCOME_RETRIES {
+                return Err(TxnError::Lost(error).into());
             }
-            bench.deadline = Instant::now() + bench.shared.settings.mutex_acquire_timeout;
+            bench.deadline = Instant::now() + bench.services.settings.mutex_acquire_timeout;
             *lost = Some((plan, error));
             Ok(Attempt::Again)
         }
-        Outcome::NotApplied(error) => {
-            bench.shared.write_trouble.note(Whose::Groups(bench.group.clone()), &error);
+        WriteOutcome::NotApplied(error) => {
+            bench.services.write_errors.track(Scope::Group(bench.group.clone()), &error);
             tracing::debug!(group = %bench.group, %error, "the deletion was refused, or could not be sent");
             if is_unanswered(&error) {
                 memory.may_hold_mutex = true;
             } else {
                 bench.leave(memory, token).await;
             }
-            Err(Failure::Store(error).into())
+            Err(TxnError::Store(error).into())
         }
     }
 }
@@ -205,7 +209,7 @@ enum Planned {
 /// Decides what a deletion does to what is stored.
 async fn plan(
     bench: &Bench<'_>,
-    memory: &mut Memory,
+    memory: &mut ActorState,
     request: &DeleteGroupRequest,
     state: Stored,
     now: Timestamp,
@@ -213,19 +217,19 @@ async fn plan(
 ) -> Result<Planned, Stop> {
     match state {
         Stored::Known { .. } => {
-            let Some(known) = &memory.known else { return Err(Failure::Conflict.into()) };
+            let Some(known) = &memory.known else { return Err(TxnError::Conflict.into()) };
             if lost.is_some_and(|lost| lost.is_older_than(&known.group)) {
                 return Ok(Planned::Done { replaced: true });
             }
             if memory.lost_writes.is_some() {
                 // Not recorded yet; the turn after this one does that.
-                return Err(Stop::Refused(Refusal::lost_writes(bench.group)));
+                return Err(Stop::Refused(CoordinatorError::lost_writes(bench.group)));
             }
             // Maintenance first: members whose lease is over must not stand in the way.
-            let context = context(bench.shared, memory, now);
-            let (copy, nobody) = (known.group.clone(), Waiting::default());
+            let context = context(bench.services, memory, now);
+            let (copy, nobody) = (known.group.clone(), LongPolls::default());
             let group = match decide_on(
-                bench.shared,
+                bench.services,
                 known,
                 copy,
                 &[Command::Tick],
@@ -236,31 +240,31 @@ async fn plan(
                 Ok(decision) => decision.group,
                 Err(_) => known.group.clone(),
             };
-            let tombstone = lifecycle::delete(&group, &known.stamp, now, request.force)
-                .map_err(|(code, message)| Stop::Refused(Refusal::new(code, message)))?;
-            let (expected, snapshot) = (Some(known.stamp.clone()), known.group.response());
+            let tombstone = lifecycle::delete(&group, &known.store_version, now, request.force)
+                .map_err(|(code, message)| Stop::Refused(CoordinatorError::new(code, message)))?;
+            let (expected, snapshot) = (Some(known.store_version.clone()), known.group.response());
             Ok(Planned::Delete(Box::new(Plan { expected, tombstone, snapshot })))
         }
         Stored::Missing { tombstone } => {
             if lost.is_some_and(|lost| tombstone.as_ref() == Some(&lost.tombstone)) {
                 return Ok(Planned::Done { replaced: false });
             }
-            if tombstone.is_some_and(|tombstone| tombstone.is_of(bench.group)) {
+            if tombstone.is_some_and(|tombstone| tombstone.belongs_to(bench.group)) {
                 return Err(Stop::Gone(DELETED));
             }
-            if !should_exist(bench.shared, bench.group, memory).await? {
+            if !should_exist(bench.services, bench.group, memory).await? {
                 return Err(Stop::Gone("no such group exists"));
             }
-            without_record(bench, memory, None, now, Refusal::missing(bench.group)).await
+            without_record(bench, memory, None, now, CoordinatorError::missing(bench.group)).await
         }
         Stored::Collision if lost.is_some() => Ok(Planned::Done { replaced: true }),
         Stored::Collision => Err(Stop::Gone("no such group exists: the key is another group's")),
-        Stored::Corrupt { what, stamp } => {
+        Stored::Corrupt { what, version } => {
             meter::corrupt_load();
             if !request.force {
-                return Err(Failure::Corrupt(what).into());
+                return Err(TxnError::Corrupt(what).into());
             }
-            without_record(bench, memory, stamp, now, Refusal::corrupt(bench.group, &what)).await
+            without_record(bench, memory, version, now, CoordinatorError::corrupt(bench.group, &what)).await
         }
     }
 }
@@ -272,24 +276,24 @@ const TELLING: usize = 16;
 /// actor need not have served it last.
 async fn without_record(
     bench: &Bench<'_>,
-    memory: &Memory,
-    stamp: Option<Stamp>,
+    memory: &ActorState,
+    version: Option<StoreVersion>,
     now: Timestamp,
-    wrong: Refusal,
+    error: CoordinatorError,
 ) -> Result<Planned, Stop> {
-    let history = bench.shared.store.history(bench.group, None, TELLING).await.map_err(Failure::Store)?;
-    let told = Reached::by_history(history.entries.iter().map(|(_, text)| text.as_str()), now);
-    let tombstone = memory.tombstone(bench.group, stamp.as_ref(), &told, now, bench.shared.lease());
+    let history = bench.services.store.history(bench.group, None, TELLING).await.map_err(TxnError::Store)?;
+    let reported = Reached::by_history(history.entries.iter().map(|(_, text)| text.as_str()), now);
+    let tombstone = memory.tombstone(bench.group, version.as_ref(), &reported, now, bench.services.lease());
     let snapshot = memory.last_seen().map(|seen| seen.group.response());
-    let snapshot = unhealthy(bench.group, snapshot, &wrong);
+    let snapshot = unhealthy_response(bench.group, snapshot, &error);
     Ok(Planned::Delete(Box::new(Plan { expected: None, tombstone, snapshot })))
 }
 
 /// The summary of a group whose record cannot be shown, with what was last seen of it if anything was.
-pub(crate) fn unhealthy(
+pub(crate) fn unhealthy_response(
     group: &GroupKey,
     last_seen: Option<GroupResponse>,
-    wrong: &Refusal,
+    error: &CoordinatorError,
 ) -> GroupResponse {
     let blank = || GroupResponse {
         metadata_sync_in_progress: false,
@@ -316,15 +320,15 @@ pub(crate) fn unhealthy(
     let response = last_seen.unwrap_or_else(blank);
     GroupResponse {
         healthy: false,
-        error_code: Some(wrong.code),
-        message: Some(wrong.message.clone()),
+        error_code: Some(error.code),
+        message: Some(error.message.clone()),
         ..response
     }
 }
 
 /// The index can be rebuilt and is not the truth: what fails here, the supervisor repairs.
 async fn forget_in_index(bench: &Bench<'_>) {
-    if let Err(error) = bench.shared.store.index_remove(bench.group).await {
+    if let Err(error) = bench.services.store.index_remove(bench.group).await {
         tracing::warn!(group = %bench.group, %error, "the deleted group stays in the index for now");
     }
 }

@@ -9,7 +9,7 @@ use rsc_protocol::{ErrorCode, GroupKey};
 use tokio::sync::oneshot;
 
 use crate::inbox::Request;
-use crate::refusal::Refusal;
+use crate::refusal::CoordinatorError;
 
 /// The shortest silence after which an operator is answered, however short the lease is.
 const LEAST_PATIENCE: Duration = Duration::from_secs(2);
@@ -103,7 +103,7 @@ impl Progress {
 }
 
 /// Notes that the work that this is a part of has got on; nothing where nobody waits for it.
-pub(crate) fn got_on() {
+pub(crate) fn report_progress() {
     let note = |progress: &Progress| {
         *progress.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     };
@@ -136,15 +136,16 @@ pub(crate) async fn patiently<T>(
 pub(crate) async fn answered<T>(
     lease: Duration,
     progress: &Progress,
-    answer: oneshot::Receiver<Result<T, Refusal>>,
-    doubt: Option<&str>,
-) -> Result<T, Refusal> {
+    answer: oneshot::Receiver<Result<T, CoordinatorError>>,
+    in_doubt: Option<&str>,
+) -> Result<T, CoordinatorError> {
     // Nobody answers only if the work panicked.
-    let answer = async { answer.await.unwrap_or_else(|_| Err(Refusal::internal().in_doubt(doubt))) };
-    patiently(lease, progress, answer, || Err(silent().in_doubt(doubt))).await
+    let answer =
+        async { answer.await.unwrap_or_else(|_| Err(CoordinatorError::internal().in_doubt(in_doubt))) };
+    patiently(lease, progress, answer, || Err(silent().in_doubt(in_doubt))).await
 }
 
 /// Redis has not got the work on for as long as an operator waits.
-pub(crate) fn silent() -> Refusal {
-    Refusal::new(ErrorCode::RedisUnavailable, "redis did not answer in time: try again")
+pub(crate) fn silent() -> CoordinatorError {
+    CoordinatorError::new(ErrorCode::RedisUnavailable, "redis did not answer in time: try again")
 }

@@ -12,46 +12,46 @@ use rsc_protocol::GroupKey;
 use crate::inbox::Request;
 
 /// Groups remembered, at most: their names are whatever a sender invents. Who is one too many counts for all groups.
-const MOST: usize = 1_000;
+const MAX_GROUPS: usize = 1_000;
 
 /// Until when somebody may be reading, by group.
 #[derive(Debug, Default)]
-pub(crate) struct FormerReaders(Mutex<Known>);
+pub(crate) struct OrphanedLeases(Mutex<Deadlines>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct Deadlines {
     groups: HashMap<GroupKey, Instant>,
-    any: Option<Instant>,
+    overflow: Option<Instant>,
 }
 
-impl FormerReaders {
+impl OrphanedLeases {
     /// A request came for a group that is not there and that nobody has deleted.
-    pub(crate) fn note(&self, group: &GroupKey, request: &Request, lease: Duration) {
+    pub(crate) fn track(&self, group: &GroupKey, request: &Request, lease: Duration) {
         let Request::Command(Command::Heartbeat { request, .. }) = request else { return };
         if request.member_epoch <= 0 {
             return;
         }
         let now = Instant::now();
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // The first one counts: nobody has renewed a lease since the loss, which was before it.
-        if known.groups.get(group).is_some_and(|until| now < *until) {
+        if deadlines.groups.get(group).is_some_and(|until| now < *until) {
             return;
         }
-        if known.groups.len() >= MOST {
-            known.groups.retain(|_, until| now < *until);
+        if deadlines.groups.len() >= MAX_GROUPS {
+            deadlines.groups.retain(|_, until| now < *until);
         }
-        if known.groups.len() < MOST {
-            known.groups.insert(group.clone(), now + lease);
+        if deadlines.groups.len() < MAX_GROUPS {
+            deadlines.groups.insert(group.clone(), now + lease);
         } else {
-            known.any = Some(now + lease);
+            deadlines.overflow = Some(now + lease);
         }
     }
 
     /// For how long somebody may still be reading shards of such a group.
-    pub(crate) fn may_read_for(&self, group: &GroupKey) -> Option<Duration> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let until = known.groups.get(group).copied().max(known.any)?;
-        let left = until.saturating_duration_since(Instant::now());
-        (!left.is_zero()).then_some(left)
+    pub(crate) fn remaining(&self, group: &GroupKey) -> Option<Duration> {
+        let deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = deadlines.groups.get(group).copied().max(deadlines.overflow)?;
+        let remaining = until.saturating_duration_since(Instant::now());
+        (!remaining.is_zero()).then_some(remaining)
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// The gate of one coordinator.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
+pub(crate) struct Shutdown {
     terminating: AtomicBool,
     running: AtomicUsize,
     changed: Notify,
@@ -20,7 +20,7 @@ pub(crate) struct Gate {
 
 /// Somebody who has to stop before the process may end; counts until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Running(Arc<Gate>);
+pub(crate) struct Running(Arc<Shutdown>);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -29,7 +29,7 @@ impl Drop for Running {
     }
 }
 
-impl Gate {
+impl Shutdown {
     /// Closes the gate; `false` if it was closed before.
     pub(crate) fn close(&self) -> bool {
         let is_first = !self.terminating.swap(true, Ordering::SeqCst);

@@ -11,44 +11,44 @@ use std::time::{Duration, Instant};
 use crate::inbox::Inbox;
 
 /// A thread that finds requests with each look does not look again after so long.
-const LONGEST: Duration = Duration::from_millis(1);
+const MAX_DELAY: Duration = Duration::from_millis(1);
 
 thread_local! {
     /// The inbox of each request whose actor is yet to be woken; `None`: this thread does not gather.
-    static GATHERED: RefCell<Option<Vec<Arc<Inbox>>>> = const { RefCell::new(None) };
+    static DEFERRED: RefCell<Option<Vec<Arc<Inbox>>>> = const { RefCell::new(None) };
 }
 
 /// This thread gathers from now on; it runs one runtime, of one thread.
-pub(crate) fn begin_here() {
-    GATHERED.with_borrow_mut(|gathered| {
-        gathered.get_or_insert_default();
+pub(crate) fn enable_on_this_thread() {
+    DEFERRED.with_borrow_mut(|deferred| {
+        deferred.get_or_insert_default();
     });
 }
 
 /// Sees to it that the actor of `inbox` is woken; `false`: the caller has to.
-pub(crate) fn wake_later(inbox: &Arc<Inbox>) -> bool {
-    GATHERED.with_borrow_mut(|gathered| {
-        let Some(gathered) = gathered else { return false };
-        if gathered.is_empty() {
+pub(crate) fn defer_wake(inbox: &Arc<Inbox>) -> bool {
+    DEFERRED.with_borrow_mut(|deferred| {
+        let Some(deferred) = deferred else { return false };
+        if deferred.is_empty() {
             // A task of its own: the request's may end with its connection.
-            tokio::spawn(gather(Instant::now()));
+            tokio::spawn(flush_when_idle(Instant::now()));
         }
-        gathered.push(Arc::clone(inbox));
+        deferred.push(Arc::clone(inbox));
         true
     })
 }
 
-async fn gather(since: Instant) {
-    let count = || GATHERED.with_borrow(|gathered| gathered.as_ref().map_or(0, Vec::len));
+async fn flush_when_idle(since: Instant) {
+    let count = || DEFERRED.with_borrow(|deferred| deferred.as_ref().map_or(0, Vec::len));
     let mut before = 0;
-    while count() > before && since.elapsed() < LONGEST {
+    while count() > before && since.elapsed() < MAX_DELAY {
         before = count();
         // tokio looks at the sockets before it goes on with a task that yields.
         tokio::task::yield_now().await;
     }
-    GATHERED.with_borrow_mut(|gathered| {
-        for inbox in gathered.iter_mut().flat_map(|gathered| gathered.drain(..)) {
-            inbox.wake_for_queue();
+    DEFERRED.with_borrow_mut(|deferred| {
+        for inbox in deferred.iter_mut().flat_map(|deferred| deferred.drain(..)) {
+            inbox.wake_if_not_empty();
         }
     });
 }

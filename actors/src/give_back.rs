@@ -8,43 +8,43 @@ use std::time::Instant;
 use rsc_protocol::GroupKey;
 use rsc_store::{MutexToken, StoreError};
 
-use crate::section::Pause;
-use crate::shared::Shared;
+use crate::section::Backoff;
+use crate::shared::Services;
 
 /// Such a mutex.
-pub(crate) enum Left {
+pub(crate) enum HeldMutex {
     /// Of this group.
     Group(GroupKey, MutexToken),
     /// Of this stream prefix.
     Stream(String, MutexToken),
 }
 
-impl Left {
-    async fn give_back(&self, shared: &Shared) -> Result<(), StoreError> {
+impl HeldMutex {
+    async fn release(&self, services: &Services) -> Result<(), StoreError> {
         match self {
-            Left::Group(group, token) => shared.store.release(group, token).await,
-            Left::Stream(prefix, token) => shared.store.unlock_stream(prefix, token).await,
+            HeldMutex::Group(group, token) => services.store.unlock(group, token).await,
+            HeldMutex::Stream(prefix, token) => services.store.unlock_stream(prefix, token).await,
         }
     }
 }
 
 /// Gives it back, now or later.
-pub(crate) async fn give_back(shared: &Arc<Shared>, left: Left) {
-    if let Err(error) = left.give_back(shared).await {
+pub(crate) async fn release(services: &Arc<Services>, mutex: HeldMutex) {
+    if let Err(error) = mutex.release(services).await {
         tracing::debug!(%error, "a mutex could not be given back yet");
-        give_back_later(shared, left);
+        release_in_background(services, mutex);
     }
 }
 
 /// Gives it back as soon as the store answers, while the caller goes on.
-pub(crate) fn give_back_later(shared: &Arc<Shared>, left: Left) {
-    let task = Arc::clone(shared);
-    shared.workers.spawn(async move {
+pub(crate) fn release_in_background(services: &Arc<Services>, mutex: HeldMutex) {
+    let task = Arc::clone(services);
+    services.arbiters.spawn(async move {
         // By then it has ended by itself.
-        let end = Instant::now() + task.settings.mutex_ttl;
-        let mut pause = Pause::new();
-        while pause.before(end).await && !task.gate.is_terminating() {
-            if left.give_back(&task).await.is_ok() {
+        let expires_at = Instant::now() + task.settings.mutex_ttl;
+        let mut backoff = Backoff::new();
+        while backoff.wait(expires_at).await && !task.shutdown.is_terminating() {
+            if mutex.release(&task).await.is_ok() {
                 return;
             }
         }

@@ -17,15 +17,15 @@ use rsc_protocol::admin::GroupState;
 use rsc_store::MutexTokens;
 
 use crate::gate::Running;
-use crate::inbox::{Closed, Inbox, Queued, Work};
-use crate::memory::Memory;
+use crate::inbox::{CloseReason, Envelope, Inbox, Work};
+use crate::memory::ActorState;
 use crate::provisioning;
-use crate::refusal::{Failure, Refusal};
-use crate::service_watch::ServiceWatch;
-use crate::shared::Shared;
+use crate::refusal::{CoordinatorError, TxnError};
+use crate::service_watch::ExpiryGrace;
+use crate::shared::Services;
 use crate::status::StatusCell;
 use crate::supervisor::EndNotice;
-use crate::turn::{self, After, BATCH_LIMIT, DELETED, Ended};
+use crate::turn::{self, After, DELETED, Ended, MAX_BATCH_SIZE};
 
 /// Turns in a row that may find the mutex held by another before that says something about the group.
 const BUSY_TURNS_BORNE: u32 = 2;
@@ -46,15 +46,15 @@ pub(crate) struct Wake;
 
 /// One group's actor.
 pub(crate) struct GroupActor {
-    shared: Arc<Shared>,
+    services: Arc<Services>,
     group: GroupKey,
     worker: usize,
     inbox: Arc<Inbox>,
     status: Arc<StatusCell>,
     /// `None` while a turn owns it. On the heap, because it goes to and fro.
-    memory: Option<Box<Memory>>,
+    memory: Option<Box<ActorState>>,
     /// Commands that made the state machine panic together: each gets a turn of its own.
-    one_by_one: std::collections::VecDeque<Queued>,
+    one_by_one: std::collections::VecDeque<Envelope>,
     /// Turns in a row that could not take the mutex.
     busy_turns: u32,
     /// With when it is due.
@@ -91,24 +91,27 @@ enum Provisioning {
 impl GroupActor {
     /// Starts an actor on one of the arbiters; callable from any thread.
     pub(crate) fn start_on(
-        shared: Arc<Shared>,
+        services: Arc<Services>,
         group: GroupKey,
         inbox: Arc<Inbox>,
         status: Arc<StatusCell>,
         worker: usize,
         generation: u64,
     ) -> Addr<Self> {
-        let arbiter = shared.workers.arbiter(worker);
-        let running = shared.gate.count();
+        let arbiter = services.arbiters.arbiter(worker);
+        let running = services.shutdown.count();
         GroupActor::start_in_arbiter(&arbiter, move |_| {
-            let watch = ServiceWatch::new(shared.lease(), Instant::now());
-            let mut facts = status.facts();
-            facts.in_service_from = Some(watch.in_service_from());
-            facts.started = Some(Instant::now());
-            drop(facts);
+            let watch = ExpiryGrace::new(services.lease(), Instant::now());
+            let mut stats = status.stats();
+            stats.expiry_resumes_at = Some(watch.expiry_resumes_at());
+            stats.started = Some(Instant::now());
+            drop(stats);
             GroupActor {
-                _end_notice: EndNotice::new(&shared, group.clone(), generation),
-                memory: Some(Box::new(Memory::new(watch, MutexTokens::new(&shared.settings.instance_id)))),
+                _end_notice: EndNotice::new(&services, group.clone(), generation),
+                memory: Some(Box::new(ActorState::new(
+                    watch,
+                    MutexTokens::new(&services.settings.instance_id),
+                ))),
                 one_by_one: std::collections::VecDeque::new(),
                 busy_turns: 0,
                 timer: None,
@@ -121,7 +124,7 @@ impl GroupActor {
                 provisioning: Provisioning::NotNeeded,
                 compared_in_round: None,
                 _running: running,
-                shared,
+                services,
                 group,
                 worker,
                 inbox,
@@ -137,9 +140,9 @@ impl GroupActor {
             return;
         }
         // First: who closes the gate nudges afterwards.
-        let is_nudged = self.inbox.take_nudge();
-        if self.shared.gate.is_terminating() {
-            return self.end(Closed::Terminating, ctx);
+        let is_nudged = self.inbox.take_tick_request();
+        if self.services.shutdown.is_terminating() {
+            return self.end(CloseReason::Terminating, ctx);
         }
         if is_nudged {
             self.timer_may_be_early = false;
@@ -148,33 +151,33 @@ impl GroupActor {
         let is_alone = !self.one_by_one.is_empty() || self.provisioning == Provisioning::Done;
         let Some(work) = self.next_work() else { return };
         #[cfg(test)]
-        self.shared.hooks.before_turn(&work);
+        self.services.hooks.before_txn(&work);
         let Some(mut memory) = self.memory.take() else { return };
-        let mut facts = self.status.facts();
-        facts.in_turn = true;
-        if let Some((at, stamp)) = facts.sighted.take() {
-            memory.watch.sighted(at, &stamp);
+        let mut stats = self.status.stats();
+        stats.in_txn = true;
+        if let Some((at, version)) = stats.last_polled.take() {
+            memory.watch.on_polled(at, &version);
         }
-        drop(facts);
+        drop(stats);
         self.waits_due = false;
         memory.waits.mark_due(Instant::now());
-        let (shared, group) = (Arc::clone(&self.shared), self.group.clone());
+        let (services, group) = (Arc::clone(&self.services), self.group.clone());
         let inbox = (!is_alone).then(|| Arc::clone(&self.inbox));
-        let turn = turn::run(shared, group, self.worker, memory, work, inbox);
+        let turn = turn::run(services, group, self.worker, memory, work, inbox);
         ctx.spawn(turn.into_actor(self).map(|ended, actor, ctx| actor.turn_ended(ended, ctx)));
     }
 
     fn next_work(&mut self) -> Option<Work> {
-        if let Some(queued) = self.one_by_one.pop_front() {
-            return Some(Work::Batch(vec![queued]));
+        if let Some(envelope) = self.one_by_one.pop_front() {
+            return Some(Work::Batch(vec![envelope]));
         }
         if self.provisioning == Provisioning::Done {
-            return Some(Work::unasked(Command::Provisioned));
+            return Some(Work::internal(Command::Provisioned));
         }
         if let Some(due) = self.memory.as_mut().and_then(|memory| memory.suspicions.take_due()) {
-            return Some(Work::unasked(Command::Warn(due)));
+            return Some(Work::internal(Command::Warn(due)));
         }
-        let work = self.inbox.take(BATCH_LIMIT);
+        let work = self.inbox.take(MAX_BATCH_SIZE);
         if work.is_none() && (self.tick_due || self.waits_due) {
             return Some(Work::Batch(Vec::new()));
         }
@@ -195,7 +198,7 @@ impl GroupActor {
             matches!(after, After::Continue) && !memory.may_hold_mutex && memory.lost_writes.is_none();
         if memory.may_hold_mutex {
             // Others wait for it, and only this actor can free it before its time is over.
-            let soon = now + self.shared.settings.tick_interval;
+            let soon = now + self.services.settings.tick_interval;
             deadline = Some(deadline.map_or(soon, |deadline| deadline.min(soon)));
         }
         let to_provision = memory.last_seen().filter(|seen| seen.group.provisioning_pending);
@@ -208,22 +211,22 @@ impl GroupActor {
             _ => Provisioning::NotNeeded,
         };
         self.watch_stream(&memory);
-        self.set_waits_timer(memory.waits.first_end(), ctx);
+        self.set_waits_timer(memory.waits.next_deadline(), ctx);
         self.memory = Some(memory);
         self.look_at_others(ctx);
         if matches!(after, After::Deleted) {
             // Before the answer leaves: what is asked after it belongs to whatever is created then.
-            self.end(Closed::Gone, ctx);
+            self.end(CloseReason::GroupAbsent, ctx);
         }
-        for (queued, reply) in replies {
-            queued.answer(reply);
+        for (envelope, reply) in replies {
+            envelope.respond(reply);
         }
         match after {
             After::Deleted => return,
             // What has come meanwhile may be about a group created anew: it gets a look of its own.
             After::Gone(reason) if self.one_by_one.is_empty() && self.inbox.close_if_empty() => {
                 tracing::info!(group = %self.group, reason, "let go of the group");
-                return self.end(Closed::Gone, ctx);
+                return self.end(CloseReason::GroupAbsent, ctx);
             }
             After::OneByOne(requests) => self.one_by_one.extend(requests),
             After::Gone(_) | After::Continue | After::Failed(_) => {}
@@ -237,52 +240,52 @@ impl GroupActor {
 
     fn note(
         &mut self,
-        memory: &Memory,
+        memory: &ActorState,
         after: &After,
-        tally: turn::Tally,
+        tally: turn::TxnStats,
         batch: usize,
         took: Duration,
         was_tick: bool,
     ) {
         self.busy_turns = match after {
-            After::Failed(Failure::Busy) => self.busy_turns.saturating_add(1),
+            After::Failed(TxnError::Busy) => self.busy_turns.saturating_add(1),
             _ => 0,
         };
         let mut news = None;
-        let mut facts = self.status.facts();
-        facts.in_turn = false;
-        facts.exists = memory.exists;
-        facts.stamp = memory.stamp().cloned();
+        let mut stats = self.status.stats();
+        stats.in_txn = false;
+        stats.exists = memory.exists;
+        stats.version = memory.version().cloned();
         let live = memory.known.as_ref().map(|known| known.group.live_members().next().is_some());
-        facts.redis_behind_ms = memory.redis_is_behind;
-        facts.has_members = live.unwrap_or(facts.has_members);
-        facts.metadata_version = memory.known.as_ref().map(|known| known.group.metadata_version);
-        facts.last_turn = Some(took);
-        facts.last_batch_size = Some(batch);
-        facts.turns += 1;
-        facts.conflicts += tally.conflicts;
-        facts.unknown_outcomes += tally.unknowns;
-        facts.in_service_from = Some(memory.watch.in_service_from());
+        stats.redis_behind_ms = memory.redis_is_behind;
+        stats.has_members = live.unwrap_or(stats.has_members);
+        stats.metadata_version = memory.known.as_ref().map(|known| known.group.metadata_version);
+        stats.last_txn_duration = Some(took);
+        stats.last_batch_size = Some(batch);
+        stats.txns += 1;
+        stats.conflicts += tally.conflicts;
+        stats.unknown_outcomes += tally.unknowns;
+        stats.expiry_resumes_at = Some(memory.watch.expiry_resumes_at());
         let redis_now = memory.redis_now();
-        facts.last_turn_at = redis_now.or(facts.last_turn_at);
+        stats.last_txn_at = redis_now.or(stats.last_txn_at);
         if was_tick {
-            facts.last_tick_at = redis_now.or(facts.last_tick_at);
+            stats.last_tick_at = redis_now.or(stats.last_tick_at);
         }
-        facts.last_commit_at = tally.committed_at.or(facts.last_commit_at);
+        stats.last_commit_at = tally.committed_at.or(stats.last_commit_at);
         match after {
-            After::Continue | After::Deleted | After::Gone(_) => facts.health = None,
-            After::Failed(Failure::Busy) if self.busy_turns <= BUSY_TURNS_BORNE => {}
+            After::Continue | After::Deleted | After::Gone(_) => stats.error = None,
+            After::Failed(TxnError::Busy) if self.busy_turns <= BUSY_TURNS_BORNE => {}
             After::Failed(failure) => {
                 let health = failure.health(&self.group);
-                let known = facts.health.as_ref().map(|health| health.code);
+                let known = stats.error.as_ref().map(|health| health.code);
                 let code = health.as_ref().map(|health| health.code).filter(|code| known != Some(*code));
                 news = code.map(|code| (code, failure));
-                facts.health = health.or(facts.health.take());
-                facts.health_at = Some(Instant::now());
+                stats.error = health.or(stats.error.take());
+                stats.error_at = Some(Instant::now());
             }
             After::OneByOne(_) => {}
         }
-        drop(facts);
+        drop(stats);
         if let Some((code, failure)) = news {
             // Told once; what the store said is for the log alone.
             tracing::warn!(group = %self.group, code = code.as_str(), cause = ?failure, "the group cannot work");
@@ -291,23 +294,23 @@ impl GroupActor {
 
     /// When time alone will have work to do: the earliest deadline of the record, or another attempt after a
     /// turn that failed while there was something to do. `None`: never, an idle group costs Redis nothing.
-    fn next_deadline(&self, memory: &mut Memory, after: &After, now: Instant) -> Option<Instant> {
-        let retry_later = now + (self.shared.lease() / 8).max(self.shared.settings.tick_interval);
+    fn next_deadline(&self, memory: &mut ActorState, after: &After, now: Instant) -> Option<Instant> {
+        let retry_later = now + (self.services.lease() / 8).max(self.services.settings.tick_interval);
         match after {
-            After::Failed(Failure::Missing | Failure::Corrupt(_)) => None,
+            After::Failed(TxnError::Missing | TxnError::Corrupt(_)) => None,
             // Redis lost writes, and no turn has recorded it yet: whoever else loads the group cannot know.
             After::Continue if memory.lost_writes.is_some() => Some(now),
             After::Failed(_) if memory.lost_writes.is_some() => Some(retry_later),
             After::Failed(_) => {
                 // Never seen: there may be members to expire, or a creation to complete.
                 let Some(seen) = memory.last_seen() else { return Some(retry_later) };
-                seen.group.next_deadline(&self.shared.settings.timing)?;
+                seen.group.next_deadline(&self.services.settings.timing)?;
                 Some(retry_later)
             }
             After::Continue | After::Deleted | After::Gone(_) | After::OneByOne(_) => {
-                let timing = &self.shared.settings.timing;
+                let timing = &self.services.settings.timing;
                 let deadline = memory.next_deadline(timing)?;
-                Some(memory.instant_of(deadline)?.max(memory.watch.in_service_from()))
+                Some(memory.instant_of(deadline)?.max(memory.watch.expiry_resumes_at()))
             }
         }
     }
@@ -323,7 +326,7 @@ impl GroupActor {
 
     /// Ticks at `deadline`, but not before a tick interval has passed since the last tick.
     fn arm_timer(&mut self, deadline: Instant, ctx: &mut Context<Self>) {
-        let not_before = self.last_tick.map(|last| last + self.shared.settings.tick_interval);
+        let not_before = self.last_tick.map(|last| last + self.services.settings.tick_interval);
         let at = not_before.map_or(deadline, |not_before| deadline.max(not_before));
         if self.timer.is_some_and(|(_, due)| at <= due && due <= at + SAME_DEADLINE) {
             return;
@@ -346,7 +349,7 @@ impl GroupActor {
     fn is_early(&mut self) -> Option<Instant> {
         let memory = self.memory.as_mut().filter(|_| self.timer_may_be_early)?;
         let until = memory.quiet_until.take()?;
-        let deadline = memory.next_deadline(&self.shared.settings.timing).filter(|next| *next > until)?;
+        let deadline = memory.next_deadline(&self.services.settings.timing).filter(|next| *next > until)?;
         memory.instant_of(deadline).filter(|deadline| *deadline > Instant::now())
     }
 
@@ -368,25 +371,25 @@ impl GroupActor {
     /// recorded there.
     fn look_at_others(&mut self, ctx: &mut Context<Self>) {
         let Some(memory) = &self.memory else { return };
-        let others_work = memory.others_work(self.shared.lease());
+        let others_work = memory.others_work(self.services.lease());
         if self.looks || memory.waits.is_empty() || !others_work {
             return;
         }
         self.looks = true;
-        let interval = Duration::from_millis(self.shared.settings.timing.heartbeat_interval_ms);
+        let interval = Duration::from_millis(self.services.settings.timing.heartbeat_interval_ms);
         let is_stable = memory.known.as_ref().is_some_and(|known| known.group.state == GroupState::Stable);
         let patience = if is_stable { PATIENCE_WITH_A_STABLE_GROUP } else { 1 };
         let pause = (interval / LOOKS_PER_INTERVAL).min(LONGEST_LOOK_PAUSE) * patience;
-        let (shared, group) = (Arc::clone(&self.shared), self.group.clone());
+        let (services, group) = (Arc::clone(&self.services), self.group.clone());
         let look = async move {
             tokio::time::sleep(pause).await;
-            shared.store.stamp(&group).await
+            services.store.read_version(&group).await
         };
         ctx.spawn(look.into_actor(self).map(|found, actor, ctx| {
             actor.looks = false;
-            let known = actor.memory.as_deref().and_then(Memory::stamp).map(|stamp| stamp.revision);
+            let known = actor.memory.as_deref().and_then(ActorState::version).map(|version| version.revision);
             match found {
-                Ok(Some(stamp)) if known.is_some_and(|known| known != stamp.revision) => {
+                Ok(Some(version)) if known.is_some_and(|known| known != version.revision) => {
                     actor.waits_due = true;
                     actor.advance(ctx);
                 }
@@ -397,16 +400,16 @@ impl GroupActor {
 
     /// Migrations and counts are compared across the prefix when an actor starts, when a correction round begins or
     /// ends, and while a migration runs (protocol 6).
-    fn watch_stream(&mut self, memory: &Memory) {
+    fn watch_stream(&mut self, memory: &ActorState) {
         let Some(seen) = memory.last_seen() else { return };
         let (runs, in_round) =
             (seen.group.active_resharding_id.is_some(), seen.group.metadata_correction.is_some());
-        let is_news = self.compared_in_round != Some(in_round);
+        let changed = self.compared_in_round != Some(in_round);
         self.compared_in_round = Some(in_round);
         let prefix = self.group.stream_prefix();
         // A group that is alone can differ from nobody.
-        if runs || (is_news && self.shared.registry.has_sibling(&self.group)) {
-            self.shared.resharding.watch(&self.shared, prefix, is_news);
+        if runs || (changed && self.services.registry.has_sibling(&self.group)) {
+            self.services.resharding.watch(&self.services, prefix, changed);
         }
     }
 
@@ -420,23 +423,23 @@ impl GroupActor {
         self.provisioning = Provisioning::UnderWay;
         let pause = match failures {
             0 => Duration::ZERO,
-            _ => (self.shared.settings.tick_interval * 2_u32.saturating_pow(failures.min(16)))
+            _ => (self.services.settings.tick_interval * 2_u32.saturating_pow(failures.min(16)))
                 .min(LONGEST_PROVISIONING_PAUSE),
         };
-        let (shared, group) = (Arc::clone(&self.shared), self.group.clone());
+        let (services, group) = (Arc::clone(&self.services), self.group.clone());
         let todo = shards.clone();
         tracing::info!(%group, shards = shards.len(), "resuming the creation of the group's streams");
         let work = async move {
             tokio::time::sleep(pause).await;
-            provisioning::provision(&shared, &group, &todo).await
+            provisioning::provision(&services, &group, &todo).await
         };
         ctx.spawn(work.into_actor(self).map(move |result, actor, ctx| match result {
             Ok(()) => {
                 actor.provisioning = Provisioning::Done;
                 actor.advance(ctx);
             }
-            Err(refusal) => {
-                actor.status.facts().health = Some(refusal);
+            Err(error) => {
+                actor.status.stats().error = Some(error);
                 actor.provisioning = Provisioning::Failed(failures + 1);
                 actor.provision(shards, ctx);
             }
@@ -444,20 +447,20 @@ impl GroupActor {
     }
 
     /// The actor's end: nothing is queued any more, what waits is answered, the registry forgets it.
-    fn end(&mut self, why: Closed, ctx: &mut Context<Self>) {
-        let mut rest: Vec<Queued> = self.one_by_one.drain(..).collect();
+    fn end(&mut self, why: CloseReason, ctx: &mut Context<Self>) {
+        let mut rest: Vec<Envelope> = self.one_by_one.drain(..).collect();
         rest.extend(self.inbox.close(why));
-        rest.extend(self.memory.iter_mut().flat_map(|memory| memory.waits.end_all()));
-        self.shared.registry.forget(&self.group, &self.inbox);
-        for queued in rest {
+        rest.extend(self.memory.iter_mut().flat_map(|memory| memory.waits.take_all()));
+        self.services.registry.remove(&self.group, &self.inbox);
+        for envelope in rest {
             let reply = match why {
-                Closed::Terminating => Err(Refusal::terminating()),
-                Closed::Gone => {
-                    let timing = &self.shared.settings.timing;
-                    Failure::NoGroup(DELETED).answer(&queued.request, &self.group, timing)
+                CloseReason::Terminating => Err(CoordinatorError::terminating()),
+                CloseReason::GroupAbsent => {
+                    let timing = &self.services.settings.timing;
+                    TxnError::NoGroup(DELETED).answer(&envelope.request, &self.group, timing)
                 }
             };
-            queued.answer(reply);
+            envelope.respond(reply);
         }
         ctx.stop();
     }

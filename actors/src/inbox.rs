@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tracing::Span;
 
 use crate::group_actor::{GroupActor, Wake};
-use crate::refusal::Refusal;
+use crate::refusal::CoordinatorError;
 use crate::{gathering, meter};
 
 /// Something asked of one group.
@@ -30,7 +30,7 @@ pub(crate) enum Request {
 
 /// What a request is answered with.
 #[derive(Debug)]
-pub(crate) enum Answered {
+pub(crate) enum Response {
     /// The answer to a heartbeat.
     Heartbeat(Box<HeartbeatResponse>),
     /// The group as it was when it was deleted.
@@ -41,19 +41,19 @@ pub(crate) enum Answered {
     Done,
 }
 
-pub(crate) type Reply = Result<Answered, Refusal>;
+pub(crate) type Reply = Result<Response, CoordinatorError>;
 
 /// A request and who waits for its answer. Nobody may: a caller that went away disturbs nothing.
 #[derive(Debug)]
-pub(crate) struct Queued {
+pub(crate) struct Envelope {
     pub(crate) request: Request,
     pub(crate) reply: oneshot::Sender<Reply>,
     /// What it is part of, for traces.
     pub(crate) span: Span,
 }
 
-impl Queued {
-    pub(crate) fn answer(self, reply: Reply) {
+impl Envelope {
+    pub(crate) fn respond(self, reply: Reply) {
         meter::replied(&reply);
         // An error means that the caller has gone; what was recorded stands.
         let _gone = self.reply.send(reply);
@@ -62,36 +62,36 @@ impl Queued {
 
 /// Why nothing is queued for a group any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Closed {
+pub(crate) enum CloseReason {
     /// The group is gone; whoever asks again looks at the store first.
-    Gone,
+    GroupAbsent,
     /// The process is terminating.
     Terminating,
 }
 
 /// Why a request was not queued.
 #[derive(Debug)]
-pub(crate) enum NotQueued {
+pub(crate) enum PushError {
     /// As many as allowed are waiting.
     Full,
     /// See [`Closed`]; the request comes back.
-    Closed(Closed, Request, oneshot::Sender<Reply>),
+    Closed(CloseReason, Request, oneshot::Sender<Reply>),
 }
 
 /// What a turn is about.
 #[derive(Debug)]
 pub(crate) enum Work {
     /// Commands that are decided on together.
-    Batch(Vec<Queued>),
+    Batch(Vec<Envelope>),
     /// One deletion.
     Delete(DeleteGroupRequest, oneshot::Sender<Reply>, Span),
 }
 
 impl Work {
     /// A command of the actor's own, for whose answer nobody waits.
-    pub(crate) fn unasked(command: Command) -> Self {
+    pub(crate) fn internal(command: Command) -> Self {
         let (reply, _) = oneshot::channel();
-        Work::Batch(vec![Queued { request: Request::Command(command), reply, span: Span::none() }])
+        Work::Batch(vec![Envelope { request: Request::Command(command), reply, span: Span::none() }])
     }
 
     /// What the requests are part of.
@@ -100,25 +100,25 @@ impl Work {
             Work::Batch(requests) => (requests.as_slice(), None),
             Work::Delete(_, _, span) => (&[][..], Some(span)),
         };
-        batch.iter().map(|queued| &queued.span).chain(deletion)
+        batch.iter().map(|envelope| &envelope.span).chain(deletion)
     }
 }
 
 #[derive(Default)]
 struct State {
-    queue: VecDeque<Queued>,
-    closed: Option<Closed>,
+    queue: VecDeque<Envelope>,
+    closed: Option<CloseReason>,
     /// The actor has been told and has not looked yet.
     woken: bool,
     /// Somebody thinks that time alone has work for the group.
-    nudged: bool,
+    tick_requested: bool,
     actor: Option<Addr<GroupActor>>,
 }
 
 impl State {
-    fn commands(&mut self, limit: usize) -> Vec<Queued> {
-        let is_command = |queued: &Queued| matches!(queued.request, Request::Command(_));
-        let count = self.queue.iter().take(limit).take_while(|queued| is_command(queued)).count();
+    fn commands(&mut self, limit: usize) -> Vec<Envelope> {
+        let is_command = |envelope: &Envelope| matches!(envelope.request, Request::Command(_));
+        let count = self.queue.iter().take(limit).take_while(|envelope| is_command(envelope)).count();
         meter::dequeued(count);
         self.queue.drain(..count).collect()
     }
@@ -142,7 +142,7 @@ impl Inbox {
     /// Makes `actor` the one that is woken; it is woken at once if something waits.
     pub(crate) fn attach(&self, actor: Addr<GroupActor>) {
         let mut state = self.state();
-        if !state.queue.is_empty() || state.nudged || state.closed.is_some() {
+        if !state.queue.is_empty() || state.tick_requested || state.closed.is_some() {
             actor.do_send(Wake);
         }
         state.actor = Some(actor);
@@ -162,24 +162,24 @@ impl Inbox {
         self: &Arc<Self>,
         request: Request,
         reply: oneshot::Sender<Reply>,
-    ) -> Result<(), NotQueued> {
+    ) -> Result<(), PushError> {
         let mut state = self.state();
         if let Some(closed) = state.closed {
-            return Err(NotQueued::Closed(closed, request, reply));
+            return Err(PushError::Closed(closed, request, reply));
         }
         if state.queue.len() >= self.capacity {
-            return Err(NotQueued::Full);
+            return Err(PushError::Full);
         }
-        state.queue.push_back(Queued { request, reply, span: Span::current() });
-        meter::queued(1);
-        if !gathering::wake_later(self) {
+        state.queue.push_back(Envelope { request, reply, span: Span::current() });
+        meter::enqueued(1);
+        if !gathering::defer_wake(self) {
             Self::wake(&mut state);
         }
         Ok(())
     }
 
     /// Wakes the actor, unless it has taken everything meanwhile.
-    pub(crate) fn wake_for_queue(&self) {
+    pub(crate) fn wake_if_not_empty(&self) {
         let mut state = self.state();
         if !state.queue.is_empty() {
             Self::wake(&mut state);
@@ -187,15 +187,15 @@ impl Inbox {
     }
 
     /// Asks the actor to look whether time alone has work to do.
-    pub(crate) fn nudge(&self) {
+    pub(crate) fn request_tick(&self) {
         let mut state = self.state();
-        state.nudged = true;
+        state.tick_requested = true;
         Self::wake(&mut state);
     }
 
     /// Whether somebody has asked since the last call.
-    pub(crate) fn take_nudge(&self) -> bool {
-        std::mem::take(&mut self.state().nudged)
+    pub(crate) fn take_tick_request(&self) -> bool {
+        std::mem::take(&mut self.state().tick_requested)
     }
 
     /// The next requests in order: up to `limit` commands, or one deletion. `None`: nothing waits. From then
@@ -204,12 +204,12 @@ impl Inbox {
         let mut state = self.state();
         // An actor that gets work looks again by itself when that is done.
         state.woken = !state.queue.is_empty();
-        if state.nudged {
+        if state.tick_requested {
             // It came after the actor asked, while that counted as woken.
             Self::wake(&mut state);
         }
         match state.queue.pop_front() {
-            Some(Queued { request: Request::Delete(request), reply, span }) => {
+            Some(Envelope { request: Request::Delete(request), reply, span }) => {
                 meter::dequeued(1);
                 return Some(Work::Delete(request, reply, span));
             }
@@ -220,16 +220,16 @@ impl Inbox {
     }
 
     /// The commands that have come since: up to `limit`, and none that came behind a deletion.
-    pub(crate) fn take_late(&self, limit: usize) -> Vec<Queued> {
+    pub(crate) fn take_commands(&self, limit: usize) -> Vec<Envelope> {
         self.state().commands(limit)
     }
 
     /// Queues nothing any more; returns what was waiting.
-    pub(crate) fn close(&self, why: Closed) -> Vec<Queued> {
+    pub(crate) fn close(&self, reason: CloseReason) -> Vec<Envelope> {
         let mut state = self.state();
-        state.closed = Some(why);
+        state.closed = Some(reason);
         state.actor = None;
-        let rest: Vec<Queued> = state.queue.drain(..).collect();
+        let rest: Vec<Envelope> = state.queue.drain(..).collect();
         meter::dequeued(rest.len());
         rest
     }
@@ -240,7 +240,7 @@ impl Inbox {
         if !state.queue.is_empty() {
             return false;
         }
-        state.closed = Some(Closed::Gone);
+        state.closed = Some(CloseReason::GroupAbsent);
         state.actor = None;
         true
     }
@@ -264,9 +264,9 @@ mod tests {
     fn a_nudge_that_comes_while_the_actor_looks_for_work_wakes_it_again() {
         let inbox = Arc::new(Inbox::new(1));
         inbox.push(Request::Command(Command::Tick), oneshot::channel().0).unwrap();
-        assert!(inbox.take(1).is_some() && !inbox.take_nudge());
-        inbox.nudge();
+        assert!(inbox.take(1).is_some() && !inbox.take_tick_request());
+        inbox.request_tick();
         assert!(inbox.take(1).is_none() && inbox.state().woken);
-        assert!(inbox.take_nudge() && inbox.take(1).is_none() && !inbox.state().woken);
+        assert!(inbox.take_tick_request() && inbox.take(1).is_none() && !inbox.state().woken);
     }
 }

@@ -4,35 +4,35 @@
 use rsc_core::{LoadError, Loaded, RawFields, record};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
-use rsc_store::{Found, StoreError};
+use rsc_store::{ReadResult, StoreError};
 
-use crate::shared::Shared;
+use crate::shared::Services;
 
 /// Every pair of names whose metadata key an entry is. The key's prefix has no braces, so it is what stands
 /// before the first one.
 pub(crate) fn candidates(entry: &str) -> Vec<GroupKey> {
     let prefix = entry.split_once(":{").and_then(|(prefix, _)| Keys::new(prefix).ok());
-    prefix.map(|keys| keys.pairs_of_metadata(entry)).unwrap_or_default()
+    prefix.map(|keys| keys.candidate_groups(entry)).unwrap_or_default()
 }
 
 /// What an entry of the index leads to.
 #[derive(Debug)]
-pub(crate) enum Listed {
+pub(crate) enum IndexEntry {
     /// A healthy record.
-    Record {
+    Group {
         /// The group that the record names.
         group: GroupKey,
         /// It, boxed: the other variants are small.
         loaded: Box<Loaded>,
         /// What its mutex key holds, if that is no mutex.
-        no_mutex: Option<String>,
+        invalid_mutex: Option<String>,
     },
     /// A record that cannot be read.
-    Unreadable {
+    Corrupt {
         /// Whose it probably is.
         group: GroupKey,
         /// What is wrong.
-        what: String,
+        cause: String,
     },
     /// No record, and no tombstone of any pair that the key could be.
     Missing {
@@ -45,43 +45,55 @@ pub(crate) enum Listed {
         group: GroupKey,
     },
     /// No metadata key at all.
-    NoGroup,
+    InvalidKey,
 }
 
 /// Reads the record that an entry of the index leads to, given its [`candidates`].
-pub(crate) async fn look_up(shared: &Shared, candidates: Vec<GroupKey>) -> Result<Listed, StoreError> {
+pub(crate) async fn resolve(
+    services: &Services,
+    candidates: Vec<GroupKey>,
+) -> Result<IndexEntry, StoreError> {
     // All candidates have the same key: any of them reads the record.
-    let Some(first) = candidates.first().cloned() else { return Ok(Listed::NoGroup) };
-    Ok(match shared.store.read(&first).await? {
-        Found::Record { fields, no_mutex, .. } => of_record(shared, first, &fields, no_mutex),
-        Found::WrongType { found, .. } => {
-            Listed::Unreadable { group: first, what: format!("the key holds a {found}, not a hash") }
+    let Some(first) = candidates.first().cloned() else { return Ok(IndexEntry::InvalidKey) };
+    Ok(match services.store.read(&first).await? {
+        ReadResult::Metadata { fields, invalid_mutex_type: invalid_mutex, .. } => {
+            decode(services, first, &fields, invalid_mutex)
         }
-        Found::Missing { tombstone, .. } => {
-            let of_tombstone = tombstone
-                .and_then(|tombstone| candidates.iter().find(|group| tombstone.is_of(group)).cloned());
-            match of_tombstone {
-                Some(group) => Listed::Deleted { group },
-                None => Listed::Missing { candidates },
+        ReadResult::WrongType { found, .. } => {
+            IndexEntry::Corrupt { group: first, cause: format!("the key holds a {found}, not a hash") }
+        }
+        ReadResult::Missing { tombstone, .. } => {
+            let deleted = tombstone
+                .and_then(|tombstone| candidates.iter().find(|group| tombstone.belongs_to(group)).cloned());
+            match deleted {
+                Some(group) => IndexEntry::Deleted { group },
+                None => IndexEntry::Missing { candidates },
             }
         }
     })
 }
 
-fn of_record(shared: &Shared, asked: GroupKey, fields: &RawFields, no_mutex: Option<String>) -> Listed {
-    let timing = &shared.settings.timing;
-    let result = match record::load(&asked, fields, timing) {
+fn decode(
+    services: &Services,
+    candidate: GroupKey,
+    fields: &RawFields,
+    invalid_mutex: Option<String>,
+) -> IndexEntry {
+    let timing = &services.settings.timing;
+    let result = match record::load(&candidate, fields, timing) {
         Err(LoadError::Collision { stream_prefix, consumer_group }) => {
             match GroupKey::new(stream_prefix, consumer_group) {
                 Ok(owner) => record::load(&owner, fields, timing).map_err(|error| (owner, error)),
-                Err(_) => return Listed::NoGroup,
+                Err(_) => return IndexEntry::InvalidKey,
             }
         }
-        other => other.map_err(|error| (asked, error)),
+        other => other.map_err(|error| (candidate, error)),
     };
     match result {
-        Ok(loaded) => Listed::Record { group: loaded.group.key.clone(), loaded: Box::new(loaded), no_mutex },
-        Err((group, error)) => Listed::Unreadable { group, what: error.to_string() },
+        Ok(loaded) => {
+            IndexEntry::Group { group: loaded.group.key.clone(), loaded: Box::new(loaded), invalid_mutex }
+        }
+        Err((group, error)) => IndexEntry::Corrupt { group, cause: error.to_string() },
     }
 }
 

@@ -97,11 +97,11 @@ pub use creation::{check_reason, check_request};
 /// The target of the spans that become traces; their level is `TRACE`.
 pub const TRACE_TARGET: &str = rsc_store::TRACE_TARGET;
 
-pub use listing::{GroupList, Sighting};
-pub use reads::Look;
-pub use refusal::Refusal;
-pub use resharding::Scaled;
-pub use rights::Lacking;
+pub use listing::{GroupList, GroupOverview};
+pub use reads::GroupSnapshot;
+pub use refusal::CoordinatorError;
+pub use resharding::ScaleOutcome;
+pub use rights::AccessProblem;
 pub use settings::CoordinatorSettings;
 pub use status::ActorStatus;
 pub use stream_reads::MessagesQuery;

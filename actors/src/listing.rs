@@ -11,15 +11,15 @@ use rsc_store::StoreError;
 use serde::Serialize;
 
 use crate::blocked;
-use crate::deletion::unhealthy;
-use crate::index::{Listed, candidates, look_up};
-use crate::refusal::Refusal;
-use crate::shared::Shared;
+use crate::deletion::unhealthy_response;
+use crate::index::{IndexEntry, candidates, resolve};
+use crate::refusal::CoordinatorError;
+use crate::shared::Services;
 use crate::status::ActorStatus;
-use crate::write_trouble::Whose;
+use crate::write_trouble::Scope;
 
 /// Reads of the store that one listing makes at a time.
-const PARALLEL_READS: usize = 8;
+const MAX_CONCURRENT_READS: usize = 8;
 
 /// Every group that the index names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -33,11 +33,11 @@ pub struct GroupList {
 
 /// One group as it is recorded, and its actor in this process.
 #[derive(Clone, Debug)]
-pub struct Sighting {
+pub struct GroupOverview {
     /// Which group.
     pub key: GroupKey,
     /// Its record, or why there is none that can be used.
-    pub record: Result<Group, Refusal>,
+    pub metadata: Result<Group, CoordinatorError>,
     /// The store's clock about when the record was read; never behind it.
     pub now: Timestamp,
     /// The actor.
@@ -45,71 +45,81 @@ pub struct Sighting {
 }
 
 /// A group whose record can be read, at a glance.
-pub(crate) fn response(group: &Group, blocked: Option<Refusal>) -> GroupResponse {
-    let response = group.response();
+pub(crate) fn group_response(group: &Group, blocked: Option<CoordinatorError>) -> GroupResponse {
+    let group_response = group.response();
     match blocked {
-        Some(refusal) => unhealthy(&group.key, Some(response), &refusal),
-        None => response,
+        Some(error) => unhealthy_response(&group.key, Some(group_response), &error),
+        None => group_response,
     }
 }
 
-fn failed(shared: &Shared, error: StoreError) -> Refusal {
-    if matches!(error, StoreError::Refused(_)) {
+fn store_error(services: &Services, error: StoreError) -> CoordinatorError {
+    if matches!(error, StoreError::Rejected(_)) {
         // Health says it in the words of the store; a key that holds something else is named by the refusal.
-        shared.write_trouble.note(Whose::Nobodys, &error);
+        services.write_errors.track(Scope::Index, &error);
     }
-    Refusal::store_logged(&error, "list the groups", "")
+    CoordinatorError::store_logged(&error, "list the groups", "")
 }
 
 /// What the index's entries lead to, and where groups are that this instance has served and the index does not name: an
 /// emptied Redis must not make the overview green. No order; `None`: the group is not in the index.
-async fn survey(shared: &Arc<Shared>) -> Result<Vec<(Option<String>, Listed)>, Refusal> {
-    let entries = shared.store.index().await.map_err(|error| failed(shared, error))?;
+async fn resolve_all(
+    services: &Arc<Services>,
+) -> Result<Vec<(Option<String>, IndexEntry)>, CoordinatorError> {
+    let entries = services.store.index().await.map_err(|error| store_error(services, error))?;
     let mut found = Vec::with_capacity(entries.len());
-    for group in shared.registry.groups() {
-        let named = format!("{{{}}}:metadata", group.joined());
-        let is_named = entries.iter().any(|entry| entry.ends_with(&named));
-        if !is_named && shared.registry.is_known_to_exist(&group) {
-            let listed =
-                match look_up(shared, vec![group.clone()]).await.map_err(|error| failed(shared, error))? {
-                    Listed::NoGroup => Listed::Missing { candidates: vec![group] },
-                    listed => listed,
-                };
-            found.push((None, listed));
+    for group in services.registry.groups() {
+        let suffix = format!("{{{}}}:metadata", group.hash_tag());
+        let is_indexed = entries.iter().any(|entry| entry.ends_with(&suffix));
+        if !is_indexed && services.registry.is_known_to_exist(&group) {
+            let resolved = match resolve(services, vec![group.clone()])
+                .await
+                .map_err(|error| store_error(services, error))?
+            {
+                IndexEntry::InvalidKey => IndexEntry::Missing { candidates: vec![group] },
+                resolved => resolved,
+            };
+            found.push((None, resolved));
         }
     }
-    let mut looked_up = futures_util::stream::iter(entries)
+    let mut lookups = futures_util::stream::iter(entries)
         .map(|entry| async move {
-            let listed = look_up(shared, candidates(&entry)).await;
-            (entry, listed)
+            let resolved = resolve(services, candidates(&entry)).await;
+            (entry, resolved)
         })
-        .buffer_unordered(PARALLEL_READS);
-    while let Some((entry, listed)) = looked_up.next().await {
-        found.push((Some(entry), listed.map_err(|error| failed(shared, error))?));
+        .buffer_unordered(MAX_CONCURRENT_READS);
+    while let Some((entry, resolved)) = lookups.next().await {
+        found.push((Some(entry), resolved.map_err(|error| store_error(services, error))?));
     }
     Ok(found)
 }
 
 /// Every group at a glance.
-pub(crate) async fn groups(shared: &Arc<Shared>) -> Result<GroupList, Refusal> {
+pub(crate) async fn groups(services: &Arc<Services>) -> Result<GroupList, CoordinatorError> {
     let mut list = GroupList { groups: Vec::new(), missing: Vec::new() };
-    for (entry, listed) in survey(shared).await? {
-        match (listed, entry) {
-            (Listed::Record { loaded, no_mutex, .. }, _) => {
-                let blocked = no_mutex.map(|found| Refusal::no_mutex(&loaded.group.key, &found));
-                let blocked = blocked::why(shared, &loaded.group.key, blocked).await;
-                list.groups.push(response(&loaded.group, blocked));
+    for (entry, resolved) in resolve_all(services).await? {
+        match (resolved, entry) {
+            (IndexEntry::Group { loaded, invalid_mutex, .. }, _) => {
+                let blocked =
+                    invalid_mutex.map(|found| CoordinatorError::invalid_mutex(&loaded.group.key, &found));
+                let blocked = blocked::write_blocker(services, &loaded.group.key, blocked).await;
+                list.groups.push(group_response(&loaded.group, blocked));
             }
-            (Listed::Unreadable { group, what }, _) => {
-                list.groups.push(unhealthy(&group, None, &Refusal::corrupt(&group, &what)));
+            (IndexEntry::Corrupt { group, cause: what }, _) => {
+                list.groups.push(unhealthy_response(&group, None, &CoordinatorError::corrupt(&group, &what)));
             }
-            (Listed::Missing { .. } | Listed::Deleted { .. } | Listed::NoGroup, Some(entry)) => {
+            (
+                IndexEntry::Missing { .. } | IndexEntry::Deleted { .. } | IndexEntry::InvalidKey,
+                Some(entry),
+            ) => {
                 list.missing.push(entry);
             }
-            (Listed::Missing { candidates }, None) => {
-                list.groups.extend(candidates.iter().map(|it| unhealthy(it, None, &Refusal::missing(it))));
+            (IndexEntry::Missing { candidates }, None) => {
+                list.groups.extend(
+                    candidates.iter().map(|it| unhealthy_response(it, None, &CoordinatorError::missing(it))),
+                );
             }
-            (Listed::Deleted { .. } | Listed::NoGroup, None) => {}
+            (IndexEntry::Deleted { .. } | IndexEntry::InvalidKey, None) => {}
         }
     }
     list.groups.sort_by(|one, other| {
@@ -120,41 +130,42 @@ pub(crate) async fn groups(shared: &Arc<Shared>) -> Result<GroupList, Refusal> {
 }
 
 /// Every group that has, or should have, a record.
-pub(crate) async fn sightings(shared: &Arc<Shared>) -> Result<Vec<Sighting>, Refusal> {
-    let clock = shared.store.ping().await.map_err(|error| failed(shared, error))?;
+pub(crate) async fn overviews(services: &Arc<Services>) -> Result<Vec<GroupOverview>, CoordinatorError> {
+    let clock = services.store.ping().await.map_err(|error| store_error(services, error))?;
     let mut found = Vec::new();
-    let mut see = |key: GroupKey, record: Result<Group, Refusal>| {
-        let instance_id = &shared.settings.instance_id;
-        let actor = match shared.registry.get(&key) {
+    let mut push = |key: GroupKey, metadata: Result<Group, CoordinatorError>| {
+        let instance_id = &services.settings.instance_id;
+        let actor = match services.registry.get(&key) {
             Some(handle) => handle.status.status(&key, instance_id, handle.inbox.depth()),
             None => ActorStatus::not_running(&key, instance_id),
         };
-        let now = record.as_ref().map_or(clock, |group| clock.max(group.updated_at));
-        found.push(Sighting { key, record, now, actor });
+        let now = metadata.as_ref().map_or(clock, |group| clock.max(group.updated_at));
+        found.push(GroupOverview { key, metadata, now, actor });
     };
-    for (_, listed) in survey(shared).await? {
-        match listed {
-            Listed::Record { loaded, no_mutex, .. } => {
+    for (_, resolved) in resolve_all(services).await? {
+        match resolved {
+            IndexEntry::Group { loaded, invalid_mutex, .. } => {
                 let key = loaded.group.key.clone();
-                let record = no_mutex.map_or(Ok(loaded.group), |held| Err(Refusal::no_mutex(&key, &held)));
-                see(key, record);
+                let metadata = invalid_mutex
+                    .map_or(Ok(loaded.group), |held| Err(CoordinatorError::invalid_mutex(&key, &held)));
+                push(key, metadata);
             }
-            Listed::Unreadable { group, what } => {
-                let refusal = Refusal::corrupt(&group, &what);
-                see(group, Err(refusal));
+            IndexEntry::Corrupt { group, cause: what } => {
+                let error = CoordinatorError::corrupt(&group, &what);
+                push(group, Err(error));
             }
             // Of several that share the key, those of whom it is known that they were there; where that is known of none, as
             // after a restart, every one of them: that something is missing must not go unsaid.
-            Listed::Missing { mut candidates } => {
-                if candidates.iter().any(|it| shared.registry.is_known_to_exist(it)) {
-                    candidates.retain(|it| shared.registry.is_known_to_exist(it));
+            IndexEntry::Missing { mut candidates } => {
+                if candidates.iter().any(|it| services.registry.is_known_to_exist(it)) {
+                    candidates.retain(|it| services.registry.is_known_to_exist(it));
                 }
                 for group in candidates {
-                    let refusal = Refusal::missing(&group);
-                    see(group, Err(refusal));
+                    let error = CoordinatorError::missing(&group);
+                    push(group, Err(error));
                 }
             }
-            Listed::Deleted { .. } | Listed::NoGroup => {}
+            IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => {}
         }
     }
     found.sort_by(|one, other| one.key.cmp(&other.key));
@@ -162,11 +173,11 @@ pub(crate) async fn sightings(shared: &Arc<Shared>) -> Result<Vec<Sighting>, Ref
 }
 
 /// Brings `known` up to date with the index.
-pub(crate) async fn names(
-    shared: &Arc<Shared>,
+pub(crate) async fn refresh_names(
+    services: &Arc<Services>,
     known: &mut BTreeMap<String, GroupKey>,
-) -> Result<(), Refusal> {
-    let entries = shared.store.index().await.map_err(|error| failed(shared, error))?;
+) -> Result<(), CoordinatorError> {
+    let entries = services.store.index().await.map_err(|error| store_error(services, error))?;
     known.retain(|entry, _| entries.contains(entry));
     for entry in entries {
         if known.contains_key(&entry) {
@@ -177,8 +188,8 @@ pub(crate) async fn names(
             0 => continue,
             1 => pairs.remove(0),
             // A name with a colon: only the record says where one ends and the other begins.
-            _ => match look_up(shared, pairs).await.map_err(|error| failed(shared, error))? {
-                Listed::Record { loaded, .. } => loaded.group.key,
+            _ => match resolve(services, pairs).await.map_err(|error| store_error(services, error))? {
+                IndexEntry::Group { loaded, .. } => loaded.group.key,
                 _ => continue,
             },
         };

@@ -4,31 +4,31 @@ use std::time::Instant;
 
 use rsc_core::recent::Changes;
 use rsc_core::validate::Validator;
-use rsc_core::warnings::Suspicions;
-use rsc_core::{Group, Loaded, Settings, Stamp, Tombstone, Write, WriteKind, partial};
+use rsc_core::warnings::AnomalyTracker;
+use rsc_core::{Group, Loaded, Settings, StoreVersion, Tombstone, Write, WriteKind, partial};
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::MutexTokens;
 
-use crate::service_watch::ServiceWatch;
+use crate::service_watch::ExpiryGrace;
 use crate::settings::CoordinatorSettings;
-use crate::waits::Waits;
+use crate::waits::LongPolls;
 
 /// An actor's memory. A turn owns it while it runs.
 #[derive(Debug)]
-pub(crate) struct Memory {
+pub(crate) struct ActorState {
     /// The stored state, as last confirmed.
     pub(crate) known: Option<Loaded>,
     /// No member of `known` is due before; `None`: not looked yet.
     pub(crate) quiet_until: Option<Timestamp>,
     /// `known`'s group once more, for the next decision to change: copying it costs more than deciding on some heartbeats.
-    spare: Option<(Stamp, Group)>,
+    spare: Option<(StoreVersion, Group)>,
     /// What was known before it had to be forgotten: the best guess at what a missing key had reached.
     last_known: Option<Loaded>,
     /// The group has been loaded before: it exists.
     pub(crate) exists: bool,
     /// Whether members may be judged.
-    pub(crate) watch: ServiceWatch,
+    pub(crate) watch: ExpiryGrace,
     /// Draws the tokens of the group's mutex, and knows those again that were left in it.
     pub(crate) tokens: MutexTokens,
     /// A message under one of them got no answer: it may hold the mutex although nobody works under it.
@@ -51,18 +51,18 @@ pub(crate) struct Memory {
     /// Knows whether `known` was found valid.
     pub(crate) validator: Validator,
     /// Heartbeats whose answers are held back.
-    pub(crate) waits: Waits,
+    pub(crate) waits: LongPolls,
     /// Who may be worth a warning.
-    pub(crate) suspicions: Suspicions,
+    pub(crate) suspicions: AnomalyTracker,
     /// The record may have fields that tell of its last writes.
     pub(crate) has_recent_fields: bool,
     /// When a turn last found that somebody else had written.
     pub(crate) others_wrote_at: Option<Instant>,
 }
 
-impl Memory {
-    pub(crate) fn new(watch: ServiceWatch, tokens: MutexTokens) -> Self {
-        Memory {
+impl ActorState {
+    pub(crate) fn new(watch: ExpiryGrace, tokens: MutexTokens) -> Self {
+        ActorState {
             known: None,
             quiet_until: None,
             spare: None,
@@ -79,8 +79,8 @@ impl Memory {
             not_at_once_until: None,
             is_decided: false,
             validator: Validator::default(),
-            waits: Waits::default(),
-            suspicions: Suspicions::default(),
+            waits: LongPolls::default(),
+            suspicions: AnomalyTracker::default(),
             has_recent_fields: false,
             others_wrote_at: None,
         }
@@ -108,7 +108,7 @@ impl Memory {
     /// A copy of `known`'s group.
     pub(crate) fn copy(&mut self, known: &Loaded) -> Group {
         match self.spare.take() {
-            Some((stamp, group)) if stamp == known.stamp => group,
+            Some((version, group)) if version == known.store_version => group,
             _ => known.group.clone(),
         }
     }
@@ -118,16 +118,16 @@ impl Memory {
         &mut self,
         mut known: Loaded,
         group: Group,
-        stamp: Stamp,
+        version: StoreVersion,
         write: Option<&Write>,
         settings: &Settings,
     ) {
-        let former = known.follow(group, stamp, write);
-        let live = write.iter().flat_map(|write| &write.live).map(|(id, _)| id);
+        let former = known.apply_commit(group, version, write);
+        let live = write.iter().flat_map(|write| &write.leases).map(|(id, _)| id);
         self.spare = spare_of(former, &known, live);
         if let Some(write) = write.filter(|write| write.kind != WriteKind::LeaseOnly) {
             self.quiet_until =
-                self.quiet_until.and_then(|until| known.group.quiet_after(until, write, settings));
+                self.quiet_until.and_then(|until| known.group.idle_until_after(until, write, settings));
         }
         self.is_decided = true;
         self.known = Some(known);
@@ -136,10 +136,10 @@ impl Memory {
     /// Takes in what others have written since; `false`: all of it has to be loaded.
     pub(crate) fn take_in(&mut self, changes: &Changes, settings: &Settings) -> bool {
         let Some(known) = &mut self.known else { return false };
-        let spare = self.spare.take().filter(|(stamp, _)| *stamp == known.stamp);
-        let revision = known.stamp.revision;
-        let Some(ids) = known.take_in(changes, settings) else { return false };
-        if known.stamp.revision != revision {
+        let spare = self.spare.take().filter(|(version, _)| *version == known.store_version);
+        let revision = known.store_version.revision;
+        let Some(ids) = known.apply_changes(changes, settings) else { return false };
+        if known.store_version.revision != revision {
             (self.quiet_until, self.is_decided, self.validator) = (None, false, Validator::default());
         }
         self.maybe_unreplicated = true;
@@ -154,9 +154,9 @@ impl Memory {
         self.spare = None;
         self.last_known = None;
         self.lost_writes = None;
-        self.watch.group_gone();
+        self.watch.on_group_absent();
         self.exists = false;
-        self.suspicions = Suspicions::default();
+        self.suspicions = AnomalyTracker::default();
     }
 
     /// Whether another instance has written within the last lease.
@@ -167,19 +167,19 @@ impl Memory {
     /// A small group tells of its last writes only while another instance works on it: renewed leases shall not make that one load all of it.
     pub(crate) fn keep_recent_fields(&mut self, write: &mut Write, settings: &CoordinatorSettings) {
         if self.others_work(settings.lease()) && settings.timing.partial_writes.from_members > 0 {
-            write.is_remembered |= write.renews_leases();
+            write.in_changelog |= write.only_renews_leases();
             self.has_recent_fields = true;
-        } else if !write.is_remembered
+        } else if !write.in_changelog
             && write.revision().is_some()
             && std::mem::take(&mut self.has_recent_fields)
         {
-            write.removed_overlay.extend(rsc_core::recent::slots());
+            write.obsolete_fields.extend(rsc_core::recent::changelog_fields());
         }
     }
 
     /// The remembered stamp.
-    pub(crate) fn stamp(&self) -> Option<&Stamp> {
-        self.known.as_ref().map(|known| &known.stamp)
+    pub(crate) fn version(&self) -> Option<&StoreVersion> {
+        self.known.as_ref().map(|known| &known.store_version)
     }
 
     /// The last state that this actor has seen, stored or not.
@@ -201,7 +201,7 @@ impl Memory {
             return Some(quiet_until);
         }
         let group = &self.known.as_ref()?.group;
-        self.quiet_until = group.quiet_until(settings).filter(|_| self.is_decided);
+        self.quiet_until = group.idle_until(settings).filter(|_| self.is_decided);
         self.quiet_until.or_else(|| group.next_deadline(settings))
     }
 
@@ -224,27 +224,27 @@ impl Memory {
     pub(crate) fn tombstone(
         &self,
         group: &GroupKey,
-        found: Option<&Stamp>,
-        told: &Reached,
+        found: Option<&StoreVersion>,
+        reported: &Reached,
         now: Timestamp,
         lease: std::time::Duration,
     ) -> Tombstone {
         let seen = self.last_seen();
         let number = |of: fn(&Group) -> u64| seen.map_or(0, |seen| of(&seen.group));
         let plausible = |number: u64| if number < MAX_COUNTER { number } else { 0 };
-        let reached = |of: fn(&Stamp) -> u64| {
-            plausible(seen.map_or(0, |seen| of(&seen.stamp))).max(plausible(found.map_or(0, of)))
+        let reached = |of: fn(&StoreVersion) -> u64| {
+            plausible(seen.map_or(0, |seen| of(&seen.store_version))).max(plausible(found.map_or(0, of)))
         };
         Tombstone {
             stream_prefix: group.stream_prefix().to_owned(),
             consumer_group: group.consumer_group().to_owned(),
-            group_epoch: plausible(number(|group| group.group_epoch)).max(told.group_epoch),
+            group_epoch: plausible(number(|group| group.group_epoch)).max(reported.group_epoch),
             metadata_version: plausible(
                 number(|group| group.metadata_version).max(self.lost_writes.unwrap_or(0)),
             )
-            .max(told.metadata_version),
-            store_revision: reached(|stamp| stamp.revision),
-            live_revision: reached(|stamp| stamp.live_revision),
+            .max(reported.metadata_version),
+            store_revision: reached(|version| version.revision),
+            live_revision: reached(|version| version.live_revision),
             deleted_at: now,
             // Who was a member of what cannot be read may be reading until its lease ends.
             reading_until: now.plus(i64::try_from(lease.as_millis()).unwrap_or(i64::MAX)),
@@ -257,10 +257,10 @@ fn spare_of<'w>(
     former: Group,
     known: &'w Loaded,
     live: impl Iterator<Item = &'w String>,
-) -> Option<(Stamp, Group)> {
+) -> Option<(StoreVersion, Group)> {
     let spare = partial::catch_up(former, known, live)?;
     debug_assert_eq!(spare, known.group, "a write has changed more than it says");
-    Some((known.stamp.clone(), spare))
+    Some((known.store_version.clone(), spare))
 }
 
 /// The numbers that a group had reached whose record is gone.
@@ -286,19 +286,19 @@ impl Reached {
         }
         // Half of the range is left to whoever goes on from there; what lies above was written by somebody else.
         let is_sound = |entry: &Entry| entry.group_epoch.max(entry.metadata_version) <= MAX_COUNTER / 2;
-        let told = entries.filter_map(|text| serde_json::from_str::<Entry>(text).ok()).filter(is_sound);
-        let mut told = told.peekable();
-        let followed = told.peek().filter(|newest| newest.more_versions_follow);
+        let reported = entries.filter_map(|text| serde_json::from_str::<Entry>(text).ok()).filter(is_sound);
+        let mut reported = reported.peekable();
+        let followed = reported.peek().filter(|newest| newest.more_versions_follow);
         let followed = followed.map_or(0, |newest| u64::try_from(now.since(newest.at)).unwrap_or(0));
-        let most = told.reduce(|one, other| Entry {
+        let max = reported.reduce(|one, other| Entry {
             group_epoch: one.group_epoch.max(other.group_epoch),
             metadata_version: one.metadata_version.max(other.metadata_version),
             ..one
         });
         let now = u64::try_from(now.as_millis()).unwrap_or(0);
         Reached {
-            group_epoch: most.as_ref().map_or(now, |most| most.group_epoch),
-            metadata_version: most.as_ref().map_or(now, |most| most.metadata_version + followed),
+            group_epoch: max.as_ref().map_or(now, |max| max.group_epoch),
+            metadata_version: max.as_ref().map_or(now, |max| max.metadata_version + followed),
         }
     }
 }
@@ -332,13 +332,13 @@ mod tests {
     #[test]
     fn numbers_that_no_group_can_have_are_not_handed_down() {
         let memory =
-            Memory::new(ServiceWatch::new(Duration::from_secs(15), Instant::now()), MutexTokens::new("a"));
+            ActorState::new(ExpiryGrace::new(Duration::from_secs(15), Instant::now()), MutexTokens::new("a"));
         let group = GroupKey::new("orders", "billing").unwrap();
         let tombstone = |revision, live_revision| {
-            let found = Stamp { revision, live_revision, write_id: String::new() };
+            let found = StoreVersion { revision, live_revision, write_id: String::new() };
             let lease = std::time::Duration::from_secs(15);
-            let told = Reached { group_epoch: 1, metadata_version: 2 };
-            let left = memory.tombstone(&group, Some(&found), &told, Timestamp::default(), lease);
+            let reported = Reached { group_epoch: 1, metadata_version: 2 };
+            let left = memory.tombstone(&group, Some(&found), &reported, Timestamp::default(), lease);
             assert_eq!((left.group_epoch, left.metadata_version), (1, 2));
             (left.store_revision, left.live_revision)
         };

@@ -4,29 +4,29 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
-use rsc_core::{Counts, Violation};
+use rsc_core::{DecisionStats, Violation};
 use rsc_protocol::Status;
 
-use crate::inbox::{Answered, Reply};
-use crate::service_watch::OutOfService;
+use crate::inbox::{Reply, Response};
+use crate::service_watch::GraceCause;
 
 /// What every heartbeat or turn counts, looked up once: the recorder has to be there before the first one.
-struct Hot {
+struct HotPathMetrics {
     queue_depth: Gauge,
     heartbeats_ok: Counter,
-    turns_done: Counter,
+    txns_done: Counter,
     commits_applied: Counter,
     batch_commands: Histogram,
-    turn_seconds: Histogram,
+    txn_seconds: Histogram,
 }
 
-static HOT: LazyLock<Hot> = LazyLock::new(|| Hot {
+static HOT: LazyLock<HotPathMetrics> = LazyLock::new(|| HotPathMetrics {
     queue_depth: gauge!("rsc_actor_queue_depth"),
     heartbeats_ok: counter!("rsc_heartbeat_total", "status" => Status::Ok.as_str()),
-    turns_done: counter!("rsc_turn_total", "outcome" => "done"),
+    txns_done: counter!("rsc_turn_total", "outcome" => "done"),
     commits_applied: counter!("rsc_turn_commit_total", "outcome" => "applied"),
     batch_commands: histogram!("rsc_turn_batch_commands"),
-    turn_seconds: histogram!("rsc_turn_seconds"),
+    txn_seconds: histogram!("rsc_turn_seconds"),
 });
 
 fn count(n: usize) -> u64 {
@@ -39,7 +39,7 @@ fn float(n: usize) -> f64 {
 }
 
 /// Requests have joined a queue.
-pub(crate) fn queued(requests: usize) {
+pub(crate) fn enqueued(requests: usize) {
     HOT.queue_depth.increment(float(requests));
 }
 
@@ -49,40 +49,40 @@ pub(crate) fn dequeued(requests: usize) {
 }
 
 /// Answers are held back.
-pub(crate) fn waiting(heartbeats: usize) {
+pub(crate) fn long_polls_started(heartbeats: usize) {
     gauge!("rsc_heartbeats_waiting").increment(float(heartbeats));
 }
 
 /// They no longer are.
-pub(crate) fn waits_ended(heartbeats: usize) {
+pub(crate) fn long_polls_ended(heartbeats: usize) {
     gauge!("rsc_heartbeats_waiting").decrement(float(heartbeats));
 }
 
 /// A request was answered.
 pub(crate) fn replied(reply: &Reply) {
     match reply {
-        Ok(Answered::Heartbeat(response)) if response.status == Status::Ok => HOT.heartbeats_ok.increment(1),
-        Ok(Answered::Heartbeat(response)) => {
+        Ok(Response::Heartbeat(response)) if response.status == Status::Ok => HOT.heartbeats_ok.increment(1),
+        Ok(Response::Heartbeat(response)) => {
             counter!("rsc_heartbeat_total", "status" => response.status.as_str()).increment(1);
         }
         Ok(_) => {}
-        Err(refusal) => refused(refusal.code.as_str()),
+        Err(error) => rejected(error.code.as_str()),
     }
 }
 
 /// A request was refused with an error code.
-pub(crate) fn refused(code: &'static str) {
+pub(crate) fn rejected(code: &'static str) {
     counter!("rsc_refused_total", "code" => code).increment(1);
 }
 
 /// A turn came to its end.
-pub(crate) fn turn(outcome: &'static str, batch: usize, took: Duration) {
+pub(crate) fn txn_finished(outcome: &'static str, batch: usize, elapsed: Duration) {
     match outcome {
-        "done" => HOT.turns_done.increment(1),
+        "done" => HOT.txns_done.increment(1),
         _ => counter!("rsc_turn_total", "outcome" => outcome).increment(1),
     }
     HOT.batch_commands.record(float(batch));
-    HOT.turn_seconds.record(took.as_secs_f64());
+    HOT.txn_seconds.record(elapsed.as_secs_f64());
 }
 
 /// Too few replicas have a commit.
@@ -104,7 +104,7 @@ pub(crate) fn committed(outcome: &'static str) {
 }
 
 /// What a recorded decision did.
-pub(crate) fn decided(counts: &Counts) {
+pub(crate) fn decided(counts: &DecisionStats) {
     for (name, number) in [
         ("rsc_evidence_of_loss_total", counts.evidence_of_loss),
         ("rsc_progress_rows_dropped_total", counts.progress_rows_dropped),
@@ -116,8 +116,8 @@ pub(crate) fn decided(counts: &Counts) {
         ("rsc_grant_total", counts.grants),
         ("rsc_release_total", counts.releases),
         ("rsc_hold_lifted_total", counts.holds_lifted),
-        ("rsc_correction_begun_total", counts.corrections_begun - counts.corrections_begun_anew),
-        ("rsc_correction_begun_anew_total", counts.corrections_begun_anew),
+        ("rsc_correction_begun_total", counts.corrections_started - counts.corrections_restarted),
+        ("rsc_correction_begun_anew_total", counts.corrections_restarted),
     ] {
         if number > 0 {
             counter!(name).increment(number);
@@ -130,7 +130,7 @@ pub(crate) fn decided(counts: &Counts) {
 }
 
 /// An invariant did not hold after a decision.
-pub(crate) fn violated(violation: &Violation) {
+pub(crate) fn invariant_violated(violation: &Violation) {
     counter!("rsc_invariant_violation_total", "invariant" => violation.invariant).increment(1);
 }
 
@@ -140,9 +140,9 @@ pub(crate) fn redis_time_behind() {
 }
 
 /// This instance went out of service for a group.
-pub(crate) fn out_of_service(why: OutOfService) {
-    counter!("rsc_out_of_service_total", "cause" => why.label()).increment(1);
-    if why == OutOfService::OlderRecord {
+pub(crate) fn grace_period_started(cause: GraceCause) {
+    counter!("rsc_out_of_service_total", "cause" => cause.label()).increment(1);
+    if cause == GraceCause::VersionRegressed {
         counter!("rsc_metadata_version_regression_total").increment(1);
     }
 }
@@ -183,8 +183,8 @@ pub(crate) fn terminating() {
 }
 
 /// How what was asked for counts that was refused.
-pub(crate) fn refused_as(refusal: &crate::refusal::Refusal) -> &'static str {
-    if refusal.in_doubt.is_some() { "in_doubt" } else { "refused" }
+pub(crate) fn error_outcome(error: &crate::refusal::CoordinatorError) -> &'static str {
+    if error.in_doubt.is_some() { "in_doubt" } else { "refused" }
 }
 
 /// A group was created or deleted, or that failed.
@@ -221,6 +221,6 @@ pub(crate) fn shard_deleted(deleted: bool) {
 }
 
 /// A monitoring read of streams has come back from the store, or never got there.
-pub(crate) fn stream_read(question: &'static str, outcome: &'static str) {
-    counter!("rsc_stream_read_total", "question" => question, "outcome" => outcome).increment(1);
+pub(crate) fn stream_read(query: &'static str, outcome: &'static str) {
+    counter!("rsc_stream_read_total", "question" => query, "outcome" => outcome).increment(1);
 }

@@ -5,34 +5,34 @@ use std::time::{Duration, Instant};
 
 use rsc_core::{Group, LoadError, record};
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::monitoring::{HistoryEntry, RecordId};
+use rsc_protocol::monitoring::{EntryId, HistoryEntry};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
-use rsc_store::{Found, StoreError};
+use rsc_store::{ReadResult, StoreError};
 
 use crate::blocked;
-use crate::deletion::unhealthy;
-use crate::listing::response;
-use crate::refusal::Refusal;
-use crate::service_watch::look_interval;
-use crate::shared::Shared;
+use crate::deletion::unhealthy_response;
+use crate::listing::group_response;
+use crate::refusal::CoordinatorError;
+use crate::service_watch::version_poll_interval;
+use crate::shared::Services;
 use crate::turn::DELETED;
 
 /// To what the end of being out of service is rounded.
-const STEP_MS: i64 = 100;
+const GRACE_END_ROUNDING_MS: i64 = 100;
 
 /// A group as it was read.
 #[derive(Clone, Debug)]
-pub struct Look {
+pub struct GroupSnapshot {
     /// The record.
     pub group: Group,
     /// The store's time then; never before the record's last write, and that where nothing can be recorded.
     pub read_at: Timestamp,
     /// This instance is out of service (protocol 4.1 rule 1): it expires and fences nobody before. Another one may. `None` also while
     /// another one is at work.
-    pub expires_nobody_before: Option<Timestamp>,
+    pub expiry_suspended_until: Option<Timestamp>,
     /// Why nothing can be recorded of the group; nobody is expired or fenced then.
-    pub blocked: Option<Refusal>,
+    pub blocked: Option<CoordinatorError>,
     /// Another instance serves the group, or did until it ended: whether that one is in service is not known here.
     pub is_served_elsewhere: bool,
 }
@@ -40,48 +40,51 @@ pub struct Look {
 /// What a read found.
 pub(crate) enum Presence {
     /// A healthy record, the store's time, and why nobody can write the record all the same, if that is so.
-    Healthy(Box<Group>, Timestamp, Option<Refusal>),
+    Healthy(Box<Group>, Timestamp, Option<CoordinatorError>),
     /// A record, or its absence, that needs an operator.
-    Unhealthy(Refusal),
+    Unhealthy(CoordinatorError),
     /// Never created, deleted, or the key is another group's.
-    NoGroup(&'static str),
+    Absent(&'static str),
 }
 
-fn failed(group: &GroupKey, error: &StoreError) -> Refusal {
-    Refusal::store_logged(error, "read a group", &group.joined())
+fn store_error(group: &GroupKey, error: &StoreError) -> CoordinatorError {
+    CoordinatorError::store_logged(error, "read a group", &group.hash_tag())
 }
 
 /// Looks a group up (protocol 3).
-pub(crate) async fn presence(shared: &Arc<Shared>, group: &GroupKey) -> Result<Presence, Refusal> {
-    let found = shared.store.read(group).await.map_err(|error| failed(group, &error))?;
+pub(crate) async fn presence(
+    services: &Arc<Services>,
+    group: &GroupKey,
+) -> Result<Presence, CoordinatorError> {
+    let found = services.store.read(group).await.map_err(|error| store_error(group, &error))?;
     Ok(match found {
-        Found::Record { now, fields, no_mutex, .. } => {
-            match record::load(group, &fields, &shared.settings.timing) {
+        ReadResult::Metadata { now, fields, invalid_mutex_type: invalid_mutex, .. } => {
+            match record::load(group, &fields, &services.settings.timing) {
                 Ok(loaded) => {
-                    remind_of_overdue(shared, &loaded.group, now);
-                    let blocked = no_mutex.map(|found| Refusal::no_mutex(group, &found));
+                    request_tick_if_overdue(services, &loaded.group, now);
+                    let blocked = invalid_mutex.map(|found| CoordinatorError::invalid_mutex(group, &found));
                     Presence::Healthy(Box::new(loaded.group), now, blocked)
                 }
                 Err(LoadError::Collision { .. }) => {
-                    Presence::NoGroup("no such group exists: the key is another group's")
+                    Presence::Absent("no such group exists: the key is another group's")
                 }
-                Err(error) => Presence::Unhealthy(Refusal::corrupt(group, &error.to_string())),
+                Err(error) => Presence::Unhealthy(CoordinatorError::corrupt(group, &error.to_string())),
             }
         }
-        Found::WrongType { found, .. } => {
+        ReadResult::WrongType { found, .. } => {
             let what = format!("the key holds a {found}, not a hash");
-            Presence::Unhealthy(Refusal::corrupt(group, &what))
+            Presence::Unhealthy(CoordinatorError::corrupt(group, &what))
         }
-        Found::Missing { tombstone, .. } => {
-            if tombstone.is_some_and(|tombstone| tombstone.is_of(group)) {
-                return Ok(Presence::NoGroup(DELETED));
+        ReadResult::Missing { tombstone, .. } => {
+            if tombstone.is_some_and(|tombstone| tombstone.belongs_to(group)) {
+                return Ok(Presence::Absent(DELETED));
             }
-            let known = shared.registry.is_known_to_exist(group)
-                || shared.store.index_contains(group).await.map_err(|error| failed(group, &error))?;
+            let known = services.registry.is_known_to_exist(group)
+                || services.store.index_contains(group).await.map_err(|error| store_error(group, &error))?;
             if known {
-                Presence::Unhealthy(Refusal::missing(group))
+                Presence::Unhealthy(CoordinatorError::missing(group))
             } else {
-                Presence::NoGroup("no such group exists")
+                Presence::Absent("no such group exists")
             }
         }
     })
@@ -90,66 +93,70 @@ pub(crate) async fn presence(shared: &Arc<Shared>, group: &GroupKey) -> Result<P
 /// A read that shows a deadline that has passed reminds the actor: another instance may have served this group
 /// and died, and then nothing else tells this one that there is somebody to expire. The read itself writes
 /// nothing.
-fn remind_of_overdue(shared: &Shared, group: &Group, now: Timestamp) {
-    let timing = &shared.settings.timing;
+fn request_tick_if_overdue(services: &Services, group: &Group, now: Timestamp) {
+    let timing = &services.settings.timing;
     if group.next_deadline(timing).is_some_and(|deadline| deadline <= now)
-        && let Some(handle) = shared.registry.get(&group.key)
+        && let Some(handle) = services.registry.get(&group.key)
     {
-        handle.inbox.nudge();
+        handle.inbox.request_tick();
     }
 }
 
 /// One group's record.
-pub(crate) async fn group(shared: &Arc<Shared>, group: &GroupKey) -> Result<Group, Refusal> {
-    Ok(look(shared, group).await?.group)
+pub(crate) async fn group(services: &Arc<Services>, group: &GroupKey) -> Result<Group, CoordinatorError> {
+    Ok(snapshot(services, group).await?.group)
 }
 
 /// One group's record, and what is to be known about its instants.
-pub(crate) async fn look(shared: &Arc<Shared>, group: &GroupKey) -> Result<Look, Refusal> {
-    match presence(shared, group).await? {
-        Presence::Healthy(found, now, no_mutex) => {
-            let blocked = blocked::why(shared, group, no_mutex).await;
+pub(crate) async fn snapshot(
+    services: &Arc<Services>,
+    group: &GroupKey,
+) -> Result<GroupSnapshot, CoordinatorError> {
+    match presence(services, group).await? {
+        Presence::Healthy(found, now, invalid_mutex) => {
+            let blocked = blocked::write_blocker(services, group, invalid_mutex).await;
             // Where nothing can be recorded no heartbeat can be: that none is on record says nothing about members.
-            let actor = shared.registry.get(group);
+            let actor = services.registry.get(group);
             let is_blocked =
-                blocked.is_some() || actor.is_some_and(|actor| actor.status.facts().health.is_some());
+                blocked.is_some() || actor.is_some_and(|actor| actor.status.stats().error.is_some());
             let read_at = if is_blocked { found.updated_at } else { now.max(found.updated_at) };
-            let (expires_nobody_before, is_served_elsewhere) = service(shared, &found, read_at);
-            Ok(Look { group: *found, read_at, expires_nobody_before, is_served_elsewhere, blocked })
+            let (expiry_suspended_until, is_served_elsewhere) = expiry_status(services, &found, read_at);
+            Ok(GroupSnapshot { group: *found, read_at, expiry_suspended_until, is_served_elsewhere, blocked })
         }
-        Presence::Unhealthy(refusal) => Err(refusal),
-        Presence::NoGroup(_) => Err(Refusal::not_found(group)),
+        Presence::Unhealthy(error) => Err(error),
+        Presence::Absent(_) => Err(CoordinatorError::not_found(group)),
     }
 }
 
 /// When this instance may expire members again, `None`: it may, or another one is at work; and whether another one serves the group.
-fn service(shared: &Shared, group: &Group, now: Timestamp) -> (Option<Timestamp>, bool) {
-    let lease = shared.lease();
+fn expiry_status(services: &Services, group: &Group, now: Timestamp) -> (Option<Timestamp>, bool) {
+    let lease = services.lease();
     let at = Instant::now();
     let written_ago = Duration::from_millis(u64::try_from(now.since(group.updated_at)).unwrap_or(0));
     // An actor that has yet to start will be out of service for one lease.
-    let (mut from, mut is_served_elsewhere) = (at + lease, false);
-    if let Some(handle) = shared.registry.get(&group.key) {
-        let facts = handle.status.facts();
-        from = facts.in_service_from.unwrap_or(from);
+    let (mut grace_end, mut is_served_elsewhere) = (at + lease, false);
+    if let Some(handle) = services.registry.get(&group.key) {
+        let stats = handle.status.stats();
+        grace_end = stats.expiry_resumes_at.unwrap_or(grace_end);
         // What was written before may be the work of a process that this one has replaced, or the group's creation. Two clocks
         // meet here.
         let since = written_ago + Duration::from_secs(1);
-        let is_since = facts.started.is_some_and(|started| since < at.saturating_duration_since(started));
-        let is_idle = facts.last_commit_at.is_none_or(|own| group.updated_at.since(own) > millis(lease));
-        is_served_elsewhere = is_since && is_idle && !facts.in_turn;
-        if is_served_elsewhere && let Some((seen_at, _)) = &facts.sighted {
+        let written_since_start =
+            stats.started.is_some_and(|started| since < at.saturating_duration_since(started));
+        let is_idle = stats.last_commit_at.is_none_or(|own| group.updated_at.since(own) > millis(lease));
+        is_served_elsewhere = written_since_start && is_idle && !stats.in_txn;
+        if is_served_elsewhere && let Some((seen_at, _)) = &stats.last_polled {
             // As its next turn will have it.
-            from = from.max(*seen_at + lease + look_interval(lease));
+            grace_end = grace_end.max(*seen_at + lease + version_poll_interval(lease));
         }
     }
     if is_served_elsewhere && written_ago < lease / 2 {
         return (None, true);
     }
-    let left = millis(from.saturating_duration_since(at));
+    let remaining = millis(grace_end.saturating_duration_since(at));
     // Two clocks meet here: rounded up, so that whoever asks again is told the same.
-    let at = now.plus(left).as_millis().saturating_add(STEP_MS - 1);
-    let before = (left > 0).then(|| Timestamp::from_millis(at - at.rem_euclid(STEP_MS)));
+    let at = now.plus(remaining).as_millis().saturating_add(GRACE_END_ROUNDING_MS - 1);
+    let before = (remaining > 0).then(|| Timestamp::from_millis(at - at.rem_euclid(GRACE_END_ROUNDING_MS)));
     (before, is_served_elsewhere)
 }
 
@@ -158,50 +165,59 @@ fn millis(duration: Duration) -> i64 {
 }
 
 /// One group at a glance, unhealthy ones too.
-pub(crate) async fn group_summary(shared: &Arc<Shared>, group: &GroupKey) -> Result<GroupResponse, Refusal> {
-    match presence(shared, group).await? {
-        Presence::Healthy(found, _, no_mutex) => {
-            Ok(response(&found, blocked::why(shared, group, no_mutex).await))
+pub(crate) async fn group_summary(
+    services: &Arc<Services>,
+    group: &GroupKey,
+) -> Result<GroupResponse, CoordinatorError> {
+    match presence(services, group).await? {
+        Presence::Healthy(found, _, invalid_mutex) => {
+            Ok(group_response(&found, blocked::write_blocker(services, group, invalid_mutex).await))
         }
-        Presence::Unhealthy(refusal) => Ok(unhealthy(group, None, &refusal)),
-        Presence::NoGroup(_) => Err(Refusal::not_found(group)),
+        Presence::Unhealthy(error) => Ok(unhealthy_response(group, None, &error)),
+        Presence::Absent(_) => Err(CoordinatorError::not_found(group)),
     }
 }
 
 /// When a group was deleted, by its tombstone.
-pub(crate) async fn deleted_at(shared: &Shared, group: &GroupKey) -> Result<Option<Timestamp>, Refusal> {
-    let failed = |error: StoreError| {
-        Refusal::store_logged(&error, "look whether a group was deleted", &group.to_string())
+pub(crate) async fn deleted_at(
+    services: &Services,
+    group: &GroupKey,
+) -> Result<Option<Timestamp>, CoordinatorError> {
+    let store_error = |error: StoreError| {
+        CoordinatorError::store_logged(&error, "look whether a group was deleted", &group.to_string())
     };
-    Ok(match shared.store.read(group).await.map_err(failed)? {
-        Found::Missing { tombstone, .. } => {
-            tombstone.filter(|tombstone| tombstone.is_of(group)).map(|tombstone| tombstone.deleted_at)
+    Ok(match services.store.read(group).await.map_err(store_error)? {
+        ReadResult::Missing { tombstone, .. } => {
+            tombstone.filter(|tombstone| tombstone.belongs_to(group)).map(|tombstone| tombstone.deleted_at)
         }
-        Found::Record { .. } | Found::WrongType { .. } => None,
+        ReadResult::Metadata { .. } | ReadResult::WrongType { .. } => None,
     })
 }
 
 /// What was added to histories.
-pub(crate) async fn news(
-    shared: &Arc<Shared>,
-    groups: &[(GroupKey, RecordId)],
+pub(crate) async fn history_since(
+    services: &Arc<Services>,
+    groups: &[(GroupKey, EntryId)],
     limit: usize,
-) -> Result<Vec<Vec<HistoryEntry>>, Refusal> {
-    let failed = |error: StoreError| Refusal::store_logged(&error, "read histories", "");
-    let news = shared.store.news(groups, limit).await.map_err(failed)?;
-    let entry = |(id, text): (RecordId, String)| {
+) -> Result<Vec<Vec<HistoryEntry>>, CoordinatorError> {
+    let store_error = |error: StoreError| CoordinatorError::store_logged(&error, "read histories", "");
+    let history_since = services.store.history_after(groups, limit).await.map_err(store_error)?;
+    let entry = |(id, text): (EntryId, String)| {
         let entry = serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text));
         HistoryEntry { id, entry }
     };
-    Ok(news.into_iter().map(|entries| entries.into_iter().map(entry).collect()).collect())
+    Ok(history_since.into_iter().map(|entries| entries.into_iter().map(entry).collect()).collect())
 }
 
 /// What producers of a group are told (protocol 7).
-pub(crate) async fn routing(shared: &Arc<Shared>, key: &GroupKey) -> Result<ProducerRouting, Refusal> {
-    let group = group(shared, key).await?;
+pub(crate) async fn routing(
+    services: &Arc<Services>,
+    key: &GroupKey,
+) -> Result<ProducerRouting, CoordinatorError> {
+    let group = group(services, key).await?;
     if group.provisioning_pending {
         let message = format!("the streams of group {key} are still being created: try again");
-        return Err(Refusal::new(ErrorCode::MutexUnavailable, message));
+        return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message));
     }
-    Ok(group.routing(shared.settings.timing.routing_cache_ttl_ms))
+    Ok(group.routing(services.settings.timing.routing_cache_ttl_ms))
 }

@@ -10,12 +10,12 @@ use rsc_protocol::GroupKey;
 use crate::group_actor::GroupActor;
 use crate::inbox::Inbox;
 use crate::meter;
-use crate::shared::Shared;
+use crate::shared::Services;
 use crate::status::StatusCell;
 
 /// What everybody but the actor itself knows of it. Survives a crash of the actor.
 #[derive(Clone)]
-pub(crate) struct Handle {
+pub(crate) struct GroupHandle {
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) status: Arc<StatusCell>,
     /// Which arbiter the actor lives on.
@@ -27,11 +27,11 @@ pub(crate) struct Handle {
 /// The actors of one process.
 #[derive(Default)]
 pub(crate) struct Registry {
-    actors: DashMap<GroupKey, Handle>,
+    actors: DashMap<GroupKey, GroupHandle>,
 }
 
 impl Registry {
-    pub(crate) fn get(&self, group: &GroupKey) -> Option<Handle> {
+    pub(crate) fn get(&self, group: &GroupKey) -> Option<GroupHandle> {
         self.actors.get(group).map(|entry| entry.value().clone())
     }
 
@@ -41,7 +41,7 @@ impl Registry {
 
     /// Whether the group's actor has loaded it before.
     pub(crate) fn is_known_to_exist(&self, group: &GroupKey) -> bool {
-        self.actors.get(group).is_some_and(|handle| handle.status.facts().exists)
+        self.actors.get(group).is_some_and(|handle| handle.status.stats().exists)
     }
 
     /// Every group with an actor.
@@ -56,24 +56,24 @@ impl Registry {
     }
 
     /// Every actor's handle.
-    pub(crate) fn handles(&self) -> Vec<Handle> {
+    pub(crate) fn handles(&self) -> Vec<GroupHandle> {
         self.actors.iter().map(|entry| entry.value().clone()).collect()
     }
 
     /// The actor of a group that is known to exist, started if there is none.
-    pub(crate) fn ensure(&self, shared: &Arc<Shared>, group: &GroupKey) -> Handle {
+    pub(crate) fn ensure(&self, services: &Arc<Services>, group: &GroupKey) -> GroupHandle {
         let handle = match self.actors.entry(group.clone()) {
             Entry::Occupied(entry) if !entry.get().inbox.is_closed() => return entry.get().clone(),
             entry => {
-                let handle = Handle {
-                    inbox: Arc::new(Inbox::new(shared.settings.mailbox_capacity)),
+                let handle = GroupHandle {
+                    inbox: Arc::new(Inbox::new(services.settings.mailbox_capacity)),
                     status: Arc::new(StatusCell::default()),
-                    worker: shared.workers.next(),
+                    worker: services.arbiters.next(),
                     generation: 0,
                 };
                 // Started while the entry is locked: whoever closes the gate and then walks over the entries
                 // meets this actor, or the actor meets the closed gate.
-                start(shared, group, &handle);
+                start(services, group, &handle);
                 entry.insert(handle.clone());
                 handle
             }
@@ -84,31 +84,31 @@ impl Registry {
 
     /// Puts a fresh actor in the place of one that has ended without closing its inbox. It reloads everything
     /// from the store; what was waiting still waits.
-    pub(crate) fn restart_if_crashed(&self, shared: &Arc<Shared>, group: &GroupKey, generation: u64) {
+    pub(crate) fn restart_if_crashed(&self, services: &Arc<Services>, group: &GroupKey, generation: u64) {
         let Some(mut entry) = self.actors.get_mut(group) else { return };
         if entry.generation != generation || entry.inbox.is_closed() {
             return;
         }
         entry.generation += 1;
-        let mut facts = entry.status.facts();
-        facts.restarts += 1;
-        facts.in_turn = false;
-        drop(facts);
+        let mut stats = entry.status.stats();
+        stats.restarts += 1;
+        stats.in_txn = false;
+        drop(stats);
         meter::restarted();
         tracing::error!(%group, "the group's actor crashed; a fresh one takes over");
-        start(shared, group, &entry);
+        start(services, group, &entry);
     }
 
     /// Forgets an actor that has stopped, unless another one has taken its place.
-    pub(crate) fn forget(&self, group: &GroupKey, inbox: &Arc<Inbox>) {
+    pub(crate) fn remove(&self, group: &GroupKey, inbox: &Arc<Inbox>) {
         self.actors.remove_if(group, |_, handle| Arc::ptr_eq(&handle.inbox, inbox));
         meter::actors(self.actors.len());
     }
 }
 
-fn start(shared: &Arc<Shared>, group: &GroupKey, handle: &Handle) {
+fn start(services: &Arc<Services>, group: &GroupKey, handle: &GroupHandle) {
     let actor = GroupActor::start_on(
-        Arc::clone(shared),
+        Arc::clone(services),
         group.clone(),
         handle.inbox.clone(),
         handle.status.clone(),

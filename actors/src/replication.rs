@@ -4,41 +4,41 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rsc_core::{Command, Reply, Waiting};
+use rsc_core::{Command, LongPolls, Reply};
 use rsc_protocol::heartbeat::{HeartbeatRequest, HeartbeatResponse, ShardRef};
 use rsc_protocol::{GroupKey, Status};
-use rsc_store::Shortfall;
+use rsc_store::ReplicaShortfall;
 
-use crate::inbox::{Queued, Request};
+use crate::inbox::{Envelope, Request};
 use crate::meter;
 
 /// The groups of this process whose last commits too few replicas have, for people.
 #[derive(Debug, Default)]
-pub(crate) struct Unreplicated(Mutex<BTreeMap<GroupKey, Instant>>);
+pub(crate) struct ReplicationTracker(Mutex<BTreeMap<GroupKey, Instant>>);
 
-impl Unreplicated {
+impl ReplicationTracker {
     /// Notes what the last commit of a group has come to.
-    pub(crate) fn note(&self, group: &GroupKey, shortfall: Option<Shortfall>) {
+    pub(crate) fn track(&self, group: &GroupKey, shortfall: Option<ReplicaShortfall>) {
         let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_news = match shortfall {
+        let changed = match shortfall {
             Some(_) => groups.insert(group.clone(), Instant::now()).is_none(),
             None => groups.remove(group).is_some(),
         };
         meter::unreplicated_groups(groups.len());
         match shortfall {
-            Some(Shortfall { wanted, confirmed }) => {
+            Some(ReplicaShortfall { required: wanted, confirmed }) => {
                 meter::replica_shortfall();
-                if is_news {
+                if changed {
                     tracing::warn!(%group, wanted, confirmed, "replicas do not have the last commit: nobody starts a shard of this group until they do");
                 }
             }
-            None if is_news => tracing::info!(%group, "replicas have everything again"),
+            None if changed => tracing::info!(%group, "replicas have everything again"),
             None => {}
         }
     }
 
     /// The group is gone.
-    pub(crate) fn forget(&self, group: &GroupKey) {
+    pub(crate) fn remove(&self, group: &GroupKey) {
         let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if groups.remove(group).is_some() {
             meter::unreplicated_groups(groups.len());
@@ -46,17 +46,17 @@ impl Unreplicated {
     }
 
     /// The number of those that were found so within `age`: what this instance no longer serves it knows nothing of.
-    pub(crate) fn count(&self, age: Duration) -> usize {
+    pub(crate) fn count(&self, max_age: Duration) -> usize {
         let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        groups.retain(|_, at| at.elapsed() <= age);
+        groups.retain(|_, at| at.elapsed() <= max_age);
         meter::unreplicated_groups(groups.len());
         groups.len()
     }
 }
 
 /// Whether an answer lets its member start a shard that it does not read, or go back to one.
-pub(crate) fn some_start(requests: &[Queued], replies: &[Reply]) -> bool {
-    requests.iter().zip(replies).any(|(queued, reply)| match (heartbeat(queued), reply) {
+pub(crate) fn some_start(requests: &[Envelope], replies: &[Reply]) -> bool {
+    requests.iter().zip(replies).any(|(envelope, reply)| match (heartbeat(envelope), reply) {
         (Some(request), Reply::Heartbeat(response)) => !starts(request, response).is_empty(),
         _ => false,
     })
@@ -64,15 +64,15 @@ pub(crate) fn some_start(requests: &[Queued], replies: &[Reply]) -> bool {
 
 /// Moves what an answer would let its member start to what it waits for. What it reads already it goes on reading: the
 /// answer extends its lease as always.
-pub(crate) fn withhold(requests: &[Queued], replies: &mut [Reply]) {
-    for (queued, reply) in requests.iter().zip(replies) {
-        let (Some(request), Reply::Heartbeat(response)) = (heartbeat(queued), reply) else { continue };
+pub(crate) fn withhold(requests: &[Envelope], replies: &mut [Reply]) {
+    for (envelope, reply) in requests.iter().zip(replies) {
+        let (Some(request), Reply::Heartbeat(response)) = (heartbeat(envelope), reply) else { continue };
         withhold_starts(request, response);
     }
 }
 
 /// As [`some_start`], of heartbeats that wait no longer.
-pub(crate) fn some_released_start(waiting: &Waiting, released: &[HeartbeatResponse]) -> bool {
+pub(crate) fn some_released_start(waiting: &LongPolls, released: &[HeartbeatResponse]) -> bool {
     let starts = |response: &HeartbeatResponse| {
         waiting.get(&response.member_id).is_some_and(|held| !starts(&held.request, response).is_empty())
     };
@@ -80,7 +80,7 @@ pub(crate) fn some_released_start(waiting: &Waiting, released: &[HeartbeatRespon
 }
 
 /// As [`withhold`], of heartbeats that wait no longer.
-pub(crate) fn withhold_released(waiting: &Waiting, released: &mut [HeartbeatResponse]) {
+pub(crate) fn withhold_released(waiting: &LongPolls, released: &mut [HeartbeatResponse]) {
     for response in released {
         if let Some(held) = waiting.get(&response.member_id) {
             withhold_starts(&held.request, response);
@@ -100,8 +100,8 @@ fn withhold_starts(request: &HeartbeatRequest, response: &mut HeartbeatResponse)
     assignment.pending_shards.sort_by_key(|shard| shard.shard_index);
 }
 
-fn heartbeat(queued: &Queued) -> Option<&HeartbeatRequest> {
-    match &queued.request {
+fn heartbeat(envelope: &Envelope) -> Option<&HeartbeatRequest> {
+    match &envelope.request {
         Request::Command(Command::Heartbeat { request, .. }) => Some(request),
         _ => None,
     }

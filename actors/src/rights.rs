@@ -5,162 +5,174 @@ use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use rsc_protocol::GroupKey;
-use rsc_store::Hindrances;
+use rsc_store::AccessCheck;
 use tokio::sync::Mutex;
 
-use crate::shared::Shared;
+use crate::shared::Services;
 
 /// How long the answer is good for.
-const GOOD_FOR: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// How long a look may take: people wait for it. What was known stands until one succeeds.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Of how many streams the keys are tried at a time; the next look goes on with the next ones.
-const STREAMS_AT_A_TIME: usize = 64;
+const MAX_STREAMS_PER_CHECK: usize = 64;
 /// Of how many groups of each of them.
-const GROUPS_OF_A_STREAM: usize = 4;
+const MAX_GROUPS_PER_STREAM: usize = 4;
 
 /// For how long it is told that streams could not be created for want of a right: time to look at health, and less than the alert
 /// `RscDegraded` waits, so that one mistyped name alarms nobody.
-const TOLD_FOR: Duration = Duration::from_secs(90);
+const PROVISION_DENIAL_TTL: Duration = Duration::from_secs(90);
 /// Of how many streams that is remembered.
-const MOST_REMEMBERED: usize = 64;
+const MAX_PROVISION_DENIALS: usize = 64;
 
 /// What was found, and where to go on.
 #[derive(Debug, Default)]
-pub(crate) struct Rights {
-    looked: Mutex<Looked>,
+pub(crate) struct AccessChecker {
+    last_check: Mutex<LastCheck>,
     /// Groups whose streams the user may not create, and when that was tried: they need not exist, so that nobody else looks
     /// at them.
-    unprovisioned: std::sync::Mutex<BTreeMap<GroupKey, Instant>>,
+    provision_denials: std::sync::Mutex<BTreeMap<GroupKey, Instant>>,
 }
 
 /// What the redis user may not do and has to, or what keeps the servers from writing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lacking {
+pub struct AccessProblem {
     /// In a sentence, with the remedy.
-    pub said: String,
+    pub message: String,
     /// The last look succeeded and found it. Otherwise it is from before, and may be over: what is wrong now explains more.
-    pub is_of_now: bool,
+    pub is_current: bool,
 }
 
 #[derive(Debug, Default)]
-struct Looked {
+struct LastCheck {
     at: Option<Instant>,
     /// What people are told.
-    lacking: Option<Lacking>,
+    problem: Option<AccessProblem>,
     /// Streams on which something was refused: they are looked at each time until it is not.
-    refused: BTreeSet<String>,
+    denied_streams: BTreeSet<String>,
     /// The last stream that was looked at in its turn.
-    last: Option<String>,
+    cursor: Option<String>,
 }
 
-impl Rights {
+impl AccessChecker {
     /// What there is to tell; `None`: nothing that is known, or the store does not say. `afresh`:
     /// something was refused just now, and what was found before may be older than that.
-    pub(crate) async fn lacking(
+    pub(crate) async fn check(
         &self,
-        shared: &Shared,
+        services: &Services,
         groups: &BTreeSet<GroupKey>,
-        afresh: bool,
-    ) -> Option<Lacking> {
-        let mut looked = self.looked.lock().await;
-        if !afresh && looked.at.is_some_and(|at| at.elapsed() < GOOD_FOR && !self.was_refused_since(at)) {
-            return looked.lacking.clone();
+        force_refresh: bool,
+    ) -> Option<AccessProblem> {
+        let mut last_check = self.last_check.lock().await;
+        if !force_refresh
+            && last_check.at.is_some_and(|at| at.elapsed() < CACHE_TTL && !self.has_denial_since(at))
+        {
+            return last_check.problem.clone();
         }
-        let began = Instant::now();
+        let started = Instant::now();
         // Also when whoever asks gives up.
-        looked.at = Some(began);
-        if let Some(lacking) = &mut looked.lacking {
-            lacking.is_of_now = false;
+        last_check.at = Some(started);
+        if let Some(problem) = &mut last_check.problem {
+            problem.is_current = false;
         }
         // Also of groups that nobody could list, perhaps for want of a right.
-        let unprovisioned = self.unprovisioned();
+        let provision_denials = self.provision_denials();
         let groups: BTreeSet<GroupKey> = groups
             .iter()
             .cloned()
-            .chain(shared.registry.groups())
-            .chain(unprovisioned.iter().cloned())
+            .chain(services.registry.groups())
+            .chain(provision_denials.iter().cloned())
             .collect();
-        looked.refused.extend(unprovisioned.iter().map(|group| group.stream_prefix().to_owned()));
+        last_check
+            .denied_streams
+            .extend(provision_denials.iter().map(|group| group.stream_prefix().to_owned()));
         let streams = groups.iter().map(|group| group.stream_prefix().to_owned()).collect();
-        let turn = looked.turn(&streams);
-        let asked: Vec<GroupKey> = turn
+        let batch = last_check.next_batch(&streams);
+        let sample: Vec<GroupKey> = batch
             .iter()
             .flat_map(|stream| {
                 let of_stream = groups.iter().filter(move |group| group.stream_prefix() == stream);
-                of_stream.take(GROUPS_OF_A_STREAM).cloned()
+                of_stream.take(MAX_GROUPS_PER_STREAM).cloned()
             })
             .collect();
-        let asked = shared.store.hindrances(&asked, shared.settings.provisioning_enabled);
-        match tokio::time::timeout(PATIENCE, asked).await {
-            Ok(Ok(Hindrances { lacking, no_writes, is_everywhere })) => {
-                let is_refused = |stream: &String| {
-                    lacking.iter().any(|lacking| lacking.stream_prefix.as_ref() == Some(stream))
+        let check = services.store.check_access(&sample, services.settings.provisioning_enabled);
+        match tokio::time::timeout(CHECK_TIMEOUT, check).await {
+            Ok(Ok(AccessCheck {
+                missing_permissions: missing,
+                write_error: no_writes,
+                all_masters_affected: is_everywhere,
+            })) => {
+                let is_denied = |stream: &String| {
+                    missing.iter().any(|missing| missing.stream_prefix.as_ref() == Some(stream))
                 };
-                self.forget(|group| {
+                self.clear_denials(|group| {
                     let stream = group.stream_prefix().to_owned();
-                    turn.contains(&stream) && !is_refused(&stream)
+                    batch.contains(&stream) && !is_denied(&stream)
                 });
-                looked.refused = turn.into_iter().filter(is_refused).collect();
+                last_check.denied_streams = batch.into_iter().filter(is_denied).collect();
                 // A group on the one master that refuses writes notices by itself.
-                shared.write_trouble.of_everybody(no_writes.as_ref().filter(|_| is_everywhere));
-                if lacking.is_empty() && no_writes.is_none() {
-                    shared.write_trouble.may_write(began);
+                services.write_errors.set_global(no_writes.as_ref().filter(|_| is_everywhere));
+                if missing.is_empty() && no_writes.is_none() {
+                    services.write_errors.clear_before(started);
                 }
-                let others = match lacking.len() {
+                let others = match missing.len() {
                     0 | 1 => String::new(),
                     count => format!("; and {} more like this", count - 1),
                 };
-                let said = lacking.first().map(|first| format!("{first}{others}")).or(no_writes);
-                looked.lacking = said.map(|said| Lacking { said, is_of_now: true });
+                let message = missing.first().map(|first| format!("{first}{others}")).or(no_writes);
+                last_check.problem = message.map(|message| AccessProblem { message, is_current: true });
             }
             Ok(Err(error)) => tracing::debug!(%error, "could not look what the redis user may do"),
             Err(_) => tracing::debug!("nobody has told in time what the redis user may do"),
         }
-        looked.at = Some(Instant::now());
-        looked.lacking.clone()
+        last_check.at = Some(Instant::now());
+        last_check.problem.clone()
     }
 }
 
-impl Rights {
+impl AccessChecker {
     /// The user may not create this group's streams.
-    pub(crate) fn could_not_provision(&self, group: &GroupKey) {
-        let mut unprovisioned = self.unprovisioned.lock().unwrap_or_else(PoisonError::into_inner);
-        if unprovisioned.len() < MOST_REMEMBERED {
-            unprovisioned.insert(group.clone(), Instant::now());
+    pub(crate) fn record_provision_denial(&self, group: &GroupKey) {
+        let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        if provision_denials.len() < MAX_PROVISION_DENIALS {
+            provision_denials.insert(group.clone(), Instant::now());
         }
     }
 
-    fn was_refused_since(&self, at: Instant) -> bool {
-        let unprovisioned = self.unprovisioned.lock().unwrap_or_else(PoisonError::into_inner);
-        unprovisioned.values().any(|tried| *tried >= at)
+    fn has_denial_since(&self, at: Instant) -> bool {
+        let provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        provision_denials.values().any(|tried| *tried >= at)
     }
 
-    fn unprovisioned(&self) -> Vec<GroupKey> {
-        let mut unprovisioned = self.unprovisioned.lock().unwrap_or_else(PoisonError::into_inner);
-        unprovisioned.retain(|_, tried| tried.elapsed() < TOLD_FOR);
-        unprovisioned.keys().cloned().collect()
+    fn provision_denials(&self) -> Vec<GroupKey> {
+        let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        provision_denials.retain(|_, tried| tried.elapsed() < PROVISION_DENIAL_TTL);
+        provision_denials.keys().cloned().collect()
     }
 
-    fn forget(&self, is_over: impl Fn(&GroupKey) -> bool) {
-        let mut unprovisioned = self.unprovisioned.lock().unwrap_or_else(PoisonError::into_inner);
-        unprovisioned.retain(|group, _| !is_over(group));
+    fn clear_denials(&self, is_resolved: impl Fn(&GroupKey) -> bool) {
+        let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        provision_denials.retain(|group, _| !is_resolved(group));
     }
 }
 
-impl Looked {
+impl LastCheck {
     /// The streams that are looked at now.
-    fn turn(&mut self, streams: &BTreeSet<String>) -> BTreeSet<String> {
-        let last = self.last.as_ref();
-        let after = streams.iter().filter(|stream| last.is_none_or(|last| *stream > last));
-        let before = streams.iter().filter(|stream| last.is_some_and(|last| *stream <= last));
-        let next: Vec<String> = after.chain(before).take(STREAMS_AT_A_TIME).cloned().collect();
-        self.last = next.last().cloned();
-        let mut turn: BTreeSet<String> = next.into_iter().collect();
-        turn.extend(
-            self.refused.iter().filter(|stream| streams.contains(*stream)).take(STREAMS_AT_A_TIME).cloned(),
+    fn next_batch(&mut self, streams: &BTreeSet<String>) -> BTreeSet<String> {
+        let cursor = self.cursor.as_ref();
+        let after = streams.iter().filter(|stream| cursor.is_none_or(|cursor| *stream > cursor));
+        let before = streams.iter().filter(|stream| cursor.is_some_and(|cursor| *stream <= cursor));
+        let next: Vec<String> = after.chain(before).take(MAX_STREAMS_PER_CHECK).cloned().collect();
+        self.cursor = next.last().cloned();
+        let mut batch: BTreeSet<String> = next.into_iter().collect();
+        batch.extend(
+            self.denied_streams
+                .iter()
+                .filter(|stream| streams.contains(*stream))
+                .take(MAX_STREAMS_PER_CHECK)
+                .cloned(),
         );
-        turn
+        batch
     }
 }
 
@@ -171,25 +183,30 @@ mod tests {
     #[test]
     fn every_stream_has_its_turn_and_refused_ones_have_each() {
         let streams: BTreeSet<String> = (0..150).map(|number| format!("s{number:03}")).collect();
-        let mut looked =
-            Looked { refused: BTreeSet::from(["s001".to_owned(), "gone".to_owned()]), ..Looked::default() };
+        let mut last_check = LastCheck {
+            denied_streams: BTreeSet::from(["s001".to_owned(), "gone".to_owned()]),
+            ..LastCheck::default()
+        };
         let mut seen = BTreeSet::new();
         for _ in 0..3 {
-            let turn = looked.turn(&streams);
-            assert!(turn.contains("s001") && !turn.contains("gone"), "{turn:?}");
-            assert!(turn.len() <= 2 * STREAMS_AT_A_TIME);
-            seen.extend(turn);
+            let batch = last_check.next_batch(&streams);
+            assert!(batch.contains("s001") && !batch.contains("gone"), "{batch:?}");
+            assert!(batch.len() <= 2 * MAX_STREAMS_PER_CHECK);
+            seen.extend(batch);
         }
         assert_eq!(seen, streams);
-        assert!(looked.turn(&BTreeSet::new()).is_empty());
+        assert!(last_check.next_batch(&BTreeSet::new()).is_empty());
     }
 
     #[test]
     fn one_refused_creation_raises_no_alert() {
         let rules = include_str!("../../deploy/prometheus/rules.yml");
         let rule = rules.split("- alert: ").find(|rule| rule.starts_with("RscDegraded\n")).unwrap();
-        let waits =
+        let minutes =
             rule.lines().find_map(|line| line.trim().strip_prefix("for: ")?.strip_suffix('m')).unwrap();
-        assert!(TOLD_FOR < Duration::from_secs(60 * waits.parse::<u64>().unwrap()), "{waits} min");
+        assert!(
+            PROVISION_DENIAL_TTL < Duration::from_secs(60 * minutes.parse::<u64>().unwrap()),
+            "{minutes} min"
+        );
     }
 }

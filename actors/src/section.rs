@@ -3,32 +3,32 @@
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
-use rsc_core::{LoadError, RawFields, Stamp, Tombstone, record};
+use rsc_core::{LoadError, RawFields, StoreVersion, Tombstone, record};
 use rsc_protocol::{GroupKey, Timestamp};
 #[cfg(debug_assertions)]
-use rsc_store::Found;
-use rsc_store::{Conflict, Entered, MutexToken, Outcome, StoreError};
+use rsc_store::ReadResult;
+use rsc_store::{Conflict, LockResult, MutexToken, StoreError, WriteOutcome};
 
-use crate::memory::Memory;
+use crate::memory::ActorState;
 use crate::meter;
-use crate::refusal::Failure;
-use crate::service_watch::OutOfService;
-use crate::shared::Shared;
+use crate::refusal::TxnError;
+use crate::service_watch::GraceCause;
+use crate::shared::Services;
 
 /// The first pause while the mutex is busy; doubled up to the longest.
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// A pause that grows, and that two instances do not make in step.
-pub(crate) struct Pause(Duration);
+pub(crate) struct Backoff(Duration);
 
-impl Pause {
+impl Backoff {
     pub(crate) fn new() -> Self {
-        Pause(FIRST_PAUSE)
+        Backoff(FIRST_PAUSE)
     }
 
     /// Pauses; `false` at once if the pause would end after `deadline`.
-    pub(crate) async fn before(&mut self, deadline: Instant) -> bool {
+    pub(crate) async fn wait(&mut self, deadline: Instant) -> bool {
         let pause = self.0.mul_f64(rand::rng().random_range(0.5..1.5));
         self.0 = (self.0 * 2).min(LONGEST_PAUSE);
         if Instant::now() + pause >= deadline {
@@ -72,102 +72,102 @@ pub(crate) enum Stored {
         /// What is wrong with it.
         what: String,
         /// Its stamp, where that much could be read.
-        stamp: Option<Stamp>,
+        version: Option<StoreVersion>,
     },
 }
 
 /// Enters the critical section of `group` for a turn: waits while the mutex is busy, until `deadline`; takes
 /// over what an earlier attempt of this actor may still hold.
 pub(crate) async fn enter(
-    shared: &Shared,
+    services: &Services,
     group: &GroupKey,
     worker: usize,
-    memory: &mut Memory,
+    memory: &mut ActorState,
     deadline: Instant,
-) -> Result<Section, Failure> {
+) -> Result<Section, TxnError> {
     let mut takeover: Option<MutexToken> = None;
-    let mut pause = Pause::new();
+    let mut pause = Backoff::new();
     loop {
-        let token = memory.tokens.fresh();
+        let token = memory.tokens.generate();
         let before = Instant::now();
-        let entered = shared.store.enter(group, &token, takeover.as_ref(), memory.stamp()).await;
+        let entered = services.store.lock_and_load(group, &token, takeover.as_ref(), memory.version()).await;
         let after = Instant::now();
         let (now, state) = match entered {
-            Ok(Entered::Busy { holder }) => {
+            Ok(LockResult::Busy { holder }) => {
                 // An actor has one section at a time: any other token of its own was left there.
-                let left = memory.tokens.recognise(&holder).filter(|left| takeover.as_ref() != Some(left));
+                let left = memory.tokens.recognize(&holder).filter(|left| takeover.as_ref() != Some(left));
                 if left.is_some() {
                     takeover = left;
                     continue;
                 }
                 memory.may_hold_mutex = false;
                 tracing::debug!(%group, holder, "the mutex is busy");
-                if pause.before(deadline).await {
+                if pause.wait(deadline).await {
                     continue;
                 }
-                return Err(Failure::Busy);
+                return Err(TxnError::Busy);
             }
-            Ok(Entered::Unchanged { now, has_ttl }) => (now, Stored::Known { has_ttl }),
-            Ok(Entered::Loaded { now, fields, has_ttl }) => {
+            Ok(LockResult::Unchanged { now, has_ttl }) => (now, Stored::Known { has_ttl }),
+            Ok(LockResult::Loaded { now, fields, has_ttl }) => {
                 if memory.known.is_some() {
                     memory.others_wrote_at = Some(after);
                 }
                 memory.forget();
-                (now, load(shared, group, memory, &fields, has_ttl))
+                (now, load(services, group, memory, &fields, has_ttl))
             }
-            Ok(Entered::Changed { now, changes, has_ttl }) => {
+            Ok(LockResult::Changed { now, changes, has_ttl }) => {
                 memory.others_wrote_at = Some(after);
-                if !memory.take_in(&changes, &shared.settings.timing) {
+                if !memory.take_in(&changes, &services.settings.timing) {
                     memory.forget();
                     takeover = Some(token);
                     continue;
                 }
                 #[cfg(debug_assertions)]
-                expect_the_same(shared, group, memory).await;
+                expect_the_same(services, group, memory).await;
                 (now, Stored::Known { has_ttl })
             }
-            Ok(Entered::Missing { now, tombstone }) => {
+            Ok(LockResult::Missing { now, tombstone }) => {
                 memory.forget();
-                memory.watch.key_missing();
+                memory.watch.on_key_missing();
                 (now, Stored::Missing { tombstone })
             }
-            Ok(Entered::WrongType { now, found }) => {
+            Ok(LockResult::WrongType { now, found }) => {
                 memory.forget();
-                (now, Stored::Corrupt { what: format!("the key holds a {found}, not a hash"), stamp: None })
+                (now, Stored::Corrupt { what: format!("the key holds a {found}, not a hash"), version: None })
             }
             Err(error) => {
                 tracing::debug!(%group, %error, "could not enter the critical section");
                 memory.may_hold_mutex |= is_unanswered(&error);
-                return Err(Failure::Store(error));
+                return Err(TxnError::Store(error));
             }
         };
         memory.clock = Some((now, after));
         memory.may_hold_mutex = false;
-        judge_service(shared, group, worker, memory, now, (before, after));
+        judge_service(services, group, worker, memory, now, (before, after));
         return Ok(Section { token, now, state, since: before });
     }
 }
 
 /// Takes in what this round trip says about the instance's right to judge members (protocol 4.1.1).
 pub(crate) fn judge_service(
-    shared: &Shared,
+    services: &Services,
     group: &GroupKey,
     worker: usize,
-    memory: &mut Memory,
+    memory: &mut ActorState,
     now: Timestamp,
     (before, after): (Instant, Instant),
 ) {
     // Asked after the answer: a stall while it was under way must be seen.
-    let stall = shared.watchdog.last_stall(worker, Instant::now());
-    let stamp = memory.stamp().cloned();
+    let stall = services.watchdog.last_pause(worker, Instant::now());
+    let version = memory.version().cloned();
     let watch = &mut memory.watch;
     let causes = [
-        watch.stalled(stall),
-        watch.entered(after),
-        watch.redis_time(before, after, now),
-        stamp.and_then(|stamp| watch.found(after, &stamp)),
+        watch.on_process_pause(stall),
+        watch.on_store_reply(after),
+        watch.on_redis_time(before, after, now),
+        version.and_then(|version| watch.on_loaded(after, &version)),
     ];
-    if causes.contains(&Some(OutOfService::OlderRecord)) {
+    if causes.contains(&Some(GraceCause::VersionRegressed)) {
         let reached = memory.last_seen_version();
         memory.lost_writes = memory.lost_writes.max(Some(reached));
     }
@@ -179,7 +179,7 @@ pub(crate) fn judge_service(
 
 /// Redis time that runs behind the record expires nobody (protocol 2), and while it lasts nothing else ends either:
 /// people must be told.
-fn judge_clock(group: &GroupKey, memory: &mut Memory, now: Timestamp) {
+fn judge_clock(group: &GroupKey, memory: &mut ActorState, now: Timestamp) {
     let recorded = memory.known.as_ref().map(|known| known.group.updated_at);
     let behind = recorded.map(|at| at.since(now)).filter(|behind| *behind >= WORTH_TELLING_MS);
     if let Some(behind_ms) = behind.filter(|_| memory.redis_is_behind.is_none()) {
@@ -192,36 +192,43 @@ fn judge_clock(group: &GroupKey, memory: &mut Memory, now: Timestamp) {
 /// How far Redis time may be behind a record without anybody being told, in milliseconds.
 const WORTH_TELLING_MS: i64 = 1_000;
 
-pub(crate) fn report(group: &GroupKey, cause: OutOfService) {
-    meter::out_of_service(cause);
+pub(crate) fn report(group: &GroupKey, cause: GraceCause) {
+    meter::grace_period_started(cause);
     let cause_label = cause.label();
-    if cause == OutOfService::OlderRecord {
+    if cause == GraceCause::VersionRegressed {
         tracing::error!(%group, cause = cause_label, "redis lost writes: the record is older than what this instance has committed or seen; nobody is expired for one lease");
     } else {
         tracing::warn!(%group, cause = cause_label, "out of service: nobody is expired for one lease");
     }
 }
 
-fn load(shared: &Shared, group: &GroupKey, memory: &mut Memory, fields: &RawFields, has_ttl: bool) -> Stored {
-    match record::load(group, fields, &shared.settings.timing) {
+fn load(
+    services: &Services,
+    group: &GroupKey,
+    memory: &mut ActorState,
+    fields: &RawFields,
+    has_ttl: bool,
+) -> Stored {
+    match record::load(group, fields, &services.settings.timing) {
         Ok(loaded) => {
             memory.known = Some(loaded);
             memory.exists = true;
-            memory.has_recent_fields = rsc_core::recent::are_in(fields);
+            memory.has_recent_fields = rsc_core::recent::has_changelog(fields);
             memory.maybe_unreplicated = true;
             Stored::Known { has_ttl }
         }
         Err(LoadError::Collision { .. }) => Stored::Collision,
-        Err(error) => Stored::Corrupt { what: error.to_string(), stamp: record::stamp(fields).ok() },
+        Err(error) => Stored::Corrupt { what: error.to_string(), version: record::read_version(fields).ok() },
     }
 }
 
 /// Where it may cost something it is looked whether what was taken in makes the same as all of it.
 #[cfg(debug_assertions)]
-async fn expect_the_same(shared: &Shared, group: &GroupKey, memory: &mut Memory) {
-    if let (Some(known), Ok(Found::Record { fields, .. })) = (&memory.known, shared.store.read(group).await)
-        && let Ok(stored) = record::load(group, &fields, &shared.settings.timing)
-        && stored.stamp == known.stamp
+async fn expect_the_same(services: &Services, group: &GroupKey, memory: &mut ActorState) {
+    if let (Some(known), Ok(ReadResult::Metadata { fields, .. })) =
+        (&memory.known, services.store.read(group).await)
+        && let Ok(stored) = record::load(group, &fields, &services.settings.timing)
+        && stored.store_version == known.store_version
     {
         // In a test that is a fault of ours; on a server somebody may have edited the record by hand.
         #[cfg(test)]
@@ -237,24 +244,24 @@ async fn expect_the_same(shared: &Shared, group: &GroupKey, memory: &mut Memory)
 /// Renews a mutex before a write that comes late, so that it does not run out under it (protocol 2). `Some`:
 /// nothing must be sent any more, and this is what became of the write.
 pub(crate) async fn renew_if_late(
-    shared: &Shared,
+    services: &Services,
     group: &GroupKey,
     token: &MutexToken,
     since: Instant,
-) -> Option<Outcome> {
-    if since.elapsed() <= shared.settings.mutex_ttl / 3 {
+) -> Option<WriteOutcome> {
+    if since.elapsed() <= services.settings.mutex_ttl / 3 {
         return None;
     }
-    match shared.store.renew(group, token).await {
+    match services.store.extend_lock(group, token).await {
         Ok(true) => None,
-        Ok(false) => Some(Outcome::Conflict(Conflict::MutexLost)),
-        Err(error) => Some(Outcome::NotApplied(error)),
+        Ok(false) => Some(WriteOutcome::Conflict(Conflict::MutexLost)),
+        Err(error) => Some(WriteOutcome::NotApplied(error)),
     }
 }
 
 /// Gives the mutex back. What goes wrong here costs others a moment: this actor takes it back as soon as Redis answers.
-pub(crate) async fn leave(shared: &Shared, group: &GroupKey, memory: &mut Memory, token: MutexToken) {
-    if let Err(error) = shared.store.release(group, &token).await {
+pub(crate) async fn leave(services: &Services, group: &GroupKey, memory: &mut ActorState, token: MutexToken) {
+    if let Err(error) = services.store.unlock(group, &token).await {
         tracing::debug!(%group, %error, "could not give the mutex back; it expires by itself");
         memory.may_hold_mutex = true;
     }
@@ -268,12 +275,12 @@ pub(crate) fn is_unanswered(error: &StoreError) -> bool {
 /// Whether a key that is missing without a tombstone of this group should be there: the actor has loaded it
 /// before, or the index names it. The index is asked each time, it may be rebuilt or corrected.
 pub(crate) async fn should_exist(
-    shared: &Shared,
+    services: &Services,
     group: &GroupKey,
-    memory: &Memory,
-) -> Result<bool, Failure> {
+    memory: &ActorState,
+) -> Result<bool, TxnError> {
     if memory.exists {
         return Ok(true);
     }
-    shared.store.index_contains(group).await.map_err(Failure::Store)
+    services.store.index_contains(group).await.map_err(TxnError::Store)
 }

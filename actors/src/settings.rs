@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// A hundred years: as good as for ever, and far from the end of every clock.
-const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// Settings of one coordinator process; the same for every group.
 #[derive(Clone, Debug)]
@@ -56,18 +56,18 @@ impl CoordinatorSettings {
     }
 
     /// The same with every duration short enough to be added to an instant.
-    pub(crate) fn bounded(mut self) -> Self {
+    pub(crate) fn clamped(mut self) -> Self {
         for duration in [
             &mut self.tick_interval,
             &mut self.mutex_ttl,
             &mut self.mutex_acquire_timeout,
             &mut self.index_refresh_interval,
         ] {
-            *duration = (*duration).min(LONGEST);
+            *duration = (*duration).min(MAX_DURATION);
         }
-        let longest_ms = u64::try_from(LONGEST.as_millis()).unwrap_or(u64::MAX);
+        let max_ms = u64::try_from(MAX_DURATION.as_millis()).unwrap_or(u64::MAX);
         let lease_ms = &mut self.timing.member_lease_ttl_ms;
-        *lease_ms = (*lease_ms).min(longest_ms);
+        *lease_ms = (*lease_ms).min(max_ms);
         self.workers = self.workers.max(1);
         self
     }

@@ -5,41 +5,41 @@ use std::time::{Duration, Instant};
 
 use rsc_store::GroupStore;
 
-use crate::former_readers::FormerReaders;
-use crate::gate::Gate;
+use crate::former_readers::OrphanedLeases;
+use crate::gate::Shutdown;
 use crate::registry::Registry;
-use crate::replication::Unreplicated;
-use crate::resharding::Resharding;
-use crate::rights::Rights;
+use crate::replication::ReplicationTracker;
+use crate::resharding::Resharder;
+use crate::rights::AccessChecker;
 use crate::settings::CoordinatorSettings;
-use crate::stream_reads::StreamReads;
+use crate::stream_reads::StreamReader;
 use crate::supervisor::SupervisorLink;
 use crate::watchdog::Watchdog;
-use crate::workers::Workers;
-use crate::write_trouble::WriteTrouble;
+use crate::workers::ArbiterPool;
+use crate::write_trouble::WriteErrorTracker;
 
 /// One coordinator's insides.
-pub(crate) struct Shared {
+pub(crate) struct Services {
     pub(crate) settings: CoordinatorSettings,
     pub(crate) store: Arc<dyn GroupStore>,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) shutdown: Arc<Shutdown>,
     pub(crate) registry: Registry,
-    pub(crate) workers: Workers,
+    pub(crate) arbiters: ArbiterPool,
     pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) supervisor: SupervisorLink,
-    pub(crate) resharding: Resharding,
-    pub(crate) stream_reads: StreamReads,
-    pub(crate) unreplicated: Unreplicated,
-    pub(crate) write_trouble: WriteTrouble,
-    pub(crate) former_readers: FormerReaders,
-    pub(crate) rights: Rights,
+    pub(crate) resharding: Resharder,
+    pub(crate) stream_reads: StreamReader,
+    pub(crate) replication: ReplicationTracker,
+    pub(crate) write_errors: WriteErrorTracker,
+    pub(crate) orphaned_leases: OrphanedLeases,
+    pub(crate) access: AccessChecker,
     pub(crate) started: Instant,
     /// Lets tests make a decision or an actor panic.
     #[cfg(test)]
     pub(crate) hooks: crate::tests::Hooks,
 }
 
-impl Shared {
+impl Services {
     /// How long this instance has used its present routing cache lease (protocol 7): it comes from the
     /// configuration, so since the start.
     pub(crate) fn routing_ttl_age_ms(&self) -> u64 {
@@ -52,7 +52,7 @@ impl Shared {
     }
 
     /// A fresh random `metadataToken`.
-    pub(crate) fn metadata_token() -> String {
+    pub(crate) fn new_metadata_token() -> String {
         uuid::Uuid::new_v4().simple().to_string()
     }
 }

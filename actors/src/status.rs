@@ -3,11 +3,11 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rsc_core::Stamp;
+use rsc_core::StoreVersion;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use serde::Serialize;
 
-use crate::refusal::Refusal;
+use crate::refusal::CoordinatorError;
 
 /// A group's actor in this process at a glance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -62,47 +62,47 @@ pub struct ActorStatus {
 
 /// The part of [`ActorStatus`] that the actor writes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Facts {
+pub(crate) struct ActorStats {
     /// The actor has loaded the group before.
     pub(crate) exists: bool,
-    pub(crate) in_turn: bool,
-    pub(crate) stamp: Option<Stamp>,
+    pub(crate) in_txn: bool,
+    pub(crate) version: Option<StoreVersion>,
     /// What the supervisor has seen stored since the last turn, and when.
-    pub(crate) sighted: Option<(std::time::Instant, Stamp)>,
+    pub(crate) last_polled: Option<(std::time::Instant, StoreVersion)>,
     pub(crate) redis_behind_ms: Option<i64>,
     /// The group had live members in the last turn.
     pub(crate) has_members: bool,
     pub(crate) metadata_version: Option<u64>,
-    pub(crate) last_turn_at: Option<Timestamp>,
-    pub(crate) last_turn: Option<Duration>,
+    pub(crate) last_txn_at: Option<Timestamp>,
+    pub(crate) last_txn_duration: Option<Duration>,
     pub(crate) last_batch_size: Option<usize>,
     pub(crate) last_tick_at: Option<Timestamp>,
     pub(crate) last_commit_at: Option<Timestamp>,
-    pub(crate) turns: u64,
+    pub(crate) txns: u64,
     pub(crate) conflicts: u64,
     pub(crate) unknown_outcomes: u64,
     pub(crate) restarts: u64,
-    pub(crate) in_service_from: Option<std::time::Instant>,
+    pub(crate) expiry_resumes_at: Option<std::time::Instant>,
     /// When the actor started.
     pub(crate) started: Option<std::time::Instant>,
-    pub(crate) health: Option<Refusal>,
+    pub(crate) error: Option<CoordinatorError>,
     /// When a turn last ended like that.
-    pub(crate) health_at: Option<std::time::Instant>,
+    pub(crate) error_at: Option<std::time::Instant>,
 }
 
 /// Written by the actor, read by anybody; outlives the actor.
 #[derive(Debug, Default)]
-pub(crate) struct StatusCell(Mutex<Facts>);
+pub(crate) struct StatusCell(Mutex<ActorStats>);
 
 impl StatusCell {
-    pub(crate) fn facts(&self) -> MutexGuard<'_, Facts> {
+    pub(crate) fn stats(&self) -> MutexGuard<'_, ActorStats> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The status of a running actor.
     pub(crate) fn status(&self, group: &GroupKey, instance_id: &str, mailbox_depth: usize) -> ActorStatus {
-        let facts = self.facts().clone();
-        let state = match (&facts.health, facts.in_turn) {
+        let stats = self.stats().clone();
+        let state = match (&stats.error, stats.in_txn) {
             (Some(_), _) => "UNHEALTHY",
             (None, true) => "IN_TURN",
             (None, false) => "IDLE",
@@ -111,22 +111,24 @@ impl StatusCell {
             running: true,
             state: state.to_owned(),
             mailbox_depth,
-            revision: facts.stamp.as_ref().map(|stamp| stamp.revision),
-            live_revision: facts.stamp.as_ref().map(|stamp| stamp.live_revision),
-            metadata_version: facts.metadata_version,
-            last_turn_at: facts.last_turn_at,
-            last_turn_ms: facts.last_turn.map(|took| u64::try_from(took.as_millis()).unwrap_or(u64::MAX)),
-            last_batch_size: facts.last_batch_size,
-            last_tick_at: facts.last_tick_at,
-            last_commit_at: facts.last_commit_at,
-            turns: facts.turns,
-            conflicts: facts.conflicts,
-            unknown_outcomes: facts.unknown_outcomes,
-            restarts: facts.restarts,
-            redis_time_behind_ms: facts.redis_behind_ms,
-            in_service: facts.in_service_from.is_some_and(|from| std::time::Instant::now() >= from),
-            error_code: facts.health.as_ref().map(|refusal| refusal.code),
-            message: facts.health.map(|refusal| refusal.message),
+            revision: stats.version.as_ref().map(|version| version.revision),
+            live_revision: stats.version.as_ref().map(|version| version.live_revision),
+            metadata_version: stats.metadata_version,
+            last_turn_at: stats.last_txn_at,
+            last_turn_ms: stats
+                .last_txn_duration
+                .map(|took| u64::try_from(took.as_millis()).unwrap_or(u64::MAX)),
+            last_batch_size: stats.last_batch_size,
+            last_tick_at: stats.last_tick_at,
+            last_commit_at: stats.last_commit_at,
+            turns: stats.txns,
+            conflicts: stats.conflicts,
+            unknown_outcomes: stats.unknown_outcomes,
+            restarts: stats.restarts,
+            redis_time_behind_ms: stats.redis_behind_ms,
+            in_service: stats.expiry_resumes_at.is_some_and(|from| std::time::Instant::now() >= from),
+            error_code: stats.error.as_ref().map(|error| error.code),
+            message: stats.error.map(|error| error.message),
             ..ActorStatus::not_running(group, instance_id)
         }
     }

@@ -8,75 +8,85 @@ use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{MutexToken, StoreError};
 
 use crate::doubt;
-use crate::give_back::{Left, give_back, give_back_later};
-use crate::index::{Listed, candidates, look_up};
-use crate::refusal::Refusal;
-use crate::section::{Pause, is_unanswered};
-use crate::shared::Shared;
+use crate::give_back::{HeldMutex, release, release_in_background};
+use crate::index::{IndexEntry, candidates, resolve};
+use crate::refusal::CoordinatorError;
+use crate::section::{Backoff, is_unanswered};
+use crate::shared::Services;
 
 /// Takes the mutex that serialises creation and migrations on one prefix, waiting as long as a turn waits for its own.
-pub(crate) async fn lock(shared: &Arc<Shared>, prefix: &str) -> Result<MutexToken, Refusal> {
-    let deadline = Instant::now() + shared.settings.mutex_acquire_timeout;
-    let mut pause = Pause::new();
+pub(crate) async fn lock(services: &Arc<Services>, prefix: &str) -> Result<MutexToken, CoordinatorError> {
+    let deadline = Instant::now() + services.settings.mutex_acquire_timeout;
+    let mut backoff = Backoff::new();
     loop {
-        match try_lock(shared, prefix).await? {
+        match try_lock(services, prefix).await? {
             Some(token) => return Ok(token),
-            None if pause.before(deadline).await => {}
+            None if backoff.wait(deadline).await => {}
             None => {
                 let message =
                     format!("another creation or migration step on stream {prefix} is under way: try again");
-                return Err(Refusal::new(ErrorCode::MutexUnavailable, message));
+                return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message));
             }
         }
     }
 }
 
 /// Takes the mutex if it is free.
-pub(crate) async fn try_lock(shared: &Arc<Shared>, prefix: &str) -> Result<Option<MutexToken>, Refusal> {
-    let token = MutexToken::fresh(&shared.settings.instance_id);
-    match shared.store.lock_stream(prefix, &token).await {
+pub(crate) async fn try_lock(
+    services: &Arc<Services>,
+    prefix: &str,
+) -> Result<Option<MutexToken>, CoordinatorError> {
+    let token = MutexToken::generate(&services.settings.instance_id);
+    match services.store.lock_stream(prefix, &token).await {
         Ok(None) => Ok(Some(token)),
         Ok(Some(_)) => Ok(None),
         Err(error) => {
             if is_unanswered(&error) {
-                give_back_later(shared, Left::Stream(prefix.to_owned(), token));
+                release_in_background(services, HeldMutex::Stream(prefix.to_owned(), token));
             }
-            Err(Refusal::store_logged(&error, "lock a stream", prefix))
+            Err(CoordinatorError::store_logged(&error, "lock a stream", prefix))
         }
     }
 }
 
 /// Gives the mutex back.
-pub(crate) async fn unlock(shared: &Arc<Shared>, prefix: &str, token: MutexToken) {
-    give_back(shared, Left::Stream(prefix.to_owned(), token)).await;
+pub(crate) async fn unlock(services: &Arc<Services>, prefix: &str, token: MutexToken) {
+    release(services, HeldMutex::Stream(prefix.to_owned(), token)).await;
 }
 
 /// Whether the mutex is still ours, for another TTL.
-pub(crate) async fn renew(shared: &Shared, prefix: &str, token: &MutexToken) -> Result<(), Refusal> {
-    match shared.store.renew_stream(prefix, token).await {
+pub(crate) async fn renew(
+    services: &Services,
+    prefix: &str,
+    token: &MutexToken,
+) -> Result<(), CoordinatorError> {
+    match services.store.extend_stream_lock(prefix, token).await {
         Ok(true) => Ok(()),
         Ok(false) => {
             let message = format!("the lock of stream {prefix} was lost: try again");
-            Err(Refusal::new(ErrorCode::MutexUnavailable, message))
+            Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message))
         }
-        Err(error) => Err(Refusal::store_logged(&error, "renew the lock of a stream", prefix)),
+        Err(error) => Err(CoordinatorError::store_logged(&error, "renew the lock of a stream", prefix)),
     }
 }
 
 /// Every key that may be a group of this prefix: those of the index, and those that this process knows though
 /// the index may have forgotten them.
-pub(crate) async fn keys_of_prefix(shared: &Shared, prefix: &str) -> Result<Vec<Vec<GroupKey>>, StoreError> {
-    let of_prefix = |group: &GroupKey| group.stream_prefix() == prefix;
-    let entries = shared.store.index().await?;
+pub(crate) async fn candidates_for_stream(
+    services: &Services,
+    prefix: &str,
+) -> Result<Vec<Vec<GroupKey>>, StoreError> {
+    let in_stream = |group: &GroupKey| group.stream_prefix() == prefix;
+    let entries = services.store.index().await?;
     let mut keys: Vec<Vec<GroupKey>> = entries
         .iter()
         .map(|entry| candidates(entry))
-        .filter(|candidates| candidates.iter().any(of_prefix))
+        .filter(|candidates| candidates.iter().any(in_stream))
         .collect();
-    let known = shared.registry.groups().into_iter().filter(of_prefix);
-    let forgotten: Vec<GroupKey> =
+    let known = services.registry.groups().into_iter().filter(in_stream);
+    let unindexed: Vec<GroupKey> =
         known.filter(|group| !keys.iter().any(|candidates| candidates.contains(group))).collect();
-    keys.extend(forgotten.into_iter().map(|group| vec![group]));
+    keys.extend(unindexed.into_iter().map(|group| vec![group]));
     Ok(keys)
 }
 
@@ -84,22 +94,30 @@ pub(crate) async fn keys_of_prefix(shared: &Shared, prefix: &str) -> Result<Vec<
 ///
 /// # Errors
 /// `GROUP_METADATA_MISSING` or `GROUP_METADATA_CORRUPT` when one of them has no record to go by, `REDIS_UNAVAILABLE`.
-pub(crate) async fn groups(shared: &Shared, prefix: &str) -> Result<Vec<Group>, Refusal> {
-    let failed = |error: StoreError| Refusal::store_logged(&error, "look at a stream's groups", prefix);
+pub(crate) async fn load_stream_groups(
+    services: &Services,
+    prefix: &str,
+) -> Result<Vec<Group>, CoordinatorError> {
+    let failed =
+        |error: StoreError| CoordinatorError::store_logged(&error, "look at a stream's groups", prefix);
     let mut groups = Vec::new();
-    for candidates in keys_of_prefix(shared, prefix).await.map_err(failed)? {
-        let listed = look_up(shared, candidates).await.map_err(failed)?;
-        doubt::got_on();
-        match listed {
-            Listed::Record { group, loaded, .. } if group.stream_prefix() == prefix => {
+    for candidates in candidates_for_stream(services, prefix).await.map_err(failed)? {
+        let entry = resolve(services, candidates).await.map_err(failed)?;
+        doubt::report_progress();
+        match entry {
+            IndexEntry::Group { group, loaded, .. } if group.stream_prefix() == prefix => {
                 groups.push(loaded.group)
             }
-            Listed::Record { .. } | Listed::Deleted { .. } | Listed::NoGroup => {}
-            Listed::Missing { candidates } => {
+            IndexEntry::Group { .. } | IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => {}
+            IndexEntry::Missing { candidates } => {
                 let group = candidates.into_iter().find(|group| group.stream_prefix() == prefix);
-                return Err(group.map_or_else(Refusal::internal, |group| Refusal::missing(&group)));
+                return Err(
+                    group.map_or_else(CoordinatorError::internal, |group| CoordinatorError::missing(&group))
+                );
             }
-            Listed::Unreadable { group, what } => return Err(Refusal::corrupt(&group, &what)),
+            IndexEntry::Corrupt { group, cause: what } => {
+                return Err(CoordinatorError::corrupt(&group, &what));
+            }
         }
     }
     groups.sort_by(|one, other| one.key.cmp(&other.key));

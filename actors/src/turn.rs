@@ -3,34 +3,34 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rsc_core::{Decision, Group, Stamp};
+use rsc_core::{Decision, Group, StoreVersion};
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_store::{Conflict, MutexToken, Outcome, StoreError, TRACE_TARGET};
+use rsc_store::{Conflict, MutexToken, StoreError, TRACE_TARGET, WriteOutcome};
 use tracing::{Instrument, Span};
 
 use crate::attempt::in_section;
 use crate::batch::Batch;
-use crate::deciding::{Decided, tell};
-use crate::inbox::{Inbox, Queued, Reply, Request, Work};
-use crate::memory::Memory;
-use crate::refusal::Failure;
+use crate::deciding::{Decided, log_transitions};
+use crate::inbox::{Envelope, Inbox, Reply, Request, Work};
+use crate::memory::ActorState;
+use crate::refusal::TxnError;
 use crate::section::{Section, Stored, enter, leave, renew_if_late, should_exist};
-use crate::shared::Shared;
+use crate::shared::Services;
 use crate::waits::try_again;
 use crate::{at_once, deletion, meter};
 
 /// Commands that are decided on together, at most.
-pub(crate) const BATCH_LIMIT: usize = 1_000;
+pub(crate) const MAX_BATCH_SIZE: usize = 1_000;
 /// What somebody is told who asks for a group that was deleted.
 pub(crate) const DELETED: &str = "the group was deleted";
 /// How often a batch is applied anew because the state had moved.
-pub(crate) const CONFLICTS_BORNE: u64 = 5;
+pub(crate) const MAX_CONFLICT_RETRIES: u64 = 5;
 /// How often a batch is decided anew because the answer to its commit was lost.
-pub(crate) const UNKNOWNS_BORNE: u64 = 3;
+pub(crate) const MAX_UNKNOWN_OUTCOME_RETRIES: u64 = 3;
 
 /// What every step of a turn needs.
 pub(crate) struct Bench<'t> {
-    pub(crate) shared: &'t Shared,
+    pub(crate) services: &'t Services,
     pub(crate) group: &'t GroupKey,
     pub(crate) worker: usize,
     /// Until when the mutex may be waited for.
@@ -40,23 +40,23 @@ pub(crate) struct Bench<'t> {
 }
 
 impl Bench<'_> {
-    pub(crate) async fn enter(&self, memory: &mut Memory) -> Result<Section, Failure> {
-        enter(self.shared, self.group, self.worker, memory, self.deadline).await
+    pub(crate) async fn enter(&self, memory: &mut ActorState) -> Result<Section, TxnError> {
+        enter(self.services, self.group, self.worker, memory, self.deadline).await
     }
 
-    pub(crate) async fn leave(&self, memory: &mut Memory, token: MutexToken) {
-        leave(self.shared, self.group, memory, token).await;
+    pub(crate) async fn leave(&self, memory: &mut ActorState, token: MutexToken) {
+        leave(self.services, self.group, memory, token).await;
     }
 
     /// See [`renew_if_late`].
-    pub(crate) async fn renew_if_late(&self, token: &MutexToken, since: Instant) -> Option<Outcome> {
-        renew_if_late(self.shared, self.group, token, since).await
+    pub(crate) async fn renew_if_late(&self, token: &MutexToken, since: Instant) -> Option<WriteOutcome> {
+        renew_if_late(self.services, self.group, token, since).await
     }
 }
 
 /// What was counted on the way.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct TxnStats {
     pub(crate) conflicts: u64,
     pub(crate) unknowns: u64,
     pub(crate) committed_at: Option<Timestamp>,
@@ -70,32 +70,32 @@ pub(crate) enum After {
     /// The turn came to its end.
     Continue,
     /// Nothing came of it.
-    Failed(Failure),
+    Failed(TxnError),
     /// This very turn deleted the group: the actor ends.
     Deleted,
     /// The group is not there: the actor ends if nothing else waits for it.
     Gone(&'static str),
     /// The state machine panicked on these together: each gets a turn of its own.
-    OneByOne(Vec<Queued>),
+    OneByOne(Vec<Envelope>),
 }
 
 /// A turn that has ended: the memory comes back, the replies may leave.
 #[derive(Debug)]
 pub(crate) struct Ended {
-    pub(crate) memory: Box<Memory>,
+    pub(crate) memory: Box<ActorState>,
     pub(crate) after: After,
-    pub(crate) replies: Vec<(Queued, Reply)>,
-    pub(crate) tally: Tally,
+    pub(crate) replies: Vec<(Envelope, Reply)>,
+    pub(crate) tally: TxnStats,
     pub(crate) batch: usize,
     pub(crate) took: Duration,
 }
 
 /// Runs one turn to its end, whoever waits for it or not; what comes to `inbox` until Redis has answered *enter* joins it. Its span is a child of the first request's and linked to the others'.
 pub(crate) async fn run(
-    shared: Arc<Shared>,
+    services: Arc<Services>,
     group: GroupKey,
     worker: usize,
-    memory: Box<Memory>,
+    memory: Box<ActorState>,
     work: Work,
     inbox: Option<Arc<Inbox>>,
 ) -> Ended {
@@ -116,23 +116,23 @@ pub(crate) async fn run(
         });
         span
     };
-    take_turn(shared, group, worker, memory, work, inbox).instrument(span).await
+    take_turn(services, group, worker, memory, work, inbox).instrument(span).await
 }
 
 async fn take_turn(
-    shared: Arc<Shared>,
+    services: Arc<Services>,
     group: GroupKey,
     worker: usize,
-    mut memory: Box<Memory>,
+    mut memory: Box<ActorState>,
     work: Work,
     inbox: Option<Arc<Inbox>>,
 ) -> Ended {
     let started = Instant::now();
-    memory.watch.turn_began(started);
-    let deadline = started + shared.settings.mutex_acquire_timeout;
+    memory.watch.on_txn_started(started);
+    let deadline = started + services.settings.mutex_acquire_timeout;
     let inbox = inbox.as_deref();
-    let mut bench = Bench { shared: &shared, group: &group, worker, deadline, inbox };
-    let mut tally = Tally::default();
+    let mut bench = Bench { services: &services, group: &group, worker, deadline, inbox };
+    let mut tally = TxnStats::default();
     let batch;
     let (after, replies) = match work {
         Work::Batch(requests) => {
@@ -145,11 +145,11 @@ async fn take_turn(
             batch = 1;
             let (after, answer) =
                 Box::pin(deletion::run(&mut bench, &mut memory, &request, &mut tally)).await;
-            (after, vec![(Queued { request: Request::Delete(request), reply, span }, answer)])
+            (after, vec![(Envelope { request: Request::Delete(request), reply, span }, answer)])
         }
     };
     if matches!(after, After::Continue | After::Deleted | After::Gone(_)) {
-        memory.watch.turn_finished();
+        memory.watch.on_txn_finished();
     }
     let took = started.elapsed();
     let outcome = match &after {
@@ -160,23 +160,23 @@ async fn take_turn(
         After::OneByOne(_) => "panicked",
     };
     Span::current().record("rsc.batch", batch).record("rsc.outcome", outcome);
-    meter::turn(outcome, batch, took);
+    meter::txn_finished(outcome, batch, took);
     Ended { memory, after, replies, tally, batch, took }
 }
 
 /// A decision whose commit got no answer.
 pub(crate) struct Pending {
     pub(crate) decision: Decision,
-    pub(crate) expected: Stamp,
+    pub(crate) expected: StoreVersion,
     pub(crate) error: StoreError,
 }
 
 impl Pending {
     /// Whether what is stored is exactly what was decided, written once. Who wrote it is then all the same:
     /// the replies are true of it.
-    pub(crate) fn is_stored(&self, group: &Group, stamp: &Stamp) -> bool {
-        stamp.live_revision == self.expected.live_revision + 1
-            && stamp.revision == self.decision.group.store_revision
+    pub(crate) fn is_stored(&self, group: &Group, version: &StoreVersion) -> bool {
+        version.live_revision == self.expected.live_revision + 1
+            && version.revision == self.decision.group.store_revision
             && *group == self.decision.group
     }
 }
@@ -184,7 +184,7 @@ impl Pending {
 /// What one attempt came to.
 pub(crate) enum Attempt {
     Done(Decided),
-    Failed(Failure),
+    Failed(TxnError),
     Gone(&'static str),
     Panicked,
     /// Certainly nothing was written: apply the batch to what is there now.
@@ -195,10 +195,10 @@ pub(crate) enum Attempt {
 
 async fn run_batch(
     bench: &mut Bench<'_>,
-    memory: &mut Memory,
-    requests: Vec<Queued>,
-    tally: &mut Tally,
-) -> (After, Vec<(Queued, Reply)>) {
+    memory: &mut ActorState,
+    requests: Vec<Envelope>,
+    tally: &mut TxnStats,
+) -> (After, Vec<(Envelope, Reply)>) {
     let mut batch = Batch::of(requests);
     let mut pending: Option<Box<Pending>> = None;
     // Of a write of this turn nobody knows what became: it may have been done, and been followed by others.
@@ -206,13 +206,13 @@ async fn run_batch(
     loop {
         match attempt(bench, memory, &mut batch, pending.take(), tally).await {
             Attempt::Done(decided) => {
-                tell(bench.group, &decided);
+                log_transitions(bench.group, &decided);
                 if let Some(known) = &memory.known {
-                    memory.suspicions.count(decided.signs, &known.group, &bench.shared.settings.timing);
+                    memory.suspicions.observe(decided.signs, &known.group, &bench.services.settings.timing);
                 }
                 let mut replies = batch.succeed(decided.replies);
                 if let Some(known) = &memory.known {
-                    let settings = &bench.shared.settings;
+                    let settings = &bench.services.settings;
                     let (timing, capacity) = (&settings.timing, settings.mailbox_capacity);
                     let waits = &mut memory.waits;
                     replies = waits.settle(replies, decided.released, &known.group, timing, capacity);
@@ -225,43 +225,43 @@ async fn run_batch(
             }
             Attempt::Gone(reason) => {
                 memory.forget_group();
-                bench.shared.unreplicated.forget(bench.group);
-                batch.requests.extend(memory.waits.end_all());
-                let replies = batch.fail(&Failure::NoGroup(reason), bench);
+                bench.services.replication.remove(bench.group);
+                batch.requests.extend(memory.waits.take_all());
+                let replies = batch.fail(&TxnError::NoGroup(reason), bench);
                 return (After::Gone(reason), replies);
             }
             // Not because of a heartbeat that only waits: they say again what they own, and the turn begins anew.
             Attempt::Panicked if !memory.waits.is_empty() => {
-                let timing = &bench.shared.settings.timing;
-                batch.answered.extend(memory.waits.end_all().into_iter().map(|queued| {
-                    let reply = try_again(&queued, timing, "the coordinator made a mistake: try again");
-                    (queued, reply)
+                let timing = &bench.services.settings.timing;
+                batch.answered.extend(memory.waits.take_all().into_iter().map(|envelope| {
+                    let reply = try_again(&envelope, timing, "the coordinator made a mistake: try again");
+                    (envelope, reply)
                 }));
             }
             Attempt::Panicked if batch.requests.len() > 1 => {
                 return (After::OneByOne(batch.requests), batch.answered);
             }
             Attempt::Panicked => {
-                let failure = Failure::Panicked;
+                let failure = TxnError::Panicked;
                 return (After::Failed(failure.clone()), fail(batch, bench, memory, &failure));
             }
             Attempt::Moved(conflict) => {
                 tally.conflicts += 1;
                 tracing::debug!(group = %bench.group, ?conflict, "the state moved before the commit");
-                if tally.conflicts > CONFLICTS_BORNE {
-                    let failure = Failure::Conflict.after(lost_before.as_ref());
+                if tally.conflicts > MAX_CONFLICT_RETRIES {
+                    let failure = TxnError::Conflict.after(lost_before.as_ref());
                     return (After::Failed(failure.clone()), fail(batch, bench, memory, &failure));
                 }
             }
             Attempt::Lost(lost) => {
                 tally.unknowns += 1;
                 tracing::warn!(group = %bench.group, error = %lost.error, "the answer to a commit was lost; looking what is stored");
-                if tally.unknowns > UNKNOWNS_BORNE {
-                    let failure = Failure::Lost(lost.error);
+                if tally.unknowns > MAX_UNKNOWN_OUTCOME_RETRIES {
+                    let failure = TxnError::Lost(lost.error);
                     return (After::Failed(failure.clone()), fail(batch, bench, memory, &failure));
                 }
                 // Waiting for the lost answer has used the time up that the mutex may be waited for.
-                bench.deadline = Instant::now() + bench.shared.settings.mutex_acquire_timeout;
+                bench.deadline = Instant::now() + bench.services.settings.mutex_acquire_timeout;
                 lost_before = Some(lost.error.clone());
                 pending = Some(lost);
             }
@@ -270,21 +270,26 @@ async fn run_batch(
 }
 
 /// The requests of the batch, and those whose waiting was to end with it.
-fn fail(batch: Batch, bench: &Bench<'_>, memory: &mut Memory, failure: &Failure) -> Vec<(Queued, Reply)> {
+fn fail(
+    batch: Batch,
+    bench: &Bench<'_>,
+    memory: &mut ActorState,
+    failure: &TxnError,
+) -> Vec<(Envelope, Reply)> {
     let mut replies = batch.fail(failure, bench);
-    replies.extend(memory.waits.fail_due(failure, bench.group, &bench.shared.settings.timing));
+    replies.extend(memory.waits.fail_due(failure, bench.group, &bench.services.settings.timing));
     replies
 }
 
 async fn attempt(
     bench: &Bench<'_>,
-    memory: &mut Memory,
+    memory: &mut ActorState,
     batch: &mut Batch,
     pending: Option<Box<Pending>>,
-    tally: &mut Tally,
+    tally: &mut TxnStats,
 ) -> Attempt {
     if pending.is_none()
-        && bench.shared.store.renews_at_once()
+        && bench.services.store.supports_fast_path()
         && let Some(attempt) = Box::pin(at_once::attempt(bench, memory, batch, tally)).await
     {
         return attempt;
@@ -296,25 +301,25 @@ async fn attempt(
 /// Tells why there is no record: `Ok` when the group does not exist (protocol 3).
 pub(crate) async fn no_record(
     bench: &Bench<'_>,
-    memory: &mut Memory,
+    memory: &mut ActorState,
     state: Stored,
-) -> Result<&'static str, Failure> {
+) -> Result<&'static str, TxnError> {
     match state {
         Stored::Missing { tombstone } => {
-            if tombstone.is_some_and(|tombstone| tombstone.is_of(bench.group)) {
+            if tombstone.is_some_and(|tombstone| tombstone.belongs_to(bench.group)) {
                 return Ok(DELETED);
             }
-            if should_exist(bench.shared, bench.group, memory).await? {
+            if should_exist(bench.services, bench.group, memory).await? {
                 meter::missing_load();
-                return Err(Failure::Missing);
+                return Err(TxnError::Missing);
             }
             Ok("no such group exists")
         }
         Stored::Collision => Ok("no such group exists: the key is another group's"),
         Stored::Corrupt { what, .. } => {
             meter::corrupt_load();
-            Err(Failure::Corrupt(what))
+            Err(TxnError::Corrupt(what))
         }
-        Stored::Known { .. } => Err(Failure::Conflict),
+        Stored::Known { .. } => Err(TxnError::Conflict),
     }
 }

@@ -5,55 +5,55 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use rsc_core::waiting::longest_wait_ms;
-use rsc_core::{Command, Group, Held, Settings, Waiting};
+use rsc_core::waiting::max_wait_ms;
+use rsc_core::{Command, Group, ParkedHeartbeat, Settings};
 use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use crate::inbox::{Answered, Queued, Reply, Request};
+use crate::inbox::{Envelope, Reply, Request, Response};
 use crate::meter;
-use crate::refusal::Failure;
+use crate::refusal::TxnError;
 
 /// Waits that end within this time of each other end in one turn. An answer may come that much early.
-const TOGETHER: Duration = Duration::from_millis(20);
+const DEADLINE_SLACK: Duration = Duration::from_millis(20);
 
 /// Who waits; what was asked is with the view.
 struct Caller {
     reply: oneshot::Sender<Reply>,
     span: Span,
-    until: Instant,
+    deadline: Instant,
 }
 
 /// The waiting heartbeats of one actor.
 #[derive(Default)]
-pub(crate) struct Waits {
+pub(crate) struct LongPolls {
     /// What the state machine compares.
-    pub(crate) views: Waiting,
+    pub(crate) parked: rsc_core::LongPolls,
     callers: BTreeMap<String, Caller>,
-    ends: BTreeSet<(Instant, String)>,
+    deadlines: BTreeSet<(Instant, String)>,
 }
 
-impl Waits {
+impl LongPolls {
     pub(crate) fn is_empty(&self) -> bool {
         self.callers.is_empty()
     }
 
     /// When the first of them is to be answered whatever has happened.
-    pub(crate) fn first_end(&self) -> Option<Instant> {
-        self.ends.first().map(|(until, _)| *until)
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
     /// The next turn answers those whose time is over, and forgets those whose callers have gone.
     pub(crate) fn mark_due(&mut self, now: Instant) {
-        let mut gone = Vec::new();
-        for (_, id) in self.ends.iter().take_while(|(until, _)| *until <= now + TOGETHER) {
+        let mut disconnected = Vec::new();
+        for (_, id) in self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now + DEADLINE_SLACK) {
             match self.callers.get(id) {
-                Some(caller) if !caller.reply.is_closed() => self.views.mark_due(id),
-                _ => gone.push(id.clone()),
+                Some(caller) if !caller.reply.is_closed() => self.parked.mark_due(id),
+                _ => disconnected.push(id.clone()),
             }
         }
-        for id in gone {
+        for id in disconnected {
             drop(self.take(&id));
         }
     }
@@ -62,103 +62,103 @@ impl Waits {
     /// that no longer are. `group` is the state after it.
     pub(crate) fn settle(
         &mut self,
-        replies: Vec<(Queued, Reply)>,
+        replies: Vec<(Envelope, Reply)>,
         released: Vec<HeartbeatResponse>,
         group: &Group,
         settings: &Settings,
         capacity: usize,
-    ) -> Vec<(Queued, Reply)> {
-        let mut leaving: Vec<(Queued, Reply)> = Vec::with_capacity(replies.len() + released.len());
+    ) -> Vec<(Envelope, Reply)> {
+        let mut ready: Vec<(Envelope, Reply)> = Vec::with_capacity(replies.len() + released.len());
         for response in released {
-            if let Some(queued) = self.take(&response.member_id) {
-                leaving.push((queued, Ok(Answered::Heartbeat(Box::new(response)))));
+            if let Some(envelope) = self.take(&response.member_id) {
+                ready.push((envelope, Ok(Response::Heartbeat(Box::new(response)))));
             }
         }
         let now = Instant::now();
-        for (queued, reply) in replies {
-            match held_back(&queued, &reply, group) {
-                Some(held) if self.callers.len() < capacity => {
-                    let wait = held.request.wait_ms.unwrap_or(0).min(longest_wait_ms(settings));
-                    self.hold(held, queued, now + Duration::from_millis(wait));
+        for (envelope, reply) in replies {
+            match try_park(&envelope, &reply, group) {
+                Some(parked) if self.callers.len() < capacity => {
+                    let wait = parked.request.wait_ms.unwrap_or(0).min(max_wait_ms(settings));
+                    self.park(parked, envelope, now + Duration::from_millis(wait));
                 }
-                _ => leaving.push((queued, reply)),
+                _ => ready.push((envelope, reply)),
             }
         }
-        self.views.compared_with(group);
-        leaving
+        self.parked.mark_checked(group);
+        ready
     }
 
-    fn hold(&mut self, held: Held, queued: Queued, until: Instant) {
-        let id = held.request.member_id.clone();
+    fn park(&mut self, parked: ParkedHeartbeat, envelope: Envelope, deadline: Instant) {
+        let id = parked.request.member_id.clone();
         // An older one was let go by the turn that applied this one.
         drop(self.take(&id));
-        self.views.insert(held);
-        self.ends.insert((until, id.clone()));
-        let Queued { reply, span, .. } = queued;
-        self.callers.insert(id, Caller { reply, span, until });
-        meter::waiting(1);
+        self.parked.insert(parked);
+        self.deadlines.insert((deadline, id.clone()));
+        let Envelope { reply, span, .. } = envelope;
+        self.callers.insert(id, Caller { reply, span, deadline });
+        meter::long_polls_started(1);
     }
 
-    fn take(&mut self, id: &str) -> Option<Queued> {
-        let held = self.views.remove(id);
+    fn take(&mut self, id: &str) -> Option<Envelope> {
+        let parked = self.parked.remove(id);
         let caller = self.callers.remove(id)?;
-        self.ends.remove(&(caller.until, id.to_owned()));
-        meter::waits_ended(1);
-        let request = held?.request;
+        self.deadlines.remove(&(caller.deadline, id.to_owned()));
+        meter::long_polls_ended(1);
+        let request = parked?.request;
         let request =
             Request::Command(Command::Heartbeat { path_member_id: request.member_id.clone(), request });
-        Some(Queued { request, reply: caller.reply, span: caller.span })
+        Some(Envelope { request, reply: caller.reply, span: caller.span })
     }
 
     /// Nothing came of the turn that was to answer those whose time is over.
     pub(crate) fn fail_due(
         &mut self,
-        failure: &Failure,
+        failure: &TxnError,
         group: &GroupKey,
         settings: &Settings,
-    ) -> Vec<(Queued, Reply)> {
-        let due: Vec<String> = self.views.due().map(str::to_owned).collect();
-        let answer = |queued: Queued| {
-            let reply = failure.answer(&queued.request, group, settings);
-            (queued, reply)
+    ) -> Vec<(Envelope, Reply)> {
+        let due: Vec<String> = self.parked.due().map(str::to_owned).collect();
+        let answer = |envelope: Envelope| {
+            let reply = failure.answer(&envelope.request, group, settings);
+            (envelope, reply)
         };
         due.iter().filter_map(|id| self.take(id)).map(answer).collect()
     }
 
     /// All of them, to be answered one way or another.
-    pub(crate) fn end_all(&mut self) -> Vec<Queued> {
+    pub(crate) fn take_all(&mut self) -> Vec<Envelope> {
         let all: Vec<String> = self.callers.keys().cloned().collect();
         all.iter().filter_map(|id| self.take(id)).collect()
     }
 }
 
-impl Drop for Waits {
+impl Drop for LongPolls {
     fn drop(&mut self) {
-        meter::waits_ended(self.callers.len());
+        meter::long_polls_ended(self.callers.len());
     }
 }
 
-impl std::fmt::Debug for Waits {
+impl std::fmt::Debug for LongPolls {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("Waits").field("callers", &self.callers.len()).finish_non_exhaustive()
     }
 }
 
-fn held_back(queued: &Queued, reply: &Reply, group: &Group) -> Option<Held> {
-    let (Request::Command(Command::Heartbeat { request, .. }), Ok(Answered::Heartbeat(response))) =
-        (&queued.request, reply)
+fn try_park(envelope: &Envelope, reply: &Reply, group: &Group) -> Option<ParkedHeartbeat> {
+    let (Request::Command(Command::Heartbeat { request, .. }), Ok(Response::Heartbeat(response))) =
+        (&envelope.request, reply)
     else {
         return None;
     };
-    Held::of(group, request, response)
+    ParkedHeartbeat::try_park(group, request, response)
 }
 
 /// What those are told of whom nothing more is known: to say again what they own.
-pub(crate) fn try_again(queued: &Queued, settings: &Settings, reason: &str) -> Reply {
-    match &queued.request {
-        Request::Command(Command::Heartbeat { request, .. }) => Ok(Answered::Heartbeat(Box::new(
-            rsc_core::view::without_group(request, Status::Retry, reason, settings),
+pub(crate) fn try_again(envelope: &Envelope, settings: &Settings, reason: &str) -> Reply {
+    match &envelope.request {
+        Request::Command(Command::Heartbeat { request, .. }) => Ok(Response::Heartbeat(Box::new(
+            rsc_core::view::response_without_group(request, Status::Retry, reason, settings),
         ))),
-        _ => Err(crate::refusal::Refusal::internal()),
+        _ => Err(crate::refusal::CoordinatorError::internal()),
     }
 }

@@ -8,27 +8,27 @@ use std::time::{Duration, Instant};
 
 /// One thread's heartbeat, in milliseconds since the watchdog's origin; 0 is "never".
 #[derive(Debug, Default)]
-struct Beat {
+struct ThreadTimer {
     last: AtomicU64,
-    stall_ended: AtomicU64,
+    pause_ended: AtomicU64,
 }
 
-impl Beat {
-    fn note(&self, now: u64, tolerated: u64) {
+impl ThreadTimer {
+    fn tick(&self, now: u64, max_gap: u64) {
         let last = self.last.swap(now, Ordering::SeqCst);
-        if last != 0 && now.saturating_sub(last) > tolerated {
-            self.stall_ended.fetch_max(now, Ordering::SeqCst);
+        if last != 0 && now.saturating_sub(last) > max_gap {
+            self.pause_ended.fetch_max(now, Ordering::SeqCst);
         }
     }
 
     /// When the last stall ended, 0 for never. Looks at the beat's age as well: after a stall whoever runs first must know, timer or not.
     /// An overdue beat is a stall that ends now.
-    fn last_stall(&self, now: u64, tolerated: u64) -> u64 {
+    fn last_pause(&self, now: u64, max_gap: u64) -> u64 {
         let last = self.last.load(Ordering::SeqCst);
-        if last != 0 && now.saturating_sub(last) > tolerated {
-            self.stall_ended.fetch_max(now, Ordering::SeqCst);
+        if last != 0 && now.saturating_sub(last) > max_gap {
+            self.pause_ended.fetch_max(now, Ordering::SeqCst);
         }
-        self.stall_ended.load(Ordering::SeqCst)
+        self.pause_ended.load(Ordering::SeqCst)
     }
 }
 
@@ -37,10 +37,10 @@ impl Beat {
 pub(crate) struct Watchdog {
     origin: Instant,
     period: Duration,
-    tolerated_ms: u64,
-    beats: Vec<Beat>,
+    max_gap_ms: u64,
+    arbiters: Vec<ThreadTimer>,
     /// While one of these stands still members go unheard, whichever group they are in.
-    bringers: Mutex<Vec<Weak<Beat>>>,
+    request_threads: Mutex<Vec<Weak<ThreadTimer>>>,
 }
 
 impl Watchdog {
@@ -50,16 +50,16 @@ impl Watchdog {
         // Never 0: that means "never".
         let origin = now.checked_sub(Duration::from_millis(1)).unwrap_or(now);
         let period = (lease / 8).max(Duration::from_millis(1));
-        let tolerated = period + lease / 4;
+        let max_gap = period + lease / 4;
         let watchdog = Watchdog {
             origin,
             period,
-            tolerated_ms: u64::try_from(tolerated.as_millis()).unwrap_or(u64::MAX),
-            beats: (0..workers).map(|_| Beat::default()).collect(),
-            bringers: Mutex::default(),
+            max_gap_ms: u64::try_from(max_gap.as_millis()).unwrap_or(u64::MAX),
+            arbiters: (0..workers).map(|_| ThreadTimer::default()).collect(),
+            request_threads: Mutex::default(),
         };
         for worker in 0..workers {
-            watchdog.beat(worker, now);
+            watchdog.tick(worker, now);
         }
         watchdog
     }
@@ -74,45 +74,45 @@ impl Watchdog {
     }
 
     /// The thread runs.
-    pub(crate) fn beat(&self, worker: usize, now: Instant) {
-        if let Some(beat) = self.beats.get(worker) {
-            beat.note(self.ms(now), self.tolerated_ms);
+    pub(crate) fn tick(&self, worker: usize, now: Instant) {
+        if let Some(timer) = self.arbiters.get(worker) {
+            timer.tick(self.ms(now), self.max_gap_ms);
         }
     }
 
     /// A thread more that brings heartbeats; watched until the beat is dropped.
-    fn bringer(&self) -> Arc<Beat> {
-        let beat = Arc::<Beat>::default();
-        let mut bringers = self.bringers.lock().unwrap_or_else(PoisonError::into_inner);
-        bringers.retain(|known| known.strong_count() > 0);
-        bringers.push(Arc::downgrade(&beat));
-        beat
+    fn register_request_thread(&self) -> Arc<ThreadTimer> {
+        let timer = Arc::<ThreadTimer>::default();
+        let mut request_threads = self.request_threads.lock().unwrap_or_else(PoisonError::into_inner);
+        request_threads.retain(|known| known.strong_count() > 0);
+        request_threads.push(Arc::downgrade(&timer));
+        timer
     }
 
     /// When the last stall ended of this thread, or of one that brings heartbeats.
-    pub(crate) fn last_stall(&self, worker: usize, now: Instant) -> Option<Instant> {
+    pub(crate) fn last_pause(&self, worker: usize, now: Instant) -> Option<Instant> {
         let now = self.ms(now);
-        let stall = |beat: &Beat| beat.last_stall(now, self.tolerated_ms);
-        let bringers = self.bringers.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_bringers = bringers.iter().filter_map(Weak::upgrade).map(|beat| stall(&beat)).max();
-        let ended = self.beats.get(worker).map_or(0, stall).max(of_bringers.unwrap_or(0));
+        let pause = |timer: &ThreadTimer| timer.last_pause(now, self.max_gap_ms);
+        let request_threads = self.request_threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let request_pause = request_threads.iter().filter_map(Weak::upgrade).map(|timer| pause(&timer)).max();
+        let ended = self.arbiters.get(worker).map_or(0, pause).max(request_pause.unwrap_or(0));
         (ended > 0).then(|| self.origin + Duration::from_millis(ended))
     }
 }
 
 /// Beats for one thread as long as it lives; to be run on that thread.
-pub(crate) async fn keep_beating(watchdog: Arc<Watchdog>, worker: usize) {
+pub(crate) async fn monitor_arbiter(watchdog: Arc<Watchdog>, worker: usize) {
     loop {
-        watchdog.beat(worker, Instant::now());
+        watchdog.tick(worker, Instant::now());
         actix_rt::time::sleep(watchdog.period()).await;
     }
 }
 
 /// The same for a thread that brings heartbeats.
-pub(crate) async fn keep_bringing(watchdog: Arc<Watchdog>) {
-    let beat = watchdog.bringer();
+pub(crate) async fn monitor_request_thread(watchdog: Arc<Watchdog>) {
+    let timer = watchdog.register_request_thread();
     loop {
-        beat.note(watchdog.ms(Instant::now()), watchdog.tolerated_ms);
+        timer.tick(watchdog.ms(Instant::now()), watchdog.max_gap_ms);
         actix_rt::time::sleep(watchdog.period()).await;
     }
 }
@@ -129,12 +129,12 @@ mod tests {
         let watchdog = Watchdog::new(LEASE, 1, start);
         for second in 1..100 {
             let now = start + Duration::from_secs(second);
-            watchdog.beat(0, now);
-            assert_eq!(watchdog.last_stall(0, now), None);
+            watchdog.tick(0, now);
+            assert_eq!(watchdog.last_pause(0, now), None);
         }
         let just_tolerated = start + Duration::from_secs(99 + 3);
-        watchdog.beat(0, just_tolerated);
-        assert_eq!(watchdog.last_stall(0, just_tolerated), None);
+        watchdog.tick(0, just_tolerated);
+        assert_eq!(watchdog.last_pause(0, just_tolerated), None);
     }
 
     #[test]
@@ -142,11 +142,11 @@ mod tests {
         let start = Instant::now();
         let watchdog = Watchdog::new(LEASE, 2, start);
         let late = start + Duration::from_millis(3_002);
-        watchdog.beat(0, late);
-        let ended = watchdog.last_stall(0, late + Duration::from_secs(1)).unwrap();
+        watchdog.tick(0, late);
+        let ended = watchdog.last_pause(0, late + Duration::from_secs(1)).unwrap();
         assert!(late.saturating_duration_since(ended) < Duration::from_millis(2));
         assert_eq!(
-            watchdog.last_stall(1, start + Duration::from_secs(1)),
+            watchdog.last_pause(1, start + Duration::from_secs(1)),
             None,
             "another thread's beats are its own"
         );
@@ -156,13 +156,13 @@ mod tests {
     fn a_thread_that_brings_heartbeats_is_watched_for_all_until_it_ends() {
         let start = Instant::now();
         let watchdog = Watchdog::new(LEASE, 1, start);
-        let beat = watchdog.bringer();
-        beat.note(watchdog.ms(start), watchdog.tolerated_ms);
+        let timer = watchdog.register_request_thread();
+        timer.tick(watchdog.ms(start), watchdog.max_gap_ms);
         let later = start + Duration::from_secs(20);
-        watchdog.beats[0].last.store(watchdog.ms(later), Ordering::SeqCst);
-        assert!(watchdog.last_stall(0, later).is_some());
-        drop(beat);
-        assert_eq!(watchdog.last_stall(0, later), None);
+        watchdog.arbiters[0].last.store(watchdog.ms(later), Ordering::SeqCst);
+        assert!(watchdog.last_pause(0, later).is_some());
+        drop(timer);
+        assert_eq!(watchdog.last_pause(0, later), None);
     }
 
     #[test]
@@ -170,6 +170,6 @@ mod tests {
         let start = Instant::now();
         let watchdog = Watchdog::new(LEASE, 1, start);
         let now = start + Duration::from_secs(20);
-        assert!(watchdog.last_stall(0, now).is_some(), "the timer has not run yet");
+        assert!(watchdog.last_pause(0, now).is_some(), "the timer has not run yet");
     }
 }

@@ -6,33 +6,33 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use actix::Arbiter;
 use actix_rt::ArbiterHandle;
 
-use crate::watchdog::{Watchdog, keep_beating};
+use crate::watchdog::{Watchdog, monitor_arbiter};
 
 /// A pool of arbiters, which end with it.
-pub(crate) struct Workers {
+pub(crate) struct ArbiterPool {
     arbiters: Vec<Arbiter>,
     next: AtomicUsize,
 }
 
-impl Drop for Workers {
+impl Drop for ArbiterPool {
     fn drop(&mut self) {
         for arbiter in &self.arbiters {
             // One that has ended with the system needs no telling.
-            let _told = arbiter.stop();
+            let _was_running = arbiter.stop();
         }
     }
 }
 
-impl Workers {
+impl ArbiterPool {
     /// Starts `count` arbiters, which is at least one; the watchdog gets the beats of each. Needs a running system.
     pub(crate) fn start(count: usize, watchdog: &Arc<Watchdog>) -> Self {
         let arbiters: Vec<Arbiter> = (0..count.max(1)).map(|_| Arbiter::new()).collect();
         for (worker, arbiter) in arbiters.iter().enumerate() {
             // What a turn costs is mostly its two round trips.
-            arbiter.spawn_fn(rsc_store::keep_connections_here);
-            arbiter.spawn(keep_beating(Arc::clone(watchdog), worker));
+            arbiter.spawn_fn(rsc_store::use_thread_local_connections);
+            arbiter.spawn(monitor_arbiter(Arc::clone(watchdog), worker));
         }
-        Workers { arbiters, next: AtomicUsize::new(0) }
+        ArbiterPool { arbiters, next: AtomicUsize::new(0) }
     }
 
     /// The next one's index, round robin.

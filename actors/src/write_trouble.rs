@@ -9,78 +9,79 @@ use rsc_store::StoreError;
 
 /// What the last commits were refused with, and when.
 #[derive(Debug, Default)]
-pub(crate) struct WriteTrouble(Mutex<BTreeMap<Whose, Trouble>>);
+pub(crate) struct WriteErrorTracker(Mutex<BTreeMap<Scope, WriteError>>);
 
 /// Who was refused.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Whose {
+pub(crate) enum Scope {
     /// The servers were asked, and none takes writes.
-    Everybodys,
+    Global,
     /// No group's in particular: the index could not be read.
-    Nobodys,
+    Index,
     /// A turn of this group.
-    Groups(GroupKey),
+    Group(GroupKey),
 }
 
 #[derive(Debug)]
-struct Trouble {
+struct WriteError {
     at: Instant,
-    said: String,
+    message: String,
     /// It is about one key, of which nothing that is tried on others tells.
-    is_of_a_key: bool,
+    is_key_specific: bool,
 }
 
-impl WriteTrouble {
+impl WriteErrorTracker {
     /// Something was refused. Only what Redis itself said counts: that it is away shows elsewhere.
-    pub(crate) fn note(&self, whose: Whose, error: &StoreError) {
-        if matches!(error, StoreError::Refused(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_)) {
-            let is_of_a_key = matches!(error, StoreError::WrongType(_));
-            self.keep(whose, error.to_string(), is_of_a_key);
+    pub(crate) fn track(&self, scope: Scope, error: &StoreError) {
+        if matches!(error, StoreError::Rejected(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_))
+        {
+            let is_key_specific = matches!(error, StoreError::WrongType(_));
+            self.insert(scope, error.to_string(), is_key_specific);
         }
     }
 
     /// The servers were asked: with this they refuse everybody's writes; `None`: they do not.
-    pub(crate) fn of_everybody(&self, said: Option<&String>) {
-        match said {
-            Some(said) => self.keep(Whose::Everybodys, said.clone(), false),
-            None => drop(self.all().remove(&Whose::Everybodys)),
+    pub(crate) fn set_global(&self, message: Option<&String>) {
+        match message {
+            Some(message) => self.insert(Scope::Global, message.clone(), false),
+            None => drop(self.all().remove(&Scope::Global)),
         }
     }
 
-    fn keep(&self, whose: Whose, said: String, is_of_a_key: bool) {
-        self.all().insert(whose, Trouble { at: Instant::now(), said, is_of_a_key });
+    fn insert(&self, scope: Scope, message: String, is_key_specific: bool) {
+        self.all().insert(scope, WriteError { at: Instant::now(), message, is_key_specific });
     }
 
     /// A commit of this group was applied.
     pub(crate) fn clear(&self, group: &GroupKey) {
         // Nearly always there is nothing.
-        self.all().retain(|whose, _| matches!(whose, Whose::Groups(other) if other != group));
+        self.all().retain(|scope, _| matches!(scope, Scope::Group(other) if other != group));
     }
 
     /// At `looked` the user was found to have all rights, and every server to take writes: a refusal from before that is history.
-    pub(crate) fn may_write(&self, looked: Instant) {
-        self.all().retain(|_, trouble| trouble.at >= looked || trouble.is_of_a_key);
+    pub(crate) fn clear_before(&self, checked_at: Instant) {
+        self.all().retain(|_, error| error.at >= checked_at || error.is_key_specific);
     }
 
     /// The last refusal, if it is no older than `age`.
-    pub(crate) fn recent(&self, age: Duration) -> Option<String> {
+    pub(crate) fn recent(&self, max_age: Duration) -> Option<String> {
         let all = self.all();
-        let recent = all.values().filter(|trouble| trouble.at.elapsed() <= age);
-        recent.max_by_key(|trouble| trouble.at).map(|trouble| trouble.said.clone())
+        let recent = all.values().filter(|error| error.at.elapsed() <= max_age);
+        recent.max_by_key(|error| error.at).map(|error| error.message.clone())
     }
 
     /// Why nothing of this group can be written, as far as no more than `age` ago.
-    pub(crate) fn of(&self, group: &GroupKey, age: Duration) -> Option<String> {
-        self.said(&Whose::Everybodys, age).or_else(|| self.said(&Whose::Groups(group.clone()), age))
+    pub(crate) fn for_group(&self, group: &GroupKey, max_age: Duration) -> Option<String> {
+        self.get(&Scope::Global, max_age).or_else(|| self.get(&Scope::Group(group.clone()), max_age))
     }
 
     /// The last refusal of these, if it is no older than `age`.
-    pub(crate) fn said(&self, whose: &Whose, age: Duration) -> Option<String> {
+    pub(crate) fn get(&self, scope: &Scope, max_age: Duration) -> Option<String> {
         let all = self.all();
-        all.get(whose).filter(|trouble| trouble.at.elapsed() <= age).map(|trouble| trouble.said.clone())
+        all.get(scope).filter(|error| error.at.elapsed() <= max_age).map(|error| error.message.clone())
     }
 
-    fn all(&self) -> std::sync::MutexGuard<'_, BTreeMap<Whose, Trouble>> {
+    fn all(&self) -> std::sync::MutexGuard<'_, BTreeMap<Scope, WriteError>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -9,24 +9,24 @@ use anyhow::{Result, bail};
 use clap::ValueEnum;
 use rsc_actors::{Coordinator, CoordinatorSettings};
 use rsc_core::settings::PartialWrites;
-use rsc_core::{Command, Context, Loaded, Reply, Settings, Stamp, decide, lifecycle};
+use rsc_core::{Command, Context, Loaded, Reply, Settings, StoreVersion, decide, lifecycle};
 use rsc_protocol::admin::CreateStreamRequest;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, HeartbeatResponse, Timestamp};
 use rsc_store::MemoryStore;
 
-use crate::member::{Heard, Member};
+use crate::member::{Member, ResponseKind};
 
 /// Members of the group that is decided on.
 const MEMBERS: usize = 250;
 /// Heartbeats of one decision or turn.
 const BATCH: usize = 50;
 /// Members of the group that has an actor.
-const FEW: usize = 10;
+const ACTOR_MEMBERS: usize = 10;
 
 /// What is done again and again.
 #[derive(Clone, Copy, ValueEnum)]
-pub(crate) enum Work {
+pub(crate) enum Workload {
     /// The state machine decides on 50 heartbeats of a group of 250 that bring nothing new.
     Decision,
     /// The state machine decides on a heartbeat that changes something, in a group of 250 members and 2,500 shards.
@@ -37,12 +37,12 @@ pub(crate) enum Work {
     Turn,
 }
 
-pub(crate) fn run(work: Work, times: usize) -> Result<()> {
+pub(crate) fn run(work: Workload, times: usize) -> Result<()> {
     match work {
-        Work::Decision => decisions(times),
-        Work::Change => changes(times),
-        Work::Join => joins(times),
-        Work::Turn => actix_web::rt::System::new().block_on(turns(times)),
+        Workload::Decision => decisions(times),
+        Workload::Change => changes(times),
+        Workload::Join => joins(times),
+        Workload::Turn => actix_web::rt::System::new().block_on(transactions(times)),
     }
 }
 
@@ -51,15 +51,15 @@ fn key() -> Result<GroupKey> {
 }
 
 /// A group whose members have what is theirs, and the members.
-struct Table {
-    known: Loaded,
+struct Fixture {
+    loaded: Loaded,
     members: Vec<Member>,
     context: Context,
     /// Bytes of structure written.
     written: usize,
 }
 
-impl Table {
+impl Fixture {
     fn new(members: usize, shards: usize, settings: Settings) -> Result<Self> {
         let now = Timestamp::from_millis(1_800_000_000_000);
         let mut group =
@@ -70,37 +70,38 @@ impl Table {
             settings,
             may_expire: true,
             may_grant: true,
-            may_hand_out: true,
+            replicas_in_sync: true,
             metadata_token: "token".to_owned(),
             routing_ttl_age_ms: 0,
-            quiet_until: None,
+            idle_until: None,
         };
         let members = (0..members).map(|number| Member::new("s0", &format!("m{number}"))).collect();
-        let stamp = Stamp { revision: group.store_revision, ..Stamp::default() };
-        let mut table = Table { known: Loaded::whole(group, stamp), members, context, written: 0 };
-        while !table.round()? {}
-        Ok(table)
+        let stamp = StoreVersion { revision: group.store_revision, ..StoreVersion::default() };
+        let mut fixture =
+            Fixture { loaded: Loaded::from_snapshot(group, stamp), members, context, written: 0 };
+        while !fixture.round()? {}
+        Ok(fixture)
     }
 
     /// Everybody is heard, as many at a time as a turn takes; whether nobody heard anything new.
     fn round(&mut self) -> Result<bool> {
-        let mut is_calm = true;
+        let mut is_stable = true;
         for first in (0..self.members.len()).step_by(BATCH) {
-            is_calm &= self.decide(first..(first + BATCH).min(self.members.len()), false)?;
+            is_stable &= self.decide(first..(first + BATCH).min(self.members.len()), false)?;
         }
-        Ok(is_calm)
+        Ok(is_stable)
     }
 
-    fn decide(&mut self, some: std::ops::Range<usize>, changes: bool) -> Result<bool> {
-        let members = &mut self.members[some];
+    fn decide(&mut self, range: std::ops::Range<usize>, changes: bool) -> Result<bool> {
+        let members = &mut self.members[range];
         let commands: Vec<_> = members.iter_mut().map(|member| command(member, changes)).collect();
         // As an actor tells it.
-        self.context.quiet_until = self.known.group.quiet_until(&self.context.settings);
-        let decision = decide(&self.known, &commands, &self.context);
-        let mut is_calm = true;
+        self.context.idle_until = self.loaded.group.idle_until(&self.context.settings);
+        let decision = decide(&self.loaded, &commands, &self.context);
+        let mut is_stable = true;
         for (member, reply) in members.iter_mut().zip(&decision.replies) {
-            let Reply::Heartbeat(answer) = reply else { bail!("{reply:?}") };
-            is_calm &= member.hear(answer)? == Heard::Calm;
+            let Reply::Heartbeat(response) = reply else { bail!("{reply:?}") };
+            is_stable &= member.handle_response(response)? == ResponseKind::Unchanged;
         }
         let write = decision.write.as_ref();
         let length = |field: &(Cow<'_, str>, Cow<'_, str>)| field.0.len() + field.1.len();
@@ -108,9 +109,9 @@ impl Table {
             self.written += write.group_fields().iter().map(length).sum::<usize>();
             self.written += write.member_fields().map(|field| length(&field)).sum::<usize>();
         }
-        let stamp = Stamp { revision: decision.group.store_revision, ..Stamp::default() };
-        self.known.follow(decision.group, stamp, write);
-        Ok(is_calm)
+        let stamp = StoreVersion { revision: decision.group.store_revision, ..StoreVersion::default() };
+        self.loaded.apply_commit(decision.group, stamp, write);
+        Ok(is_stable)
     }
 }
 
@@ -120,20 +121,20 @@ fn command(member: &mut Member, changes: bool) -> Command {
 }
 
 fn decisions(times: usize) -> Result<()> {
-    let mut table = Table::new(MEMBERS, MEMBERS, Settings::default())?;
-    for turn in 0..times {
-        let first = turn * BATCH % MEMBERS;
-        table.decide(first..first + BATCH, false)?;
+    let mut fixture = Fixture::new(MEMBERS, MEMBERS, Settings::default())?;
+    for iteration in 0..times {
+        let first = iteration * BATCH % MEMBERS;
+        fixture.decide(first..first + BATCH, false)?;
     }
     Ok(())
 }
 
 fn changes(times: usize) -> Result<()> {
-    let mut table = Table::new(MEMBERS, 10 * MEMBERS, Settings::default())?;
-    for turn in 0..times {
+    let mut fixture = Fixture::new(MEMBERS, 10 * MEMBERS, Settings::default())?;
+    for iteration in 0..times {
         // Few enough for partial writes.
-        let one = turn % (MEMBERS / 8);
-        table.decide(one..one + 1, true)?;
+        let one = iteration % (MEMBERS / 8);
+        fixture.decide(one..one + 1, true)?;
     }
     Ok(())
 }
@@ -141,27 +142,27 @@ fn changes(times: usize) -> Result<()> {
 /// Prints what a join in a large group writes, with partial writes and without.
 fn joins(times: usize) -> Result<()> {
     for from in [128, 0] {
-        let settings = Settings { partial_writes: PartialWrites::from(from), ..Settings::default() };
-        let mut table = Table::new(1_000, 10_000, settings)?;
-        table.written = 0;
+        let settings = Settings { partial_writes: PartialWrites::new(from), ..Settings::default() };
+        let mut fixture = Fixture::new(1_000, 10_000, settings)?;
+        fixture.written = 0;
         let started = Instant::now();
         let mut rounds = 0;
         for number in 0..times {
-            table.members.push(Member::new("s0", &format!("newcomer{number}")));
-            while !table.round()? {
+            fixture.members.push(Member::new("s0", &format!("newcomer{number}")));
+            while !fixture.round()? {
                 rounds += 1;
             }
         }
         println!(
             "partial writes from {from}: {times} joins, {rounds} rounds, {} ms, {} bytes each",
             started.elapsed().as_millis(),
-            table.written / times.max(1)
+            fixture.written / times.max(1)
         );
     }
     Ok(())
 }
 
-async fn turns(times: usize) -> Result<()> {
+async fn transactions(times: usize) -> Result<()> {
     let store = Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(5)));
     // Time must not end anything, however slow this is.
     let mut settings = CoordinatorSettings { workers: 1, ..CoordinatorSettings::new("count") };
@@ -169,29 +170,34 @@ async fn turns(times: usize) -> Result<()> {
     settings.tick_interval = Duration::from_secs(3_600);
     let coordinator = Coordinator::start(settings, store);
     let creation = CreateStreamRequest {
-        initial_shard_count: Some(i64::try_from(FEW)?),
+        initial_shard_count: Some(i64::try_from(ACTOR_MEMBERS)?),
         requested_by: "count".to_owned(),
         reason: Some("count".to_owned()),
         consumer_groups: None,
     };
-    coordinator.create_stream("s0", creation).await.map_err(|refusal| anyhow::anyhow!("{refusal:?}"))?;
-    let mut members: Vec<_> = (0..FEW).map(|number| Member::new("s0", &format!("m{number}"))).collect();
-    let mut calm = 0;
-    while calm < FEW {
+    coordinator.create_stream("s0", creation).await.map_err(|error| anyhow::anyhow!("{error:?}"))?;
+    let mut members: Vec<_> =
+        (0..ACTOR_MEMBERS).map(|number| Member::new("s0", &format!("m{number}"))).collect();
+    let mut stable = 0;
+    while stable < ACTOR_MEMBERS {
         for member in &mut members {
-            calm = if beat(&coordinator, member).await? == Heard::Calm { calm + 1 } else { 0 };
+            stable = if send_heartbeat(&coordinator, member).await? == ResponseKind::Unchanged {
+                stable + 1
+            } else {
+                0
+            };
         }
     }
-    for turn in 0..times {
-        beat(&coordinator, &mut members[turn % FEW]).await?;
+    for iteration in 0..times {
+        send_heartbeat(&coordinator, &mut members[iteration % ACTOR_MEMBERS]).await?;
     }
     Ok(())
 }
 
-async fn beat(coordinator: &Coordinator, member: &mut Member) -> Result<Heard> {
+async fn send_heartbeat(coordinator: &Coordinator, member: &mut Member) -> Result<ResponseKind> {
     let request = member.request(false).clone();
     let id = request.member_id.clone();
-    let answered = coordinator.heartbeat(&key()?, &id, request).await;
-    let answer: HeartbeatResponse = answered.map_err(|refusal| anyhow::anyhow!("{refusal:?}"))?;
-    member.hear(&answer)
+    let result = coordinator.heartbeat(&key()?, &id, request).await;
+    let response: HeartbeatResponse = result.map_err(|error| anyhow::anyhow!("{error:?}"))?;
+    member.handle_response(&response)
 }

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 
 /// Longer than any answer takes that is not lost.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Connection {
     sender: SendRequest<Full<Bytes>>,
@@ -38,13 +38,13 @@ impl Connection {
             request = request.header(AUTHORIZATION, authorization);
         }
         let request = request.body(Full::new(Bytes::from(json)))?;
-        let answered = async {
+        let result = async {
             self.sender.ready().await?;
-            let answer = self.sender.send_request(request).await?;
-            let status = answer.status();
-            anyhow::Ok((status, answer.into_body().collect().await?.to_bytes()))
+            let response = self.sender.send_request(request).await?;
+            let status = response.status();
+            anyhow::Ok((status, response.into_body().collect().await?.to_bytes()))
         };
-        let (status, body) = tokio::time::timeout(PATIENCE, answered).await.context("no answer")??;
+        let (status, body) = tokio::time::timeout(TIMEOUT, result).await.context("no answer")??;
         if !status.is_success() {
             bail!("{path}: {status} {}", String::from_utf8_lossy(&body));
         }

@@ -6,41 +6,45 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::Program;
-use crate::place::{Place, Server};
+use crate::place::{Deployment, Server};
 use crate::process::{cpu, memory};
 use crate::shapes::prepare;
 
 /// How long the coordinator is left alone.
-const WATCHED: Duration = Duration::from_secs(20);
+const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(program: &Program, groups: usize) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut place = Place::start(Server::Coordinators(&program.rsc, 1))?;
-    sleep(WATCHED / 10);
-    let alone = pid(&place).map(memory).transpose()?.unwrap_or_default();
-    runtime.block_on(prepare(place.ports[0], groups, 4))?;
-    place.stop()?;
-    let began = Instant::now();
-    place.serve(&program.rsc)?;
-    let ready = began.elapsed();
-    let Some(pid) = pid(&place) else { return Ok(()) };
+    let mut deployment = Deployment::start(Server::Coordinators(&program.rsc, 1))?;
+    sleep(MEASUREMENT_PERIOD / 10);
+    let base_memory = pid(&deployment).map(memory).transpose()?.unwrap_or_default();
+    runtime.block_on(prepare(deployment.ports[0], groups, 4))?;
+    deployment.stop_coordinator()?;
+    let started = Instant::now();
+    deployment.start_coordinator(&program.rsc)?;
+    let ready = started.elapsed();
+    let Some(pid) = pid(&deployment) else { return Ok(()) };
     // The first look at the index.
-    sleep(WATCHED / 2);
-    let (before, commands) = (cpu(pid)?, place.stat("total_commands_processed")?);
-    sleep(WATCHED);
-    let (after, later) = (cpu(pid)?, place.stat("total_commands_processed")?);
-    let busy = (after - before).as_secs_f64() / WATCHED.as_secs_f64() * 100.0;
-    let each = memory(pid)?.saturating_sub(alone) as f64 / groups as f64 / 1_024.0;
+    sleep(MEASUREMENT_PERIOD / 2);
+    let (before, commands) = (cpu(pid)?, deployment.stat("total_commands_processed")?);
+    sleep(MEASUREMENT_PERIOD);
+    let (after, later) = (cpu(pid)?, deployment.stat("total_commands_processed")?);
+    let busy = (after - before).as_secs_f64() / MEASUREMENT_PERIOD.as_secs_f64() * 100.0;
+    let each = memory(pid)?.saturating_sub(base_memory) as f64 / groups as f64 / 1_024.0;
     println!("| {groups} groups that nobody works on | |\n| --- | ---: |");
     println!("| from the start until it listens | {:.2} s |", ready.as_secs_f64());
     println!("| of a core | {busy:.1} % |");
     // The one that asked is among them.
-    println!("| commands to Redis in {} s | {} |", WATCHED.as_secs(), (later - commands).saturating_sub(1));
+    println!(
+        "| commands to Redis in {} s | {} |",
+        MEASUREMENT_PERIOD.as_secs(),
+        (later - commands).saturating_sub(1)
+    );
     println!("| memory of each | {each:.1} KB |");
     Ok(())
 }
 
 /// The coordinator's; Redis is the first.
-fn pid(place: &Place) -> Option<u32> {
-    place.pids().get(1).copied()
+fn pid(deployment: &Deployment) -> Option<u32> {
+    deployment.pids().get(1).copied()
 }

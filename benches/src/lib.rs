@@ -7,11 +7,14 @@ use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 #[must_use]
 pub fn echo(request: &HeartbeatRequest) -> HeartbeatResponse {
     let owned = request.owned_shards.iter().map(|shard| shard.shard_index);
-    answer(request, owned.chain(request.owned_shards.is_empty().then_some(0)))
+    assignment_response(request, owned.chain(request.owned_shards.is_empty().then_some(0)))
 }
 
 /// An answer of the usual size that assigns `owned`.
-pub fn answer(request: &HeartbeatRequest, owned: impl Iterator<Item = u32>) -> HeartbeatResponse {
+pub fn assignment_response(
+    request: &HeartbeatRequest,
+    owned: impl Iterator<Item = u32>,
+) -> HeartbeatResponse {
     let assigned = owned.map(|shard_index| AssignedShard { shard_index, fencing_token: Some(1_234) });
     HeartbeatResponse {
         response_to: request.request_id.clone(),

@@ -8,10 +8,10 @@ use rsc_protocol::HeartbeatResponse;
 use tokio::task::JoinSet;
 
 use crate::http::Connection;
-use crate::member::{Heard, Member};
+use crate::member::{Member, ResponseKind};
 
 /// One connection to a coordinator, and the members whose heartbeats go over it.
-pub(crate) struct Line {
+pub(crate) struct LoadConnection {
     connection: Connection,
     members: Vec<Member>,
     next: usize,
@@ -29,7 +29,7 @@ pub(crate) enum Pace {
 /// What came of a load.
 pub(crate) struct Outcome {
     pub(crate) heartbeats: u64,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     /// Microseconds from when a heartbeat was due to its answer.
     pub(crate) latency: Histogram<u64>,
 }
@@ -38,12 +38,12 @@ impl Outcome {
     /// Takes in another part of the same load.
     pub(crate) fn add(&mut self, more: &Outcome) -> Result<()> {
         self.heartbeats += more.heartbeats;
-        self.took += more.took;
+        self.elapsed += more.elapsed;
         Ok(self.latency.add(&more.latency)?)
     }
 }
 
-impl Line {
+impl LoadConnection {
     /// Its members leave, with everything given back.
     pub(crate) async fn leave(mut self) -> Result<()> {
         self.members.iter_mut().for_each(Member::leave);
@@ -51,30 +51,30 @@ impl Line {
     }
 
     /// Whether this member's heartbeats go over it.
-    pub(crate) fn carries(&self, path: &str) -> bool {
+    pub(crate) fn has_member(&self, path: &str) -> bool {
         self.members.iter().any(|member| member.path == path)
     }
 
     pub(crate) async fn open(port: u16, authorization: Option<&str>, members: Vec<Member>) -> Result<Self> {
-        Ok(Line { connection: Connection::open(port, authorization).await?, members, next: 0 })
+        Ok(LoadConnection { connection: Connection::open(port, authorization).await?, members, next: 0 })
     }
 
     /// The next member's heartbeat, answered.
-    async fn beat(&mut self, changes: bool) -> Result<Heard> {
+    async fn send_heartbeat(&mut self, changes: bool) -> Result<ResponseKind> {
         self.next = (self.next + 1) % self.members.len();
         let member = &mut self.members[self.next];
         let json = member.next(changes)?;
-        let answer: HeartbeatResponse = self.connection.post(&member.path, json).await?;
-        member.hear(&answer)
+        let response: HeartbeatResponse = self.connection.post(&member.path, json).await?;
+        member.handle_response(&response)
     }
 
     /// One heartbeat of each member; whether none brought anything new.
     async fn round(mut self) -> Result<(Self, bool)> {
-        let mut is_calm = true;
+        let mut is_stable = true;
         for _ in 0..self.members.len() {
-            is_calm &= self.beat(false).await? == Heard::Calm;
+            is_stable &= self.send_heartbeat(false).await? == ResponseKind::Unchanged;
         }
-        Ok((self, is_calm))
+        Ok((self, is_stable))
     }
 
     async fn send(mut self, plan: Plan) -> Result<(Self, Histogram<u64>)> {
@@ -82,22 +82,22 @@ impl Line {
         let end = plan.start + plan.duration;
         let (mut due, mut change_due) = (plan.start + plan.offset, plan.phase);
         while due < end {
-            let mut began = Instant::now();
-            if plan.pause.is_zero() {
-                due = began;
-            } else if began < due {
+            let mut started = Instant::now();
+            if plan.interval.is_zero() {
+                due = started;
+            } else if started < due {
                 // That our timer wakes us a little late is not the coordinator's doing; that it kept the line busy is.
                 tokio::time::sleep_until(due.into()).await;
-                began = Instant::now();
+                started = Instant::now();
             } else {
-                began = due;
+                started = due;
             }
             change_due += plan.changing;
             let changes = change_due >= 1.0;
             change_due -= f64::from(u8::from(changes));
-            self.beat(changes).await?;
-            latency.saturating_record(u64::try_from(began.elapsed().as_micros())?);
-            due = if plan.pause.is_zero() { Instant::now() } else { due + plan.pause };
+            self.send_heartbeat(changes).await?;
+            latency.saturating_record(u64::try_from(started.elapsed().as_micros())?);
+            due = if plan.interval.is_zero() { Instant::now() } else { due + plan.interval };
         }
         Ok((self, latency))
     }
@@ -109,7 +109,7 @@ struct Plan {
     start: Instant,
     duration: Duration,
     /// Between the heartbeats of one line; zero: none.
-    pause: Duration,
+    interval: Duration,
     offset: Duration,
     /// The part of the heartbeats that change something.
     changing: f64,
@@ -123,17 +123,17 @@ fn histogram() -> Result<Histogram<u64>> {
 }
 
 /// Lets everybody join and heartbeat until nobody hears anything new; how often that was.
-pub(crate) async fn settle(mut lines: Vec<Line>) -> Result<(Vec<Line>, u32)> {
+pub(crate) async fn settle(mut connections: Vec<LoadConnection>) -> Result<(Vec<LoadConnection>, u32)> {
     for round in 1..=60 {
-        let mut rounds: JoinSet<_> = lines.drain(..).map(Line::round).collect();
-        let mut is_calm = true;
+        let mut rounds: JoinSet<_> = connections.drain(..).map(LoadConnection::round).collect();
+        let mut is_stable = true;
         while let Some(ended) = rounds.join_next().await {
-            let (line, calm) = ended??;
-            is_calm &= calm;
-            lines.push(line);
+            let (connection, stable) = ended??;
+            is_stable &= stable;
+            connections.push(connection);
         }
-        if is_calm {
-            return Ok((lines, round));
+        if is_stable {
+            return Ok((connections, round));
         }
     }
     bail!("the groups have not settled after 60 heartbeats of each member")
@@ -141,34 +141,34 @@ pub(crate) async fn settle(mut lines: Vec<Line>) -> Result<(Vec<Line>, u32)> {
 
 /// Sends heartbeats for `duration`.
 pub(crate) async fn send(
-    lines: Vec<Line>,
+    connections: Vec<LoadConnection>,
     duration: Duration,
     pace: Pace,
     changing: f64,
-) -> Result<(Vec<Line>, Outcome)> {
+) -> Result<(Vec<LoadConnection>, Outcome)> {
     let start = Instant::now();
-    let pause = match pace {
+    let interval = match pace {
         Pace::Saturated => Duration::ZERO,
-        Pace::PerSecond(rate) => Duration::from_secs_f64(lines.len() as f64 / rate),
+        Pace::PerSecond(rate) => Duration::from_secs_f64(connections.len() as f64 / rate),
     };
-    let count = u32::try_from(lines.len())?;
+    let count = u32::try_from(connections.len())?;
     let mut sending = JoinSet::new();
-    for (line, number) in lines.into_iter().zip(0..) {
-        let offset = pause * number / count;
-        sending.spawn(line.send(Plan {
+    for (connection, number) in connections.into_iter().zip(0..) {
+        let offset = interval * number / count;
+        sending.spawn(connection.send(Plan {
             start,
             duration,
-            pause,
+            interval,
             offset,
             changing,
             phase: f64::from(number) / f64::from(count),
         }));
     }
-    let (mut lines, mut latency) = (Vec::new(), histogram()?);
+    let (mut connections, mut latency) = (Vec::new(), histogram()?);
     while let Some(ended) = sending.join_next().await {
-        let (line, of_line) = ended??;
-        latency.add(of_line)?;
-        lines.push(line);
+        let (connection, connection_latency) = ended??;
+        latency.add(connection_latency)?;
+        connections.push(connection);
     }
-    Ok((lines, Outcome { heartbeats: latency.len(), took: start.elapsed(), latency }))
+    Ok((connections, Outcome { heartbeats: latency.len(), elapsed: start.elapsed(), latency }))
 }

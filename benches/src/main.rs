@@ -24,11 +24,11 @@ use clap::{Parser, Subcommand};
 #[command(about, version)]
 struct Arguments {
     #[command(subcommand)]
-    what: What,
+    what: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     /// Measures every shape and writes the table of ratios.
     Run(Run),
     /// What a member costs that joins a large group.
@@ -44,17 +44,17 @@ enum What {
     /// Does one thing again and again, to be counted.
     Count {
         /// What.
-        work: count::Work,
+        work: count::Workload,
         /// How often.
         #[arg(long, default_value_t = 100)]
         times: usize,
     },
     /// Serves heartbeats that are parsed and answered, nothing else. Started by `run`.
-    Wire(Served),
+    Wire(ServerArgs),
     /// Serves heartbeats with one lock-load-write-release cycle each. Started by `run`.
     Naive {
         #[command(flatten)]
-        served: Served,
+        served: ServerArgs,
         /// The Redis it records in.
         #[arg(long)]
         redis_port: u16,
@@ -99,7 +99,7 @@ pub(crate) struct Run {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Served {
+pub(crate) struct ServerArgs {
     /// The port of 127.0.0.1 to listen on.
     #[arg(long)]
     pub(crate) port: u16,
@@ -110,11 +110,11 @@ pub(crate) struct Served {
 
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().what {
-        What::Run(run) => shapes::run(&run),
-        What::Growth(program) => growth::run(&program),
-        What::Idle { program, groups } => idle::run(&program, groups),
-        What::Count { work, times } => count::run(work, times),
-        What::Wire(served) => wire::serve(&served),
-        What::Naive { served, redis_port, members } => naive::serve(&served, redis_port, members),
+        Command::Run(run) => shapes::run(&run),
+        Command::Growth(program) => growth::run(&program),
+        Command::Idle { program, groups } => idle::run(&program, groups),
+        Command::Count { work, times } => count::run(work, times),
+        Command::Wire(args) => wire::serve(&args),
+        Command::Naive { served: args, redis_port, members } => naive::serve(&args, redis_port, members),
     }
 }

@@ -73,44 +73,47 @@ impl Member {
     }
 
     /// Takes an answer in; whether it brought nothing new. `RETRY` is neither.
-    pub(crate) fn hear(&mut self, answer: &HeartbeatResponse) -> Result<Heard> {
-        match answer.status {
+    pub(crate) fn handle_response(&mut self, response: &HeartbeatResponse) -> Result<ResponseKind> {
+        match response.status {
             Status::Ok => {}
-            Status::Retry => return Ok(Heard::Retry),
+            Status::Retry => return Ok(ResponseKind::Retry),
             // Its turn came after its lease was over: it begins anew, as a real one does.
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
                 self.state.member_epoch = 0;
                 self.state.owned_shards.clear();
                 self.state.revoking_shards.clear();
-                return Ok(Heard::News);
+                return Ok(ResponseKind::Changed);
             }
-            other => bail!("{}: {} {}", self.path, other.as_str(), answer.reason),
+            other => bail!("{}: {} {}", self.path, other.as_str(), response.reason),
         }
         let draining = &self.state.revoking_shards;
-        let assigned =
-            answer.assignment.assigned_shards.iter().map(|shard| ShardRef { shard_index: shard.shard_index });
+        let assigned = response
+            .assignment
+            .assigned_shards
+            .iter()
+            .map(|shard| ShardRef { shard_index: shard.shard_index });
         let mut owned: Vec<ShardRef> =
             assigned.filter(|it| !draining.iter().any(|row| row.shard == *it)).collect();
         owned.sort_unstable();
         self.state.owned_shards.sort_unstable();
-        let is_calm = owned == self.state.owned_shards
-            && answer.assignment.pending_shards.is_empty()
-            && answer.member_epoch == self.state.member_epoch;
+        let is_stable = owned == self.state.owned_shards
+            && response.assignment.pending_shards.is_empty()
+            && response.member_epoch == self.state.member_epoch;
         self.state.owned_shards = owned;
-        self.state.member_epoch = answer.member_epoch;
-        self.state.metadata_version = answer.metadata_version;
-        self.state.metadata_token = Some(answer.metadata_token.clone());
-        Ok(if is_calm { Heard::Calm } else { Heard::News })
+        self.state.member_epoch = response.member_epoch;
+        self.state.metadata_version = response.metadata_version;
+        self.state.metadata_token = Some(response.metadata_token.clone());
+        Ok(if is_stable { ResponseKind::Unchanged } else { ResponseKind::Changed })
     }
 }
 
 /// What an answer was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Heard {
+pub(crate) enum ResponseKind {
     /// As before.
-    Calm,
+    Unchanged,
     /// Another assignment, or one that is not complete.
-    News,
+    Changed,
     /// To be asked again.
     Retry,
 }

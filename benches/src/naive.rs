@@ -12,7 +12,7 @@ use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use crate::{Served, wire};
+use crate::{ServerArgs, wire};
 
 const LOCK: &str = "naive:lock";
 const LOCK_TTL_MS: u64 = 5_000;
@@ -20,11 +20,11 @@ const LOCK_TTL_MS: u64 = 5_000;
 #[derive(Default, Serialize, Deserialize)]
 struct Group {
     version: u64,
-    members: BTreeMap<String, Record>,
+    members: BTreeMap<String, MemberLease>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct MemberLease {
     last_heartbeat_ms: u64,
     lease_until_ms: u64,
     epoch: u64,
@@ -39,7 +39,7 @@ struct Coordinator {
 }
 
 impl Coordinator {
-    async fn beat(&self, group: &str, request: &HeartbeatRequest) -> Result<HeartbeatResponse> {
+    async fn send_heartbeat(&self, group: &str, request: &HeartbeatRequest) -> Result<HeartbeatResponse> {
         let mut redis = self.redis.lock().await;
         let lock = SetOptions::default()
             .conditional_set(ExistenceCheck::NX)
@@ -49,30 +49,30 @@ impl Coordinator {
         let stored: Option<Vec<u8>> = redis.get(&key).await?;
         let mut group = match stored {
             Some(stored) => serde_json::from_slice(&stored)?,
-            None => self.first(),
+            None => self.initial_group(),
         };
         let now = u64::try_from(std::time::UNIX_EPOCH.elapsed()?.as_millis())?;
         let next = u32::try_from(group.members.len())?;
-        let member = group.members.entry(request.member_id.clone()).or_insert_with(|| Record::new(next));
+        let member = group.members.entry(request.member_id.clone()).or_insert_with(|| MemberLease::new(next));
         member.last_heartbeat_ms = now;
         member.lease_until_ms = now + 15_000;
         member.capacity = request.runtime_consumer_capacity.available_concurrency;
-        let answer = rsc_bench::answer(request, member.assigned.iter().copied());
+        let response = rsc_bench::assignment_response(request, member.assigned.iter().copied());
         group.version += 1;
         let _: () = redis.set(&key, serde_json::to_vec(&group)?).await?;
         let _: () = redis.del(LOCK).await?;
-        Ok(answer)
+        Ok(response)
     }
 
-    fn first(&self) -> Group {
-        let members = (0..self.members).map(|number| (format!("m{number}"), Record::new(number)));
+    fn initial_group(&self) -> Group {
+        let members = (0..self.members).map(|number| (format!("m{number}"), MemberLease::new(number)));
         Group { version: 0, members: members.collect() }
     }
 }
 
-impl Record {
+impl MemberLease {
     fn new(shard: u32) -> Self {
-        Record { last_heartbeat_ms: 0, lease_until_ms: 0, epoch: 7, capacity: 4, assigned: vec![shard] }
+        MemberLease { last_heartbeat_ms: 0, lease_until_ms: 0, epoch: 7, capacity: 4, assigned: vec![shard] }
     }
 }
 
@@ -81,17 +81,17 @@ async fn heartbeat(
     request: Json<HeartbeatRequest>,
     coordinator: Data<Coordinator>,
 ) -> actix_web::Result<Json<HeartbeatResponse>> {
-    coordinator.beat(&path.0, &request).await.map(Json).map_err(error::ErrorInternalServerError)
+    coordinator.send_heartbeat(&path.0, &request).await.map(Json).map_err(error::ErrorInternalServerError)
 }
 
-pub(crate) fn serve(served: &Served, redis_port: u16, members: u32) -> Result<()> {
+pub(crate) fn serve(args: &ServerArgs, redis_port: u16, members: u32) -> Result<()> {
     actix_web::rt::System::new().block_on(async {
         let client = redis::Client::open(("127.0.0.1", redis_port))?;
         let redis = Mutex::new(client.get_multiplexed_async_connection().await?);
         let coordinator = Data::new(Coordinator { redis, members });
         let app =
             move || App::new().app_data(coordinator.clone()).route(wire::ROUTE, web::post().to(heartbeat));
-        HttpServer::new(app).bind(("127.0.0.1", served.port))?.run().await?;
+        HttpServer::new(app).bind(("127.0.0.1", args.port))?.run().await?;
         Ok(())
     })
 }

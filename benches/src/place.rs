@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Processes that end with this.
-pub(crate) struct Place {
+pub(crate) struct Deployment {
     directory: TempDir,
     children: Vec<Child>,
     pub(crate) redis_port: u16,
@@ -26,72 +26,75 @@ pub(crate) struct Place {
 pub(crate) enum Server<'a> {
     /// So many coordinators on one Redis.
     Coordinators(&'a Path, usize),
-    Wire,
-    Floor,
+    HttpOnly,
+    PersistOnly,
     /// Its groups have so many members.
     Naive(u32),
 }
 
-impl Place {
+impl Deployment {
     pub(crate) fn start(server: Server<'_>) -> Result<Self> {
-        let mut place = Place {
+        let mut deployment = Deployment {
             directory: TempDir::new()?,
             children: Vec::new(),
             redis_port: free_port()?,
             ports: Vec::new(),
         };
-        let redis_port = place.redis_port.to_string();
-        if server != Server::Wire {
-            let directory = place.directory.path().to_owned();
+        let redis_port = deployment.redis_port.to_string();
+        if server != Server::HttpOnly {
+            let directory = deployment.directory.path().to_owned();
             let mut redis = Command::new("redis-server");
             redis.args(["--port", &redis_port, "--bind", "127.0.0.1", "--save", "", "--dir"]).arg(directory);
-            place.run(redis, place.redis_port)?;
+            deployment.spawn(redis, deployment.redis_port)?;
         }
-        let ourselves = std::env::current_exe()?;
+        let current_exe = std::env::current_exe()?;
         match server {
             Server::Coordinators(rsc, count) => {
                 for _ in 0..count {
-                    place.serve(rsc)?;
+                    deployment.start_coordinator(rsc)?;
                 }
             }
-            Server::Wire => place.serve_other(&ourselves, &["wire"])?,
-            Server::Floor => {
-                place.serve_other(&ourselves.with_file_name("rsc-floor"), &["--redis-port", &redis_port])?;
+            Server::HttpOnly => deployment.start_baseline(&current_exe, &["wire"])?,
+            Server::PersistOnly => {
+                deployment.start_baseline(
+                    &current_exe.with_file_name("rsc-floor"),
+                    &["--redis-port", &redis_port],
+                )?;
             }
             Server::Naive(members) => {
                 let members = members.to_string();
-                place.serve_other(
-                    &ourselves,
+                deployment.start_baseline(
+                    &current_exe,
                     &["naive", "--redis-port", &redis_port, "--members", &members],
                 )?;
             }
         }
-        Ok(place)
+        Ok(deployment)
     }
 
     /// A server that the coordinator is compared with.
-    fn serve_other(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
+    fn start_baseline(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
         let port = free_port()?;
         let mut command = Command::new(program);
         command.args(arguments).args(["--port", &port.to_string()]);
-        self.run(command, port)?;
+        self.spawn(command, port)?;
         self.ports.push(port);
         Ok(())
     }
 
     /// One more coordinator.
-    pub(crate) fn serve(&mut self, rsc: &Path) -> Result<()> {
+    pub(crate) fn start_coordinator(&mut self, rsc: &Path) -> Result<()> {
         let port = free_port()?;
         let mut command = Command::new(rsc);
         command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--config"]);
         command.arg(self.configuration()?);
-        self.run(command, port)?;
+        self.spawn(command, port)?;
         self.ports.push(port);
         Ok(())
     }
 
     /// Ends the coordinator that was started last.
-    pub(crate) fn stop(&mut self) -> Result<()> {
+    pub(crate) fn stop_coordinator(&mut self) -> Result<()> {
         self.ports.pop();
         let mut child = self.children.pop().context("nobody is left to be ended")?;
         child.kill()?;
@@ -119,14 +122,14 @@ mutations-per-minute = 0
         Ok(path)
     }
 
-    fn run(&mut self, mut command: Command, port: u16) -> Result<()> {
+    fn spawn(&mut self, mut command: Command, port: u16) -> Result<()> {
         let name = command.get_program().to_owned();
         let log = fs::File::create(self.directory.path().join(format!("{port}.log")))?;
         let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
         self.children.push(child.with_context(|| format!("{} does not start", name.display()))?);
-        let began = Instant::now();
+        let started = Instant::now();
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            if began.elapsed() > PATIENCE {
+            if started.elapsed() > TIMEOUT {
                 let log = fs::read_to_string(self.directory.path().join(format!("{port}.log")))?;
                 bail!("{} does not listen on {port}: {log}", name.display());
             }
@@ -163,11 +166,11 @@ mutations-per-minute = 0
     }
 }
 
-impl Drop for Place {
+impl Drop for Deployment {
     fn drop(&mut self) {
         for child in self.children.iter_mut().rev() {
             // Whoever has ended already is not there to be killed.
-            let _gone = child.kill();
+            let _killed = child.kill();
             let _code = child.wait();
         }
     }

@@ -26,6 +26,6 @@ pub(crate) fn memory(pid: u32) -> Result<u64> {
 }
 
 /// Processor time of several.
-pub(crate) fn cpu_of_all(pids: &[u32]) -> Result<Duration> {
+pub(crate) fn total_cpu(pids: &[u32]) -> Result<Duration> {
     pids.iter().map(|pid| cpu(*pid)).sum()
 }

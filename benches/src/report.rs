@@ -13,7 +13,7 @@ use crate::shapes::Shape;
 /// One load as fast as it goes. Microseconds of processor time for each heartbeat.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Figures {
+pub(crate) struct Measurement {
     pub(crate) per_second: f64,
     pub(crate) load_us: f64,
     pub(crate) server_us: f64,
@@ -24,13 +24,13 @@ pub(crate) struct Figures {
     pub(crate) p99_us: u64,
 }
 
-impl Figures {
+impl Measurement {
     /// Processor times are of the load generator, the servers, Redis.
     pub(crate) fn new(outcome: &Outcome, cpu: [Duration; 3], scripts: u64) -> Self {
         let count = outcome.heartbeats.max(1) as f64;
         let each = |at: usize| cpu[at].as_secs_f64() * 1e6 / count;
-        Figures {
-            per_second: count / outcome.took.as_secs_f64(),
+        Measurement {
+            per_second: count / outcome.elapsed.as_secs_f64(),
             load_us: each(0),
             server_us: each(1),
             redis_us: each(2),
@@ -59,7 +59,7 @@ pub(crate) struct Latencies {
 impl Latencies {
     pub(crate) fn of(outcome: &Outcome) -> Self {
         Latencies {
-            per_second: outcome.heartbeats as f64 / outcome.took.as_secs_f64(),
+            per_second: outcome.heartbeats as f64 / outcome.elapsed.as_secs_f64(),
             p50_us: outcome.latency.value_at_quantile(0.5),
             p99_us: outcome.latency.value_at_quantile(0.99),
             longest_us: outcome.latency.max(),
@@ -72,22 +72,22 @@ impl Latencies {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {
     pub(crate) shape: String,
-    pub(crate) steady: Figures,
+    pub(crate) steady: Measurement,
     /// With 1 % and with 5 % of heartbeats that change something.
-    pub(crate) changing: Vec<Figures>,
-    pub(crate) wire: Option<Figures>,
-    pub(crate) floor: Option<Figures>,
+    pub(crate) changing: Vec<Measurement>,
+    pub(crate) wire: Option<Measurement>,
+    pub(crate) floor: Option<Measurement>,
     /// Of another build, steady and with 5 % of changes.
-    pub(crate) baseline: Vec<Figures>,
-    pub(crate) naive: Option<Figures>,
-    pub(crate) two_coordinators: Option<Figures>,
+    pub(crate) baseline: Vec<Measurement>,
+    pub(crate) naive: Option<Measurement>,
+    pub(crate) two_coordinators: Option<Measurement>,
     /// At half of the steady rate.
     pub(crate) latencies: Option<Latencies>,
     pub(crate) wire_latencies: Option<Latencies>,
 }
 
 impl Row {
-    pub(crate) fn new(shape: Shape, steady: Figures) -> Self {
+    pub(crate) fn new(shape: Shape, steady: Measurement) -> Self {
         Row {
             shape: shape.to_string(),
             steady,
@@ -103,20 +103,22 @@ impl Row {
     }
 
     /// What the wire costs, of what this costs.
-    fn part(&self, figures: Option<&Figures>) -> String {
-        match (&self.wire, figures) {
-            (Some(wire), Some(figures)) => format!("{:.1} %", wire.total_us() / figures.total_us() * 100.0),
+    fn efficiency(&self, measurement: Option<&Measurement>) -> String {
+        match (&self.wire, measurement) {
+            (Some(wire), Some(measurement)) => {
+                format!("{:.1} %", wire.total_us() / measurement.total_us() * 100.0)
+            }
             _ => "-".to_owned(),
         }
     }
 
     /// For the screen, while the others are still measured.
     pub(crate) fn to_line(&self) -> String {
-        let Figures { per_second, load_us, server_us, redis_us, scripts, .. } = self.steady;
+        let Measurement { per_second, load_us, server_us, redis_us, scripts, .. } = self.steady;
         format!(
             "{}: {per_second:.0}/s, {load_us:.1} + {server_us:.1} + {redis_us:.1} µs, {scripts:.3} scripts, {} of the wire",
             self.shape,
-            self.part(Some(&self.steady))
+            self.efficiency(Some(&self.steady))
         )
     }
 }
@@ -158,7 +160,7 @@ impl Report {
                 row.floor.as_ref(),
                 row.naive.as_ref(),
             ];
-            let cells = cells.map(|figures| row.part(figures)).join(" | ");
+            let cells = cells.map(|measurement| row.efficiency(measurement)).join(" | ");
             text += &format!("| {} | {cells} |\n", row.shape);
         }
         text += "\nMicroseconds of processor time for each heartbeat, and heartbeats a second with load, servers and Redis on the same machine.\n\n\
@@ -176,8 +178,8 @@ impl Report {
                 ("floor", row.floor.as_ref()),
                 ("naive", row.naive.as_ref()),
             ];
-            for (name, figures) in measured {
-                let Some(it) = figures else { continue };
+            for (name, measurement) in measured {
+                let Some(it) = measurement else { continue };
                 text += &format!(
                     "| {} | {name} | {:.0} | {:.1} | {:.1} | {:.1} | {:.3} | {} | {} |\n",
                     row.shape,
@@ -195,9 +197,10 @@ impl Report {
                  | groups x members | a second | median | 99 % | longest | the wire: median | 99 % | longest |\n\
                  | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n";
         for row in &self.rows {
-            let (Some(ours), Some(wire)) = (&row.latencies, &row.wire_latencies) else { continue };
-            let cells = [ours, wire].map(|it| [it.p50_us, it.p99_us, it.longest_us].map(ms).join(" | "));
-            text += &format!("| {} | {:.0} | {} |\n", row.shape, ours.per_second, cells.join(" | "));
+            let (Some(coordinator), Some(wire)) = (&row.latencies, &row.wire_latencies) else { continue };
+            let cells =
+                [coordinator, wire].map(|it| [it.p50_us, it.p99_us, it.longest_us].map(ms).join(" | "));
+            text += &format!("| {} | {:.0} | {} |\n", row.shape, coordinator.per_second, cells.join(" | "));
         }
         text
     }

@@ -5,8 +5,8 @@
 use std::process::Command;
 
 /// Runs between which the difference is taken: what happens once is in both.
-const FEWER: u64 = 20;
-const MORE: u64 = 60;
+const SHORT_RUN: u64 = 20;
+const LONG_RUN: u64 = 60;
 
 /// More than this part above the number is a finding; so much below, and the number is to be lowered.
 const TOLERATED_PERCENT: u64 = 15;
@@ -19,24 +19,23 @@ fn instructions(work: &str, times: u64) -> u64 {
         .args(["count", work, "--times", &times.to_string()])
         .output()
         .unwrap_or_else(|error| panic!("valgrind: {error}: scripts/need-test-tools installs it"));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
-    let collected = said.lines().find_map(|line| line.split_once("Collected : "));
-    collected.unwrap_or_else(|| panic!("no count in {said}")).1.trim().parse().unwrap()
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    let collected = stderr.lines().find_map(|line| line.split_once("Collected : "));
+    collected.unwrap_or_else(|| panic!("no count in {stderr}")).1.trim().parse().unwrap()
 }
 
 fn check(work: &str, expected: u64) {
-    let each = (instructions(work, MORE) - instructions(work, FEWER)) / (MORE - FEWER);
-    let (least, most) =
-        (expected * (100 - TOLERATED_PERCENT) / 100, expected * (100 + TOLERATED_PERCENT) / 100);
+    let each = (instructions(work, LONG_RUN) - instructions(work, SHORT_RUN)) / (LONG_RUN - SHORT_RUN);
+    let (min, max) = (expected * (100 - TOLERATED_PERCENT) / 100, expected * (100 + TOLERATED_PERCENT) / 100);
     // Another processor has other instructions.
     if cfg!(target_arch = "x86_64") {
         assert!(
-            each <= most,
+            each <= max,
             "{work} takes {each} instructions, and took {expected}: what has made it dearer?"
         );
         assert!(
-            each >= least,
+            each >= min,
             "{work} takes {each} instructions, and took {expected}: write the new number down"
         );
     }

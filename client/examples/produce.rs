@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use rsc_client::producer::{Producer, Record};
+use rsc_client::producer::{Message, Producer};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -28,7 +28,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let batch = (0..10_u32).map(|number| Record::new("customer-7").field("number", number.to_string()));
+    let batch = (0..10_u32).map(|number| Message::new("customer-7").field("number", number.to_string()));
     let published = producer.publish_batch(batch.collect()).await;
     println!(
         "{} of a batch; {:?}",

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Longer than anybody waits, and short enough to be added to a clock: what longer durations are cut to.
-pub(crate) const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+pub(crate) const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// A clock that never goes back and counts the time during which the machine was suspended, which [`std::time::Instant`]
 /// does not on Linux: a lease must not survive a closed lid.
@@ -15,17 +15,17 @@ pub(crate) struct Clock {
 impl Clock {
     /// A clock that shows zero now.
     pub(crate) fn new() -> Self {
-        Clock { origin: reading() }
+        Clock { origin: monotonic_now() }
     }
 
     /// Time since it was made.
     pub(crate) fn now(&self) -> Duration {
-        reading().saturating_sub(self.origin)
+        monotonic_now().saturating_sub(self.origin)
     }
 }
 
 #[cfg(target_os = "linux")]
-fn reading() -> Duration {
+fn monotonic_now() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
     Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or_default())

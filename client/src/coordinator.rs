@@ -31,7 +31,7 @@ pub(crate) struct CoordinatorSettings {
 
 /// One or several instances of the coordinator; the next one is tried after a failure.
 #[derive(Clone)]
-pub(crate) struct Coordinator {
+pub(crate) struct CoordinatorClient {
     client: reqwest::Client,
     bases: Arc<[Url]>,
     credentials: Option<Credentials>,
@@ -40,7 +40,7 @@ pub(crate) struct Coordinator {
 
 /// Why a call was not answered as it should be.
 #[derive(Clone, Debug)]
-pub(crate) struct CallError {
+pub(crate) struct RequestError {
     /// What happened, for people.
     pub(crate) what: String,
     /// When the coordinator wants to be asked again (`Retry-After`).
@@ -53,8 +53,8 @@ pub(crate) struct CallError {
 
 /// What a request for routing was answered with.
 #[derive(Clone, Debug)]
-pub(crate) enum Routing {
-    Fresh { routing: Box<ProducerRouting>, tag: Option<String> },
+pub(crate) enum RoutingResponse {
+    Fresh { routing: Box<ProducerRouting>, etag: Option<String> },
     Unchanged,
 }
 
@@ -65,7 +65,7 @@ struct ErrorBody {
     message: String,
 }
 
-impl Coordinator {
+impl CoordinatorClient {
     /// Nothing is connected yet.
     pub(crate) fn new(settings: &CoordinatorSettings, group: &GroupKey) -> Result<Self, StartError> {
         check_segment("stream", group.stream_prefix())?;
@@ -74,7 +74,7 @@ impl Coordinator {
             check_token(token)?;
         }
         if settings.urls.is_empty() {
-            return Err(StartError::settings("coordinator", "names no coordinator: give its URL"));
+            return Err(StartError::invalid_setting("coordinator", "names no coordinator: give its URL"));
         }
         let bases = settings.urls.iter().map(|url| base(url)).collect::<Result<Vec<_>, _>>()?;
         let needs_tls = bases.iter().any(|base| base.scheme() == "https");
@@ -83,10 +83,10 @@ impl Coordinator {
             .redirect(reqwest::redirect::Policy::none())
             .user_agent(concat!("redis-stream-coordinator-client/", env!("CARGO_PKG_VERSION")))
             .build()
-            .map_err(|error| StartError::settings("coordinator", &error.to_string()))?;
+            .map_err(|error| StartError::invalid_setting("coordinator", &error.to_string()))?;
         // Clients of one process begin with the first; a fleet spreads by itself when one fails.
         let at = Arc::default();
-        Ok(Coordinator { client, bases: bases.into(), credentials: settings.credentials.clone(), at })
+        Ok(CoordinatorClient { client, bases: bases.into(), credentials: settings.credentials.clone(), at })
     }
 
     /// Sends one heartbeat.
@@ -95,7 +95,7 @@ impl Coordinator {
         group: &GroupKey,
         request: &HeartbeatRequest,
         timeout: Duration,
-    ) -> Result<HeartbeatResponse, CallError> {
+    ) -> Result<HeartbeatResponse, RequestError> {
         let path = ["members", request.member_id.as_str(), "heartbeat"];
         let (at, url) = self.url(group, &path);
         let call = self.client.post(url).json(request).timeout(timeout);
@@ -110,27 +110,28 @@ impl Coordinator {
     pub(crate) async fn routing(
         &self,
         group: &GroupKey,
-        tag: Option<&str>,
+        etag: Option<&str>,
         timeout: Duration,
-    ) -> Result<Routing, CallError> {
+    ) -> Result<RoutingResponse, RequestError> {
         let (at, url) = self.url(group, &["producer-routing"]);
         let mut call = self.client.get(url).timeout(timeout);
-        if let Some(tag) = tag {
-            call = call.header(IF_NONE_MATCH, tag);
+        if let Some(etag) = etag {
+            call = call.header(IF_NONE_MATCH, etag);
         }
         let response = self.call(at, call).await?;
         match response.status() {
-            StatusCode::NOT_MODIFIED if tag.is_some() => Ok(Routing::Unchanged),
+            StatusCode::NOT_MODIFIED if etag.is_some() => Ok(RoutingResponse::Unchanged),
             StatusCode::OK => {
-                let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok()).map(str::to_owned);
+                let etag =
+                    response.headers().get(ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned);
                 let routing = response.json().await.map_err(|error| self.broken(at, &error))?;
-                Ok(Routing::Fresh { routing: Box::new(routing), tag })
+                Ok(RoutingResponse::Fresh { routing: Box::new(routing), etag })
             }
             _ => Err(self.refused(at, response).await),
         }
     }
 
-    async fn call(&self, at: usize, call: RequestBuilder) -> Result<Response, CallError> {
+    async fn call(&self, at: usize, call: RequestBuilder) -> Result<Response, RequestError> {
         let call = match &self.credentials {
             None => call,
             Some(Credentials::Bearer(token)) => call.bearer_auth(token),
@@ -155,15 +156,16 @@ impl Coordinator {
         let _ = self.at.compare_exchange(from, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    fn broken(&self, at: usize, error: &reqwest::Error) -> CallError {
+    fn broken(&self, at: usize, error: &reqwest::Error) -> RequestError {
         self.move_on(at);
         let base = &self.bases[at];
-        let why = if error.is_timeout() { "no answer in time".to_owned() } else { causes(error) };
-        let what = format!("the coordinator at {} did not answer: {why}{}", shown(base), hint(base, &why));
-        CallError { what, retry_after: None, is_permanent: false, code: String::new() }
+        let reason = if error.is_timeout() { "no answer in time".to_owned() } else { causes(error) };
+        let what =
+            format!("the coordinator at {} did not answer: {reason}{}", shown(base), hint(base, &reason));
+        RequestError { what, retry_after: None, is_permanent: false, code: String::new() }
     }
 
-    async fn refused(&self, at: usize, response: Response) -> CallError {
+    async fn refused(&self, at: usize, response: Response) -> RequestError {
         let status = response.status();
         let retry_after = response
             .headers()
@@ -179,7 +181,7 @@ impl Coordinator {
         let base = shown(&self.bases[at]);
         let what = format!("the coordinator at {base} refused: {code}: {}{}", body.message, remedy(&code));
         let is_permanent = status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS;
-        CallError { what, retry_after, is_permanent, code }
+        RequestError { what, retry_after, is_permanent, code }
     }
 }
 
@@ -196,12 +198,12 @@ fn remedy(code: &str) -> &'static str {
 }
 
 /// What may be behind a failure that says nothing about it.
-fn hint(base: &Url, why: &str) -> &'static str {
+fn hint(base: &Url, reason: &str) -> &'static str {
     match base.scheme() {
         // What comes back from a server that speaks TLS is no HTTP.
-        "http" if why.contains("HTTP") => ": if it speaks TLS there, write https://",
-        "https" if why.contains("InvalidContentType") => ": it does not speak TLS there; write http://",
-        "https" if why.contains("UnknownIssuer") => {
+        "http" if reason.contains("HTTP") => ": if it speaks TLS there, write https://",
+        "https" if reason.contains("InvalidContentType") => ": it does not speak TLS there; write http://",
+        "https" if reason.contains("UnknownIssuer") => {
             ": name the authority that signed its certificate: coordinator_ca_file, --coordinator-ca-file"
         }
         _ => "",
@@ -213,12 +215,12 @@ fn builder(needs_tls: bool, settings: &CoordinatorSettings) -> Result<reqwest::C
     use rsc_link::Trust;
 
     let trust = match &settings.ca_file {
-        _ if !needs_tls => Trust::Nobody,
+        _ if !needs_tls => Trust::None,
         None => Trust::System,
         Some(path) => Trust::File(path),
     };
-    let config =
-        rsc_link::client_config(trust).map_err(|why| StartError::settings("coordinator_ca_file", &why))?;
+    let config = rsc_link::client_config(trust)
+        .map_err(|reason| StartError::invalid_setting("coordinator_ca_file", &reason))?;
     Ok(reqwest::Client::builder().tls_backend_preconfigured(config))
 }
 
@@ -232,15 +234,18 @@ fn builder(needs_tls: bool, settings: &CoordinatorSettings) -> Result<reqwest::C
 }
 
 fn base(text: &str) -> Result<Url, StartError> {
-    let wrong = |why: &str| StartError::settings("coordinator", &format!("{text:?} {why}"));
+    let wrong = |reason: &str| StartError::invalid_setting("coordinator", &format!("{text:?} {reason}"));
     let url =
         Url::parse(text).map_err(|error| wrong(&format!("is no URL ({error}); write http://host:8080")))?;
     if !matches!(url.scheme(), "http" | "https") || url.cannot_be_a_base() {
         return Err(wrong("is neither http:// nor https://"));
     }
     if let Some((before, _)) = shown(&url).split_once("/coord/v1") {
-        let why = "is inside the API, whose paths are added by the client";
-        return Err(StartError::settings("coordinator", &format!("{:?} {why}: write {before}", shown(&url))));
+        let reason = "is inside the API, whose paths are added by the client";
+        return Err(StartError::invalid_setting(
+            "coordinator",
+            &format!("{:?} {reason}: write {before}", shown(&url)),
+        ));
     }
     Ok(url)
 }
@@ -248,15 +253,15 @@ fn base(text: &str) -> Result<Url, StartError> {
 /// Refuses a token that no request could carry.
 fn check_token(token: &str) -> Result<(), StartError> {
     let is_fine = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-    let why = "is empty, or has blanks, line ends or other characters that cannot stand in a request: copy it again";
-    if is_fine { Ok(()) } else { Err(StartError::settings("bearer_token", why)) }
+    let reason = "is empty, or has blanks, line ends or other characters that cannot stand in a request: copy it again";
+    if is_fine { Ok(()) } else { Err(StartError::invalid_setting("bearer_token", reason)) }
 }
 
 /// Refuses names that a URL takes for a way up or for nothing: the request would go to another resource.
 fn check_segment(setting: &'static str, name: &str) -> Result<(), StartError> {
     if name == "." || name == ".." {
-        let why = format!("{name:?} cannot stand in a URL: choose another name");
-        return Err(StartError::settings(setting, &why));
+        let reason = format!("{name:?} cannot stand in a URL: choose another name");
+        return Err(StartError::invalid_setting(setting, &reason));
     }
     Ok(())
 }

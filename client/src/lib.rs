@@ -24,4 +24,4 @@ mod redis;
 #[cfg(feature = "https")]
 pub use crypto::install_crypto_provider;
 pub use error::StartError;
-pub use rsc_link::{LinkSettings, RedisMode, TlsSettings, Words};
+pub use rsc_link::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use rsc_link::{
-    Answer, Deployment, Failure, Home, Lane, LinkError, LinkSettings, Patience, Refusal, Servers,
+    CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
+    RedisClientError, Reply, ServerError,
 };
 use tokio::time::Instant;
 
@@ -13,15 +14,15 @@ use crate::error::StartError;
 /// The servers, and how long one command may take.
 #[derive(Debug)]
 pub(crate) struct Redis {
-    servers: Servers,
+    servers: RedisClient,
     command_timeout: Duration,
     connect_timeout: Duration,
-    _home: Home,
+    _io_runtime: IoRuntime,
 }
 
 /// Commands that not every server has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Abilities {
+pub(crate) struct Capabilities {
     /// `XACKDEL`, Redis 8.2.
     pub(crate) xackdel: bool,
     /// `XNACK`, Redis 8.8.
@@ -30,25 +31,25 @@ pub(crate) struct Abilities {
 
 impl Redis {
     /// Nothing is connected yet.
-    pub(crate) fn new(settings: &LinkSettings, command_timeout: Duration) -> Result<Self, StartError> {
+    pub(crate) fn new(settings: &ConnectionSettings, command_timeout: Duration) -> Result<Self, StartError> {
         if command_timeout.is_zero() {
-            return Err(StartError::settings("command_timeout", "must be more than zero"));
+            return Err(StartError::invalid_setting("command_timeout", "must be more than zero"));
         }
         let connect_timeout = settings.connect_timeout;
-        let Deployment { servers, home, .. } = Deployment::new(settings)
-            .map_err(|error| StartError::Redis(settings.words.tell(&error.to_string())))?;
-        Ok(Redis { servers, command_timeout, connect_timeout, _home: home })
+        let Deployment { client: servers, io_runtime, .. } = Deployment::new(settings)
+            .map_err(|error| StartError::Redis(settings.name_style.tell(&error.to_string())))?;
+        Ok(Redis { servers, command_timeout, connect_timeout, _io_runtime: io_runtime })
     }
 
     /// Connects to every master.
-    pub(crate) async fn connect(&self) -> Result<(), LinkError> {
+    pub(crate) async fn connect(&self) -> Result<(), RedisClientError> {
         let result = self.servers.connect(Instant::now() + self.connect_timeout + self.command_timeout).await;
-        self.servers.forget_failures();
+        self.servers.reset_backoff();
         result
     }
 
     /// One command about this key.
-    pub(crate) async fn command(&self, key: &str, command: &Cmd) -> Result<Value, Failure> {
+    pub(crate) async fn command(&self, key: &str, command: &Cmd) -> Result<Value, CommandError> {
         self.command_within(key, command, self.command_timeout).await
     }
 
@@ -58,10 +59,10 @@ impl Redis {
         &self,
         key: &str,
         command: &Cmd,
-        most: Duration,
-    ) -> Result<Value, Failure> {
-        let deadline = Instant::now() + self.command_timeout.min(most);
-        self.servers.command(Lane::Work, key, command, deadline).await
+        max: Duration,
+    ) -> Result<Value, CommandError> {
+        let deadline = Instant::now() + self.command_timeout.min(max);
+        self.servers.command(ConnectionRole::Default, key, command, deadline).await
     }
 
     /// Commands about this key, sent at once; each has its own answer.
@@ -69,10 +70,10 @@ impl Redis {
         &self,
         key: &str,
         commands: &[Cmd],
-        most: Duration,
-    ) -> Result<Vec<Answer>, Failure> {
-        let deadline = Instant::now() + self.command_timeout.min(most);
-        self.servers.pipeline(Lane::Work, key, commands, deadline).await
+        max: Duration,
+    ) -> Result<Vec<Reply>, CommandError> {
+        let deadline = Instant::now() + self.command_timeout.min(max);
+        self.servers.pipeline(ConnectionRole::Default, key, commands, deadline).await
     }
 
     /// Commands about this key that each stand for themselves, sent at once and not later than `leaves_within` allows; in
@@ -81,20 +82,20 @@ impl Redis {
         &self,
         key: &str,
         commands: &[Cmd],
-        leaves_within: &(dyn Fn() -> Duration + Send + Sync),
-    ) -> Vec<Result<Value, Failure>> {
-        let patience = Patience::leaving(leaves_within, Instant::now() + self.command_timeout);
-        self.servers.each(Lane::Work, key, commands, patience).await
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+    ) -> Vec<Result<Value, CommandError>> {
+        let deadlines = Deadlines::with_send_budget(send_within, Instant::now() + self.command_timeout);
+        self.servers.send_independent(ConnectionRole::Default, key, commands, deadlines).await
     }
 
     /// One command about this key that leaves while `leaves_within` allows it.
-    pub(crate) async fn command_leaving(
+    pub(crate) async fn command_gated(
         &self,
         key: &str,
         command: &Cmd,
-        leaves_within: &(dyn Fn() -> Duration + Send + Sync),
-    ) -> Result<Value, Failure> {
-        only(self.each(key, std::slice::from_ref(command), leaves_within).await)
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+    ) -> Result<Value, CommandError> {
+        only(self.each(key, std::slice::from_ref(command), send_within).await)
     }
 
     /// Commands of which the first one blocks for at most `block`, on this key's own connection; they leave while `leaves_within`
@@ -105,69 +106,73 @@ impl Redis {
         key: &str,
         commands: &[Cmd; N],
         block: Duration,
-        leaves_within: &(dyn Fn() -> Duration + Send + Sync),
-    ) -> [Result<Value, Failure>; N] {
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+    ) -> [Result<Value, CommandError>; N] {
         let started = Instant::now();
-        let leaves_within = || leaves_within().min(self.command_timeout.saturating_sub(started.elapsed()));
-        let patience = Patience::leaving(&leaves_within, started + self.command_timeout * 2 + block);
-        let mut outcomes = self.servers.each(Lane::Blocking, key, commands, patience).await.into_iter();
+        let send_within = || send_within().min(self.command_timeout.saturating_sub(started.elapsed()));
+        let deadlines = Deadlines::with_send_budget(&send_within, started + self.command_timeout * 2 + block);
+        let mut outcomes = self
+            .servers
+            .send_independent(ConnectionRole::Blocking, key, commands, deadlines)
+            .await
+            .into_iter();
         std::array::from_fn(|_| outcomes.next().unwrap_or_else(missing))
     }
 
     /// Ends the command that blocks on this key's connection; `false` if none does.
-    pub(crate) async fn unblock(&self, key: &str) -> Result<bool, Failure> {
+    pub(crate) async fn unblock(&self, key: &str) -> Result<bool, CommandError> {
         self.servers.unblock(key, Instant::now() + self.command_timeout).await
     }
 
     /// Closes this key's own connection.
     pub(crate) fn end_blocking(&self, key: &str) {
-        self.servers.end_blocking(key);
+        self.servers.close_blocking(key);
     }
 
     /// What every master can do; `key` names one where they are not known.
-    pub(crate) async fn abilities(&self, key: &str) -> Result<Abilities, Failure> {
+    pub(crate) async fn capabilities(&self, key: &str) -> Result<Capabilities, CommandError> {
         let mut command = ::redis::cmd("COMMAND");
         command.arg("INFO").arg("XACKDEL").arg("XNACK");
-        let mut abilities = Abilities { xackdel: true, xnack: true };
-        let probes = (0..MOST_PROBES).map(|number| format!("probe:{number}"));
-        let mut keys = self.servers.one_for_each_master(probes);
+        let mut capabilities = Capabilities { xackdel: true, xnack: true };
+        let probes = (0..MAX_PROBES).map(|number| format!("probe:{number}"));
+        let mut keys = self.servers.one_key_per_master(probes);
         if keys.is_empty() {
             keys.push(key.to_owned());
         }
         for key in keys {
-            let known = match self.command(&key, &command).await?.into_sequence() {
-                Ok(known) if known.len() == 2 => known,
+            let commands = match self.command(&key, &command).await?.into_sequence() {
+                Ok(commands) if commands.len() == 2 => commands,
                 _ => {
                     let what = "COMMAND INFO answers no list of two".to_owned();
-                    return Err(Failure::Unknown(LinkError::Unexpected(what)));
+                    return Err(CommandError::Unknown(RedisClientError::Unexpected(what)));
                 }
             };
-            let has = |at: usize| !matches!(&known[at], Value::Nil);
-            abilities.xackdel &= has(0);
-            abilities.xnack &= has(1);
+            let has = |at: usize| !matches!(&commands[at], Value::Nil);
+            capabilities.xackdel &= has(0);
+            capabilities.xnack &= has(1);
         }
-        Ok(abilities)
+        Ok(capabilities)
     }
 }
 
 /// How many names are tried for a key in every master's slots.
-const MOST_PROBES: u32 = 1_000;
+const MAX_PROBES: u32 = 1_000;
 
 /// The outcome of the only command.
-fn only(outcomes: Vec<Result<Value, Failure>>) -> Result<Value, Failure> {
+fn only(outcomes: Vec<Result<Value, CommandError>>) -> Result<Value, CommandError> {
     outcomes.into_iter().next().unwrap_or_else(missing)
 }
 
-fn missing() -> Result<Value, Failure> {
-    Err(Failure::Unknown(LinkError::Unexpected("fewer answers than commands".to_owned())))
+fn missing() -> Result<Value, CommandError> {
+    Err(CommandError::Unknown(RedisClientError::Unexpected("fewer answers than commands".to_owned())))
 }
 
 /// What people are told about a failure.
-pub(crate) fn told(failure: &Failure) -> String {
+pub(crate) fn told(failure: &CommandError) -> String {
     failure.clone().into_error().to_string()
 }
 
 /// Whether the server knows no such command.
-pub(crate) fn is_unknown_command(refusal: &Refusal) -> bool {
-    refusal.code == "ERR" && refusal.said.contains("unknown command")
+pub(crate) fn is_unknown_command(server_error: &ServerError) -> bool {
+    server_error.code == "ERR" && server_error.message.contains("unknown command")
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use rsc_client::decision::{Action, Consumer, End, Event, Identity, Settings, Work};
+use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{
     AssignedShard, Assignment, CapacityReport, HeartbeatRequest, HeartbeatResponse, RevokingState, Status,
 };
@@ -15,11 +15,11 @@ fn at(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
 }
 
-fn consumer() -> Consumer {
+fn consumer() -> ConsumerState {
     consumer_of("i")
 }
 
-fn consumer_of(instance_id: &str) -> Consumer {
+fn consumer_of(instance_id: &str) -> ConsumerState {
     let identity = Identity {
         member_id: "m".to_owned(),
         member_name: Some("orders-7".to_owned()),
@@ -27,7 +27,7 @@ fn consumer_of(instance_id: &str) -> Consumer {
         first_sequence: 1_000,
     };
     let capacity = CapacityReport { runtime_max_concurrency: 4, available_concurrency: 4 };
-    Consumer::new(identity, Settings::default(), capacity)
+    ConsumerState::new(identity, Settings::default(), capacity)
 }
 
 fn sent(actions: &[Action]) -> Option<HeartbeatRequest> {
@@ -37,9 +37,9 @@ fn sent(actions: &[Action]) -> Option<HeartbeatRequest> {
     })
 }
 
-fn answer(request: &HeartbeatRequest, status: Status, epoch: i64, version: u64, shards: &[u32]) -> Event {
+fn respond(request: &HeartbeatRequest, status: Status, epoch: i64, version: u64, shards: &[u32]) -> Event {
     let assigned = |shard: &u32| AssignedShard { shard_index: *shard, fencing_token: Some(version) };
-    Event::Answer(Box::new(HeartbeatResponse {
+    Event::Response(Box::new(HeartbeatResponse {
         response_to: request.request_id.clone(),
         status,
         member_id: "m".to_owned(),
@@ -62,15 +62,15 @@ fn answer(request: &HeartbeatRequest, status: Status, epoch: i64, version: u64, 
 }
 
 /// A member since second 0 that reads `shards`, and the actions of its start.
-fn member(shards: &[u32]) -> Consumer {
+fn member(shards: &[u32]) -> ConsumerState {
     member_of("i", shards)
 }
 
-fn member_of(instance_id: &str, shards: &[u32]) -> Consumer {
+fn member_of(instance_id: &str, shards: &[u32]) -> ConsumerState {
     let mut consumer = consumer_of(instance_id);
-    let join = sent(&consumer.handle(at(0.0), Event::Time)).expect("joins at once");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
     assert_eq!((join.member_epoch, join.metadata_version), (0, 0));
-    let actions = consumer.handle(at(0.1), answer(&join, Status::Ok, 5, 10, shards));
+    let actions = consumer.handle(at(0.1), respond(&join, Status::Ok, 5, 10, shards));
     assert_eq!(started(&actions), shards);
     consumer
 }
@@ -116,14 +116,14 @@ fn revoking(request: &HeartbeatRequest) -> Vec<(u32, RevokingState, u64)> {
 }
 
 /// The heartbeat that is due at `seconds`.
-fn beat(consumer: &mut Consumer, seconds: f64) -> HeartbeatRequest {
-    sent(&consumer.handle(at(seconds), Event::Time)).expect("a heartbeat is due")
+fn due_heartbeat(consumer: &mut ConsumerState, seconds: f64) -> HeartbeatRequest {
+    sent(&consumer.handle(at(seconds), Event::Tick)).expect("a heartbeat is due")
 }
 
 #[test]
 fn the_first_heartbeat_joins_and_says_who_it_is() {
     let mut consumer = consumer();
-    let join = beat(&mut consumer, 0.0);
+    let join = due_heartbeat(&mut consumer, 0.0);
     join.check().expect("well-formed");
     assert_eq!(join.member_name.as_deref(), Some("orders-7"));
     assert_eq!(join.instance_id.as_deref(), Some("i"));
@@ -135,54 +135,54 @@ fn the_first_heartbeat_joins_and_says_who_it_is() {
 #[test]
 fn a_steady_member_reports_what_it_was_told_with_a_growing_sequence() {
     let mut consumer = member(&[1, 2]);
-    let one = beat(&mut consumer, 3.0);
+    let one = due_heartbeat(&mut consumer, 3.0);
     assert_eq!((one.member_epoch, one.metadata_version, owned(&one)), (5, 10, vec![1, 2]));
     assert_eq!(one.metadata_token.as_deref(), Some("token-10"));
-    assert_eq!(consumer.handle(at(3.1), answer(&one, Status::Ok, 5, 10, &[1, 2])), []);
-    let two = beat(&mut consumer, 6.0);
+    assert_eq!(consumer.handle(at(3.1), respond(&one, Status::Ok, 5, 10, &[1, 2])), []);
+    let two = due_heartbeat(&mut consumer, 6.0);
     assert!(two.sequence > one.sequence && two.request_id != one.request_id);
 }
 
 #[test]
 fn one_request_is_in_flight() {
     let mut consumer = member(&[1]);
-    let request = beat(&mut consumer, 3.0);
-    assert_eq!(consumer.handle(at(4.9), Event::Time), []);
-    assert_eq!(consumer.wakes_at(), Some(at(5.0)));
-    let again = beat(&mut consumer, 5.0);
+    let request = due_heartbeat(&mut consumer, 3.0);
+    assert_eq!(consumer.handle(at(4.9), Event::Tick), []);
+    assert_eq!(consumer.next_wakeup(), Some(at(5.0)));
+    let again = due_heartbeat(&mut consumer, 5.0);
     assert_ne!(again.request_id, request.request_id);
 }
 
 #[test]
 fn an_answer_after_the_local_timeout_is_dropped() {
     let mut consumer = member(&[1]);
-    let slow = beat(&mut consumer, 3.0);
-    let _ = beat(&mut consumer, 5.0);
-    assert_eq!(consumer.handle(at(5.1), answer(&slow, Status::Ok, 6, 11, &[1, 2])), []);
+    let slow = due_heartbeat(&mut consumer, 3.0);
+    let _ = due_heartbeat(&mut consumer, 5.0);
+    assert_eq!(consumer.handle(at(5.1), respond(&slow, Status::Ok, 6, 11, &[1, 2])), []);
     assert!(!consumer.may_read(at(15.0)), "a dropped answer extends nothing");
     let mut consumer = member(&[1]);
-    let slow = beat(&mut consumer, 3.0);
+    let slow = due_heartbeat(&mut consumer, 3.0);
     // Nobody woke the consumer between the timeout and the answer: it still counts as the one in flight.
-    let actions = consumer.handle(at(5.5), answer(&slow, Status::Ok, 6, 11, &[1, 2]));
+    let actions = consumer.handle(at(5.5), respond(&slow, Status::Ok, 6, 11, &[1, 2]));
     assert_eq!(started(&actions), [2]);
 }
 
 #[test]
 fn the_same_answer_twice_is_applied_once() {
     let mut consumer = member(&[1]);
-    let request = beat(&mut consumer, 3.0);
-    let one = answer(&request, Status::Ok, 5, 10, &[1]);
+    let request = due_heartbeat(&mut consumer, 3.0);
+    let one = respond(&request, Status::Ok, 5, 10, &[1]);
     let _ = consumer.handle(at(3.1), one.clone());
-    let next = beat(&mut consumer, 6.0);
-    let _ = consumer.handle(at(6.1), answer(&next, Status::Ok, 6, 11, &[]));
+    let next = due_heartbeat(&mut consumer, 6.0);
+    let _ = consumer.handle(at(6.1), respond(&next, Status::Ok, 6, 11, &[]));
     assert_eq!(consumer.handle(at(6.2), one), [], "a copy starts nothing");
 }
 
 #[test]
 fn the_lease_counts_from_sending() {
     let mut consumer = member(&[1]);
-    let request = beat(&mut consumer, 3.0);
-    let _ = consumer.handle(at(4.9), answer(&request, Status::Ok, 5, 10, &[1]));
+    let request = due_heartbeat(&mut consumer, 3.0);
+    let _ = consumer.handle(at(4.9), respond(&request, Status::Ok, 5, 10, &[1]));
     assert!(consumer.may_read(at(17.99)));
     assert!(!consumer.may_read(at(18.0)));
 }
@@ -196,8 +196,8 @@ fn only_three_statuses_extend_the_lease() {
         (Status::Retry, false),
     ] {
         let mut consumer = member(&[1]);
-        let request = beat(&mut consumer, 3.0);
-        let _ = consumer.handle(at(3.1), answer(&request, status, 5, 10, &[1]));
+        let request = due_heartbeat(&mut consumer, 3.0);
+        let _ = consumer.handle(at(3.1), respond(&request, status, 5, 10, &[1]));
         assert_eq!(consumer.may_read(at(16.0)), extends, "{status:?}");
     }
 }
@@ -205,21 +205,21 @@ fn only_three_statuses_extend_the_lease() {
 #[test]
 fn a_coordinator_that_tells_no_lease_is_believed_for_the_assumed_one() {
     let mut consumer = consumer();
-    let join = beat(&mut consumer, 0.0);
-    let Event::Answer(mut response) = answer(&join, Status::Ok, 5, 10, &[1]) else { unreachable!() };
+    let join = due_heartbeat(&mut consumer, 0.0);
+    let Event::Response(mut response) = respond(&join, Status::Ok, 5, 10, &[1]) else { unreachable!() };
     response.assignment_lease_ms = 0;
-    let _ = consumer.handle(at(1.0), Event::Answer(response));
+    let _ = consumer.handle(at(1.0), Event::Response(response));
     assert!(consumer.may_read(at(13.4)) && !consumer.may_read(at(13.5)));
 }
 
 #[test]
 fn when_the_lease_is_over_everything_stops_and_it_rejoins() {
     let mut consumer = member(&[1, 2]);
-    let request = beat(&mut consumer, 3.0);
-    let actions = consumer.handle(at(3.1), answer(&request, Status::Ok, 6, 11, &[1]));
+    let request = due_heartbeat(&mut consumer, 3.0);
+    let actions = consumer.handle(at(3.1), respond(&request, Status::Ok, 6, 11, &[1]));
     assert_eq!(drained(&actions), [2]);
     // Every later answer is lost; the process is asleep when the lease ends at 18.
-    let actions = consumer.handle(at(30.0), Event::Time);
+    let actions = consumer.handle(at(30.0), Event::Tick);
     assert_eq!(abandoned(&actions), [1, 2], "what is drained stops as well");
     let join = sent(&actions).expect("rejoins");
     assert_eq!((join.member_epoch, owned(&join), revoking(&join)), (0, vec![], vec![]));
@@ -230,8 +230,8 @@ fn when_the_lease_is_over_everything_stops_and_it_rejoins() {
 #[test]
 fn an_answer_that_finds_the_lease_over_is_dropped() {
     let mut consumer = member(&[1]);
-    let request = beat(&mut consumer, 14.0);
-    let actions = consumer.handle(at(15.5), answer(&request, Status::Ok, 5, 10, &[1]));
+    let request = due_heartbeat(&mut consumer, 14.0);
+    let actions = consumer.handle(at(15.5), respond(&request, Status::Ok, 5, 10, &[1]));
     assert_eq!(abandoned(&actions), [1]);
     assert_eq!(started(&actions), [0_u32; 0]);
     assert_eq!(sent(&actions).expect("rejoins").member_epoch, 0);
@@ -240,28 +240,28 @@ fn an_answer_that_finds_the_lease_over_is_dropped() {
 #[test]
 fn ok_drains_what_it_does_not_name_until_told_and_reports_it_until_known() {
     let mut consumer = member(&[1, 2]);
-    let request = beat(&mut consumer, 3.0);
-    let actions = consumer.handle(at(3.1), answer(&request, Status::Ok, 6, 11, &[1]));
+    let request = due_heartbeat(&mut consumer, 3.0);
+    let actions = consumer.handle(at(3.1), respond(&request, Status::Ok, 6, 11, &[1]));
     assert_eq!(drained(&actions), [2]);
-    let request = beat(&mut consumer, 6.0);
+    let request = due_heartbeat(&mut consumer, 6.0);
     assert_eq!((owned(&request), revoking(&request)), (vec![1], vec![(2, RevokingState::Draining, 1)]));
     // The drain ends while the request is on its way: its answer does not make the report superfluous.
     let _ = consumer.handle(at(6.1), Event::Drain { shard: 2, in_flight: 0 });
-    let actions = consumer.handle(at(6.2), answer(&request, Status::Ok, 6, 11, &[1]));
+    let actions = consumer.handle(at(6.2), respond(&request, Status::Ok, 6, 11, &[1]));
     let request = sent(&actions).expect("tells at once");
     assert_eq!(revoking(&request), [(2, RevokingState::Revoked, 0)]);
     // That answer is lost: it is reported again; once answered, it is forgotten.
-    let request = beat(&mut consumer, 8.3);
+    let request = due_heartbeat(&mut consumer, 8.3);
     assert_eq!(revoking(&request), [(2, RevokingState::Revoked, 0)]);
-    let _ = consumer.handle(at(8.4), answer(&request, Status::Ok, 6, 12, &[1]));
-    assert_eq!(revoking(&beat(&mut consumer, 11.4)), []);
+    let _ = consumer.handle(at(8.4), respond(&request, Status::Ok, 6, 12, &[1]));
+    assert_eq!(revoking(&due_heartbeat(&mut consumer, 11.4)), []);
 }
 
 #[test]
 fn the_end_of_a_drain_is_told_at_once() {
     let mut consumer = member(&[1, 2]);
-    let request = beat(&mut consumer, 3.0);
-    let _ = consumer.handle(at(3.1), answer(&request, Status::Ok, 6, 11, &[1]));
+    let request = due_heartbeat(&mut consumer, 3.0);
+    let _ = consumer.handle(at(3.1), respond(&request, Status::Ok, 6, 11, &[1]));
     assert_eq!(sent(&consumer.handle(at(3.2), Event::Drain { shard: 2, in_flight: 7 })), None);
     let request = sent(&consumer.handle(at(3.3), Event::Drain { shard: 2, in_flight: 0 })).expect("at once");
     assert_eq!(revoking(&request), [(2, RevokingState::Revoked, 0)]);
@@ -271,17 +271,17 @@ fn the_end_of_a_drain_is_told_at_once() {
 fn a_draining_shard_is_read_again_only_after_an_ok_names_it() {
     for status in [Status::SyncMetadata, Status::RevokePending, Status::Retry] {
         let mut consumer = member(&[1, 2]);
-        let request = beat(&mut consumer, 3.0);
-        let _ = consumer.handle(at(3.1), answer(&request, Status::Ok, 6, 11, &[1]));
-        let request = beat(&mut consumer, 6.0);
-        let actions = consumer.handle(at(6.1), answer(&request, status, 6, 11, &[1, 2, 3]));
+        let request = due_heartbeat(&mut consumer, 3.0);
+        let _ = consumer.handle(at(3.1), respond(&request, Status::Ok, 6, 11, &[1]));
+        let request = due_heartbeat(&mut consumer, 6.0);
+        let actions = consumer.handle(at(6.1), respond(&request, status, 6, 11, &[1, 2, 3]));
         assert_eq!(started(&actions), [0_u32; 0], "{status:?}");
         assert_eq!(
             consumer.shards().collect::<Vec<_>>(),
-            [(1, Work::Reading), (2, Work::Draining { in_flight: 1 })]
+            [(1, ShardState::Reading), (2, ShardState::Draining { in_flight: 1 })]
         );
-        let request = beat(&mut consumer, 9.2);
-        let actions = consumer.handle(at(9.3), answer(&request, Status::Ok, 6, 12, &[1, 2]));
+        let request = due_heartbeat(&mut consumer, 9.2);
+        let actions = consumer.handle(at(9.3), respond(&request, Status::Ok, 6, 12, &[1, 2]));
         assert_eq!(started(&actions), [2]);
         assert_eq!(
             consumer.handle(at(9.4), Event::Drain { shard: 2, in_flight: 0 }),
@@ -294,10 +294,10 @@ fn a_draining_shard_is_read_again_only_after_an_ok_names_it() {
 #[test]
 fn sync_metadata_keeps_what_is_read_and_assigned_and_goes_back_to_an_older_version() {
     let mut consumer = member(&[1, 2]);
-    let request = beat(&mut consumer, 3.0);
-    let actions = consumer.handle(at(3.1), answer(&request, Status::SyncMetadata, 4, 7, &[2, 3]));
+    let request = due_heartbeat(&mut consumer, 3.0);
+    let actions = consumer.handle(at(3.1), respond(&request, Status::SyncMetadata, 4, 7, &[2, 3]));
     assert_eq!((drained(&actions), started(&actions)), (vec![1], vec![]));
-    let next = beat(&mut consumer, 6.0);
+    let next = due_heartbeat(&mut consumer, 6.0);
     assert_eq!((next.member_epoch, next.metadata_version, owned(&next)), (4, 7, vec![2]));
     assert_eq!(next.metadata_token.as_deref(), Some("token-7"));
 }
@@ -306,16 +306,16 @@ fn sync_metadata_keeps_what_is_read_and_assigned_and_goes_back_to_an_older_versi
 fn unknown_or_fenced_stops_everything_and_rejoins_with_0() {
     for status in [Status::UnknownMemberId, Status::FencedMemberEpoch] {
         let mut consumer = member(&[1, 2]);
-        let request = beat(&mut consumer, 3.0);
-        let actions = consumer.handle(at(3.1), answer(&request, status, 0, 30, &[]));
+        let request = due_heartbeat(&mut consumer, 3.0);
+        let actions = consumer.handle(at(3.1), respond(&request, status, 0, 30, &[]));
         assert_eq!(abandoned(&actions), [1, 2]);
         assert!(matches!(actions.last(), Some(Action::Send(_))), "everything has stopped before it rejoins");
         let join = sent(&actions).expect("rejoins at once");
         assert_eq!((join.member_epoch, owned(&join), join.metadata_version), (0, vec![], 30));
         assert!(!consumer.may_read(at(3.2)));
         // A join that is refused is not repeated in a hurry.
-        assert_eq!(sent(&consumer.handle(at(3.2), answer(&join, status, 0, 30, &[]))), None);
-        assert_eq!(beat(&mut consumer, 6.2).member_epoch, 0);
+        assert_eq!(sent(&consumer.handle(at(3.2), respond(&join, status, 0, 30, &[]))), None);
+        assert_eq!(due_heartbeat(&mut consumer, 6.2).member_epoch, 0);
     }
 }
 
@@ -323,13 +323,13 @@ fn unknown_or_fenced_stops_everything_and_rejoins_with_0() {
 fn refused_for_good_stops_and_stays_stopped() {
     for status in [Status::InvalidRequest, Status::UnsupportedProtocol] {
         let mut consumer = member(&[1]);
-        let request = beat(&mut consumer, 3.0);
-        let actions = consumer.handle(at(3.1), answer(&request, status, 0, 10, &[]));
-        let end = End::Refused { status, reason: "because".to_owned() };
-        assert_eq!(actions, [Action::Abandon(1), Action::Ended(end)]);
-        assert!(consumer.has_ended() && !consumer.may_read(at(3.2)));
-        assert_eq!(consumer.wakes_at(), None);
-        assert_eq!(consumer.handle(at(90.0), Event::Time), []);
+        let request = due_heartbeat(&mut consumer, 3.0);
+        let actions = consumer.handle(at(3.1), respond(&request, status, 0, 10, &[]));
+        let end = Termination::Rejected { status, reason: "because".to_owned() };
+        assert_eq!(actions, [Action::Abandon(1), Action::Terminated(end)]);
+        assert!(consumer.is_terminated() && !consumer.may_read(at(3.2)));
+        assert_eq!(consumer.next_wakeup(), None);
+        assert_eq!(consumer.handle(at(90.0), Event::Tick), []);
     }
 }
 
@@ -341,68 +341,71 @@ fn leaving_drains_says_minus_one_until_nothing_is_left_and_starts_nothing() {
     let leave = sent(&actions).expect("at once");
     assert_eq!((leave.member_epoch, owned(&leave), leave.revoking_shards.len()), (-1, vec![], 2));
     let _ = consumer.handle(at(1.1), Event::Drain { shard: 1, in_flight: 0 });
-    let actions = consumer.handle(at(1.2), answer(&leave, Status::Ok, -1, 11, &[2]));
+    let actions = consumer.handle(at(1.2), respond(&leave, Status::Ok, -1, 11, &[2]));
     assert_eq!(started(&actions), [0_u32; 0]);
     let leave = sent(&actions).expect("shard 1 is told at once");
     assert_eq!(revoking(&leave), [(1, RevokingState::Revoked, 0), (2, RevokingState::Draining, 1)]);
-    assert_eq!(consumer.handle(at(1.3), answer(&leave, Status::Ok, -1, 12, &[])), []);
+    assert_eq!(consumer.handle(at(1.3), respond(&leave, Status::Ok, -1, 12, &[])), []);
     let actions = consumer.handle(at(1.4), Event::Drain { shard: 2, in_flight: 0 });
     let leave = sent(&actions).expect("the last one");
-    let actions = consumer.handle(at(1.5), answer(&leave, Status::Ok, -1, 13, &[]));
-    assert_eq!(actions, [Action::Ended(End::Left)]);
+    let actions = consumer.handle(at(1.5), respond(&leave, Status::Ok, -1, 13, &[]));
+    assert_eq!(actions, [Action::Terminated(Termination::Left)]);
 }
 
 #[test]
 fn leaving_with_a_join_in_flight_gives_back_unread_what_it_brings() {
     let mut consumer = consumer();
-    let join = beat(&mut consumer, 0.0);
+    let join = due_heartbeat(&mut consumer, 0.0);
     assert_eq!(consumer.handle(at(0.1), Event::Leave), []);
-    let actions = consumer.handle(at(0.2), answer(&join, Status::Ok, 5, 10, &[1]));
+    let actions = consumer.handle(at(0.2), respond(&join, Status::Ok, 5, 10, &[1]));
     assert_eq!(started(&actions), [0_u32; 0]);
     assert_eq!(sent(&actions).expect("leaves").member_epoch, -1);
 }
 
 #[test]
 fn leaving_before_anything_was_said_ends_at_once() {
-    assert_eq!(consumer().handle(at(0.0), Event::Leave), [Action::Ended(End::Left)]);
+    assert_eq!(consumer().handle(at(0.0), Event::Leave), [Action::Terminated(Termination::Left)]);
 }
 
 #[test]
 fn a_leaver_whose_lease_runs_out_or_that_is_unknown_has_left() {
     let mut consumer = member(&[1]);
     let leave = sent(&consumer.handle(at(1.0), Event::Leave)).expect("leaves");
-    let actions = consumer.handle(at(1.1), answer(&leave, Status::UnknownMemberId, 0, 10, &[]));
-    assert_eq!(actions, [Action::Abandon(1), Action::Ended(End::Left)]);
+    let actions = consumer.handle(at(1.1), respond(&leave, Status::UnknownMemberId, 0, 10, &[]));
+    assert_eq!(actions, [Action::Abandon(1), Action::Terminated(Termination::Left)]);
     let mut consumer = member(&[1]);
     let _ = consumer.handle(at(1.0), Event::Leave);
-    assert_eq!(consumer.handle(at(16.0), Event::Time), [Action::Abandon(1), Action::Ended(End::Left)]);
+    assert_eq!(
+        consumer.handle(at(16.0), Event::Tick),
+        [Action::Abandon(1), Action::Terminated(Termination::Left)]
+    );
 }
 
 #[test]
 fn a_failed_request_is_tried_again_after_a_pause_and_costs_no_lease() {
     let mut consumer = member(&[1]);
-    let request = beat(&mut consumer, 3.0);
+    let request = due_heartbeat(&mut consumer, 3.0);
     assert_eq!(
         consumer.handle(at(3.1), Event::Failed { request_id: request.request_id, retry_after: None }),
         []
     );
     // 500 ms, half of it more or less.
-    assert_eq!(consumer.handle(at(3.34), Event::Time), []);
-    assert_eq!(owned(&beat(&mut consumer, 3.86)), [1]);
+    assert_eq!(consumer.handle(at(3.34), Event::Tick), []);
+    assert_eq!(owned(&due_heartbeat(&mut consumer, 3.86)), [1]);
     assert!(consumer.may_read(at(14.9)));
 }
 
 /// A coordinator that answers nothing but 503 from second 3 to `until`: when each of its requests left.
-fn refused(consumer: &mut Consumer, until: f64) -> Vec<f64> {
+fn retry_times(consumer: &mut ConsumerState, until: f64) -> Vec<f64> {
     let mut sent_at = Vec::new();
     let mut now = at(3.0);
     while now < at(until) {
-        let request = sent(&consumer.handle(now, Event::Time)).expect("what it was woken for is due");
+        let request = sent(&consumer.handle(now, Event::Tick)).expect("what it was woken for is due");
         sent_at.push(now.as_secs_f64());
         let retry_after = Some(Duration::from_secs(1));
-        let refusal = Event::Failed { request_id: request.request_id, retry_after };
-        assert_eq!(consumer.handle(now, refusal), []);
-        now = consumer.wakes_at().expect("it goes on");
+        let failure = Event::Failed { request_id: request.request_id, retry_after };
+        assert_eq!(consumer.handle(now, failure), []);
+        now = consumer.next_wakeup().expect("it goes on");
     }
     sent_at
 }
@@ -413,11 +416,11 @@ fn the_less_is_left_of_the_lease_the_sooner_it_tries_again() {
     for client in 0..200 {
         let mut consumer = member_of(&client.to_string(), &[1]);
         // The lease ends at 15.
-        let tries = refused(&mut consumer, 15.0);
+        let tries = retry_times(&mut consumer, 15.0);
         for pair in tries.windows(2) {
-            let (left, pause) = (15.0 - pair[0], pair[1] - pair[0]);
-            assert!(pause <= (left * 3.0 / 8.0).max(0.75), "{pause} with {left} left: {tries:?}");
-            assert!(pause >= 0.25, "{pause} with {left} left: {tries:?}");
+            let (left, delay) = (15.0 - pair[0], pair[1] - pair[0]);
+            assert!(delay <= (left * 3.0 / 8.0).max(0.75), "{delay} with {left} left: {tries:?}");
+            assert!(delay >= 0.25, "{delay} with {left} left: {tries:?}");
         }
         for back_at in [9.0, 11.0, 13.0] {
             let in_time = tries.iter().filter(|at| **at >= back_at).count();
@@ -428,36 +431,36 @@ fn the_less_is_left_of_the_lease_the_sooner_it_tries_again() {
     }
     // Who lost the coordinator together does not come back together.
     let within = |from: f64| first_after.iter().filter(|at| (from..from + 0.1).contains(*at)).count();
-    let most = (0..40).map(|tenth| within(11.0 + f64::from(tenth) / 10.0)).max();
-    assert!(most <= Some(50), "{most:?} of 200 within a tenth of a second");
+    let max = (0..40).map(|tenth| within(11.0 + f64::from(tenth) / 10.0)).max();
+    assert!(max <= Some(50), "{max:?} of 200 within a tenth of a second");
 }
 
 #[test]
 fn without_a_lease_pauses_grow_to_the_heartbeat_interval() {
     let mut consumer = member(&[1]);
-    let _ = refused(&mut consumer, 15.0);
+    let _ = retry_times(&mut consumer, 15.0);
     let mut now = at(15.0);
-    let mut pauses = Vec::new();
-    let mut actions = consumer.handle(now, Event::Time);
+    let mut delays = Vec::new();
+    let mut actions = consumer.handle(now, Event::Tick);
     assert_eq!(abandoned(&actions), [1]);
     for _ in 0..50 {
         let join = sent(&actions).expect("what it was woken for is due");
         let _ = consumer.handle(now, Event::Failed { request_id: join.request_id, retry_after: None });
-        let due = consumer.wakes_at().expect("it goes on");
-        pauses.push((due - now).as_secs_f64());
+        let due = consumer.next_wakeup().expect("it goes on");
+        delays.push((due - now).as_secs_f64());
         now = due;
-        actions = consumer.handle(now, Event::Time);
+        actions = consumer.handle(now, Event::Tick);
     }
-    assert!(pauses.iter().all(|pause| (1.5..4.5).contains(pause)), "{pauses:?}");
+    assert!(delays.iter().all(|delay| (1.5..4.5).contains(delay)), "{delays:?}");
 }
 
 #[test]
 fn retry_changes_nothing_and_is_tried_again() {
     let mut consumer = member(&[1]);
-    let request = beat(&mut consumer, 3.0);
-    let actions = consumer.handle(at(3.1), answer(&request, Status::Retry, 99, 99, &[2]));
+    let request = due_heartbeat(&mut consumer, 3.0);
+    let actions = consumer.handle(at(3.1), respond(&request, Status::Retry, 99, 99, &[2]));
     assert_eq!(actions, []);
-    let again = beat(&mut consumer, 3.86);
+    let again = due_heartbeat(&mut consumer, 3.86);
     assert_eq!((again.member_epoch, again.metadata_version, owned(&again)), (5, 10, vec![1]));
 }
 
@@ -465,8 +468,8 @@ fn retry_changes_nothing_and_is_tried_again() {
 fn a_leaver_that_is_no_longer_counted_gets_no_lease_for_what_it_still_drains() {
     let mut consumer = member(&[1]);
     let leave = sent(&consumer.handle(at(1.0), Event::Leave)).expect("leaves");
-    let Event::Answer(mut gone) = answer(&leave, Status::Ok, -1, 11, &[]) else { unreachable!() };
-    gone.assignment_lease_ms = 0;
-    let _ = consumer.handle(at(1.1), Event::Answer(gone));
+    let Event::Response(mut response) = respond(&leave, Status::Ok, -1, 11, &[]) else { unreachable!() };
+    response.assignment_lease_ms = 0;
+    let _ = consumer.handle(at(1.1), Event::Response(response));
     assert!(consumer.may_read(at(14.9)) && !consumer.may_read(at(15.0)));
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use rsc_client::decision::{Producer, ProducerAction, ProducerEvent, ProducerSettings, PublishError};
+use rsc_client::decision::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
 use rsc_protocol::GroupKey;
 use rsc_protocol::routing::ProducerRouting;
 
@@ -16,11 +16,11 @@ fn at(seconds: f64) -> Duration {
 fn routing(request: u64, shards: u32, version: u64, token: &str) -> ProducerEvent {
     let group = GroupKey::new("orders", "billing").expect("plain names");
     let routing = ProducerRouting::new(&group, shards, version, token, 30_000);
-    ProducerEvent::Routing { request, routing: Box::new(routing), tag: Some(format!("{version}-{token}")) }
+    ProducerEvent::Routing { request, routing: Box::new(routing), etag: Some(format!("{version}-{token}")) }
 }
 
 fn publish(ticket: u64) -> ProducerEvent {
-    ProducerEvent::Publish { ticket, key: b"customer-7".to_vec() }
+    ProducerEvent::Publish { publish_id: ticket, key: b"customer-7".to_vec() }
 }
 
 fn fetched(actions: &[ProducerAction]) -> Option<u64> {
@@ -35,45 +35,47 @@ fn added(actions: &[ProducerAction]) -> Vec<(u64, u32, Duration)> {
     actions
         .iter()
         .filter_map(|action| match action {
-            ProducerAction::Add { ticket, shard, before, .. } => Some((*ticket, *shard, *before)),
+            ProducerAction::Add { publish_id: ticket, shard, valid_until: before, .. } => {
+                Some((*ticket, *shard, *before))
+            }
             _ => None,
         })
         .collect()
 }
 
-fn failed(actions: &[ProducerAction]) -> Vec<(u64, PublishError)> {
+fn failed(actions: &[ProducerAction]) -> Vec<(u64, RouteError)> {
     actions
         .iter()
         .filter_map(|action| match action {
-            ProducerAction::Fail { ticket, why } => Some((*ticket, *why)),
+            ProducerAction::Fail { publish_id: ticket, reason } => Some((*ticket, *reason)),
             _ => None,
         })
         .collect()
 }
 
 /// A producer that asked at second 0 and was answered at second 1: version 5 of history `a`, 4 shards.
-fn informed() -> Producer {
-    let mut producer = Producer::new(ProducerSettings::default());
-    let request = fetched(&producer.handle(at(0.0), ProducerEvent::Time)).expect("asks at once");
+fn with_routing() -> ProducerState {
+    let mut producer = ProducerState::new(ProducerSettings::default());
+    let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
     assert_eq!(producer.handle(at(1.0), routing(request, 4, 5, "a")), []);
     producer
 }
 
 #[test]
 fn a_record_goes_to_the_shard_of_its_key() {
-    let mut producer = informed();
+    let mut producer = with_routing();
     let actions = producer.handle(at(2.0), publish(1));
     let shard = rsc_protocol::hash::shard_of(b"customer-7", 4).expect("there are shards");
     assert_eq!(added(&actions), [(1, shard, at(30.0))]);
     let ProducerAction::Add { stream_key, .. } = &actions[0] else { unreachable!("see above") };
     assert_eq!(*stream_key, format!("orders:{shard}"));
-    assert_eq!(producer.handle(at(2.1), ProducerEvent::Added { ticket: 1 }), []);
+    assert_eq!(producer.handle(at(2.1), ProducerEvent::Added { publish_id: 1 }), []);
 }
 
 /// lease-from-receipt: the answer came a second late, the lease did not.
 #[test]
 fn the_lease_is_counted_from_sending() {
-    let mut producer = informed();
+    let mut producer = with_routing();
     assert_eq!(producer.routing(at(29.9)).map(|routing| routing.shard_count), Some(4));
     assert_eq!(producer.routing(at(30.0)), None);
     let actions = producer.handle(at(30.0), publish(1));
@@ -82,32 +84,36 @@ fn the_lease_is_counted_from_sending() {
 
 #[test]
 fn a_refresh_is_asked_for_in_time_and_one_at_a_time() {
-    let mut producer = informed();
+    let mut producer = with_routing();
     // An eighth of the lease is for chance.
-    assert!(at(11.25) <= producer.wakes_at() && producer.wakes_at() <= at(15.0), "{:?}", producer.wakes_at());
-    assert_eq!(fetched(&producer.handle(at(11.2), ProducerEvent::Time)), None);
-    let actions = producer.handle(at(15.0), ProducerEvent::Time);
-    let Some(ProducerAction::Fetch { request, tag }) = actions.first() else {
+    assert!(
+        at(11.25) <= producer.next_wakeup() && producer.next_wakeup() <= at(15.0),
+        "{:?}",
+        producer.next_wakeup()
+    );
+    assert_eq!(fetched(&producer.handle(at(11.2), ProducerEvent::Tick)), None);
+    let actions = producer.handle(at(15.0), ProducerEvent::Tick);
+    let Some(ProducerAction::Fetch { request, etag }) = actions.first() else {
         unreachable!("half of the lease is over")
     };
-    assert_eq!(tag.as_deref(), Some("5-a"));
-    assert_eq!(fetched(&producer.handle(at(15.5), ProducerEvent::Time)), None, "one in flight");
+    assert_eq!(etag.as_deref(), Some("5-a"));
+    assert_eq!(fetched(&producer.handle(at(15.5), ProducerEvent::Tick)), None, "one in flight");
     assert_eq!(producer.handle(at(16.0), ProducerEvent::Unchanged { request: *request }), []);
     assert!(producer.routing(at(44.9)).is_some() && producer.routing(at(45.0)).is_none());
 }
 
 #[test]
 fn an_answer_that_was_given_up_changes_nothing() {
-    let mut producer = informed();
-    let first = fetched(&producer.handle(at(15.0), ProducerEvent::Time)).expect("due");
+    let mut producer = with_routing();
+    let first = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
     // Given up after two seconds; the next one half a second later, give or take half of it.
-    assert_eq!(fetched(&producer.handle(at(17.0), ProducerEvent::Time)), None);
+    assert_eq!(fetched(&producer.handle(at(17.0), ProducerEvent::Tick)), None);
     assert!(
-        at(17.25) <= producer.wakes_at() && producer.wakes_at() <= at(17.75),
+        at(17.25) <= producer.next_wakeup() && producer.next_wakeup() <= at(17.75),
         "{:?}",
-        producer.wakes_at()
+        producer.next_wakeup()
     );
-    let second = fetched(&producer.handle(at(17.75), ProducerEvent::Time)).expect("tries again");
+    let second = fetched(&producer.handle(at(17.75), ProducerEvent::Tick)).expect("tries again");
     assert_eq!(producer.handle(at(18.0), routing(first, 9, 9, "a")), []);
     assert_eq!(producer.routing(at(18.0)).map(|routing| routing.shard_count), Some(4));
     assert_eq!(producer.handle(at(18.1), routing(second, 6, 6, "b")), []);
@@ -116,26 +122,26 @@ fn an_answer_that_was_given_up_changes_nothing() {
 
 #[test]
 fn on_failure_the_cache_is_kept_while_it_is_valid() {
-    let mut producer = informed();
-    let request = fetched(&producer.handle(at(15.0), ProducerEvent::Time)).expect("due");
+    let mut producer = with_routing();
+    let request = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
     assert_eq!(producer.handle(at(15.1), ProducerEvent::Failed { request, retry_after: None }), []);
     assert_eq!(added(&producer.handle(at(16.0), publish(1))).len(), 1);
     // Nobody answers for the rest of the lease.
     for second in 17_u32..30 {
-        assert_eq!(failed(&producer.handle(at(second.into()), ProducerEvent::Time)), []);
+        assert_eq!(failed(&producer.handle(at(second.into()), ProducerEvent::Tick)), []);
     }
     let actions = producer.handle(at(30.0), publish(2));
     assert_eq!(added(&actions), []);
-    let mut refused = failed(&actions);
+    let mut failures = failed(&actions);
     for tenth in 301_u32..340 {
-        refused.extend(failed(&producer.handle(at(f64::from(tenth) / 10.0), ProducerEvent::Time)));
+        failures.extend(failed(&producer.handle(at(f64::from(tenth) / 10.0), ProducerEvent::Tick)));
     }
-    assert_eq!(refused, [(2, PublishError::RoutingUnavailable)]);
+    assert_eq!(failures, [(2, RouteError::RoutingUnavailable)]);
 }
 
 #[test]
 fn who_knows_nothing_yet_waits_for_the_first_answer() {
-    let mut producer = Producer::new(ProducerSettings::default());
+    let mut producer = ProducerState::new(ProducerSettings::default());
     let actions = producer.handle(at(0.0), publish(1));
     assert_eq!(added(&actions), []);
     let request = fetched(&actions).expect("asks at once");
@@ -146,8 +152,8 @@ fn who_knows_nothing_yet_waits_for_the_first_answer() {
 #[test]
 fn a_lower_version_counts_only_with_another_token() {
     for (token, taken) in [("a", false), ("b", true)] {
-        let mut producer = informed();
-        let request = fetched(&producer.handle(at(15.0), ProducerEvent::Time)).expect("due");
+        let mut producer = with_routing();
+        let request = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
         assert_eq!(producer.handle(at(16.0), routing(request, 2, 3, token)), []);
         let count = producer.routing(at(16.0)).map(|routing| routing.shard_count);
         assert_eq!(count, Some(if taken { 2 } else { 4 }), "{token}");
@@ -158,25 +164,25 @@ fn a_lower_version_counts_only_with_another_token() {
 
 #[test]
 fn a_missing_stream_is_tried_once_more_with_fresh_routing() {
-    let mut producer = informed();
+    let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(2.0), publish(1))).len(), 1);
-    let actions = producer.handle(at(2.1), ProducerEvent::NoStream { ticket: 1 });
+    let actions = producer.handle(at(2.1), ProducerEvent::NoStream { publish_id: 1 });
     let request = fetched(&actions).expect("the route is stale");
     assert_eq!(added(&actions), [], "not by the routing that has just failed");
     let actions = producer.handle(at(2.2), routing(request, 2, 6, "b"));
     let shard = rsc_protocol::hash::shard_of(b"customer-7", 2).expect("there are shards");
     assert_eq!(added(&actions), [(1, shard, at(32.1))]);
-    let actions = producer.handle(at(2.3), ProducerEvent::NoStream { ticket: 1 });
-    assert_eq!(failed(&actions), [(1, PublishError::StreamMissing)]);
+    let actions = producer.handle(at(2.3), ProducerEvent::NoStream { publish_id: 1 });
+    assert_eq!(failed(&actions), [(1, RouteError::StreamMissing)]);
 }
 
 /// A refresh that left before the stream was found missing may say what was known then.
 #[test]
 fn only_routing_asked_for_afterwards_is_fresh() {
-    let mut producer = informed();
+    let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(11.2), publish(1))).len(), 1);
-    let early = fetched(&producer.handle(at(15.0), ProducerEvent::Time)).expect("due");
-    assert_eq!(fetched(&producer.handle(at(15.1), ProducerEvent::NoStream { ticket: 1 })), None);
+    let early = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
+    assert_eq!(fetched(&producer.handle(at(15.1), ProducerEvent::NoStream { publish_id: 1 })), None);
     let actions = producer.handle(at(15.2), ProducerEvent::Unchanged { request: early });
     assert_eq!(added(&actions), []);
     let late = fetched(&actions).expect("asks again at once");
@@ -185,71 +191,72 @@ fn only_routing_asked_for_afterwards_is_fresh() {
 
 #[test]
 fn what_comes_too_late_is_routed_anew() {
-    let mut producer = informed();
+    let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(29.9), publish(1))), [(1, 2, at(30.0))]);
-    let actions = producer.handle(at(30.1), ProducerEvent::TooLate { ticket: 1 });
+    let actions = producer.handle(at(30.1), ProducerEvent::RouteExpired { publish_id: 1 });
     // The refresh of second 15 has been in flight all the while: it is given up, and with it the record.
     assert_eq!(added(&actions), []);
-    let mut told = failed(&actions);
+    let mut results = failed(&actions);
     let mut next = fetched(&actions);
     for tenth in 302_u32..330 {
-        let actions = producer.handle(at(f64::from(tenth) / 10.0), ProducerEvent::Time);
-        told.extend(failed(&actions));
+        let actions = producer.handle(at(f64::from(tenth) / 10.0), ProducerEvent::Tick);
+        results.extend(failed(&actions));
         next = next.or(fetched(&actions));
     }
     assert!(next.is_some());
-    assert_eq!(told, [(1, PublishError::RoutingUnavailable)]);
+    assert_eq!(results, [(1, RouteError::RoutingUnavailable)]);
 }
 
 #[test]
 fn a_stream_without_shards_fails_at_once() {
-    let mut producer = informed();
-    let request = fetched(&producer.handle(at(15.0), ProducerEvent::Time)).expect("due");
+    let mut producer = with_routing();
+    let request = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
     assert_eq!(producer.handle(at(15.1), routing(request, 0, 6, "b")), []);
-    assert_eq!(failed(&producer.handle(at(15.2), publish(1))), [(1, PublishError::NoShards)]);
+    assert_eq!(failed(&producer.handle(at(15.2), publish(1))), [(1, RouteError::NoShards)]);
 }
 
 #[test]
 fn without_a_told_lease_the_assumed_one_counts() {
     let settings = ProducerSettings { assumed_ttl: at(10.0), ..ProducerSettings::default() };
-    let mut producer = Producer::new(settings);
-    let request = fetched(&producer.handle(at(0.0), ProducerEvent::Time)).expect("asks at once");
+    let mut producer = ProducerState::new(settings);
+    let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
     let ProducerEvent::Routing { mut routing, .. } = routing(request, 4, 5, "") else {
         unreachable!("see above")
     };
     routing.routing_cache_ttl_ms = 0;
-    assert_eq!(producer.handle(at(1.0), ProducerEvent::Routing { request, routing, tag: None }), []);
+    assert_eq!(producer.handle(at(1.0), ProducerEvent::Routing { request, routing, etag: None }), []);
     assert!(producer.routing(at(9.9)).is_some() && producer.routing(at(10.0)).is_none());
 }
 
 #[test]
 fn who_no_longer_waits_is_not_told_anything() {
-    let mut producer = Producer::new(ProducerSettings::default());
+    let mut producer = ProducerState::new(ProducerSettings::default());
     let request = fetched(&producer.handle(at(0.0), publish(1))).expect("asks at once");
-    assert_eq!(producer.handle(at(0.1), ProducerEvent::NotAdded { ticket: 1 }), []);
+    assert_eq!(producer.handle(at(0.1), ProducerEvent::NotAdded { publish_id: 1 }), []);
     assert_eq!(producer.handle(at(0.5), routing(request, 4, 5, "a")), []);
 }
 
 /// A refresh failed while a record waited that had found its stream gone: that is what it is told.
 #[test]
 fn a_stale_route_stays_one_when_nobody_knows_better() {
-    let mut producer = informed();
+    let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(2.0), publish(1))).len(), 1);
-    let request = fetched(&producer.handle(at(2.1), ProducerEvent::NoStream { ticket: 1 })).expect("stale");
+    let request =
+        fetched(&producer.handle(at(2.1), ProducerEvent::NoStream { publish_id: 1 })).expect("stale");
     let actions = producer.handle(at(2.2), ProducerEvent::Failed { request, retry_after: None });
-    assert_eq!(failed(&actions), [(1, PublishError::StreamMissing)]);
+    assert_eq!(failed(&actions), [(1, RouteError::StreamMissing)]);
 }
 
 /// Thousands of records for a stream that is gone cost the coordinator a few requests, not one each.
 #[test]
 fn a_stream_that_stays_gone_makes_no_storm_of_refreshes() {
-    let mut producer = informed();
+    let mut producer = with_routing();
     let (mut requests, mut open) = (0, None);
     for tick in 2_000_u32..4_000 {
         let now = at(f64::from(tick) / 1_000.0);
         let ticket = u64::from(tick);
         let mut actions = producer.handle(now, publish(ticket));
-        actions.extend(producer.handle(now, ProducerEvent::NoStream { ticket }));
+        actions.extend(producer.handle(now, ProducerEvent::NoStream { publish_id: ticket }));
         if let Some(request) = open.take() {
             actions.extend(producer.handle(now, ProducerEvent::Unchanged { request }));
         }
@@ -261,14 +268,14 @@ fn a_stream_that_stays_gone_makes_no_storm_of_refreshes() {
 
 /// When it asks for routing for the first time after `back`, if every request between `from` and then fails at once with
 /// `retry_after`.
-fn comes_back(seed: u64, from: f64, back: f64, retry_after: Option<Duration>) -> Duration {
-    let mut producer = Producer::new(ProducerSettings { seed, ..ProducerSettings::default() });
-    let request = fetched(&producer.handle(at(0.0), ProducerEvent::Time)).expect("asks at once");
+fn first_retry_after(seed: u64, from: f64, back: f64, retry_after: Option<Duration>) -> Duration {
+    let mut producer = ProducerState::new(ProducerSettings { seed, ..ProducerSettings::default() });
+    let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
     assert_eq!(producer.handle(at(0.0), routing(request, 4, 5, "a")), []);
     // What makes all of them notice at the same instant: a record whose stream is gone.
     let mut now = at(from);
     let mut actions = producer.handle(now, publish(1));
-    actions.extend(producer.handle(now, ProducerEvent::NoStream { ticket: 1 }));
+    actions.extend(producer.handle(now, ProducerEvent::NoStream { publish_id: 1 }));
     for _ in 0..1_000 {
         if let Some(request) = fetched(&actions) {
             if now >= at(back) {
@@ -277,14 +284,14 @@ fn comes_back(seed: u64, from: f64, back: f64, retry_after: Option<Duration>) ->
             actions = producer.handle(now, ProducerEvent::Failed { request, retry_after });
             continue;
         }
-        now = producer.wakes_at();
-        actions = producer.handle(now, ProducerEvent::Time);
+        now = producer.next_wakeup();
+        actions = producer.handle(now, ProducerEvent::Tick);
     }
     unreachable!("it asks for ever and ever")
 }
 
 /// How many of these come within the same tenth of a second, at most.
-fn crowd(mut instants: Vec<Duration>) -> usize {
+fn max_per_100ms(mut instants: Vec<Duration>) -> usize {
     instants.sort();
     let within =
         |first: &Duration| instants.iter().filter(|it| *first <= **it && **it < *first + at(0.1)).count();
@@ -293,7 +300,7 @@ fn crowd(mut instants: Vec<Duration>) -> usize {
 
 #[test]
 fn two_hundred_producers_do_not_come_back_together() {
-    for (from, back, retry_after, most) in [
+    for (from, back, retry_after, max) in [
         // At once, with half a second between the first and the last.
         (1.0, 1.1, None, 70),
         (1.0, 1.1, Some(at(1.0)), 70),
@@ -306,21 +313,22 @@ fn two_hundred_producers_do_not_come_back_together() {
         (1.0, 120.0, None, 25),
         (1.0, 120.0, Some(at(60.0)), 40),
     ] {
-        let all: Vec<Duration> = (0..200).map(|seed| comes_back(seed, from, back, retry_after)).collect();
-        let together = crowd(all);
-        assert!(together <= most, "{together} of 200 together: {from} {back} {retry_after:?}");
+        let all: Vec<Duration> =
+            (0..200).map(|seed| first_retry_after(seed, from, back, retry_after)).collect();
+        let together = max_per_100ms(all);
+        assert!(together <= max, "{together} of 200 together: {from} {back} {retry_after:?}");
     }
 }
 
 #[test]
 fn a_fleet_that_was_started_together_does_not_stay_together() {
     let all = (0..200).map(|seed| {
-        let mut producer = Producer::new(ProducerSettings { seed, ..ProducerSettings::default() });
-        let request = fetched(&producer.handle(at(0.0), ProducerEvent::Time)).expect("asks at once");
+        let mut producer = ProducerState::new(ProducerSettings { seed, ..ProducerSettings::default() });
+        let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
         assert_eq!(producer.handle(at(0.1), routing(request, 4, 5, "a")), []);
-        producer.wakes_at()
+        producer.next_wakeup()
     });
-    let together = crowd(all.collect());
+    let together = max_per_100ms(all.collect());
     assert!(together <= 20, "{together} of 200 together");
 }
 
@@ -328,16 +336,16 @@ fn a_fleet_that_was_started_together_does_not_stay_together() {
 #[test]
 fn retry_after_is_honoured_as_far_as_the_lease_allows() {
     for seed in 0..50 {
-        let soon = comes_back(seed, 1.0, 1.1, Some(at(4.0)));
+        let soon = first_retry_after(seed, 1.0, 1.1, Some(at(4.0)));
         assert!(at(5.0) <= soon && soon <= at(5.5), "{soon:?}");
-        let late = comes_back(seed, 1.0, 1.1, Some(at(600.0)));
+        let late = first_retry_after(seed, 1.0, 1.1, Some(at(600.0)));
         assert!(at(26.0) <= late && late <= at(28.0), "{late:?}");
     }
 }
 
 #[test]
 fn a_coordinator_that_is_away_is_not_asked_for_every_record() {
-    let mut producer = informed();
+    let mut producer = with_routing();
     let mut requests = 0;
     for tick in 3_000_u32..9_000 {
         let now = at(f64::from(tick) / 100.0);

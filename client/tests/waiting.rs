@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use rsc_client::decision::{Action, Consumer, Event, Identity, Settings};
+use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings};
 use rsc_protocol::heartbeat::ShardRef;
 use rsc_protocol::{AssignedShard, Assignment, CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
 
@@ -12,18 +12,22 @@ fn at(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
 }
 
-fn consumer(instance: &str) -> Consumer {
+fn consumer(instance: &str) -> ConsumerState {
     consumer_with(instance, Settings::default())
 }
 
-fn consumer_with(instance: &str, settings: Settings) -> Consumer {
+fn consumer_with(instance: &str, settings: Settings) -> ConsumerState {
     let identity = Identity {
         member_id: "m".to_owned(),
         member_name: None,
         instance_id: instance.to_owned(),
         first_sequence: 1_000,
     };
-    Consumer::new(identity, settings, CapacityReport { runtime_max_concurrency: 1, available_concurrency: 1 })
+    ConsumerState::new(
+        identity,
+        settings,
+        CapacityReport { runtime_max_concurrency: 1, available_concurrency: 1 },
+    )
 }
 
 fn sent(actions: &[Action]) -> Option<HeartbeatRequest> {
@@ -37,7 +41,7 @@ fn sent(actions: &[Action]) -> Option<HeartbeatRequest> {
 fn ok(request: &HeartbeatRequest, shards: &[u32], max_wait_ms: u64) -> Event {
     let assigned_shards =
         shards.iter().map(|shard| AssignedShard { shard_index: *shard, fencing_token: None }).collect();
-    Event::Answer(Box::new(HeartbeatResponse {
+    Event::Response(Box::new(HeartbeatResponse {
         response_to: request.request_id.clone(),
         status: Status::Ok,
         member_id: "m".to_owned(),
@@ -56,19 +60,19 @@ fn ok(request: &HeartbeatRequest, shards: &[u32], max_wait_ms: u64) -> Event {
 }
 
 /// A member that reads `shards` since second 0, and the heartbeat that waits since second 0.1.
-fn waiting(shards: &[u32]) -> (Consumer, HeartbeatRequest) {
+fn long_polling(shards: &[u32]) -> (ConsumerState, HeartbeatRequest) {
     let mut consumer = consumer("i");
-    let join = sent(&consumer.handle(at(0.0), Event::Time)).expect("joins at once");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
     assert_eq!(join.wait_ms, None, "a join is in a hurry");
     let actions = consumer.handle(at(0.1), ok(&join, shards, 2_000));
-    let waiting = sent(&actions).expect("waits at once");
-    assert_eq!(waiting.wait_ms, Some(2_000));
-    (consumer, waiting)
+    let long_polling = sent(&actions).expect("waits at once");
+    assert_eq!(long_polling.wait_ms, Some(2_000));
+    (consumer, long_polling)
 }
 
 #[test]
 fn there_is_always_a_heartbeat_that_waits() {
-    let (mut consumer, first) = waiting(&[1]);
+    let (mut consumer, first) = long_polling(&[1]);
     // Held to the end: the next one leaves at once.
     let second = sent(&consumer.handle(at(2.1), ok(&first, &[1], 2_000))).expect("waits again");
     assert_eq!(second.wait_ms, Some(2_000));
@@ -79,17 +83,17 @@ fn there_is_always_a_heartbeat_that_waits() {
     // Answered early for nothing: in its own time.
     let actions = consumer.handle(at(2.4), ok(&third, &[1, 2], 2_000));
     assert_eq!(sent(&actions), None);
-    assert!(sent(&consumer.handle(at(5.3), Event::Time)).is_some());
+    assert!(sent(&consumer.handle(at(5.3), Event::Tick)).is_some());
 }
 
 /// Somebody leaves and finishes what is in flight: the first answer only says that there is something to wait for.
 #[test]
 fn who_is_told_what_it_will_get_waits_for_it() {
-    let (mut consumer, first) = waiting(&[1]);
+    let (mut consumer, first) = long_polling(&[1]);
     let pending = |request: &HeartbeatRequest| {
-        let Event::Answer(mut answer) = ok(request, &[1], 2_000) else { unreachable!() };
-        answer.assignment.pending_shards = vec![ShardRef { shard_index: 2 }];
-        Event::Answer(answer)
+        let Event::Response(mut response) = ok(request, &[1], 2_000) else { unreachable!() };
+        response.assignment.pending_shards = vec![ShardRef { shard_index: 2 }];
+        Event::Response(response)
     };
     let second = sent(&consumer.handle(at(0.2), pending(&first))).expect("waits for it");
     assert_eq!(second.wait_ms, Some(2_000));
@@ -99,15 +103,15 @@ fn who_is_told_what_it_will_get_waits_for_it() {
 
 #[test]
 fn a_member_that_waits_for_shards_waits_from_the_first_answer_on() {
-    let (_, request) = waiting(&[]);
+    let (_, request) = long_polling(&[]);
     assert_eq!(request.wait_ms, Some(2_000));
 }
 
 #[test]
 fn an_answer_that_is_held_back_is_not_late_and_costs_no_lease() {
-    let (mut consumer, request) = waiting(&[1]);
-    assert_eq!(consumer.wakes_at(), Some(at(4.1)), "two seconds of waiting, two of patience");
-    assert_eq!(sent(&consumer.handle(at(4.0), Event::Time)), None);
+    let (mut consumer, request) = long_polling(&[1]);
+    assert_eq!(consumer.next_wakeup(), Some(at(4.1)), "two seconds of waiting, two of patience");
+    assert_eq!(sent(&consumer.handle(at(4.0), Event::Tick)), None);
     let _ = consumer.handle(at(4.05), ok(&request, &[1], 2_000));
     // Counted from sending, not from the answer.
     assert_eq!(consumer.lease_until(), Some(at(15.1)));
@@ -115,10 +119,10 @@ fn an_answer_that_is_held_back_is_not_late_and_costs_no_lease() {
 
 #[test]
 fn what_there_is_to_tell_replaces_the_heartbeat_that_waits() {
-    let (mut consumer, request) = waiting(&[1, 2]);
-    let told = consumer.handle(at(1.0), ok(&request, &[1], 2_000));
-    assert!(told.contains(&Action::Drain(2)));
-    let next = sent(&told).expect("waits while it drains");
+    let (mut consumer, request) = long_polling(&[1, 2]);
+    let results = consumer.handle(at(1.0), ok(&request, &[1], 2_000));
+    assert!(results.contains(&Action::Drain(2)));
+    let next = sent(&results).expect("waits while it drains");
     let report = sent(&consumer.handle(at(1.2), Event::Drain { shard: 2, in_flight: 0 })).expect("at once");
     assert!(report.revoking_shards[0].is_finished());
     // The replaced one's answer comes too late, whatever it is.
@@ -130,21 +134,21 @@ fn what_there_is_to_tell_replaces_the_heartbeat_that_waits() {
 #[test]
 fn without_the_coordinators_leave_nothing_waits() {
     let mut consumer = consumer("i");
-    let join = sent(&consumer.handle(at(0.0), Event::Time)).expect("joins at once");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
     assert_eq!(sent(&consumer.handle(at(0.1), ok(&join, &[1], 0))), None);
-    let request = sent(&consumer.handle(at(3.0), Event::Time)).expect("is due");
+    let request = sent(&consumer.handle(at(3.0), Event::Tick)).expect("is due");
     assert_eq!(request.wait_ms, None);
 }
 
 /// When a client that gets no answer asks for the `count`-th time.
-fn asks(instance: &str, count: usize) -> Duration {
+fn attempt_time(instance: &str, count: usize) -> Duration {
     let mut consumer = consumer(instance);
     let mut now = at(0.0);
     for _ in 1..count {
-        let request = sent(&consumer.handle(now, Event::Time)).expect("is due");
+        let request = sent(&consumer.handle(now, Event::Tick)).expect("is due");
         let failed = Event::Failed { request_id: request.request_id, retry_after: None };
         assert_eq!(consumer.handle(now, failed), []);
-        now = consumer.wakes_at().expect("goes on");
+        now = consumer.next_wakeup().expect("goes on");
     }
     now
 }
@@ -154,12 +158,12 @@ fn two_hundred_clients_do_not_come_back_together() {
     // All were refused at the same instant, and each has tried as often.
     for count in [2, 4, 8] {
         let mut instants: Vec<u128> =
-            (0..200).map(|number| asks(&format!("instance-{number}"), count).as_millis()).collect();
+            (0..200).map(|number| attempt_time(&format!("instance-{number}"), count).as_millis()).collect();
         instants.sort_unstable();
-        let most =
+        let max =
             instants.iter().map(|from| instants.iter().filter(|at| (*from..from + 100).contains(at)).count());
-        let most = most.max().expect("there are some");
-        assert!(most <= 70, "{most} of 200 within 100 ms at their try {count}");
+        let max = max.max().expect("there are some");
+        assert!(max <= 70, "{max} of 200 within 100 ms at their try {count}");
         assert!(instants[199] - instants[0] >= 400, "{instants:?}");
     }
 }
@@ -169,132 +173,132 @@ fn who_was_told_the_same_retry_after_does_not_come_back_together() {
     // Longer than the interval, as a coordinator says that is overloaded or has no Redis.
     let back = |number: u32| {
         let mut consumer = consumer(&format!("instance-{number}"));
-        let request = sent(&consumer.handle(at(0.0), Event::Time)).expect("joins at once");
+        let request = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
         let failed = Event::Failed { request_id: request.request_id, retry_after: Some(at(5.0)) };
         let _ = consumer.handle(at(0.0), failed);
-        consumer.wakes_at().expect("goes on").as_millis()
+        consumer.next_wakeup().expect("goes on").as_millis()
     };
     let instants: Vec<u128> = (0..200).map(back).collect();
     let together = |from: &u128| instants.iter().filter(|at| (*from..from + 100).contains(at)).count();
-    let most = instants.iter().map(together).max().expect("there are some");
-    assert!(most <= 40, "{most} of 200 within 100 ms");
+    let max = instants.iter().map(together).max().expect("there are some");
+    assert!(max <= 40, "{max} of 200 within 100 ms");
     assert!(instants.iter().all(|at| (3_000..=4_500).contains(at)), "{instants:?}");
 }
 
 #[test]
 fn nothing_waits_after_a_failure_or_for_longer_than_the_lease_allows() {
-    let (mut consumer, request) = waiting(&[1]);
+    let (mut consumer, request) = long_polling(&[1]);
     // No answer: given up two seconds after it should have come.
-    let again = sent(&consumer.handle(at(4.2), Event::Time)).expect("tries again");
+    let again = sent(&consumer.handle(at(4.2), Event::Tick)).expect("tries again");
     assert_eq!(again.wait_ms, None);
     assert_eq!(consumer.handle(at(4.3), ok(&request, &[1], 2_000)), [], "too late");
     let next = sent(&consumer.handle(at(4.4), ok(&again, &[1], 2_000))).expect("waits again");
     assert_eq!(next.wait_ms, Some(2_000));
     // A lease of 6 s: a heartbeat that waits leaves time for its own answer and for one more try.
     let mut short = self::consumer("i");
-    let join = sent(&short.handle(at(0.0), Event::Time)).expect("joins at once");
-    let Event::Answer(mut answer) = ok(&join, &[1], 3_000) else { unreachable!() };
-    answer.assignment_lease_ms = 5_400;
-    let request = sent(&short.handle(at(0.1), Event::Answer(answer))).expect("waits");
+    let join = sent(&short.handle(at(0.0), Event::Tick)).expect("joins at once");
+    let Event::Response(mut response) = ok(&join, &[1], 3_000) else { unreachable!() };
+    response.assignment_lease_ms = 5_400;
+    let request = sent(&short.handle(at(0.1), Event::Response(response))).expect("waits");
     let wait = at(f64::from(u32::try_from(request.wait_ms.unwrap_or(0)).expect("small")) / 1_000.0);
-    let patience = at(1.8);
-    assert!(at(0.1) + wait + patience * 2 <= at(5.4), "{wait:?}");
+    let timeout = at(1.8);
+    assert!(at(0.1) + wait + timeout * 2 <= at(5.4), "{wait:?}");
 }
 
 #[test]
 fn who_wants_to_leave_and_was_never_heard_ends_with_the_first_failure() {
     let mut consumer = consumer("i");
-    let join = sent(&consumer.handle(at(0.0), Event::Time)).expect("joins at once");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
     let _ = consumer.handle(at(0.1), Event::Failed { request_id: join.request_id, retry_after: None });
     let leave = sent(&consumer.handle(at(0.2), Event::Leave)).expect("says so");
     assert_eq!(leave.member_epoch, -1);
     let actions = consumer.handle(at(0.3), Event::Failed { request_id: leave.request_id, retry_after: None });
-    assert_eq!(actions, [Action::Ended(rsc_client::decision::End::Left)]);
+    assert_eq!(actions, [Action::Terminated(rsc_client::decision::Termination::Left)]);
 }
 
 #[test]
 fn pauses_grow_no_longer_than_the_interval_and_end_with_an_answer() {
     let mut consumer = consumer("i");
     let mut now = at(0.0);
-    let fail = |consumer: &mut Consumer, now: Duration, retry_after| {
-        let request = sent(&consumer.handle(now, Event::Time)).expect("is due");
+    let fail = |consumer: &mut ConsumerState, now: Duration, retry_after| {
+        let request = sent(&consumer.handle(now, Event::Tick)).expect("is due");
         let failed = Event::Failed { request_id: request.request_id, retry_after };
         let _ = consumer.handle(now, failed);
-        consumer.wakes_at().expect("goes on") - now
+        consumer.next_wakeup().expect("goes on") - now
     };
     for _ in 0..20 {
-        let pause = fail(&mut consumer, now, None);
-        assert!(pause < at(4.5), "{pause:?}");
-        now += pause;
+        let delay = fail(&mut consumer, now, None);
+        assert!(delay < at(4.5), "{delay:?}");
+        now += delay;
     }
-    let request = sent(&consumer.handle(now, Event::Time)).expect("is due");
+    let request = sent(&consumer.handle(now, Event::Tick)).expect("is due");
     let _ = consumer.handle(now, ok(&request, &[1], 0));
     now += at(3.0);
     assert!(fail(&mut consumer, now, None) < at(0.75), "starts anew");
-    now = consumer.wakes_at().expect("goes on");
-    let pause = fail(&mut consumer, now, Some(at(2.0)));
-    assert!((at(2.0)..=at(3.0)).contains(&pause), "{pause:?}");
-    now += pause;
+    now = consumer.next_wakeup().expect("goes on");
+    let delay = fail(&mut consumer, now, Some(at(2.0)));
+    assert!((at(2.0)..=at(3.0)).contains(&delay), "{delay:?}");
+    now += delay;
     assert!(fail(&mut consumer, now, Some(at(60.0))) <= at(4.5), "never so long that it costs the lease");
 }
 
 /// A member whose heartbeats get no answer when they wait for longer than `patience` seconds: when it asked for how long, over `until`
 /// seconds. `retry_after`: what it is told with each failure.
-fn behind_a_proxy(patience: f64, until: f64, retry_after: Option<Duration>) -> Vec<(f64, f64)> {
-    let (mut consumer, mut request) = waiting(&[1]);
-    let (mut now, mut asked) = (0.1, Vec::new());
+fn behind_a_proxy(timeout: f64, until: f64, retry_after: Option<Duration>) -> Vec<(f64, f64)> {
+    let (mut consumer, mut request) = long_polling(&[1]);
+    let (mut now, mut requested) = (0.1, Vec::new());
     while now < until {
         let wait = request.wait_ms.map_or(0.0, |ms| f64::from(u32::try_from(ms).expect("small")) / 1_000.0);
-        asked.push((now, wait));
-        let (after, event) = if wait > patience {
-            (patience, Event::Failed { request_id: request.request_id.clone(), retry_after })
+        requested.push((now, wait));
+        let (after, event) = if wait > timeout {
+            (timeout, Event::Failed { request_id: request.request_id.clone(), retry_after })
         } else {
             (wait, ok(&request, &[1], 2_000))
         };
         now += after + 0.001;
         let mut actions = consumer.handle(at(now), event);
         while sent(&actions).is_none() {
-            now = consumer.wakes_at().expect("goes on").as_secs_f64();
-            actions = consumer.handle(at(now), Event::Time);
+            now = consumer.next_wakeup().expect("goes on").as_secs_f64();
+            actions = consumer.handle(at(now), Event::Tick);
         }
         assert!(consumer.may_read(at(now)), "the lease goes on at {now}");
         request = sent(&actions).expect("was there");
     }
-    asked
+    requested
 }
 
 #[test]
 fn behind_a_proxy_without_patience_it_waits_for_as_long_as_comes_through() {
-    let asked = behind_a_proxy(1.6, 3_000.0, None);
-    let failed = asked.iter().filter(|(_, wait)| *wait > 1.6).count();
+    let requested = behind_a_proxy(1.6, 3_000.0, None);
+    let failed = requested.iter().filter(|(_, wait)| *wait > 1.6).count();
     assert_eq!(failed, 2, "and remembers it");
-    assert!(asked.iter().skip(6).all(|(_, wait)| (wait - 0.8).abs() < 0.01), "{:?}", &asked[..12]);
+    assert!(requested.iter().skip(6).all(|(_, wait)| (wait - 0.8).abs() < 0.01), "{:?}", &requested[..12]);
     // After an hour it looks whether that has changed.
-    let asked = behind_a_proxy(1.6, 7_000.0, None);
-    assert_eq!(asked.iter().filter(|(_, wait)| *wait > 1.6).count(), 4);
+    let requested = behind_a_proxy(1.6, 7_000.0, None);
+    assert_eq!(requested.iter().filter(|(_, wait)| *wait > 1.6).count(), 4);
     // Too little to be worth it: the heartbeats come at their interval again.
-    let asked = behind_a_proxy(0.5, 300.0, None);
-    assert!(asked.iter().skip(6).all(|(_, wait)| *wait == 0.0), "{:?}", &asked[..12]);
-    assert!(asked.len() < 110, "{}", asked.len());
+    let requested = behind_a_proxy(0.5, 300.0, None);
+    assert!(requested.iter().skip(6).all(|(_, wait)| *wait == 0.0), "{:?}", &requested[..12]);
+    assert!(requested.len() < 110, "{}", requested.len());
 }
 
 #[test]
 fn a_coordinator_that_says_why_it_does_not_answer_is_no_proxy_without_patience() {
-    let asked = behind_a_proxy(1.6, 60.0, Some(at(1.0)));
-    assert!(asked.iter().filter(|(_, wait)| *wait > 1.6).count() > 5, "{asked:?}");
+    let requested = behind_a_proxy(1.6, 60.0, Some(at(1.0)));
+    assert!(requested.iter().filter(|(_, wait)| *wait > 1.6).count() > 5, "{requested:?}");
 }
 
 #[test]
 fn the_application_may_forbid_it_or_limit_it() {
-    for (max_wait, asked) in [(0.0, None), (0.7, None), (0.8, Some(800)), (60.0, Some(2_000))] {
+    for (max_wait, requested) in [(0.0, None), (0.7, None), (0.8, Some(800)), (60.0, Some(2_000))] {
         let settings = Settings { max_wait: at(max_wait), ..Settings::default() };
         let mut consumer = consumer_with("i", settings);
-        let join = sent(&consumer.handle(at(0.0), Event::Time)).expect("joins at once");
+        let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
         let mut actions = consumer.handle(at(0.1), ok(&join, &[1], 2_000));
-        if asked.is_none() {
+        if requested.is_none() {
             assert_eq!(sent(&actions), None, "in its own time");
-            actions = consumer.handle(at(3.0), Event::Time);
+            actions = consumer.handle(at(3.0), Event::Tick);
         }
-        assert_eq!(sent(&actions).expect("is due").wait_ms, asked);
+        assert_eq!(sent(&actions).expect("is due").wait_ms, requested);
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use crate::group::{ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionStarter, Group, Hold, RoutingCap};
 use crate::handover;
 use crate::member::Grant;
-use crate::member_record::MemberRecord;
+use crate::member_record::StoredMember;
 use crate::members::{Members, Targets};
 use crate::migration::records as migrations;
 use crate::partial::Checksum;
@@ -23,7 +23,7 @@ use crate::write::WriteKind;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct GroupRecord<'g> {
+pub(crate) struct StoredGroup<'g> {
     stream_prefix: String,
     consumer_group: String,
     schema_version: u64,
@@ -37,13 +37,13 @@ pub(crate) struct GroupRecord<'g> {
     state: rsc_protocol::admin::GroupState,
     shard_count: u32,
     #[serde(default, deserialize_with = "null_is_default")]
-    members: BTreeMap<String, MemberRecord>,
+    members: BTreeMap<String, StoredMember>,
     #[serde(default, deserialize_with = "null_is_default")]
     target_assignments: Cow<'g, Targets>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
     holds: Vec<Hold>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
-    fencing_tokens: Vec<TokenRecord>,
+    fencing_tokens: Vec<StoredToken>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     grants_from: Option<Timestamp>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
@@ -75,7 +75,7 @@ pub(crate) struct GroupRecord<'g> {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct TokenRecord {
+struct StoredToken {
     shard_index: u32,
     token: u64,
 }
@@ -120,13 +120,13 @@ pub(crate) fn check_targets<'t>(targets: impl Iterator<Item = &'t ShardSet>) -> 
     }
 }
 
-pub(crate) fn out_of_range(what: &str, found: u64) -> LoadError {
-    LoadError::Aggregate(format!("{what} {found} is out of range"))
+pub(crate) fn out_of_range(field: &str, found: u64) -> LoadError {
+    LoadError::Snapshot(format!("{field} {found} is out of range"))
 }
 
-impl GroupRecord<'_> {
+impl StoredGroup<'_> {
     /// Whether the record gives itself this group's names.
-    pub(crate) fn is_of(&self, key: &GroupKey) -> bool {
+    pub(crate) fn belongs_to(&self, key: &GroupKey) -> bool {
         self.stream_prefix == key.stream_prefix() && self.consumer_group == key.consumer_group()
     }
 
@@ -147,11 +147,11 @@ impl GroupRecord<'_> {
             ("assignmentEpoch", self.assignment_epoch),
             ("metadataVersion", self.metadata_version),
         ];
-        let of_members = self.members.values().map(|member| ("memberEpoch", member.member_epoch));
-        let of_tokens = self.fencing_tokens.iter().map(|row| ("fencingToken", row.token));
-        match counters.into_iter().chain(of_members).chain(of_tokens).find(|(_, value)| *value > MAX_COUNTER)
+        let member_epochs = self.members.values().map(|member| ("memberEpoch", member.member_epoch));
+        let tokens = self.fencing_tokens.iter().map(|row| ("fencingToken", row.token));
+        match counters.into_iter().chain(member_epochs).chain(tokens).find(|(_, value)| *value > MAX_COUNTER)
         {
-            Some((what, found)) => Err(out_of_range(what, found)),
+            Some((field, found)) => Err(out_of_range(field, found)),
             None => Ok(()),
         }
     }
@@ -186,29 +186,29 @@ impl GroupRecord<'_> {
             updated_at,
             unknown: self.unknown,
         };
-        migrations::take_in(&mut group, self.migrations, MAX_SHARD_COUNT)?;
+        migrations::decode_migrations(&mut group, self.migrations, MAX_SHARD_COUNT)?;
         // The members' map key is the id; who disagrees with it inside is not a record we understand.
         let mut without_grants = Vec::new();
-        for (id, record) in self.members {
-            record.check(&id)?;
-            if record.granted_assignment.is_none() && record.state.is_live() {
+        for (id, stored) in self.members {
+            stored.check(&id)?;
+            if stored.granted_assignment.is_none() && stored.state.is_live() {
                 without_grants.push(id.clone());
             }
-            group.members.insert(id, record.into_member(&group, settings));
+            group.members.insert(id, stored.into_member(&group, settings));
         }
         assume_grants(&mut group, &without_grants);
         // Other implementations may keep what a terminal member owned, and know no clock for what only we
         // count as held. The clock starts with the record, so that it does not move with each load.
         for member in group.members.values_mut().filter(|member| !member.is_live()) {
-            member.forget_ownership();
+            member.clear_ownership();
         }
-        handover::update_deadlines(&mut group, updated_at, false);
-        handover::forget_read(&mut group);
+        handover::update_rebalance_deadlines(&mut group, updated_at, false);
+        handover::clear_confirmed_grants(&mut group);
         // A round that does not say since when it is on began with the aggregate's last write at the latest.
-        if let Some(round) = &mut group.metadata_correction
-            && round.requested_at == Timestamp::default()
+        if let Some(correction) = &mut group.metadata_correction
+            && correction.requested_at == Timestamp::default()
         {
-            round.requested_at = updated_at;
+            correction.requested_at = updated_at;
         }
         group.state = group.derived_state();
         Ok(group)
@@ -219,15 +219,15 @@ impl GroupRecord<'_> {
 /// aggregate. That is the target, as far as nobody else holds it.
 fn assume_grants(group: &mut Group, members: &[String]) {
     for id in members {
-        let held_elsewhere: ShardSet = group
+        let owned_by_others: ShardSet = group
             .live_members()
             .filter(|(other, _)| *other != id)
-            .flat_map(|(_, other)| other.holding().iter().collect::<Vec<_>>())
+            .flat_map(|(_, other)| other.ownership().iter().collect::<Vec<_>>())
             .collect();
-        let assumed = group.target(id).minus(&held_elsewhere);
+        let assumed = group.target(id).minus(&owned_by_others);
         let version = group.metadata_version;
         if let Some(member) = group.members.get_mut(id) {
-            let grant = Grant { metadata_version: version, left_out: false };
+            let grant = Grant { metadata_version: version, revoked: false };
             let current = member.current.clone();
             member.granted.extend(assumed.iter().chain(current.iter()).map(|shard| (shard, grant)));
         }
@@ -238,12 +238,12 @@ fn assume_grants(group: &mut Group, members: &[String]) {
 ///
 /// # Errors
 /// None that a `Group` can cause; serde's signature has one.
-pub fn aggregate(group: &Group) -> Result<String, serde_json::Error> {
-    let members = group.members.iter().map(|(id, member)| (id.clone(), MemberRecord::of(id, member)));
-    serde_json::to_string(&GroupRecord {
+pub fn encode_snapshot(group: &Group) -> Result<String, serde_json::Error> {
+    let members = group.members.iter().map(|(id, member)| (id.clone(), StoredMember::new(id, member)));
+    serde_json::to_string(&StoredGroup {
         members: members.collect(),
         target_assignments: Cow::Borrowed(&group.targets),
-        ..record(group, BTreeMap::from_iter(&group.fencing_tokens).into_iter())
+        ..group_level_fields(group, BTreeMap::from_iter(&group.fencing_tokens).into_iter())
     })
 }
 
@@ -252,24 +252,30 @@ pub fn aggregate(group: &Group) -> Result<String, serde_json::Error> {
     clippy::expect_used,
     reason = "a group is strings, numbers and string-keyed maps: serde_json cannot refuse it"
 )]
-pub(crate) fn whole(group: &Group) -> WriteKind {
-    let aggregate = aggregate(group).expect("a group is always representable as JSON");
-    WriteKind::Structural { aggregate, revision: group.store_revision }
+pub(crate) fn full_write(group: &Group) -> WriteKind {
+    let snapshot = encode_snapshot(group).expect("a group is always representable as JSON");
+    WriteKind::Full { snapshot, revision: group.store_revision }
 }
 
 /// The same without members and targets, and with the fencing tokens of some shards: the field `group` (protocol 2).
-pub(crate) fn without_members(
+pub(crate) fn encode_group_field(
     group: &Group,
     tokens: &[u32],
-    overlay: Checksum,
+    checksum: Checksum,
 ) -> Result<String, serde_json::Error> {
-    let record = record(group, tokens.iter().filter_map(|shard| group.fencing_tokens.get_key_value(shard)));
-    serde_json::to_string(&GroupRecord { overlay: Some(overlay), ..record })
+    let stored = group_level_fields(
+        group,
+        tokens.iter().filter_map(|shard| group.fencing_tokens.get_key_value(shard)),
+    );
+    serde_json::to_string(&StoredGroup { overlay: Some(checksum), ..stored })
 }
 
 /// What a record says of the group itself.
-fn record<'g>(group: &'g Group, tokens: impl Iterator<Item = (&'g u32, &'g u64)>) -> GroupRecord<'g> {
-    GroupRecord {
+fn group_level_fields<'g>(
+    group: &'g Group,
+    tokens: impl Iterator<Item = (&'g u32, &'g u64)>,
+) -> StoredGroup<'g> {
+    StoredGroup {
         stream_prefix: group.key.stream_prefix().to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),
         schema_version: SCHEMA_VERSION,
@@ -284,13 +290,13 @@ fn record<'g>(group: &'g Group, tokens: impl Iterator<Item = (&'g u32, &'g u64)>
         target_assignments: Cow::default(),
         holds: group.holds.clone(),
         fencing_tokens: tokens
-            .map(|(shard_index, token)| TokenRecord { shard_index: *shard_index, token: *token })
+            .map(|(shard_index, token)| StoredToken { shard_index: *shard_index, token: *token })
             .collect(),
         grants_from: group.grants_from,
         provisioning_pending: group.provisioning_pending,
         max_routing_cache_ttl_ms: Some(group.max_routing_cache_ttl_ms),
         routing_cap: group.routing_cap,
-        migrations: migrations::as_recorded(group),
+        migrations: migrations::encode_migrations(group),
         active_resharding_id: group.active_resharding_id.clone(),
         metadata_correction: group.metadata_correction.clone(),
         correction_starters: group.correction_starters.clone(),

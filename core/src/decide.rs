@@ -8,12 +8,12 @@ use rsc_protocol::{ErrorCode, HeartbeatRequest, HeartbeatResponse, PROTOCOL_VERS
 
 use crate::eviction::{self, Evicted};
 use crate::group::Group;
-use crate::members::Ids;
+use crate::members::MemberIds;
 use crate::migration::{self, MigrationStep};
 use crate::record::Loaded;
-use crate::turn::{Context, Counts, Transition, Turn};
-use crate::waiting::{self, Waiting};
-use crate::warnings::{self, Sign, Warning, WarningKind};
+use crate::turn::{Context, DecisionStats, GroupTxn, Transition};
+use crate::waiting::{self, LongPolls};
+use crate::warnings::{self, Anomaly, Warning, WarningKind};
 use crate::write::{Write, WriteKind};
 use crate::{correction, handover, holds, maintenance, membership, ownership, partial, recent, view};
 
@@ -61,7 +61,7 @@ pub enum Reply {
     /// A membership was ended by an operator.
     Evicted(Evicted),
     /// The command was refused and changed nothing.
-    Refused {
+    Rejected {
         /// The code.
         code: ErrorCode,
         /// What happened, to what, and what to do.
@@ -81,34 +81,34 @@ pub struct Decision {
     /// One reply per command, in order.
     pub replies: Vec<Reply>,
     /// The answers of those that wait no longer (protocol 4.5); `memberId` says whose.
-    pub released: Vec<HeartbeatResponse>,
+    pub long_poll_responses: Vec<HeartbeatResponse>,
     /// What happened, for people.
     pub transitions: Vec<Transition>,
     /// What is worth a warning if it goes on.
-    pub signs: Vec<Sign>,
+    pub anomalies: Vec<Anomaly>,
     /// What happened, for metrics.
-    pub counts: Counts,
+    pub stats: DecisionStats,
 }
 
 /// How one heartbeat is to be answered once the whole batch is applied.
-pub(crate) enum Answer {
+pub(crate) enum Outcome {
     /// By the member's view of the final state.
-    View,
+    Assignment,
     /// By a status that says nothing about the assignment.
     Status(Status, String),
     /// By an error.
-    Refused(ErrorCode, String),
+    Rejected(ErrorCode, String),
     /// By what was ended.
     Evicted(Evicted),
 }
 
-impl Answer {
+impl Outcome {
     pub(crate) fn retry(reason: impl Into<String>) -> Self {
-        Answer::Status(Status::Retry, reason.into())
+        Outcome::Status(Status::Retry, reason.into())
     }
 
     pub(crate) fn fenced(reason: impl Into<String>) -> Self {
-        Answer::Status(Status::FencedMemberEpoch, reason.into())
+        Outcome::Status(Status::FencedMemberEpoch, reason.into())
     }
 }
 
@@ -116,64 +116,65 @@ impl Answer {
 /// state (protocol 4.1).
 #[must_use]
 pub fn decide(before: &Loaded, commands: &[Command], context: &Context) -> Decision {
-    decide_while_some_wait(before, before.group.clone(), commands, &Waiting::default(), context)
+    decide_with_long_polls(before, before.group.clone(), commands, &LongPolls::default(), context)
 }
 
 /// As [`decide`], while heartbeats wait: those whose member's view is another one then are answered, too, from the same
 /// state and recorded by the same write (protocol 4.5). `copy` is one of `before`'s group.
 #[must_use]
-pub fn decide_while_some_wait(
+pub fn decide_with_long_polls(
     before: &Loaded,
-    copy: Group,
+    scratch: Group,
     commands: &[Command],
-    waiting: &Waiting,
+    long_polls: &LongPolls,
     context: &Context,
 ) -> Decision {
-    let mut turn = Turn::new(copy, context);
-    turn.touched.reserve(commands.len());
-    turn.only_heartbeats = commands.iter().all(|command| matches!(command, Command::Heartbeat { .. }));
-    let loss_is_known = correction::is_about_to_begin(&turn, commands);
-    maintenance::run(&mut turn, loss_is_known);
-    let answers: Vec<Option<Answer>> = commands
+    let mut txn = GroupTxn::new(scratch, context);
+    txn.touched.reserve(commands.len());
+    txn.only_heartbeats = commands.iter().all(|command| matches!(command, Command::Heartbeat { .. }));
+    let correction_pending = correction::will_start(&txn, commands);
+    maintenance::run(&mut txn, correction_pending);
+    let outcomes: Vec<Option<Outcome>> = commands
         .iter()
         .map(|command| match command {
             Command::Heartbeat { path_member_id, request } => {
-                let answer = heartbeat(&mut turn, path_member_id, request);
-                if matches!(answer, Answer::Status(Status::FencedMemberEpoch | Status::UnknownMemberId, _)) {
-                    warnings::sign(&mut turn, WarningKind::Zombie, request);
+                let outcome = heartbeat(&mut txn, path_member_id, request);
+                if matches!(outcome, Outcome::Status(Status::FencedMemberEpoch | Status::UnknownMemberId, _))
+                {
+                    warnings::report(&mut txn, WarningKind::Zombie, request);
                 }
-                Some(answer)
+                Some(outcome)
             }
             Command::Warn(due) => {
-                warnings::record(&mut turn, due);
+                warnings::record(&mut txn, due);
                 None
             }
             Command::Tick => None,
             Command::LostWrites { observed_metadata_version } => {
-                correction::begin(&mut turn, *observed_metadata_version);
+                correction::start(&mut txn, *observed_metadata_version);
                 None
             }
             Command::Provisioned => {
-                turn.structural |= std::mem::take(&mut turn.group.provisioning_pending);
+                txn.metadata_changed |= std::mem::take(&mut txn.group.provisioning_pending);
                 None
             }
-            Command::Evict { member_id } => Some(match eviction::evict(&mut turn, member_id) {
-                Ok(evicted) => Answer::Evicted(evicted),
-                Err((code, message)) => Answer::Refused(code, message),
+            Command::Evict { member_id } => Some(match eviction::evict(&mut txn, member_id) {
+                Ok(evicted) => Outcome::Evicted(evicted),
+                Err((code, message)) => Outcome::Rejected(code, message),
             }),
-            Command::Migrate { resharding_id, step } => migration::apply(&mut turn, resharding_id, step)
+            Command::Migrate { resharding_id, step } => migration::apply(&mut txn, resharding_id, step)
                 .err()
-                .map(|(code, message)| Answer::Refused(code, message)),
+                .map(|(code, message)| Outcome::Rejected(code, message)),
         })
         .collect();
-    handover::reconcile(&mut turn);
-    correction::end_if_over(&mut turn);
-    let (replies, released) = answer_all(&mut turn, commands, answers, waiting);
-    finish(turn, before, replies, released)
+    handover::reconcile(&mut txn);
+    correction::finish_if_complete(&mut txn);
+    let (replies, long_poll_responses) = build_replies(&mut txn, commands, outcomes, long_polls);
+    finish(txn, before, replies, long_poll_responses)
 }
 
 /// The decision list for one heartbeat. The numbers are those of protocol 4.1.
-fn heartbeat(turn: &mut Turn<'_>, path_member_id: &str, request: &HeartbeatRequest) -> Answer {
+fn heartbeat(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &HeartbeatRequest) -> Outcome {
     let id = request.member_id.as_str();
     // 2: protocol, names, order of messages.
     if request.protocol_version != PROTOCOL_VERSION {
@@ -181,86 +182,86 @@ fn heartbeat(turn: &mut Turn<'_>, path_member_id: &str, request: &HeartbeatReque
             "protocolVersion {} is not supported: this coordinator speaks {PROTOCOL_VERSION}",
             request.protocol_version
         );
-        return Answer::Status(Status::UnsupportedProtocol, reason);
+        return Outcome::Status(Status::UnsupportedProtocol, reason);
     }
     if path_member_id != id {
-        return Answer::Status(Status::InvalidRequest, "memberId in path and body differ".to_owned());
+        return Outcome::Status(Status::InvalidRequest, "memberId in path and body differ".to_owned());
     }
     if request.member_epoch < EPOCH_LEAVE {
         let reason =
             format!("memberEpoch {} means nothing: send 0 to join, -1 to leave", request.member_epoch);
-        return Answer::Status(Status::InvalidRequest, reason);
+        return Outcome::Status(Status::InvalidRequest, reason);
     }
-    if turn.group.provisioning_pending {
-        return Answer::retry("the group's streams are still being created");
+    if txn.group.provisioning_pending {
+        return Outcome::retry("the group's streams are still being created");
     }
-    holds::lift_what_stopped(turn, request);
-    if let Some(answer) = membership::check_sequence(turn, request) {
-        return answer;
+    holds::lift_if_stopped(txn, request);
+    if let Some(outcome) = membership::check_sequence(txn, request) {
+        return outcome;
     }
     // 3: evidence of lost metadata; identity comes first.
-    if correction::evidence(turn, request).is_some() {
-        turn.counts.evidence_of_loss += 1;
-        correction::begin_for(turn, request);
+    if correction::evidence(txn, request).is_some() {
+        txn.stats.evidence_of_loss += 1;
+        correction::start_for_request(txn, request);
     }
     // 3a to 6: who is it?
-    if turn.member(id).is_none() {
-        correction::hold_stranger(turn, request);
-        return membership::unknown(turn, request);
+    if txn.member(id).is_none() {
+        correction::hold_non_member_claims(txn, request);
+        return membership::handle_unknown(txn, request);
     }
-    if let Some(answer) = membership::check_incarnation(turn, request) {
-        correction::hold_stranger(turn, request);
-        return answer;
+    if let Some(outcome) = membership::check_incarnation(txn, request) {
+        correction::hold_non_member_claims(txn, request);
+        return outcome;
     }
-    if turn.member(id).is_some_and(|member| !member.is_live()) {
-        correction::hold_stranger(turn, request);
-        return membership::terminal(turn, request);
+    if txn.member(id).is_some_and(|member| !member.is_live()) {
+        correction::hold_non_member_claims(txn, request);
+        return membership::handle_terminated(txn, request);
     }
     if request.member_epoch == EPOCH_JOIN {
-        let answer = membership::join_of_a_live_member(turn, request);
-        if matches!(answer, Answer::View) {
-            warnings::sign(turn, WarningKind::KeepsJoining, request);
+        let outcome = membership::handle_live_member_join(txn, request);
+        if matches!(outcome, Outcome::Assignment) {
+            warnings::report(txn, WarningKind::KeepsJoining, request);
         }
-        return answer;
+        return outcome;
     }
     // 7: leaving.
     if request.member_epoch == EPOCH_LEAVE {
-        return membership::leave(turn, request);
+        return membership::leave(txn, request);
     }
     // 8: the epoch.
-    if let Some(answer) = membership::check_epoch(turn, request) {
-        return answer;
+    if let Some(outcome) = membership::check_epoch(txn, request) {
+        return outcome;
     }
-    correction::forgive_starter(turn, request);
-    if correction::is_on(turn) {
-        return correction::answer(turn, request);
+    correction::clear_starter(txn, request);
+    if correction::is_active(txn) {
+        return correction::handle_report(txn, request);
     }
     // 9, 10: ownership.
-    ownership::check_and_accept(turn, request)
+    ownership::check_and_accept(txn, request)
 }
 
 /// 11: of several heartbeats of one member only the newest is answered with the outcome.
-fn answer_all(
-    turn: &mut Turn<'_>,
+fn build_replies(
+    txn: &mut GroupTxn<'_>,
     commands: &[Command],
-    answers: Vec<Option<Answer>>,
-    waiting: &Waiting,
+    outcomes: Vec<Option<Outcome>>,
+    long_polls: &LongPolls,
 ) -> (Vec<Reply>, Vec<HeartbeatResponse>) {
-    let mut answered_by_view = Ids::with_capacity_and_hasher(commands.len(), Default::default());
+    let mut responded = MemberIds::with_capacity_and_hasher(commands.len(), Default::default());
     let mut replies: Vec<Reply> = commands
         .iter()
-        .zip(answers)
+        .zip(outcomes)
         .rev()
-        .map(|(command, answer)| match (command, answer) {
-            (Command::Heartbeat { request, .. }, Some(Answer::View)) => {
+        .map(|(command, outcome)| match (command, outcome) {
+            (Command::Heartbeat { request, .. }, Some(Outcome::Assignment)) => {
                 let id = request.member_id.as_str();
                 // A newer one may also have got its member fenced.
-                let stands = turn.member(id).is_some_and(|member| member.is_live() || member.has_left());
-                let response = if answered_by_view.insert(id) && stands {
-                    view::of_member(turn, request)
+                let still_member = txn.member(id).is_some_and(|member| member.is_live() || member.has_left());
+                let response = if responded.insert(id) && still_member {
+                    view::with_assignment(txn, request)
                 } else {
-                    view::status(
-                        turn,
+                    view::with_status(
+                        txn,
                         request,
                         Status::Retry,
                         "a newer heartbeat of this member came with it",
@@ -268,85 +269,85 @@ fn answer_all(
                 };
                 Reply::Heartbeat(Box::new(response))
             }
-            (Command::Heartbeat { request, .. }, Some(Answer::Status(status, reason))) => {
-                Reply::Heartbeat(Box::new(view::status(turn, request, status, &reason)))
+            (Command::Heartbeat { request, .. }, Some(Outcome::Status(status, reason))) => {
+                Reply::Heartbeat(Box::new(view::with_status(txn, request, status, &reason)))
             }
-            (_, Some(Answer::Refused(code, message))) => Reply::Refused { code, message },
-            (_, Some(Answer::Evicted(evicted))) => Reply::Evicted(evicted),
+            (_, Some(Outcome::Rejected(code, message))) => Reply::Rejected { code, message },
+            (_, Some(Outcome::Evicted(evicted))) => Reply::Evicted(evicted),
             (_, _) => Reply::Done,
         })
         .collect();
     replies.reverse();
-    let mut released = match waiting.is_empty() {
+    let mut long_poll_responses = match long_polls.is_empty() {
         true => Vec::new(),
-        false => waiting::answer(turn, waiting, &answered_by_view),
+        false => waiting::complete_ready(txn, long_polls, &responded),
     };
     // A version that moved while a later command was answered is the version of every answer.
-    let of_commands = replies.iter_mut().filter_map(|reply| match reply {
+    let responses = replies.iter_mut().filter_map(|reply| match reply {
         Reply::Heartbeat(response) => Some(response.as_mut()),
-        Reply::Evicted(_) | Reply::Refused { .. } | Reply::Done => None,
+        Reply::Evicted(_) | Reply::Rejected { .. } | Reply::Done => None,
     });
-    for response in of_commands.chain(&mut released).filter(|it| it.status != Status::Retry) {
-        view::stamp_version(turn, response);
+    for response in responses.chain(&mut long_poll_responses).filter(|it| it.status != Status::Retry) {
+        view::set_versions(txn, response);
         if matches!(response.status, Status::SyncMetadata | Status::RevokePending) {
-            correction::note_answer(turn, &response.member_id);
+            correction::record_response(txn, &response.member_id);
         }
     }
-    (replies, released)
+    (replies, long_poll_responses)
 }
 
 pub(crate) fn finish(
-    mut turn: Turn<'_>,
+    mut txn: GroupTxn<'_>,
     before: &Loaded,
     replies: Vec<Reply>,
-    released: Vec<HeartbeatResponse>,
+    long_poll_responses: Vec<HeartbeatResponse>,
 ) -> Decision {
     // Switched off for the sake of instances that do not know them: they must not have to wait for a change.
-    turn.structural |= before.overlay.is_some() && turn.context.settings.partial_writes.from_members == 0;
-    let changed = turn.structural || !turn.touched.is_empty();
-    if turn.structural {
-        handover::update_members(&mut turn);
-        correction::note_acknowledgements(&mut turn);
-        let state = turn.group.derived_state();
-        if state == GroupState::Stable && turn.group.state != state {
-            turn.note(Transition::GroupStable {});
+    txn.metadata_changed |= before.delta.is_some() && txn.context.settings.partial_writes.from_members == 0;
+    let changed = txn.metadata_changed || !txn.touched.is_empty();
+    if txn.metadata_changed {
+        handover::update_members(&mut txn);
+        correction::update_acknowledged_members(&mut txn);
+        let state = txn.group.derived_state();
+        if state == GroupState::Stable && txn.group.state != state {
+            txn.emit(Transition::GroupStable {});
         }
-        turn.group.state = state;
-        turn.group.store_revision += 1;
+        txn.group.state = state;
+        txn.group.store_revision += 1;
     }
     if changed {
-        turn.group.updated_at = turn.now;
+        txn.group.updated_at = txn.now;
     }
-    let is_news = turn.leave_out_repetitions();
-    turn.touched.sort_unstable();
-    let write = changed.then(|| write_of(&turn, before, is_news));
-    let Turn { group, transitions, signs, counts, .. } = turn;
-    Decision { group, write, replies, released, transitions, signs, counts }
+    let has_new_events = txn.drop_repeated_regrants();
+    txn.touched.sort_unstable();
+    let write = changed.then(|| build_write(&txn, before, has_new_events));
+    let GroupTxn { group, transitions, anomalies, stats, .. } = txn;
+    Decision { group, write, replies, long_poll_responses, transitions, anomalies, stats }
 }
 
-fn write_of(turn: &Turn<'_>, before: &Loaded, is_news: bool) -> Write {
-    let group = &turn.group;
-    let live = turn.touched.iter().filter_map(|id| {
-        let live = group.members.get(id)?.live.to_json()?;
+fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Write {
+    let group = &txn.group;
+    let live = txn.touched.iter().filter_map(|id| {
+        let live = group.members.get(id)?.lease.to_json()?;
         Some((id.clone(), live))
     });
-    let kind = if turn.structural { partial::structure(before, turn) } else { WriteKind::LeaseOnly };
+    let kind = if txn.metadata_changed { partial::encode_change(before, txn) } else { WriteKind::LeaseOnly };
     // What a join in this turn rewrites stays: the store removes after it has set.
-    let stray_live: &[String] = if turn.structural { &before.stray_live } else { &[] };
-    let removed_live = turn.removed.iter().chain(stray_live);
-    let removed_live = removed_live.filter(|id| !turn.touched.contains(*id));
-    let is_told =
-        (turn.version_moved && is_news) || turn.transitions.iter().any(Transition::is_turning_point);
-    let is_large = |of: &Group| partial::is_large(of.members.len(), turn.context.settings.partial_writes);
+    let stray_live: &[String] = if txn.metadata_changed { &before.orphaned_leases } else { &[] };
+    let removed_live = txn.removed.iter().chain(stray_live);
+    let removed_live = removed_live.filter(|id| !txn.touched.contains(*id));
+    let add_history =
+        (txn.version_bumped && has_new_events) || txn.transitions.iter().any(Transition::is_milestone);
+    let is_large = |of: &Group| partial::is_large(of.members.len(), txn.context.settings.partial_writes);
     let mut write = Write {
-        is_remembered: is_large(group),
-        live: live.collect(),
-        removed_live: removed_live.cloned().collect(),
-        history: is_told.then(|| history_entry(group, &turn.transitions)),
-        ..Write::of(kind, Some(before), group.updated_at)
+        in_changelog: is_large(group),
+        leases: live.collect(),
+        removed_leases: removed_live.cloned().collect(),
+        history: add_history.then(|| history_entry(group, &txn.transitions)),
+        ..Write::new(kind, Some(before), group.updated_at)
     };
-    if !write.is_remembered && (before.overlay.is_some() || is_large(&before.group)) {
-        write.removed_overlay.extend(recent::slots());
+    if !write.in_changelog && (before.delta.is_some() || is_large(&before.group)) {
+        write.obsolete_fields.extend(recent::changelog_fields());
     }
     write
 }
@@ -364,7 +365,7 @@ pub(crate) fn history_entry(group: &Group, transitions: &[Transition]) -> String
         "transitions": transitions,
     });
     // See `Turn::leave_out_repetitions`: whoever creates the group anew must not take this version for the last one.
-    if members.any(|member| member.unread.is_some_and(|unread| unread.told)) {
+    if members.any(|member| member.unconfirmed.is_some_and(|unread| unread.told)) {
         entry["moreVersionsFollow"] = true.into();
     }
     entry.to_string()

@@ -199,10 +199,10 @@ impl Group {
 
     /// Which live member holds each shard, if one does. With a valid record there is at most one.
     #[must_use]
-    pub fn holders(&self) -> BTreeMap<u32, &str> {
+    pub fn owners(&self) -> BTreeMap<u32, &str> {
         self.live_members()
             .flat_map(|(id, member)| {
-                member.holding().iter().map(|shard| (shard, id.as_str())).collect::<Vec<_>>()
+                member.ownership().iter().map(|shard| (shard, id.as_str())).collect::<Vec<_>>()
             })
             .collect()
     }
@@ -210,31 +210,31 @@ impl Group {
     /// Whether a hold that has not ended at `now` blocks new grants of `shard`.
     #[must_use]
     pub fn is_on_hold(&self, shard: u32, now: Timestamp) -> bool {
-        self.holds.iter().any(|hold| hold.shard_index == shard && self.hold_lasts(hold, now))
+        self.holds.iter().any(|hold| hold.shard_index == shard && self.is_hold_active(hold, now))
     }
 
     /// Whether a hold has not ended at `now`. One that moves with a lease lasts for as long as its member is live
     /// and names the shard, also while nobody may judge that lease: its end in the record may have lost its
     /// meaning by a jump of time.
-    pub(crate) fn hold_lasts(&self, hold: &Hold, now: Timestamp) -> bool {
-        self.hold_end(hold) > now || self.moving_hold_of(hold).is_some()
+    pub(crate) fn is_hold_active(&self, hold: &Hold, now: Timestamp) -> bool {
+        self.hold_end(hold) > now || self.lease_followed_by(hold).is_some()
     }
 
     /// When a hold ends. One that a round set for a live member of the accepted incarnation moves with the
     /// member's lease while its reports name the shard (protocol 4.3).
     #[must_use]
     pub fn hold_end(&self, hold: &Hold) -> Timestamp {
-        let lease_end = self.moving_hold_of(hold).map(|member| member.live.member_lease_expires_at);
+        let lease_end = self.lease_followed_by(hold).map(|member| member.lease.member_lease_expires_at);
         lease_end.map_or(hold.until, |lease_end| hold.until.max(lease_end))
     }
 
     /// The live member with whose lease a hold moves, if it does.
-    pub(crate) fn moving_hold_of(&self, hold: &Hold) -> Option<&Member> {
+    pub(crate) fn lease_followed_by(&self, hold: &Hold) -> Option<&Member> {
         self.members.get(&hold.member_id).filter(|member| {
-            !planted!(HoldsDoNotMove)
+            !planted!(HoldsDoNotFollowLease)
                 && hold.moves
                 && member.is_live()
-                && member.live.lost_claims.contains(hold.shard_index)
+                && member.lease.lost_claims.contains(hold.shard_index)
         })
     }
 
@@ -249,8 +249,8 @@ impl Group {
             return GroupState::Assigning;
         }
         let converged = with_targets(self.live_members(), &self.targets).all(|(_, member, target)| {
-            let reads_it = target.map_or(member.current.is_empty(), |target| member.current == *target);
-            reads_it && member.revoking.is_empty() && !handover::holds_beyond_target(member, target)
+            let reads_target = target.map_or(member.current.is_empty(), |target| member.current == *target);
+            reads_target && member.revoking.is_empty() && !handover::owns_beyond_target(member, target)
         });
         if converged { GroupState::Stable } else { GroupState::Reconciling }
     }
@@ -270,22 +270,22 @@ impl Group {
         settings: &Settings,
     ) -> Option<Timestamp> {
         let retention = crate::settings::millis(settings.stale_member_retention_ms);
-        let of_members = members.filter_map(|member| {
+        let member_deadlines = members.filter_map(|member| {
             if member.is_live() {
-                let lease = member.live.member_lease_expires_at;
+                let lease = member.lease.member_lease_expires_at;
                 Some(member.rebalance_deadline_at.map_or(lease, |deadline| deadline.min(lease)))
             } else {
                 member.terminated_at.map(|at| at.plus(retention))
             }
         });
-        let of_starters = self
+        let starter_deadlines = self
             .correction_starters
             .iter()
-            .filter_map(|starter| correction::forgotten_at(self, starter, settings));
-        of_members
-            .chain(of_starters)
+            .filter_map(|starter| correction::starter_expires_at(self, starter, settings));
+        member_deadlines
+            .chain(starter_deadlines)
             .chain(self.holds.iter().map(|hold| self.hold_end(hold)))
-            .chain(self.warnings.iter().map(|warning| warning.end(settings)))
+            .chain(self.warnings.iter().map(|warning| warning.expires_at(settings)))
             .chain(self.grants_from)
             .chain(self.longer_routing_leases_end())
             .chain(correction::deadlines(self, settings))
@@ -294,15 +294,20 @@ impl Group {
 
     /// Until when no member has to be looked at for what time does; `None`: that cannot be said.
     #[must_use]
-    pub fn quiet_until(&self, settings: &Settings) -> Option<Timestamp> {
-        let is_quiet = self.metadata_correction.is_none() && !maintenance::remembers_too_many(self);
-        self.next_deadline(settings).filter(|_| is_quiet)
+    pub fn idle_until(&self, settings: &Settings) -> Option<Timestamp> {
+        let is_idle = self.metadata_correction.is_none() && !maintenance::has_excess_terminated_members(self);
+        self.next_deadline(settings).filter(|_| is_idle)
     }
 
     /// The same or an earlier instant, where `write` has made this group of one that was quiet `until`: only the members that it changes are
     /// looked at. `None`: all of them have to be.
     #[must_use]
-    pub fn quiet_after(&self, until: Timestamp, write: &Write, settings: &Settings) -> Option<Timestamp> {
+    pub fn idle_until_after(
+        &self,
+        until: Timestamp,
+        write: &Write,
+        settings: &Settings,
+    ) -> Option<Timestamp> {
         let changed = write.changed_members().filter(|_| self.metadata_correction.is_none())?;
         // One more that is gone may be one too many to remember.
         let live = changed.map(|id| self.members.get(id).filter(|member| member.is_live()));
@@ -312,9 +317,9 @@ impl Group {
 
     /// Whether a correction round is on that is younger than one lease (protocol 5).
     #[must_use]
-    pub fn is_in_young_round(&self, now: Timestamp, settings: &Settings) -> bool {
+    pub fn in_correction_grace_period(&self, now: Timestamp, settings: &Settings) -> bool {
         let lease = crate::settings::millis(settings.member_lease_ttl_ms);
-        self.metadata_correction.as_ref().is_some_and(|round| round.requested_at.plus(lease) > now)
+        self.metadata_correction.as_ref().is_some_and(|correction| correction.requested_at.plus(lease) > now)
     }
 
     /// What producers are told (protocol 7); `cache_ttl_ms` is cut to what the record allows.

@@ -4,40 +4,43 @@ use rsc_protocol::AssignedShard;
 use rsc_protocol::Timestamp;
 
 use crate::group::Group;
-use crate::member::{Grant, Member, Unread};
+use crate::member::{Grant, Member, UnconfirmedGrants};
 use crate::members::with_targets;
 use crate::settings::millis;
 use crate::shards::ShardSet;
-use crate::turn::{Transition, Turn};
+use crate::turn::{GroupTxn, Transition};
 use crate::{assignment, correction, lost_claims};
 
 /// Whether `shard` could be granted to `id` now: its target, held by nobody else, not on hold.
-pub(crate) fn is_grantable(turn: &Turn<'_>, id: &str, shard: u32) -> bool {
-    turn.context.may_grant
-        && turn.context.may_hand_out
-        && turn.group.grants_from.is_none_or(|from| turn.now >= from)
-        && !correction::is_on(turn)
-        && turn.group.targets.get(id).is_some_and(|target| target.contains(shard))
-        && (planted!(HoldsSkipped) || !turn.group.is_on_hold(shard, turn.now))
-        && !turn.is_held_by_another(id, shard)
+pub(crate) fn is_grantable(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
+    txn.context.may_grant
+        && txn.context.replicas_in_sync
+        && txn.group.grants_from.is_none_or(|from| txn.now >= from)
+        && !correction::is_active(txn)
+        && txn.group.targets.get(id).is_some_and(|target| target.contains(shard))
+        && (planted!(HoldsSkipped) || !txn.group.is_on_hold(shard, txn.now))
+        && !txn.is_owned_by_another(id, shard)
 }
 
 /// Rule 4.1.11: computes the target anew if membership or the shard set changed, also when whoever changed
 /// it did not get that far, or if the record's target is none that this protocol could have made.
-pub(crate) fn reconcile(turn: &mut Turn<'_>) {
-    let is_behind = turn.group.assignment_epoch < turn.group.group_epoch;
-    let is_known = turn.is_local() || (turn.is_quiet() && !turn.structural);
-    debug_assert!(!is_known || covers(&turn.group), "a decision has left a target that does not fit");
-    if turn.membership_changed || is_behind || !(is_known || covers(&turn.group)) {
-        recompute(turn);
+pub(crate) fn reconcile(txn: &mut GroupTxn<'_>) {
+    let is_behind = txn.group.assignment_epoch < txn.group.group_epoch;
+    let known_valid = txn.only_touched_members_changed() || (txn.is_idle() && !txn.metadata_changed);
+    debug_assert!(
+        !known_valid || has_valid_targets(&txn.group),
+        "a decision has left a target that does not fit"
+    );
+    if txn.membership_changed || is_behind || !(known_valid || has_valid_targets(&txn.group)) {
+        recompute(txn);
     }
 }
 
 /// Whether the target names every shard of the read set once and only assignable members, each of them.
-pub(crate) fn covers(group: &Group) -> bool {
+pub(crate) fn has_valid_targets(group: &Group) -> bool {
     let read_set = group.read_set();
     // A bitmap: this is asked in every turn.
-    let mut named = vec![false; read_set.end()];
+    let mut seen = vec![false; read_set.end()];
     let (mut members, mut shards) = (0, 0);
     // Both are in the order of the ids.
     let mut targets = group.targets.iter();
@@ -45,9 +48,9 @@ pub(crate) fn covers(group: &Group) -> bool {
         let Some((_, target)) = targets.next().filter(|(of, _)| *of == id) else { return false };
         members += 1;
         for shard in target.iter() {
-            let slot = usize::try_from(shard).ok().and_then(|shard| named.get_mut(shard));
+            let slot = usize::try_from(shard).ok().and_then(|shard| seen.get_mut(shard));
             match slot {
-                Some(named) if !*named && read_set.contains(shard) => *named = true,
+                Some(seen) if !*seen && read_set.contains(shard) => *seen = true,
                 _ => return false,
             }
             shards += 1;
@@ -56,41 +59,46 @@ pub(crate) fn covers(group: &Group) -> bool {
     targets.next().is_none() && (members == 0 || shards == read_set.len())
 }
 
-fn recompute(turn: &mut Turn<'_>) {
-    let group = &turn.group;
+fn recompute(txn: &mut GroupTxn<'_>) {
+    let group = &txn.group;
     let members: Vec<&str> = group
         .members
         .iter()
         .filter(|(_, member)| member.state.is_assignable())
         .map(|(id, _)| id.as_str())
         .collect();
-    let targets =
-        assignment::assign_in(group, &turn.returning, &group.targets, &members, group.read_set().to_set());
+    let targets = assignment::assign_for_group(
+        group,
+        &txn.returning,
+        &group.targets,
+        &members,
+        group.read_set().to_set(),
+    );
     let members = members.len();
-    if !turn.membership_changed && targets != group.targets {
-        turn.change_membership();
+    if !txn.membership_changed && targets != group.targets {
+        txn.change_membership();
     }
-    if targets != turn.group.targets {
+    if targets != txn.group.targets {
         let moved = targets
             .iter()
-            .map(|(id, target)| match turn.group.targets.get(id) {
+            .map(|(id, target)| match txn.group.targets.get(id) {
                 Some(before) => target.minus(before).len(),
                 None => target.len(),
             })
             .sum();
-        turn.move_version();
-        turn.note(Transition::TargetChanged { moved, members });
-        turn.group.targets = targets;
+        txn.bump_version();
+        txn.emit(Transition::TargetChanged { moved, members });
+        txn.group.targets = targets;
     }
-    if turn.group.assignment_epoch != turn.group.group_epoch {
-        turn.move_version();
-        turn.group.assignment_epoch = turn.group.group_epoch;
+    if txn.group.assignment_epoch != txn.group.group_epoch {
+        txn.bump_version();
+        txn.group.assignment_epoch = txn.group.group_epoch;
     }
 }
 
 /// What a member is shown: what it may read now, what it waits for, what is waited for from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct View {
+pub(crate) struct MemberView {
     pub(crate) assigned: ShardSet,
     pub(crate) pending: ShardSet,
     pub(crate) revoking: ShardSet,
@@ -104,91 +112,91 @@ pub(crate) struct Entitlement {
 }
 
 /// What an answer would show the member now, grants that it would make included; and which those are.
-fn entitlement(turn: &Turn<'_>, id: &str) -> (View, ShardSet) {
-    let Some(member) = turn.member(id) else {
-        return (View::default(), ShardSet::new());
+fn plan_view(txn: &GroupTxn<'_>, id: &str) -> (MemberView, ShardSet) {
+    let Some(member) = txn.member(id) else {
+        return (MemberView::default(), ShardSet::new());
     };
-    let target = turn.group.target(id);
-    let revoking = member.held().filter(|shard| !target.contains(*shard)).collect();
+    let target = txn.group.target(id);
+    let revoking = member.iter_ownership().filter(|shard| !target.contains(*shard)).collect();
     let (mut assigned, mut pending, mut granted) = (ShardSet::new(), ShardSet::new(), ShardSet::new());
     for shard in target.iter() {
         let grant = member.granted.get(&shard);
         let is_reading = member.current.contains(shard) && grant.is_none();
         // An entry that an answer has left out since is granted anew: the member was told to drain it.
-        let (allowed, anew) = match grant {
-            Some(grant) if !grant.left_out || planted!(LeftOutGrantKeepsItsStamp) => (true, false),
+        let (allowed, needs_grant) = match grant {
+            Some(grant) if !grant.revoked || planted!(RevokedGrantKeepsVersion) => (true, false),
             Some(_) => {
-                let may = turn.context.may_grant && turn.context.may_hand_out;
-                (may && !turn.group.is_on_hold(shard, turn.now), true)
+                let may = txn.context.may_grant && txn.context.replicas_in_sync;
+                (may && !txn.group.is_on_hold(shard, txn.now), true)
             }
-            None if is_reading || member.holds(shard) => (true, true),
-            None => (is_grantable(turn, id, shard), true),
+            None if is_reading || member.owns(shard) => (true, true),
+            None => (is_grantable(txn, id, shard), true),
         };
         if !allowed {
             pending.insert(shard);
             continue;
         }
         assigned.insert(shard);
-        if anew {
+        if needs_grant {
             granted.insert(shard);
         }
     }
-    (View { assigned, pending, revoking }, granted)
+    (MemberView { assigned, pending, revoking }, granted)
 }
 
 /// What an answer would show the member now. Changes nothing.
-pub(crate) fn view(turn: &Turn<'_>, id: &str) -> View {
-    entitlement(turn, id).0
+pub(crate) fn view(txn: &GroupTxn<'_>, id: &str) -> MemberView {
+    plan_view(txn, id).0
 }
 
 /// Grants `id` what is its target and nobody else's, and marks what this answer leaves out. Called exactly
 /// for an answer that the member will act upon.
-pub(crate) fn grant(turn: &mut Turn<'_>, id: &str) -> Entitlement {
-    let (View { assigned, pending, revoking }, granted) = entitlement(turn, id);
+pub(crate) fn grant(txn: &mut GroupTxn<'_>, id: &str) -> Entitlement {
+    let (MemberView { assigned, pending, revoking }, granted) = plan_view(txn, id);
     if !granted.is_empty() {
-        record_grants(turn, id, &granted);
+        record_grants(txn, id, &granted);
     }
-    mark_left_out(turn, id, &assigned);
-    Entitlement { assigned: with_tokens(&turn.group, &assigned), pending, revoking }
+    mark_revoked(txn, id, &assigned);
+    Entitlement { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
 }
 
 /// What a member keeps in a correction round: of its target what it holds and has just reported to own
 /// (protocol 5). Nothing is granted.
-pub(crate) fn keep(turn: &mut Turn<'_>, id: &str, reported: &ShardSet) -> Entitlement {
-    let target = turn.group.target(id);
-    let holding = turn.member(id).map(Member::holding).unwrap_or_default();
+pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &ShardSet) -> Entitlement {
+    let target = txn.group.target(id);
+    let owned = txn.member(id).map(Member::ownership).unwrap_or_default();
     let assigned: ShardSet =
-        target.iter().filter(|shard| holding.contains(*shard) && reported.contains(*shard)).collect();
+        target.iter().filter(|shard| owned.contains(*shard) && reported.contains(*shard)).collect();
     // What was taken over from its report is stamped, or a late report would release it again (rule 10); not
     // while another's hold is on it, which blocks every new stamp and lets nobody else have it.
-    let is_taken = |shard: &u32| turn.member(id).is_some_and(|member| !member.granted.contains_key(shard));
-    let taken: ShardSet = assigned.iter().filter(is_taken).collect();
-    if !taken.is_empty() {
-        lost_claims::lift_own_holds_on(turn, id, &taken);
-        let stamped: ShardSet =
-            taken.iter().filter(|shard| !turn.group.is_on_hold(*shard, turn.now)).collect();
-        if !stamped.is_empty() {
-            record_grants(turn, id, &stamped);
+    let is_adopted = |shard: &u32| txn.member(id).is_some_and(|member| !member.granted.contains_key(shard));
+    let adopted: ShardSet = assigned.iter().filter(is_adopted).collect();
+    if !adopted.is_empty() {
+        lost_claims::lift_own_holds_on(txn, id, &adopted);
+        let grantable: ShardSet =
+            adopted.iter().filter(|shard| !txn.group.is_on_hold(*shard, txn.now)).collect();
+        if !grantable.is_empty() {
+            record_grants(txn, id, &grantable);
         }
     }
-    mark_left_out(turn, id, &assigned);
-    let (pending, revoking) = (target.minus(&assigned), holding.minus(&target));
-    Entitlement { assigned: with_tokens(&turn.group, &assigned), pending, revoking }
+    mark_revoked(txn, id, &assigned);
+    let (pending, revoking) = (target.minus(&assigned), owned.minus(&target));
+    Entitlement { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
 }
 
 /// Marks the grants that this answer leaves out: the member is told to drain them (protocol 1).
-fn mark_left_out(turn: &mut Turn<'_>, id: &str, assigned: &ShardSet) {
+fn mark_revoked(txn: &mut GroupTxn<'_>, id: &str, assigned: &ShardSet) {
     let is_new = |member: &Member| {
-        member.granted.iter().any(|(shard, grant)| !assigned.contains(*shard) && !grant.left_out)
+        member.granted.iter().any(|(shard, grant)| !assigned.contains(*shard) && !grant.revoked)
     };
-    if turn.member(id).is_some_and(is_new)
-        && let Some(member) = turn.change(id)
+    if txn.member(id).is_some_and(is_new)
+        && let Some(member) = txn.change(id)
     {
-        if planted!(AnswerOverwritesGranted) {
+        if planted!(ResponseOverwritesGranted) {
             member.granted.retain(|shard, _| assigned.contains(*shard));
         }
         for (shard, grant) in &mut member.granted {
-            grant.left_out |= !assigned.contains(*shard);
+            grant.revoked |= !assigned.contains(*shard);
         }
     }
 }
@@ -201,30 +209,30 @@ fn with_tokens(group: &Group, shards: &ShardSet) -> Vec<AssignedShard> {
         .collect()
 }
 
-fn record_grants(turn: &mut Turn<'_>, id: &str, shards: &ShardSet) {
-    turn.move_version();
-    let (metadata_version, now) = (turn.group.metadata_version, turn.now);
+fn record_grants(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) {
+    txn.bump_version();
+    let (metadata_version, now) = (txn.group.metadata_version, txn.now);
     for shard in shards.iter() {
-        draw_fencing_token(&mut turn.group, shard, now);
+        issue_fencing_token(&mut txn.group, shard, now);
     }
-    if let Some(member) = turn.change(id) {
-        let grant = Grant { metadata_version, left_out: false };
+    if let Some(member) = txn.change(id) {
+        let grant = Grant { metadata_version, revoked: false };
         member.granted.extend(shards.iter().map(|shard| (shard, grant)));
     }
-    turn.counts.grants += u64::try_from(shards.len()).unwrap_or(u64::MAX);
-    turn.note(Transition::Granted { member_id: id.to_owned(), shards: shards.to_string() });
+    txn.stats.grants += u64::try_from(shards.len()).unwrap_or(u64::MAX);
+    txn.emit(Transition::Granted { member_id: id.to_owned(), shards: shards.to_string() });
 }
 
 /// max(previous + 1, Redis time in ms), so that it grows even where the record lost the previous one
 /// (protocol 4).
-fn draw_fencing_token(group: &mut Group, shard: u32, now: Timestamp) {
+fn issue_fencing_token(group: &mut Group, shard: u32, now: Timestamp) {
     let at_least = u64::try_from(now.as_millis()).unwrap_or(0);
     let token = group.fencing_tokens.get(&shard).map_or(at_least, |previous| at_least.max(previous + 1));
     group.fencing_tokens.insert(shard, token);
 }
 
 /// Whether the member might be touching a shard that is not its target.
-pub(crate) fn holds_beyond_target(member: &Member, target: Option<&ShardSet>) -> bool {
+pub(crate) fn owns_beyond_target(member: &Member, target: Option<&ShardSet>) -> bool {
     // Nearly everybody has just its target.
     if let Some(target) = target
         && member.revoking.is_empty()
@@ -233,49 +241,51 @@ pub(crate) fn holds_beyond_target(member: &Member, target: Option<&ShardSet>) ->
     {
         return false;
     }
-    member.held().any(|shard| !target.is_some_and(|target| target.contains(shard)))
+    member.iter_ownership().any(|shard| !target.is_some_and(|target| target.contains(shard)))
 }
 
 /// Brings the members' drain clocks and notes up to date after a structural change.
-pub(crate) fn update_members(turn: &mut Turn<'_>) {
-    note_unread(turn);
-    if turn.is_local() {
-        for id in &turn.touched {
-            if let Some(member) = turn.group.members.get_mut(id) {
-                update_deadline(member, turn.group.targets.get(id), turn.now, false);
+pub(crate) fn update_members(txn: &mut GroupTxn<'_>) {
+    track_unconfirmed_grants(txn);
+    if txn.only_touched_members_changed() {
+        for id in &txn.touched {
+            if let Some(member) = txn.group.members.get_mut(id) {
+                update_rebalance_deadline(member, txn.group.targets.get(id), txn.now, false);
             }
         }
     } else {
-        let restart = planted!(TargetRestartsDrainClock) && turn.membership_changed;
-        update_deadlines(&mut turn.group, turn.now, restart);
-        forget_read(&mut turn.group);
+        let restart = planted!(TargetResetsRebalanceDeadline) && txn.membership_changed;
+        update_rebalance_deadlines(&mut txn.group, txn.now, restart);
+        clear_confirmed_grants(&mut txn.group);
     }
 }
 
 /// Forgets it of who reports all of it: a coordinator of before leaves the note as it is.
-pub(crate) fn forget_read(group: &mut Group) {
-    for (id, member) in group.members.iter_mut().filter(|(_, member)| member.unread.is_some()) {
+pub(crate) fn clear_confirmed_grants(group: &mut Group) {
+    for (id, member) in group.members.iter_mut().filter(|(_, member)| member.unconfirmed.is_some()) {
         let target = group.targets.get(id);
-        if target.is_none_or(|target| member.unread_of(target).next().is_none()) {
-            member.unread = None;
+        if target.is_none_or(|target| member.iter_unconfirmed(target).next().is_none()) {
+            member.unconfirmed = None;
         }
     }
 }
 
 /// Notes since when members do not report what they were granted: of those that this turn has changed, or of all where the
 /// target is new.
-fn note_unread(turn: &mut Turn<'_>) {
-    let (now, targets) = (turn.now, &turn.group.targets);
-    let note = |id: &String, member: &mut Member| {
-        let is_unread = targets.get(id).is_some_and(|target| member.unread_of(target).next().is_some());
-        member.unread = is_unread.then(|| member.unread.unwrap_or(Unread { since: now, told: false }));
+fn track_unconfirmed_grants(txn: &mut GroupTxn<'_>) {
+    let (now, targets) = (txn.now, &txn.group.targets);
+    let track = |id: &String, member: &mut Member| {
+        let is_unconfirmed =
+            targets.get(id).is_some_and(|target| member.iter_unconfirmed(target).next().is_some());
+        member.unconfirmed = is_unconfirmed
+            .then(|| member.unconfirmed.unwrap_or(UnconfirmedGrants { since: now, told: false }));
     };
-    if turn.membership_changed {
-        return turn.group.members.iter_mut().for_each(|(id, member)| note(id, member));
+    if txn.membership_changed {
+        return txn.group.members.iter_mut().for_each(|(id, member)| track(id, member));
     }
-    for id in &turn.touched {
-        if let Some(member) = turn.group.members.get_mut(id) {
-            note(id, member);
+    for id in &txn.touched {
+        if let Some(member) = txn.group.members.get_mut(id) {
+            track(id, member);
         }
     }
 }
@@ -283,18 +293,18 @@ fn note_unread(turn: &mut Turn<'_>) {
 /// Starts the drain's clock of each live member the moment it holds something beyond its target, and stops
 /// it when it no longer does; a newer target does not restart it (protocol 4.2). `restart`: it does, a fault
 /// planted for the simulation.
-pub(crate) fn update_deadlines(group: &mut Group, now: Timestamp, restart: bool) {
+pub(crate) fn update_rebalance_deadlines(group: &mut Group, now: Timestamp, restart: bool) {
     for (_, member, target) in with_targets(group.members.iter_mut(), &group.targets) {
-        update_deadline(member, target, now, restart);
+        update_rebalance_deadline(member, target, now, restart);
     }
 }
 
-fn update_deadline(member: &mut Member, target: Option<&ShardSet>, now: Timestamp, restart: bool) {
-    let holds_more = member.is_live() && holds_beyond_target(member, target);
-    if !holds_more {
+fn update_rebalance_deadline(member: &mut Member, target: Option<&ShardSet>, now: Timestamp, restart: bool) {
+    let must_release = member.is_live() && owns_beyond_target(member, target);
+    if !must_release {
         member.rebalance_deadline_at = None;
     } else if member.rebalance_deadline_at.is_none() || restart {
-        let allowed = member.rebalance_timeout_ms.max(member.live.member_lease_ttl_ms);
+        let allowed = member.rebalance_timeout_ms.max(member.lease.member_lease_ttl_ms);
         member.rebalance_deadline_at = Some(now.plus(millis(allowed)));
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp, counted};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
 
-use crate::aggregate::whole;
+use crate::aggregate::full_write;
 use crate::correction;
 use crate::decide::{finish, history_entry};
 use crate::group::Group;
@@ -14,11 +14,11 @@ use crate::members::Members;
 use crate::migration::Migration;
 use crate::record::Loaded;
 use crate::settings::{Settings, millis};
-use crate::turn::{Context, Transition, Turn};
-use crate::write::{Stamp, Tombstone, Write};
+use crate::turn::{Context, GroupTxn, Transition};
+use crate::write::{StoreVersion, Tombstone, Write};
 
 /// How far ahead a tombstone's instants are believed: an hour, longer than any lease that makes sense.
-const LONGEST_LEASE_MS: u64 = 3_600_000;
+const MAX_TOMBSTONE_LEAD_MS: u64 = 3_600_000;
 
 /// A group that nobody has joined, and the write that claims its key.
 #[derive(Clone, Debug)]
@@ -41,26 +41,26 @@ pub fn create(
     tombstone: Option<&Tombstone>,
     settings: &Settings,
 ) -> Creation {
-    let mut reached = tombstone.cloned().unwrap_or_default();
+    let mut previous = tombstone.cloned().unwrap_or_default();
     // A damaged tombstone must not make a group that no load accepts.
     for number in [
-        &mut reached.group_epoch,
-        &mut reached.metadata_version,
-        &mut reached.store_revision,
-        &mut reached.live_revision,
+        &mut previous.group_epoch,
+        &mut previous.metadata_version,
+        &mut previous.store_revision,
+        &mut previous.live_revision,
     ] {
         if *number > MAX_COUNTER / 2 {
             *number = 0;
         }
     }
-    let latest = now.plus(millis(settings.member_lease_ttl_ms.max(LONGEST_LEASE_MS)));
-    let (deleted_at, reading_until) = (reached.deleted_at.min(latest), reached.reading_until.min(latest));
+    let latest = now.plus(millis(settings.member_lease_ttl_ms.max(MAX_TOMBSTONE_LEAD_MS)));
+    let (deleted_at, reading_until) = (previous.deleted_at.min(latest), previous.reading_until.min(latest));
     let group = Group {
         key: key.clone(),
-        store_revision: reached.store_revision + 1,
-        group_epoch: reached.group_epoch + 1,
-        assignment_epoch: reached.group_epoch + 1,
-        metadata_version: reached.metadata_version + 1,
+        store_revision: previous.store_revision + 1,
+        group_epoch: previous.group_epoch + 1,
+        assignment_epoch: previous.group_epoch + 1,
+        metadata_version: previous.metadata_version + 1,
         metadata_token: metadata_token.to_owned(),
         state: GroupState::Empty,
         shard_count,
@@ -85,7 +85,7 @@ pub fn create(
     let created = Transition::GroupCreated { shard_count };
     let write = Write {
         history: Some(history_entry(&group, &[created])),
-        ..Write::of(whole(&group), None, group.updated_at)
+        ..Write::new(full_write(&group), None, group.updated_at)
     };
     Creation { group, write }
 }
@@ -93,7 +93,7 @@ pub fn create(
 /// Until when somebody may be reading a shard of `group`: the leases of its live members, its holds, and what
 /// was left of a former group of the name.
 fn reading_until(group: &Group) -> Timestamp {
-    let leases = group.live_members().map(|(_, member)| member.live.member_lease_expires_at);
+    let leases = group.live_members().map(|(_, member)| member.lease.member_lease_expires_at);
     let holds = group.holds.iter().map(|hold| group.hold_end(hold));
     leases.chain(holds).chain(group.grants_from).max().unwrap_or_default()
 }
@@ -105,7 +105,7 @@ fn reading_until(group: &Group) -> Timestamp {
 /// members have seen. `ACTIVE_MIGRATION_EXISTS` while a migration of the stream runs, and `GROUP_HAS_ACTIVE_MEMBERS` while members are live, unless forced.
 pub fn delete(
     group: &Group,
-    stamp: &Stamp,
+    store_version: &StoreVersion,
     now: Timestamp,
     force: bool,
 ) -> Result<Tombstone, (ErrorCode, String)> {
@@ -117,7 +117,7 @@ pub fn delete(
         return Err((ErrorCode::MetadataSyncInProgress, message));
     }
     if let Some(migration) = group.active_resharding_id.as_deref().filter(|_| !force) {
-        let has_way_back = group.active_migration().is_some_and(Migration::has_way_back);
+        let has_way_back = group.active_migration().is_some_and(Migration::can_roll_back);
         let way_back = if has_way_back { ", roll it back," } else { "" };
         let message = format!(
             "migration {migration} of stream {} is running, and group {} is part of it: wait for its end{way_back} or delete with \"force\": true",
@@ -131,7 +131,7 @@ pub fn delete(
         let message = format!(
             "group {} has {}: stop {} first, or delete with \"force\": true",
             group.key,
-            counted(u64::try_from(live).unwrap_or(u64::MAX), "live member"),
+            pluralize(u64::try_from(live).unwrap_or(u64::MAX), "live member"),
             if live == 1 { "it" } else { "them" }
         );
         return Err((ErrorCode::GroupHasActiveMembers, message));
@@ -142,7 +142,7 @@ pub fn delete(
         group_epoch: group.group_epoch,
         metadata_version: group.metadata_version,
         store_revision: group.store_revision,
-        live_revision: stamp.live_revision,
+        live_revision: store_version.live_revision,
         deleted_at: now.max(group.updated_at),
         reading_until: reading_until(group),
     })
@@ -164,20 +164,20 @@ pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: u64) -
         settings: Settings::default(),
         may_expire: false,
         may_grant: false,
-        may_hand_out: false,
+        replicas_in_sync: false,
         metadata_token: String::new(),
         routing_ttl_age_ms: 0,
-        quiet_until: None,
+        idle_until: None,
     };
-    let mut turn = Turn::new(loaded.group.clone(), &context);
-    turn.note(Transition::Restored {});
-    correction::begin(&mut turn, observed_metadata_version);
-    let decision = finish(turn, &loaded, Vec::new(), Vec::new());
+    let mut txn = GroupTxn::new(loaded.group.clone(), &context);
+    txn.emit(Transition::Restored {});
+    correction::start(&mut txn, observed_metadata_version);
+    let decision = finish(txn, &loaded, Vec::new(), Vec::new());
     let history = history_entry(&decision.group, &decision.transitions);
     let write = Write {
-        removed_live: loaded.stray_live.clone(),
+        removed_leases: loaded.orphaned_leases.clone(),
         history: Some(history),
-        ..Write::of(whole(&decision.group), Some(&loaded), decision.group.updated_at)
+        ..Write::new(full_write(&decision.group), Some(&loaded), decision.group.updated_at)
     };
     Creation { group: decision.group, write }
 }

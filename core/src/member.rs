@@ -25,7 +25,7 @@ pub struct Member {
     /// this incarnation.
     pub join_metadata_version: u64,
     /// Whether this incarnation has sent anything but its join.
-    pub heard: bool,
+    pub has_heartbeat: bool,
     /// Whether this incarnation has ever reported to own or to drain a shard.
     pub reported_ownership: bool,
     /// What the member last reported to read.
@@ -40,7 +40,7 @@ pub struct Member {
     /// its target (protocol 4.2).
     pub rebalance_deadline_at: Option<Timestamp>,
     /// Shards of its target that it was granted and does not report; `None`: there are none.
-    pub unread: Option<Unread>,
+    pub unconfirmed: Option<UnconfirmedGrants>,
     /// When the member became `EXPIRED` or `FENCED`.
     pub terminated_at: Option<Timestamp>,
     /// Why, for people.
@@ -48,7 +48,7 @@ pub struct Member {
     /// What its target was when its membership ended, or it began to leave; empty while it lives. It gets that back if it returns.
     pub former_target: ShardSet,
     /// What moves with every heartbeat.
-    pub live: Live,
+    pub lease: LeaseState,
     /// Fields of other implementations, kept as they are.
     pub unknown: serde_json::Map<String, serde_json::Value>,
 }
@@ -57,7 +57,7 @@ pub struct Member {
 /// hash field `live:<memberId>` (protocol 2).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Live {
+pub struct LeaseState {
     /// When the last applied heartbeat came.
     pub last_heartbeat_at: Timestamp,
     /// When the member expires unless it is heard before. Never moves backwards within an incarnation.
@@ -97,7 +97,7 @@ pub struct Live {
     pub lost_claims: ShardSet,
 }
 
-impl Live {
+impl LeaseState {
     /// As its field has it.
     pub(crate) fn to_json(&self) -> Option<String> {
         // Room for the usual: growing costs as much as writing.
@@ -113,13 +113,13 @@ pub struct Grant {
     /// The `metadataVersion` at which the shard was handed out.
     pub metadata_version: u64,
     /// An answer since has left the shard out: the member was told to drain it.
-    pub left_out: bool,
+    pub revoked: bool,
 }
 
 /// That a member does not read what it was granted, for people.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Unread {
+pub struct UnconfirmedGrants {
     /// Since when.
     pub since: Timestamp,
     /// It has answered without them, and was granted them again: the history has told so.
@@ -168,21 +168,21 @@ pub enum Termination {
 impl Member {
     /// Every shard the member might be touching: current ∪ granted ∪ revoking (protocol 1).
     #[must_use]
-    pub fn holding(&self) -> ShardSet {
-        let mut holding = self.current.clone();
-        holding.extend(self.granted.keys().copied());
-        holding.extend(self.revoking.keys().copied());
-        holding
+    pub fn ownership(&self) -> ShardSet {
+        let mut shards = self.current.clone();
+        shards.extend(self.granted.keys().copied());
+        shards.extend(self.revoking.keys().copied());
+        shards
     }
 
     /// The same shards, some of them more than once.
-    pub(crate) fn held(&self) -> impl Iterator<Item = u32> + '_ {
+    pub(crate) fn iter_ownership(&self) -> impl Iterator<Item = u32> + '_ {
         self.current.iter().chain(self.granted.keys().copied()).chain(self.revoking.keys().copied())
     }
 
     /// Whether the member might be touching `shard`.
     #[must_use]
-    pub fn holds(&self, shard: u32) -> bool {
+    pub fn owns(&self, shard: u32) -> bool {
         self.current.contains(shard)
             || self.granted.contains_key(&shard)
             || self.revoking.contains_key(&shard)
@@ -190,14 +190,14 @@ impl Member {
 
     /// The `metadataVersion` at which the member was given `shard`: 0 if nobody knows, `None` if it does not have it.
     #[must_use]
-    pub fn received_at(&self, shard: u32) -> Option<u64> {
+    pub fn granted_at_version(&self, shard: u32) -> Option<u64> {
         let granted = self.granted.get(&shard).map(|grant| grant.metadata_version);
-        granted.or_else(|| self.holds(shard).then_some(0))
+        granted.or_else(|| self.owns(shard).then_some(0))
     }
 
     /// Whether the member holds nothing at all.
     #[must_use]
-    pub fn holds_nothing(&self) -> bool {
+    pub fn owns_nothing(&self) -> bool {
         self.current.is_empty() && self.granted.is_empty() && self.revoking.is_empty()
     }
 
@@ -213,22 +213,22 @@ impl Member {
         self.termination == Some(Termination::Left)
     }
 
-    pub(crate) fn forget_ownership(&mut self) {
+    pub(crate) fn clear_ownership(&mut self) {
         self.current = ShardSet::new();
         self.granted.clear();
         self.revoking.clear();
         self.rebalance_deadline_at = None;
-        self.unread = None;
+        self.unconfirmed = None;
     }
 
     /// What it was granted of `target`, has not been told to drain since, and does not report.
     #[must_use]
-    pub fn granted_unread(&self, target: &ShardSet) -> ShardSet {
-        self.unread_of(target).collect()
+    pub fn unconfirmed_grants(&self, target: &ShardSet) -> ShardSet {
+        self.iter_unconfirmed(target).collect()
     }
 
-    pub(crate) fn unread_of<'m>(&'m self, target: &'m ShardSet) -> impl Iterator<Item = u32> + 'm {
-        let granted = self.granted.iter().filter(|(_, grant)| !grant.left_out).map(|(shard, _)| *shard);
+    pub(crate) fn iter_unconfirmed<'m>(&'m self, target: &'m ShardSet) -> impl Iterator<Item = u32> + 'm {
+        let granted = self.granted.iter().filter(|(_, grant)| !grant.revoked).map(|(shard, _)| *shard);
         granted.filter(|shard| {
             !self.current.contains(*shard) && !self.revoking.contains_key(shard) && target.contains(*shard)
         })

@@ -8,14 +8,14 @@ use serde_json::{Map, Value};
 
 use crate::aggregate::{null_is_default, out_of_range, unknown_is_none};
 use crate::group::Group;
-use crate::member::{Grant, Live, Member, Revoking, Superseded, Termination, Unread};
+use crate::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
 use crate::record::LoadError;
 use crate::settings::{Settings, millis};
 use crate::shards::ShardSet;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct MemberRecord {
+pub(crate) struct StoredMember {
     #[serde(default)]
     member_id: String,
     #[serde(default)]
@@ -33,9 +33,9 @@ pub(crate) struct MemberRecord {
     #[serde(default, deserialize_with = "null_is_default")]
     current_assignment: ShardSet,
     #[serde(default)]
-    pub(crate) granted_assignment: Option<Vec<GrantRecord>>,
+    pub(crate) granted_assignment: Option<Vec<StoredGrant>>,
     #[serde(default, deserialize_with = "null_is_default")]
-    revoking: Vec<RevokingRecord>,
+    revoking: Vec<StoredRevoking>,
     #[serde(default)]
     last_heartbeat_at: Option<Timestamp>,
     #[serde(default)]
@@ -63,7 +63,7 @@ pub(crate) struct MemberRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reported_ownership: Option<bool>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
-    unread: Option<Unread>,
+    unread: Option<UnconfirmedGrants>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     terminated_at: Option<Timestamp>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
@@ -76,7 +76,7 @@ pub(crate) struct MemberRecord {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct GrantRecord {
+pub(crate) struct StoredGrant {
     shard_index: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     metadata_version: Option<u64>,
@@ -87,7 +87,7 @@ pub(crate) struct GrantRecord {
 /// What another implementation writes may name the shard directly, or say nothing of the state.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RevokingRecord {
+struct StoredRevoking {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     shard: Option<rsc_protocol::ShardRef>,
     #[serde(default, skip_serializing)]
@@ -102,11 +102,11 @@ fn revoking_state() -> RevokingState {
     RevokingState::Revoking
 }
 
-impl MemberRecord {
+impl StoredMember {
     /// The key that leads to a member is its id, and no number is one that arithmetic could not bear.
     pub(crate) fn check(&self, id: &str) -> Result<(), LoadError> {
         if !self.member_id.is_empty() && self.member_id != id {
-            return Err(LoadError::Aggregate(format!("member {id} calls itself {}", self.member_id)));
+            return Err(LoadError::Snapshot(format!("member {id} calls itself {}", self.member_id)));
         }
         if self.member_epoch > MAX_COUNTER {
             return Err(out_of_range("memberEpoch", self.member_epoch));
@@ -121,7 +121,7 @@ impl MemberRecord {
         let progress = self.shard_progress.into_iter().filter_map(|row| serde_json::from_value(row).ok());
         let granted = self.granted_assignment.unwrap_or_default().into_iter().map(|row| {
             let metadata_version = row.metadata_version.unwrap_or(group.metadata_version);
-            (row.shard_index, Grant { metadata_version, left_out: row.left_out })
+            (row.shard_index, Grant { metadata_version, revoked: row.left_out })
         });
         let revoking =
             self.revoking.into_iter().filter(|row| row.state != RevokingState::Revoked || row.in_flight > 0);
@@ -134,7 +134,7 @@ impl MemberRecord {
             superseded: self.superseded,
             join_request_id: self.join_request_id.unwrap_or_default(),
             join_metadata_version: self.join_metadata_version.unwrap_or(0),
-            heard,
+            has_heartbeat: heard,
             reported_ownership: self.reported_ownership.unwrap_or(heard),
             granted: granted.collect(),
             revoking: revoking
@@ -146,11 +146,11 @@ impl MemberRecord {
             current: self.current_assignment,
             rebalance_timeout_ms: self.rebalance_timeout_ms.unwrap_or(settings.rebalance_timeout_ms),
             rebalance_deadline_at: self.rebalance_deadline_at,
-            unread: self.unread,
+            unconfirmed: self.unread,
             terminated_at,
             termination: self.termination,
             former_target: self.former_target,
-            live: Live {
+            lease: LeaseState {
                 last_heartbeat_at,
                 member_lease_expires_at: lease,
                 member_lease_ttl_ms: ttl,
@@ -163,63 +163,63 @@ impl MemberRecord {
                 confirmed_member_epoch: self
                     .confirmed_member_epoch
                     .map_or(self.member_epoch, |it| it.min(self.member_epoch)),
-                ..Live::default()
+                ..LeaseState::default()
             },
             unknown: self.unknown,
         }
     }
 
-    pub(crate) fn of(id: &str, member: &Member) -> Self {
-        let live = &member.live;
-        MemberRecord {
+    pub(crate) fn new(id: &str, member: &Member) -> Self {
+        let lease = &member.lease;
+        StoredMember {
             member_id: id.to_owned(),
             member_name: member.member_name.clone(),
             state: member.state,
-            member_epoch: live.member_epoch,
-            confirmed_member_epoch: Some(live.confirmed_member_epoch),
-            metadata_version: Some(live.metadata_version),
-            runtime_max_concurrency: Some(live.runtime_max_concurrency),
-            active_consumer_workers: Some(live.active_consumer_workers),
+            member_epoch: lease.member_epoch,
+            confirmed_member_epoch: Some(lease.confirmed_member_epoch),
+            metadata_version: Some(lease.metadata_version),
+            runtime_max_concurrency: Some(lease.runtime_max_concurrency),
+            active_consumer_workers: Some(lease.active_consumer_workers),
             current_assignment: member.current.clone(),
             granted_assignment: Some(
                 member
                     .granted
                     .iter()
-                    .map(|(shard, grant)| GrantRecord {
+                    .map(|(shard, grant)| StoredGrant {
                         shard_index: *shard,
                         metadata_version: Some(grant.metadata_version),
-                        left_out: grant.left_out,
+                        left_out: grant.revoked,
                     })
                     .collect(),
             ),
             revoking: member
                 .revoking
                 .iter()
-                .map(|(shard, revoking)| RevokingRecord {
+                .map(|(shard, revoking)| StoredRevoking {
                     shard: Some(rsc_protocol::ShardRef { shard_index: *shard }),
                     shard_index: None,
                     state: revoking.state,
                     in_flight: revoking.in_flight,
                 })
                 .collect(),
-            last_heartbeat_at: Some(live.last_heartbeat_at),
-            member_lease_expires_at: Some(live.member_lease_expires_at),
-            member_lease_ttl_ms: Some(live.member_lease_ttl_ms),
+            last_heartbeat_at: Some(lease.last_heartbeat_at),
+            member_lease_expires_at: Some(lease.member_lease_expires_at),
+            member_lease_ttl_ms: Some(lease.member_lease_ttl_ms),
             rebalance_timeout_ms: Some(member.rebalance_timeout_ms),
             rebalance_deadline_at: member.rebalance_deadline_at,
-            shard_progress: live
+            shard_progress: lease
                 .shard_progress
                 .iter()
                 .filter_map(|row| serde_json::to_value(row).ok())
                 .collect(),
             instance_id: member.instance_id.clone(),
-            sequence: live.sequence,
+            sequence: lease.sequence,
             superseded: member.superseded.clone(),
             join_request_id: Some(member.join_request_id.clone()),
             join_metadata_version: Some(member.join_metadata_version),
-            heard: Some(member.heard),
+            heard: Some(member.has_heartbeat),
             reported_ownership: Some(member.reported_ownership),
-            unread: member.unread,
+            unread: member.unconfirmed,
             terminated_at: member.terminated_at,
             termination: member.termination,
             former_target: member.former_target.clone(),

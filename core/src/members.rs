@@ -15,26 +15,26 @@ use crate::member::Member;
 use crate::shards::ShardSet;
 
 /// Member ids in the order in which they were added.
-pub(crate) type Ids<T = String> = IndexSet<T, RandomState>;
+pub(crate) type MemberIds<T = String> = IndexSet<T, RandomState>;
 
 /// Members by id.
-pub type Members = ById<Member>;
+pub type Members = MemberMap<Member>;
 
 /// Who should own what.
-pub type Targets = ById<ShardSet>;
+pub type Targets = MemberMap<ShardSet>;
 
 /// Something of each member. Read as a map; changed only in ways that keep the ids ascending, which assignment and partial writes rely on.
 #[derive(Clone, Debug, Eq)]
-pub struct ById<V>(IndexMap<String, V, RandomState>);
+pub struct MemberMap<V>(IndexMap<String, V, RandomState>);
 
 /// The order counts.
-impl<V: PartialEq> PartialEq for ById<V> {
+impl<V: PartialEq> PartialEq for MemberMap<V> {
     fn eq(&self, other: &Self) -> bool {
         self.0.as_slice() == other.0.as_slice()
     }
 }
 
-impl<V> ById<V> {
+impl<V> MemberMap<V> {
     /// Adds a member, or replaces the one of that id, which is returned.
     pub fn insert(&mut self, id: String, member: V) -> Option<V> {
         self.0.insert_sorted(id, member).1
@@ -80,7 +80,7 @@ impl<V> ById<V> {
     }
 }
 
-impl<V> Deref for ById<V> {
+impl<V> Deref for MemberMap<V> {
     type Target = IndexMap<String, V, RandomState>;
 
     fn deref(&self) -> &Self::Target {
@@ -88,7 +88,7 @@ impl<V> Deref for ById<V> {
     }
 }
 
-impl<'m, V> IntoIterator for &'m ById<V> {
+impl<'m, V> IntoIterator for &'m MemberMap<V> {
     type Item = (&'m String, &'m V);
     type IntoIter = Iter<'m, String, V>;
 
@@ -97,29 +97,29 @@ impl<'m, V> IntoIterator for &'m ById<V> {
     }
 }
 
-impl<V> Default for ById<V> {
+impl<V> Default for MemberMap<V> {
     fn default() -> Self {
-        ById(IndexMap::default())
+        MemberMap(IndexMap::default())
     }
 }
 
-impl<V> FromIterator<(String, V)> for ById<V> {
+impl<V> FromIterator<(String, V)> for MemberMap<V> {
     fn from_iter<I: IntoIterator<Item = (String, V)>>(entries: I) -> Self {
         let mut map = IndexMap::from_iter(entries);
         if !map.keys().is_sorted() {
             map.sort_unstable_keys();
         }
-        ById(map)
+        MemberMap(map)
     }
 }
 
-impl<V: Serialize> Serialize for ById<V> {
+impl<V: Serialize> Serialize for MemberMap<V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self)
     }
 }
 
-impl<'de, V: Deserialize<'de>> Deserialize<'de> for ById<V> {
+impl<'de, V: Deserialize<'de>> Deserialize<'de> for MemberMap<V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(BTreeMap::deserialize(deserializer)?.into_iter().collect())
     }

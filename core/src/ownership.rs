@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use rsc_protocol::HeartbeatRequest;
 use rsc_protocol::admin::MemberState;
 
-use crate::decide::Answer;
+use crate::decide::Outcome;
 use crate::group::HoldCause;
 use crate::member::{Grant, Member, Revoking, Termination};
 use crate::shards::ShardSet;
-use crate::turn::{Transition, Turn};
+use crate::turn::{GroupTxn, Transition};
 use crate::warnings::{self, WarningKind};
 use crate::{correction, handover, holds, membership};
 
@@ -22,11 +22,11 @@ struct Report {
 
 /// Every shard a report names as owned or not yet drained.
 pub(crate) fn claims(request: &HeartbeatRequest) -> ShardSet {
-    Report::of(request).claims().collect()
+    Report::from_request(request).claims().collect()
 }
 
 impl Report {
-    fn of(request: &HeartbeatRequest) -> Self {
+    fn from_request(request: &HeartbeatRequest) -> Self {
         Report {
             owned: request.owned_shards.iter().map(|shard| shard.shard_index).collect(),
             draining: request
@@ -45,162 +45,162 @@ impl Report {
         self.owned.iter().chain(self.draining.keys().copied())
     }
 
-    fn names(&self, shard: u32) -> bool {
+    fn contains(&self, shard: u32) -> bool {
         self.owned.contains(shard) || self.draining.contains_key(&shard)
     }
 }
 
 /// Rules 9 and 10 for a heartbeat that passed every check of identity and epoch.
-pub(crate) fn check_and_accept(turn: &mut Turn<'_>, request: &HeartbeatRequest) -> Answer {
-    let mut report = Report::of(request);
-    let illegal = illegal_claims(turn, request, &report);
+pub(crate) fn check_and_accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
+    let mut report = Report::from_request(request);
+    let illegal = illegal_claims(txn, request, &report);
     if !illegal.is_empty() {
-        return fence_for_claims(turn, request, &report, &illegal);
+        return fence_for_claims(txn, request, &report, &illegal);
     }
-    membership::hear(turn, request);
-    if let Some(member) = turn.member(&request.member_id)
+    membership::record_heartbeat(txn, request);
+    if let Some(member) = txn.member(&request.member_id)
         && member.state == MemberState::Starting
-        && let Some(member) = turn.change(&request.member_id)
+        && let Some(member) = txn.change(&request.member_id)
     {
         member.state = MemberState::Active;
     }
-    cut_to_what_redis_gives(turn, request, &mut report);
-    accept(turn, request, report);
-    membership::depart_if_done(turn, &request.member_id);
-    Answer::View
+    filter_divergent_claims(txn, request, &mut report);
+    accept(txn, request, report);
+    membership::finish_leave_if_released(txn, &request.member_id);
+    Outcome::Assignment
 }
 
 /// Rule 7's way of accepting: reports are cut to what the member holds; a late repetition of shards already
 /// given back must not make a holding anew.
-pub(crate) fn accept_cut(turn: &mut Turn<'_>, request: &HeartbeatRequest) {
-    let Some(member) = turn.member(&request.member_id) else {
+pub(crate) fn accept_leave_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    let Some(member) = txn.member(&request.member_id) else {
         return;
     };
-    let mut report = Report::of(request);
-    if !planted!(LeaveNotCut) {
-        report.owned = report.owned.iter().filter(|shard| member.holds(*shard)).collect();
-        report.draining.retain(|shard, _| member.holds(*shard));
+    let mut report = Report::from_request(request);
+    if !planted!(LeaveReportUnfiltered) {
+        report.owned = report.owned.iter().filter(|shard| member.owns(*shard)).collect();
+        report.draining.retain(|shard, _| member.owns(*shard));
     }
-    membership::hear(turn, request);
-    accept(turn, request, report);
+    membership::record_heartbeat(txn, request);
+    accept(txn, request, report);
 }
 
 /// Claims outside of holding(m) ∪ what could be granted to m now.
-fn illegal_claims(turn: &Turn<'_>, request: &HeartbeatRequest, report: &Report) -> ShardSet {
+fn illegal_claims(txn: &GroupTxn<'_>, request: &HeartbeatRequest, report: &Report) -> ShardSet {
     let id = &request.member_id;
-    let Some(member) = turn.member(id) else {
+    let Some(member) = txn.member(id) else {
         return ShardSet::new();
     };
-    let in_round = correction::is_on(turn);
-    let own_holds = if in_round { correction::own_holds(turn, id) } else { ShardSet::new() };
+    let correcting = correction::is_active(txn);
+    let own_holds = if correcting { correction::own_holds(txn, id) } else { ShardSet::new() };
     report
         .claims()
         .filter(|shard| {
-            let held_for_it =
-                in_round && (own_holds.contains(*shard) || correction::is_nobodys_target(turn, id, *shard));
-            !member.holds(*shard) && !held_for_it && !handover::is_grantable(turn, id, *shard)
+            let allowed_by_correction =
+                correcting && (own_holds.contains(*shard) || correction::is_free_target(txn, id, *shard));
+            !member.owns(*shard) && !allowed_by_correction && !handover::is_grantable(txn, id, *shard)
         })
         .collect()
 }
 
 /// In a round a report is first cut to what the member holds or nobody does; the rest stays on its hold
 /// alone, and a hold whose shard the report no longer names is over (rule 10, protocol 4.3).
-fn cut_to_what_redis_gives(turn: &mut Turn<'_>, request: &HeartbeatRequest, report: &mut Report) {
-    if !correction::is_on(turn) {
+fn filter_divergent_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: &mut Report) {
+    if !correction::is_active(txn) {
         return;
     }
     let id = &request.member_id;
     let claims: ShardSet = report.claims().collect();
-    let given: ShardSet = claims
+    let allowed: ShardSet = claims
         .iter()
         .filter(|shard| {
-            turn.member(id).is_some_and(|member| member.holds(*shard))
-                || correction::is_nobodys_target(turn, id, *shard)
+            txn.member(id).is_some_and(|member| member.owns(*shard))
+                || correction::is_free_target(txn, id, *shard)
         })
         .collect();
-    if !planted!(ClaimsNotCutInARound) {
-        report.owned = report.owned.iter().filter(|shard| given.contains(*shard)).collect();
-        report.draining.retain(|shard, _| given.contains(*shard));
+    if !planted!(HeldClaimsAccepted) {
+        report.owned = report.owned.iter().filter(|shard| allowed.contains(*shard)).collect();
+        report.draining.retain(|shard, _| allowed.contains(*shard));
     }
-    let lost = claims.minus(&given);
-    correction::lift_own_holds(turn, id, &lost);
-    if turn.member(id).is_some_and(|member| member.live.lost_claims != lost)
-        && let Some(member) = turn.touch(id)
+    let lost = claims.minus(&allowed);
+    correction::lift_own_holds(txn, id, &lost);
+    if txn.member(id).is_some_and(|member| member.lease.lost_claims != lost)
+        && let Some(member) = txn.touch(id)
     {
-        member.live.lost_claims = lost;
+        member.lease.lost_claims = lost;
     }
 }
 
 fn fence_for_claims(
-    turn: &mut Turn<'_>,
+    txn: &mut GroupTxn<'_>,
     request: &HeartbeatRequest,
     report: &Report,
     illegal: &ShardSet,
-) -> Answer {
+) -> Outcome {
     let id = &request.member_id;
-    let read_set = turn.group.read_set();
-    let mut suspect = turn.member(id).map(Member::holding).unwrap_or_default();
+    let read_set = txn.group.read_set();
+    let mut suspect = txn.member(id).map(Member::ownership).unwrap_or_default();
     suspect.extend(report.claims().filter(|shard| read_set.contains(*shard)));
     let sequence = request.instance_id.as_ref().and(request.sequence);
-    holds::set(turn, id, &suspect, HoldCause::OwnershipViolation, sequence);
-    if let Some(member) = turn.touch(id) {
-        member.live.sequence = member.live.sequence.max(sequence);
+    holds::set(txn, id, &suspect, HoldCause::OwnershipViolation, sequence);
+    if let Some(member) = txn.touch(id) {
+        member.lease.sequence = member.lease.sequence.max(sequence);
     }
-    membership::terminate(turn, id, MemberState::Fenced, Termination::OwnershipViolation);
-    turn.counts.ownership_violations += 1;
-    warnings::sign(turn, WarningKind::FencedAgain, request);
-    Answer::fenced(format!(
+    membership::terminate(txn, id, MemberState::Fenced, Termination::OwnershipViolation);
+    txn.stats.ownership_violations += 1;
+    warnings::report(txn, WarningKind::FencedAgain, request);
+    Outcome::fenced(format!(
         "neither held nor assignable, and reported all the same: {}; stop reading and rejoin with epoch 0",
-        illegal.named()
+        illegal.describe()
     ))
 }
 
 /// Rule 10: current := owned, revoking := unfinished drains; a shard in neither is released, except a grant
 /// that is newer than the version this report speaks from.
-fn accept(turn: &mut Turn<'_>, request: &HeartbeatRequest, report: Report) {
+fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
     let id = &request.member_id;
     let (progress, dropped) = progress_rows(request);
-    turn.counts.progress_rows_dropped += dropped;
-    let Some(member) = turn.member(id) else { return };
+    txn.stats.progress_rows_dropped += dropped;
+    let Some(member) = txn.member(id) else { return };
     let stays = |shard: u32, grant: &Grant| {
         let is_newer =
             grant.metadata_version > request.metadata_version && !planted!(OldReportReleasesNewGrant);
-        report.names(shard) || is_newer
+        report.contains(shard) || is_newer
     };
     let reports_ownership = !report.owned.is_empty() || !report.draining.is_empty();
     let differs = member.current != report.owned
         || member.revoking != report.draining
         || member.granted.iter().any(|(shard, grant)| !stays(*shard, grant))
         || (reports_ownership && !member.reported_ownership);
-    let member = if differs { turn.change(id) } else { turn.touch(id) };
+    let member = if differs { txn.change(id) } else { txn.touch(id) };
     let Some(member) = member else { return };
-    member.live.shard_progress = progress;
+    member.lease.shard_progress = progress;
     if !differs {
         return;
     }
-    let held_before = member.holding();
+    let owned_before = member.ownership();
     member.granted.retain(|shard, grant| stays(*shard, grant));
     // Who begins or ends to read something does not just go on as before.
-    member.unread = member.unread.filter(|_| member.current == report.owned);
+    member.unconfirmed = member.unconfirmed.filter(|_| member.current == report.owned);
     member.reported_ownership |= reports_ownership;
     member.current = report.owned;
     member.revoking = report.draining;
-    let released = held_before.minus(&member.holding());
+    let released = owned_before.minus(&member.ownership());
     if !released.is_empty() {
-        if let Some(unread) = &mut member.unread
-            && std::mem::replace(&mut unread.told, true)
+        if let Some(unconfirmed) = &mut member.unconfirmed
+            && std::mem::replace(&mut unconfirmed.told, true)
         {
-            turn.still_unread.insert(id.clone());
+            txn.still_unconfirmed.insert(id.clone());
         }
-        turn.move_version();
-        turn.counts.releases += u64::try_from(released.len()).unwrap_or(u64::MAX);
-        turn.note(Transition::Released { member_id: id.clone(), shards: released.to_string() });
+        txn.bump_version();
+        txn.stats.releases += u64::try_from(released.len()).unwrap_or(u64::MAX);
+        txn.emit(Transition::Released { member_id: id.clone(), shards: released.to_string() });
     }
 }
 
 /// Progress rows of the shards this very report names; others are dropped and counted (rule 9).
 fn progress_rows(request: &HeartbeatRequest) -> (Vec<rsc_protocol::ShardProgress>, u64) {
-    let named: ShardSet = request
+    let reported: ShardSet = request
         .owned_shards
         .iter()
         .map(|shard| shard.shard_index)
@@ -210,7 +210,7 @@ fn progress_rows(request: &HeartbeatRequest) -> (Vec<rsc_protocol::ShardProgress
     let rows: Vec<_> = request
         .shard_progress
         .iter()
-        .filter(|row| named.contains(row.shard.shard_index) && seen.insert(row.shard.shard_index))
+        .filter(|row| reported.contains(row.shard.shard_index) && seen.insert(row.shard.shard_index))
         .cloned()
         .collect();
     let dropped = request.shard_progress.len() - rows.len();

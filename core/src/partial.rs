@@ -6,15 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::aggregate::{self, GroupRecord};
+use crate::aggregate::{self, StoredGroup};
 use crate::group::Group;
 use crate::handover;
-use crate::member::{Live, Member};
-use crate::member_record::MemberRecord;
+use crate::member::{LeaseState, Member};
+use crate::member_record::StoredMember;
 use crate::record::{LoadError, Loaded};
 use crate::settings::{PartialWrites, Settings};
 use crate::shards::ShardSet;
-use crate::turn::Turn;
+use crate::turn::GroupTxn;
 use crate::write::{RawFields, WriteKind};
 
 /// The field with the group but for its members, where an overlay lies over the aggregate.
@@ -24,7 +24,7 @@ pub(crate) const MEMBER_FIELD_PREFIX: &str = "member:";
 
 /// What has been written since the `aggregate` was, or what one write adds to that.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Overlay {
+pub struct Delta {
     checksum: Checksum,
     /// The revision at which each `member:<memberId>` was written.
     members: BTreeMap<String, u64>,
@@ -32,14 +32,14 @@ pub struct Overlay {
     tokens: BTreeSet<u32>,
 }
 
-impl Overlay {
+impl Delta {
     /// Nothing yet, over the aggregate of this revision.
-    fn over(aggregate_revision: u64) -> Self {
-        Overlay { checksum: Checksum { aggregate_revision, member_revisions: 0 }, ..Overlay::default() }
+    fn new(aggregate_revision: u64) -> Self {
+        Delta { checksum: Checksum { aggregate_revision, member_revisions: 0 }, ..Delta::default() }
     }
 
     /// Takes in what a write adds.
-    pub(crate) fn add(&mut self, written: &Overlay) {
+    pub(crate) fn add(&mut self, written: &Delta) {
         self.checksum = written.checksum;
         self.members.extend(written.members.clone());
         self.tokens.extend(&written.tokens);
@@ -76,14 +76,14 @@ impl Checksum {
 struct MemberField {
     store_revision: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    member: Option<MemberRecord>,
+    member: Option<StoredMember>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     target_assignment: Option<ShardSet>,
 }
 
 /// How what `turn` has made of `before` is written: what differs, or all of it where that is much.
-pub(crate) fn structure(before: &Loaded, turn: &Turn<'_>) -> WriteKind {
-    partial(before, turn).unwrap_or_else(|| aggregate::whole(&turn.group))
+pub(crate) fn encode_change(before: &Loaded, txn: &GroupTxn<'_>) -> WriteKind {
+    encode_delta(before, txn).unwrap_or_else(|| aggregate::full_write(&txn.group))
 }
 
 /// Whether a group of so many members is written partially.
@@ -91,61 +91,63 @@ pub(crate) fn is_large(members: usize, settings: PartialWrites) -> bool {
     settings.from_members > 0 && members >= settings.from_members
 }
 
-fn partial(before: &Loaded, turn: &Turn<'_>) -> Option<WriteKind> {
-    let (group, settings) = (&turn.group, turn.context.settings.partial_writes);
+fn encode_delta(before: &Loaded, txn: &GroupTxn<'_>) -> Option<WriteKind> {
+    let (group, settings) = (&txn.group, txn.context.settings.partial_writes);
     if !is_large(group.members.len(), settings) {
         return None;
     }
-    let none = Overlay::over(before.stamp.revision);
-    let (former, below) = (&before.group, before.overlay.as_ref().unwrap_or(&none));
-    let changed = changed_members(former, turn);
-    let mut overlay = Overlay { checksum: below.checksum, ..Overlay::default() };
-    let mut fields = below.members.len();
+    let empty = Delta::new(before.store_version.revision);
+    let (former, existing) = (&before.group, before.delta.as_ref().unwrap_or(&empty));
+    let changed = changed_members(former, txn);
+    let mut delta = Delta { checksum: existing.checksum, ..Delta::default() };
+    let mut fields = existing.members.len();
     for id in &changed {
-        let revision = below.members.get(*id).copied();
+        let revision = existing.members.get(*id).copied();
         fields += usize::from(revision.is_none());
-        overlay.checksum.replace(revision, group.store_revision);
-        overlay.members.insert((*id).clone(), group.store_revision);
+        delta.checksum.replace(revision, group.store_revision);
+        delta.members.insert((*id).clone(), group.store_revision);
     }
     // They are drawn with grants, and never forgotten.
-    if turn.counts.grants > 0 {
+    if txn.stats.grants > 0 {
         let granted = changed.iter().filter_map(|id| group.members.get(*id)).flat_map(|it| it.granted.keys());
-        let is_drawn = |shard: &&u32| former.fencing_tokens.get(*shard) != group.fencing_tokens.get(*shard);
-        overlay.tokens.extend(granted.filter(is_drawn));
+        let is_new = |shard: &&u32| former.fencing_tokens.get(*shard) != group.fencing_tokens.get(*shard);
+        delta.tokens.extend(granted.filter(is_new));
     }
-    let tokens: Vec<u32> = below.tokens.union(&overlay.tokens).copied().collect();
-    let is_much = |changed: usize, of: usize| changed.saturating_mul(settings.one_in) > of;
-    if is_much(fields, group.members.len()) || is_much(tokens.len(), group.fencing_tokens.len()) {
+    let tokens: Vec<u32> = existing.tokens.union(&delta.tokens).copied().collect();
+    let exceeds_threshold = |changed: usize, total: usize| changed.saturating_mul(settings.one_in) > total;
+    if exceeds_threshold(fields, group.members.len())
+        || exceeds_threshold(tokens.len(), group.fencing_tokens.len())
+    {
         return None;
     }
     let members = changed.into_iter().map(|id| {
         let field = MemberField {
             store_revision: group.store_revision,
-            member: group.members.get(id).map(|member| MemberRecord::of(id, member)),
+            member: group.members.get(id).map(|member| StoredMember::new(id, member)),
             target_assignment: group.targets.get(id).cloned(),
         };
         Some((id.clone(), serde_json::to_string(&field).ok()?))
     });
     Some(WriteKind::Partial {
         members: members.collect::<Option<_>>()?,
-        group: aggregate::without_members(group, &tokens, overlay.checksum).ok()?,
+        group: aggregate::encode_group_field(group, &tokens, delta.checksum).ok()?,
         revision: group.store_revision,
-        overlay,
+        delta,
     })
 }
 
 /// Members whose field has to be written. The live fields of those that were touched are written in any case.
-fn changed_members<'g>(former: &'g Group, turn: &'g Turn<'_>) -> BTreeSet<&'g String> {
-    let Turn { group, touched, .. } = turn;
-    if turn.is_local() {
+fn changed_members<'g>(former: &'g Group, txn: &'g GroupTxn<'_>) -> BTreeSet<&'g String> {
+    let GroupTxn { group, touched, .. } = txn;
+    if txn.only_touched_members_changed() {
         let both = |id| former.members.get(id).zip(group.members.get(id));
         return touched
             .iter()
-            .filter(|id| !both(*id).is_some_and(|(one, other)| is_same_but_for_live(one, other)))
+            .filter(|id| !both(*id).is_some_and(|(one, other)| differs_only_in_lease(one, other)))
             .collect();
     }
     let members = differing(&former.members, &group.members, |id, one, other| {
-        if touched.contains(id) { is_same_but_for_live(one, other) } else { one == other }
+        if touched.contains(id) { differs_only_in_lease(one, other) } else { one == other }
     });
     let targets = differing(&former.targets, &group.targets, |_, one, other| one == other);
     members.into_iter().chain(targets).collect()
@@ -154,20 +156,20 @@ fn changed_members<'g>(former: &'g Group, turn: &'g Turn<'_>) -> BTreeSet<&'g St
 /// Keys whose values differ, or that one of the maps lacks. Walks both once.
 fn differing<'m, K: Ord + 'm, V: 'm, Map: IntoIterator<Item = (&'m K, &'m V)>>(
     before: Map,
-    now: Map,
+    current: Map,
     is_same: impl Fn(&K, &V, &V) -> bool,
 ) -> Vec<&'m K> {
-    let (mut before, mut now) = (before.into_iter().peekable(), now.into_iter().peekable());
+    let (mut before, mut current) = (before.into_iter().peekable(), current.into_iter().peekable());
     let mut found = Vec::new();
     loop {
-        let order = match (before.peek(), now.peek()) {
+        let order = match (before.peek(), current.peek()) {
             (None, None) => return found,
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
             (Some((one, _)), Some((other, _))) => one.cmp(other),
         };
         let one = if order.is_le() { before.next() } else { None };
-        let other = if order.is_ge() { now.next() } else { None };
+        let other = if order.is_ge() { current.next() } else { None };
         match (one, other) {
             (Some((key, one)), Some((_, other))) if is_same(key, one, other) => {}
             (one, other) => found.extend(one.or(other).map(|(key, _)| key)),
@@ -177,7 +179,7 @@ fn differing<'m, K: Ord + 'm, V: 'm, Map: IntoIterator<Item = (&'m K, &'m V)>>(
 
 /// Whether the two differ at most in what a live field carries from the one to the other: that never goes back within an
 /// incarnation.
-fn is_same_but_for_live(before: &Member, now: &Member) -> bool {
+fn differs_only_in_lease(before: &Member, now: &Member) -> bool {
     let Member {
         member_name,
         state,
@@ -185,30 +187,30 @@ fn is_same_but_for_live(before: &Member, now: &Member) -> bool {
         superseded,
         join_request_id,
         join_metadata_version,
-        heard,
+        has_heartbeat: heard,
         reported_ownership,
         current,
         granted,
         revoking,
         rebalance_timeout_ms,
         rebalance_deadline_at,
-        unread,
+        unconfirmed: unread,
         terminated_at,
         termination,
         former_target,
-        live,
+        lease,
         unknown,
     } = before;
-    let order = |live: &Live| {
+    let order = |lease: &LeaseState| {
         [
-            live.member_epoch,
-            live.confirmed_member_epoch,
-            live.sequence.unwrap_or(0),
-            u64::try_from(live.last_heartbeat_at.as_millis()).unwrap_or(0),
-            u64::try_from(live.member_lease_expires_at.as_millis()).unwrap_or(0),
+            lease.member_epoch,
+            lease.confirmed_member_epoch,
+            lease.sequence.unwrap_or(0),
+            u64::try_from(lease.last_heartbeat_at.as_millis()).unwrap_or(0),
+            u64::try_from(lease.member_lease_expires_at.as_millis()).unwrap_or(0),
         ]
     };
-    let grows = order(live).iter().zip(order(&now.live)).all(|(before, now)| *before <= now);
+    let grows = order(lease).iter().zip(order(&now.lease)).all(|(before, now)| *before <= now);
     grows
         && *join_metadata_version == now.join_metadata_version
         && *state == now.state
@@ -216,9 +218,9 @@ fn is_same_but_for_live(before: &Member, now: &Member) -> bool {
         && *granted == now.granted
         && *revoking == now.revoking
         && *rebalance_deadline_at == now.rebalance_deadline_at
-        && *unread == now.unread
+        && *unread == now.unconfirmed
         && *instance_id == now.instance_id
-        && *heard == now.heard
+        && *heard == now.has_heartbeat
         && *reported_ownership == now.reported_ownership
         && *rebalance_timeout_ms == now.rebalance_timeout_ms
         && *terminated_at == now.terminated_at
@@ -231,28 +233,28 @@ fn is_same_but_for_live(before: &Member, now: &Member) -> bool {
 }
 
 /// Lays what was written since over `group`, which is as its aggregate has it, or as it was with the overlay `before`.
-pub(crate) fn lay_over(
+pub(crate) fn apply_delta(
     group: &mut Group,
-    before: Option<Overlay>,
+    before: Option<Delta>,
     fields: &RawFields,
     settings: &Settings,
-) -> Result<Overlay, LoadError> {
-    let refuse = |what: String| Err(LoadError::Overlay(what));
+) -> Result<Delta, LoadError> {
+    let refuse = |what: String| Err(LoadError::Delta(what));
     let absent = || LoadError::Field { field: GROUP_FIELD, problem: "absent".to_owned() };
     let text = fields.get(GROUP_FIELD).ok_or_else(absent)?;
-    let mut record: GroupRecord<'_> = match serde_json::from_slice(text) {
-        Ok(record) => record,
+    let mut stored: StoredGroup<'_> = match serde_json::from_slice(text) {
+        Ok(stored) => stored,
         Err(error) => return refuse(format!("field {GROUP_FIELD}: {error}")),
     };
-    record.check_bounds()?;
-    if !record.is_of(&group.key) {
+    stored.check_bounds()?;
+    if !stored.belongs_to(&group.key) {
         return refuse(format!("field {GROUP_FIELD} is another group's"));
     }
-    let checksum = record.overlay.take();
-    let mut overlay = before.unwrap_or_else(|| Overlay::over(group.store_revision));
-    overlay.tokens = record.token_shards();
-    let now = record.into_group(group.key.clone(), settings)?;
-    let mut former = std::mem::replace(group, now);
+    let checksum = stored.overlay.take();
+    let mut delta = before.unwrap_or_else(|| Delta::new(group.store_revision));
+    delta.tokens = stored.token_shards();
+    let current = stored.into_group(group.key.clone(), settings)?;
+    let mut former = std::mem::replace(group, current);
     (group.members, group.targets) = (former.members, former.targets);
     former.fencing_tokens.extend(group.fencing_tokens.drain());
     group.fencing_tokens = former.fencing_tokens;
@@ -264,12 +266,12 @@ pub(crate) fn lay_over(
             Err(error) => return refuse(format!("field {field}: {error}")),
         };
         // Left over from before the aggregate.
-        if found.store_revision <= overlay.checksum.aggregate_revision {
+        if found.store_revision <= delta.checksum.aggregate_revision {
             continue;
         }
-        let revision = overlay.members.insert(id.to_owned(), found.store_revision);
-        overlay.checksum.replace(revision, found.store_revision);
-        if planted!(OverlayIgnored) && group.members.contains_key(id) {
+        let revision = delta.members.insert(id.to_owned(), found.store_revision);
+        delta.checksum.replace(revision, found.store_revision);
+        if planted!(DeltaIgnored) && group.members.contains_key(id) {
             continue;
         }
         targets.push((id.to_owned(), found.target_assignment));
@@ -280,16 +282,16 @@ pub(crate) fn lay_over(
     }
     group.members.apply(changes);
     group.targets.apply(targets);
-    if checksum != Some(overlay.checksum) {
+    if checksum != Some(delta.checksum) {
         return refuse(format!(
             "fields {GROUP_FIELD}, {MEMBER_FIELD_PREFIX}* and aggregate were not written one after the other: {GROUP_FIELD} says {checksum:?}, found are {:?}",
-            overlay.checksum
+            delta.checksum
         ));
     }
     aggregate::check_targets(group.targets.values())?;
-    handover::forget_read(group);
+    handover::clear_confirmed_grants(group);
     group.state = group.derived_state();
-    Ok(overlay)
+    Ok(delta)
 }
 
 /// Makes `known`'s group of `former`, an older state of it, without copying all of that. `live`: members whose live fields were written
@@ -297,51 +299,51 @@ pub(crate) fn lay_over(
 #[must_use]
 pub fn catch_up<'w>(
     mut former: Group,
-    known: &'w Loaded,
-    live: impl Iterator<Item = &'w String>,
+    cached: &'w Loaded,
+    renewed: impl Iterator<Item = &'w String>,
 ) -> Option<Group> {
-    let now = &known.group;
-    for id in live {
-        if let (Some(of), Some(now)) = (former.members.get_mut(id), now.members.get(id)) {
-            of.live.clone_from(&now.live);
+    let current = &cached.group;
+    for id in renewed {
+        if let (Some(total), Some(current)) = (former.members.get_mut(id), current.members.get(id)) {
+            total.lease.clone_from(&current.lease);
         }
     }
-    if former.store_revision == now.store_revision {
-        former.updated_at = now.updated_at;
+    if former.store_revision == current.store_revision {
+        former.updated_at = current.updated_at;
         return Some(former);
     }
-    let overlay =
-        known.overlay.as_ref().filter(|it| it.checksum.aggregate_revision <= former.store_revision)?;
+    let delta = cached.delta.as_ref().filter(|it| it.checksum.aggregate_revision <= former.store_revision)?;
     let Group { mut members, mut targets, mut fencing_tokens, store_revision, .. } = former;
-    let written = overlay.members.iter().filter(|(_, revision)| **revision > store_revision);
-    members.apply(written.clone().map(|(id, _)| (id.clone(), now.members.get(id).cloned())));
-    targets.apply(written.map(|(id, _)| (id.clone(), now.targets.get(id).cloned())));
-    fencing_tokens.extend(overlay.tokens.iter().filter_map(|shard| now.fencing_tokens.get_key_value(shard)));
+    let written = delta.members.iter().filter(|(_, revision)| **revision > store_revision);
+    members.apply(written.clone().map(|(id, _)| (id.clone(), current.members.get(id).cloned())));
+    targets.apply(written.map(|(id, _)| (id.clone(), current.targets.get(id).cloned())));
+    fencing_tokens
+        .extend(delta.tokens.iter().filter_map(|shard| current.fencing_tokens.get_key_value(shard)));
     Some(Group {
         members,
         targets,
         fencing_tokens,
-        key: now.key.clone(),
-        store_revision: now.store_revision,
-        group_epoch: now.group_epoch,
-        assignment_epoch: now.assignment_epoch,
-        metadata_version: now.metadata_version,
-        metadata_token: now.metadata_token.clone(),
-        state: now.state,
-        shard_count: now.shard_count,
-        holds: now.holds.clone(),
-        grants_from: now.grants_from,
-        provisioning_pending: now.provisioning_pending,
-        max_routing_cache_ttl_ms: now.max_routing_cache_ttl_ms,
-        routing_cap: now.routing_cap,
-        migrations: now.migrations.clone(),
-        foreign_migrations: now.foreign_migrations.clone(),
-        active_resharding_id: now.active_resharding_id.clone(),
-        metadata_correction: now.metadata_correction.clone(),
-        correction_starters: now.correction_starters.clone(),
-        warnings: now.warnings.clone(),
-        created_at: now.created_at,
-        updated_at: now.updated_at,
-        unknown: now.unknown.clone(),
+        key: current.key.clone(),
+        store_revision: current.store_revision,
+        group_epoch: current.group_epoch,
+        assignment_epoch: current.assignment_epoch,
+        metadata_version: current.metadata_version,
+        metadata_token: current.metadata_token.clone(),
+        state: current.state,
+        shard_count: current.shard_count,
+        holds: current.holds.clone(),
+        grants_from: current.grants_from,
+        provisioning_pending: current.provisioning_pending,
+        max_routing_cache_ttl_ms: current.max_routing_cache_ttl_ms,
+        routing_cap: current.routing_cap,
+        migrations: current.migrations.clone(),
+        foreign_migrations: current.foreign_migrations.clone(),
+        active_resharding_id: current.active_resharding_id.clone(),
+        metadata_correction: current.metadata_correction.clone(),
+        correction_starters: current.correction_starters.clone(),
+        warnings: current.warnings.clone(),
+        created_at: current.created_at,
+        updated_at: current.updated_at,
+        unknown: current.unknown.clone(),
     })
 }

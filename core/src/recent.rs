@@ -9,14 +9,14 @@ use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION};
 
 use crate::partial::{self, GROUP_FIELD, MEMBER_FIELD_PREFIX};
-use crate::record::{self, LIVE_FIELD_PREFIX, Loaded};
+use crate::record::{self, LEASE_FIELD_PREFIX, Loaded};
 use crate::settings::Settings;
-use crate::write::{RawFields, Stamp, Write, WriteKind};
+use crate::write::{RawFields, StoreVersion, Write, WriteKind};
 
 /// How many are remembered.
-pub const REMEMBERED_WRITES: u64 = 32;
+pub const CHANGELOG_LEN: u64 = 32;
 /// Fields that every write sets, or that tell whether it can be read. `enter.lua` has the same list.
-const ALWAYS: [&str; 6] =
+const ALWAYS_FETCHED: [&str; 6] =
     ["revision", "liveRevision", "writeId", "schemaVersion", "layoutVersion", "updatedAt"];
 
 /// What was written since a remembered stamp.
@@ -30,25 +30,25 @@ pub struct Changes {
 
 /// The field of the write that has made this live revision.
 fn slot(live_revision: u64) -> String {
-    format!("write:{}", live_revision % REMEMBERED_WRITES)
+    format!("write:{}", live_revision % CHANGELOG_LEN)
 }
 
 /// Whether a record has any such field.
 #[must_use]
-pub fn are_in(fields: &RawFields) -> bool {
+pub fn has_changelog(fields: &RawFields) -> bool {
     fields.keys().any(|name| name.starts_with("write:"))
 }
 
 /// Every such field.
-pub fn slots() -> impl Iterator<Item = String> {
-    (0..REMEMBERED_WRITES).map(slot)
+pub fn changelog_fields() -> impl Iterator<Item = String> {
+    (0..CHANGELOG_LEN).map(slot)
 }
 
 /// What is remembered of `write`, which made `after` of `before`.
-pub(crate) fn entry(write: &Write, before: &Stamp, after: &Stamp) -> (String, String) {
+pub(crate) fn entry(write: &Write, before: &StoreVersion, after: &StoreVersion) -> (String, String) {
     let mut text = after.write_id.clone();
     let members: &[(String, String)] = match &write.kind {
-        WriteKind::Structural { .. } => return (slot(after.live_revision), text),
+        WriteKind::Full { .. } => return (slot(after.live_revision), text),
         WriteKind::Partial { members, .. } => members,
         WriteKind::LeaseOnly => &[],
     };
@@ -64,12 +64,12 @@ pub(crate) fn entry(write: &Write, before: &Stamp, after: &Stamp) -> (String, St
     }
     for (id, _) in members {
         add(MEMBER_FIELD_PREFIX, id);
-        add(LIVE_FIELD_PREFIX, id);
+        add(LEASE_FIELD_PREFIX, id);
     }
-    for id in write.live.iter().map(|(id, _)| id).chain(&write.removed_live) {
-        add(LIVE_FIELD_PREFIX, id);
+    for id in write.leases.iter().map(|(id, _)| id).chain(&write.removed_leases) {
+        add(LEASE_FIELD_PREFIX, id);
     }
-    let names = members.len() * 2 + write.live.len() + write.removed_live.len();
+    let names = members.len() * 2 + write.leases.len() + write.removed_leases.len();
     let lines = 2 + usize::from(write.revision().is_some()) + names;
     if text.split('\n').count() != lines {
         // Another implementation has let somebody in whose id breaks lines.
@@ -80,15 +80,15 @@ pub(crate) fn entry(write: &Write, before: &Stamp, after: &Stamp) -> (String, St
 
 /// What *enter* returns of `fields` to who remembers `known`: `None` where the last writes do not tell.
 #[must_use]
-pub fn written_since(fields: &RawFields, known: &Stamp) -> Option<Changes> {
-    let now = record::stamp(fields).ok()?;
-    let writes = now.live_revision.checked_sub(known.live_revision)?;
-    if writes == 0 || writes > REMEMBERED_WRITES {
+pub fn changes_since(fields: &RawFields, cached: &StoreVersion) -> Option<Changes> {
+    let now = record::read_version(fields).ok()?;
+    let writes = now.live_revision.checked_sub(cached.live_revision)?;
+    if writes == 0 || writes > CHANGELOG_LEN {
         return None;
     }
-    let mut names: BTreeSet<&str> = ALWAYS.into();
-    let mut write_id = known.write_id.as_str();
-    for live_revision in known.live_revision + 1..=now.live_revision {
+    let mut names: BTreeSet<&str> = ALWAYS_FETCHED.into();
+    let mut write_id = cached.write_id.as_str();
+    for live_revision in cached.live_revision + 1..=now.live_revision {
         let mut lines = std::str::from_utf8(fields.get(&slot(live_revision))?).ok()?.split('\n');
         let own = lines.next()?;
         if lines.next()? != write_id {
@@ -113,43 +113,43 @@ pub fn written_since(fields: &RawFields, known: &Stamp) -> Option<Changes> {
 impl Loaded {
     /// Takes in what others have written since: the same as loading all of it. The members concerned; `None`: this record must be
     /// forgotten, and loaded anew.
-    pub fn take_in(&mut self, changes: &Changes, settings: &Settings) -> Option<Vec<String>> {
+    pub fn apply_changes(&mut self, changes: &Changes, settings: &Settings) -> Option<Vec<String>> {
         let Changes { fields, removed } = changes;
-        let is = |name: &str, most: u64| {
+        let number_up_to = |name: &str, max: u64| {
             let text = std::str::from_utf8(fields.get(name)?).ok()?;
-            text.parse::<u64>().ok().filter(|number| *number <= most)
+            text.parse::<u64>().ok().filter(|number| *number <= max)
         };
-        let stamp = record::stamp(fields).ok()?;
-        is("schemaVersion", SCHEMA_VERSION)?;
-        is("layoutVersion", LAYOUT_VERSION)?;
-        is("liveRevision", MAX_COUNTER)?;
+        let store_version = record::read_version(fields).ok()?;
+        number_up_to("schemaVersion", SCHEMA_VERSION)?;
+        number_up_to("layoutVersion", LAYOUT_VERSION)?;
+        number_up_to("liveRevision", MAX_COUNTER)?;
         // Who has synchronised is told by more than the members' own fields.
         if self.group.metadata_correction.is_some() {
             return None;
         }
         if fields.contains_key(GROUP_FIELD) {
-            let overlay = self.overlay.take();
-            self.overlay = Some(partial::lay_over(&mut self.group, overlay, fields, settings).ok()?);
+            let delta = self.delta.take();
+            self.delta = Some(partial::apply_delta(&mut self.group, delta, fields, settings).ok()?);
         }
-        if self.group.store_revision != stamp.revision || self.group.metadata_correction.is_some() {
+        if self.group.store_revision != store_version.revision || self.group.metadata_correction.is_some() {
             return None;
         }
-        record::take_updated_at(&mut self.group, fields).ok()?;
-        let live = |name: &String| name.strip_prefix(LIVE_FIELD_PREFIX).map(str::to_owned);
-        let ids: Vec<String> = fields.keys().chain(removed).filter_map(live).collect();
-        let is_known = |name: &String| {
-            live(name).is_some_and(|id| {
+        record::merge_updated_at(&mut self.group, fields).ok()?;
+        let lease_member_id = |name: &String| name.strip_prefix(LEASE_FIELD_PREFIX).map(str::to_owned);
+        let ids: Vec<String> = fields.keys().chain(removed).filter_map(lease_member_id).collect();
+        let is_member_lease = |name: &String| {
+            lease_member_id(name).is_some_and(|id| {
                 self.group.members.contains_key(&id)
                     && !fields.contains_key(&format!("{MEMBER_FIELD_PREFIX}{id}"))
             })
         };
-        if removed.iter().any(is_known) {
+        if removed.iter().any(is_member_lease) {
             return None;
         }
-        self.stray_live.retain(|id| !ids.contains(id));
-        self.stray_live.extend(record::merge_live(&mut self.group, fields));
-        self.stray_live.sort_unstable();
-        self.stamp = stamp;
+        self.orphaned_leases.retain(|id| !ids.contains(id));
+        self.orphaned_leases.extend(record::merge_leases(&mut self.group, fields));
+        self.orphaned_leases.sort_unstable();
+        self.store_version = store_version;
         Some(ids)
     }
 }

@@ -5,21 +5,21 @@
 
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{GroupKey, LAYOUT_VERSION, SCHEMA_VERSION, Timestamp, WHOLE_LAYOUT_VERSION};
+use rsc_protocol::{GroupKey, LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
 
-use crate::aggregate::GroupRecord;
-pub use crate::aggregate::aggregate;
+use crate::aggregate::StoredGroup;
+pub use crate::aggregate::encode_snapshot;
 use crate::group::Group;
-use crate::member::Live;
-use crate::partial::{self, Overlay};
+use crate::member::LeaseState;
+use crate::partial::{self, Delta};
 use crate::settings::Settings;
-use crate::write::{RawFields, Stamp, Write, WriteKind};
+use crate::write::{RawFields, StoreVersion, Write, WriteKind};
 
 /// The prefix of live fields in the hash.
-pub const LIVE_FIELD_PREFIX: &str = "live:";
+pub const LEASE_FIELD_PREFIX: &str = "live:";
 
 /// Why a stored record is not used. Nothing that fails here is ever overwritten (protocol 2).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -78,10 +78,10 @@ pub enum LoadError {
     },
     /// The aggregate is not the JSON it should be.
     #[error("the aggregate cannot be read: {0}")]
-    Aggregate(String),
+    Snapshot(String),
     /// What was written since the aggregate is not what it should be.
     #[error("what was written since the aggregate cannot be used: {0}")]
-    Overlay(String),
+    Delta(String),
 }
 
 /// A record that passed every check.
@@ -90,31 +90,36 @@ pub struct Loaded {
     /// The group, live fields merged in.
     pub group: Group,
     /// What identifies the stored state.
-    pub stamp: Stamp,
+    pub store_version: StoreVersion,
     /// Live fields without a member or that could not be read; the next structural commit removes them.
-    pub stray_live: Vec<String>,
+    pub orphaned_leases: Vec<String>,
     /// What was written since the aggregate; `None`: that is the whole group.
-    pub overlay: Option<Overlay>,
+    pub delta: Option<Delta>,
 }
 
 impl Loaded {
     /// A record whose aggregate is the whole group.
     #[must_use]
-    pub fn whole(group: Group, stamp: Stamp) -> Self {
-        Loaded { group, stamp, stray_live: Vec::new(), overlay: None }
+    pub fn from_snapshot(group: Group, store_version: StoreVersion) -> Self {
+        Loaded { group, store_version, orphaned_leases: Vec::new(), delta: None }
     }
 
     /// Makes of this record what `write` has made of it, with `group`; `None`: nothing was written. Returns the former group.
-    pub fn follow(&mut self, group: Group, stamp: Stamp, write: Option<&Write>) -> Group {
+    pub fn apply_commit(
+        &mut self,
+        group: Group,
+        store_version: StoreVersion,
+        write: Option<&Write>,
+    ) -> Group {
         match write.map(|write| &write.kind) {
             None | Some(WriteKind::LeaseOnly) => {}
-            Some(WriteKind::Structural { .. }) => (self.stray_live, self.overlay) = (Vec::new(), None),
-            Some(WriteKind::Partial { overlay, .. }) => {
-                self.stray_live = Vec::new();
-                self.overlay.get_or_insert_default().add(overlay);
+            Some(WriteKind::Full { .. }) => (self.orphaned_leases, self.delta) = (Vec::new(), None),
+            Some(WriteKind::Partial { delta, .. }) => {
+                self.orphaned_leases = Vec::new();
+                self.delta.get_or_insert_default().add(delta);
             }
         }
-        self.stamp = stamp;
+        self.store_version = store_version;
         std::mem::replace(&mut self.group, group)
     }
 }
@@ -142,8 +147,8 @@ fn number(fields: &RawFields, field: &'static str) -> Result<Option<u64>, LoadEr
 ///
 /// # Errors
 /// When `revision` is absent or one of the numbers is none.
-pub fn stamp(fields: &RawFields) -> Result<Stamp, LoadError> {
-    Ok(Stamp {
+pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
+    Ok(StoreVersion {
         revision: number(fields, "revision")?
             .ok_or(LoadError::Field { field: "revision", problem: "absent".to_owned() })?,
         live_revision: number(fields, "liveRevision")?.unwrap_or(0),
@@ -165,40 +170,40 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     if layout > LAYOUT_VERSION {
         return Err(LoadError::Layout { found: layout.to_string() });
     }
-    let aggregate = text(fields, "aggregate")?
+    let snapshot = text(fields, "aggregate")?
         .ok_or(LoadError::Field { field: "aggregate", problem: "absent".to_owned() })?;
     // The schema first: a newer one may well not parse as ours.
     let header: Header =
-        serde_json::from_str(aggregate).map_err(|error| LoadError::Aggregate(error.to_string()))?;
+        serde_json::from_str(snapshot).map_err(|error| LoadError::Snapshot(error.to_string()))?;
     if header.schema_version != SCHEMA_VERSION {
         return Err(LoadError::Schema { found: header.schema_version.to_string() });
     }
-    check_pair(group, &header)?;
-    let stamp = stamp(fields)?;
-    let record: GroupRecord<'_> =
-        serde_json::from_str(aggregate).map_err(|error| LoadError::Aggregate(error.to_string()))?;
-    record.check_bounds()?;
-    if stamp.live_revision > MAX_COUNTER {
-        let problem = format!("{} is out of range", stamp.live_revision);
+    check_group_key(group, &header)?;
+    let store_version = read_version(fields)?;
+    let stored: StoredGroup<'_> =
+        serde_json::from_str(snapshot).map_err(|error| LoadError::Snapshot(error.to_string()))?;
+    stored.check_bounds()?;
+    if store_version.live_revision > MAX_COUNTER {
+        let problem = format!("{} is out of range", store_version.live_revision);
         return Err(LoadError::Field { field: "liveRevision", problem });
     }
-    let mut group = record.into_group(group.clone(), settings)?;
-    let mut overlay = None;
-    if layout > WHOLE_LAYOUT_VERSION {
-        overlay = Some(partial::lay_over(&mut group, None, fields, settings)?);
+    let mut group = stored.into_group(group.clone(), settings)?;
+    let mut delta = None;
+    if layout > SNAPSHOT_LAYOUT_VERSION {
+        delta = Some(partial::apply_delta(&mut group, None, fields, settings)?);
     }
-    if group.store_revision != stamp.revision {
-        let (revision, store_revision) = (stamp.revision, group.store_revision);
+    if group.store_revision != store_version.revision {
+        let (revision, store_revision) = (store_version.revision, group.store_revision);
         return Err(LoadError::RevisionMismatch { revision, store_revision });
     }
-    take_updated_at(&mut group, fields)?;
-    let stray_live = merge_live(&mut group, fields);
+    merge_updated_at(&mut group, fields)?;
+    let orphaned_leases = merge_leases(&mut group, fields);
     merge_acknowledgements(&mut group);
-    Ok(Loaded { group, stamp, stray_live, overlay })
+    Ok(Loaded { group, store_version, orphaned_leases, delta })
 }
 
 /// A lease-only commit moves the hash's `updatedAt`, which time must not run behind (protocol 2).
-pub(crate) fn take_updated_at(group: &mut Group, fields: &RawFields) -> Result<(), LoadError> {
+pub(crate) fn merge_updated_at(group: &mut Group, fields: &RawFields) -> Result<(), LoadError> {
     if let Some(updated_at) = text(fields, "updatedAt")?
         && let Ok(updated_at) = serde_json::from_value::<Timestamp>(Value::String(updated_at.to_owned()))
     {
@@ -215,7 +220,7 @@ struct Header {
     schema_version: u64,
 }
 
-fn check_pair(group: &GroupKey, header: &Header) -> Result<(), LoadError> {
+fn check_group_key(group: &GroupKey, header: &Header) -> Result<(), LoadError> {
     let (stream_prefix, consumer_group) = (header.stream_prefix.clone(), header.consumer_group.clone());
     if stream_prefix == group.stream_prefix() && consumer_group == group.consumer_group() {
         return Ok(());
@@ -231,51 +236,51 @@ fn check_pair(group: &GroupKey, header: &Header) -> Result<(), LoadError> {
 
 /// Merges `live:<memberId>` fields into the members: the newer lease and the higher epochs win; a field
 /// that speaks of an earlier incarnation contributes its lease only.
-pub(crate) fn merge_live(group: &mut Group, fields: &RawFields) -> Vec<String> {
-    let mut stray = Vec::new();
+pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields) -> Vec<String> {
+    let mut orphaned = Vec::new();
     for (field, value) in fields {
-        let Some(member_id) = field.strip_prefix(LIVE_FIELD_PREFIX) else {
+        let Some(member_id) = field.strip_prefix(LEASE_FIELD_PREFIX) else {
             continue;
         };
         // What the aggregate could not carry, or nobody has handed out, is no value: written there it would make the record
         // unreadable, or hide what is written later.
-        let is_bounded = |live: &Live| {
-            live.confirmed_member_epoch <= live.member_epoch && live.member_epoch <= MAX_COUNTER
+        let is_bounded = |lease: &LeaseState| {
+            lease.confirmed_member_epoch <= lease.member_epoch && lease.member_epoch <= MAX_COUNTER
         };
-        let live = serde_json::from_slice::<Live>(value).ok().filter(is_bounded);
-        match (group.members.get_mut(member_id), live) {
-            (Some(member), Some(live)) => merge_one(&mut member.live, live),
-            _ => stray.push(member_id.to_owned()),
+        let lease = serde_json::from_slice::<LeaseState>(value).ok().filter(is_bounded);
+        match (group.members.get_mut(member_id), lease) {
+            (Some(member), Some(lease)) => merge_lease(&mut member.lease, lease),
+            _ => orphaned.push(member_id.to_owned()),
         }
     }
-    stray
+    orphaned
 }
 
 /// Who has synchronised according to the aggregate has, whatever its live field says: other implementations
 /// write none.
 fn merge_acknowledgements(group: &mut Group) {
-    let Some(round) = &group.metadata_correction else { return };
-    for id in &round.acknowledged_members {
+    let Some(correction) = &group.metadata_correction else { return };
+    for id in &correction.acknowledged_members {
         if let Some(member) = group.members.get_mut(id) {
-            member.live.synchronised_at_round = Some(round.requested_at);
+            member.lease.synchronised_at_round = Some(correction.requested_at);
         }
     }
 }
 
-fn merge_one(recorded: &mut Live, found: Live) {
-    let lease = recorded.member_lease_expires_at.max(found.member_lease_expires_at);
-    if found.member_epoch < recorded.confirmed_member_epoch {
-        recorded.member_lease_expires_at = lease;
+fn merge_lease(stored: &mut LeaseState, found: LeaseState) {
+    let lease = stored.member_lease_expires_at.max(found.member_lease_expires_at);
+    if found.member_epoch < stored.confirmed_member_epoch {
+        stored.member_lease_expires_at = lease;
         return;
     }
-    let member_epoch = recorded.member_epoch.max(found.member_epoch);
-    let confirmed = recorded.confirmed_member_epoch.max(found.confirmed_member_epoch);
-    let sequence = recorded.sequence.max(found.sequence);
-    if found.last_heartbeat_at >= recorded.last_heartbeat_at {
-        *recorded = found;
+    let member_epoch = stored.member_epoch.max(found.member_epoch);
+    let confirmed = stored.confirmed_member_epoch.max(found.confirmed_member_epoch);
+    let sequence = stored.sequence.max(found.sequence);
+    if found.last_heartbeat_at >= stored.last_heartbeat_at {
+        *stored = found;
     }
-    recorded.member_lease_expires_at = lease;
-    recorded.member_epoch = member_epoch;
-    recorded.confirmed_member_epoch = confirmed;
-    recorded.sequence = sequence;
+    stored.member_lease_expires_at = lease;
+    stored.member_epoch = member_epoch;
+    stored.confirmed_member_epoch = confirmed;
+    stored.sequence = sequence;
 }

@@ -33,7 +33,7 @@ pub struct PartialWrites {
 impl PartialWrites {
     /// From so many members on; a whole write when more than a quarter has changed.
     #[must_use]
-    pub fn from(from_members: usize) -> Self {
+    pub fn new(from_members: usize) -> Self {
         PartialWrites { from_members, one_in: 4 }
     }
 }
@@ -49,7 +49,7 @@ impl Default for Settings {
             max_members_per_group: 10_000,
             routing_cache_ttl_ms: 30_000,
             publish_margin_ms: 5_000,
-            partial_writes: PartialWrites::from(128),
+            partial_writes: PartialWrites::new(128),
         }
     }
 }
@@ -60,8 +60,8 @@ impl Default for Settings {
 /// tenth of a lease ends the recorded lease so much early, and the clocks that the member and the instances
 /// count by may drift.
 #[must_use]
-pub fn told_lease_ms(lease_ttl_ms: u64) -> u64 {
-    if planted!(LeaseToldWhole) { lease_ttl_ms } else { lease_ttl_ms - lease_ttl_ms.div_ceil(10) }
+pub fn advertised_lease_ms(lease_ttl_ms: u64) -> u64 {
+    if planted!(FullLeaseAdvertised) { lease_ttl_ms } else { lease_ttl_ms - lease_ttl_ms.div_ceil(10) }
 }
 
 /// A duration as a difference of [`rsc_protocol::Timestamp`]s.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::SmallVec;
 
 /// Runs of shards that people are told of before the rest is counted.
-const MOST_NAMED: usize = 12;
+const MAX_LISTED_RANGES: usize = 12;
 
 /// A set of shard indexes, ordered; in JSON `[{"shardIndex": 0}, …]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,10 +75,12 @@ impl ShardSet {
 
     /// For people: `shard 4`, `shards 0-3, 7`, and where they are many how many more.
     #[must_use]
-    pub fn named(&self) -> String {
-        let runs = self.runs();
-        let mut names: Vec<String> = runs.iter().take(MOST_NAMED).copied().map(run).collect();
-        let rest: u64 = runs.iter().skip(MOST_NAMED).map(|(first, last)| u64::from(last - first) + 1).sum();
+    pub fn describe(&self) -> String {
+        let ranges = self.ranges();
+        let mut names: Vec<String> =
+            ranges.iter().take(MAX_LISTED_RANGES).copied().map(format_range).collect();
+        let rest: u64 =
+            ranges.iter().skip(MAX_LISTED_RANGES).map(|(first, last)| u64::from(last - first) + 1).sum();
         if rest > 0 {
             names.push(format!("and {rest} more"));
         }
@@ -87,20 +89,20 @@ impl ShardSet {
 
     /// The same as the beginning of a sentence: `shard 4 is`, `shards 0-3, 7 are`.
     #[must_use]
-    pub fn named_are(&self) -> String {
-        format!("{} {}", self.named(), if self.len() == 1 { "is" } else { "are" })
+    pub fn describe_with_verb(&self) -> String {
+        format!("{} {}", self.describe(), if self.len() == 1 { "is" } else { "are" })
     }
 
     /// First and last of each run without gaps.
-    fn runs(&self) -> Vec<(u32, u32)> {
-        let mut runs: Vec<(u32, u32)> = Vec::new();
+    fn ranges(&self) -> Vec<(u32, u32)> {
+        let mut ranges: Vec<(u32, u32)> = Vec::new();
         for shard in self.iter() {
-            match runs.last_mut() {
+            match ranges.last_mut() {
                 Some((_, last)) if last.checked_add(1) == Some(shard) => *last = shard,
-                _ => runs.push((shard, shard)),
+                _ => ranges.push((shard, shard)),
             }
         }
-        runs
+        ranges
     }
 
     /// The highest shard, if any.
@@ -110,14 +112,14 @@ impl ShardSet {
     }
 }
 
-fn run((first, last): (u32, u32)) -> String {
+fn format_range((first, last): (u32, u32)) -> String {
     if first == last { first.to_string() } else { format!("{first}-{last}") }
 }
 
 /// Every shard: `0-3,7`; nothing for none.
 impl fmt::Display for ShardSet {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.runs().into_iter().map(run).collect::<Vec<_>>().join(","))
+        formatter.write_str(&self.ranges().into_iter().map(format_range).collect::<Vec<_>>().join(","))
     }
 }
 
@@ -208,15 +210,18 @@ mod tests {
 
     #[test]
     fn shards_are_named_in_runs_and_counted_beyond_some() {
-        for (shards, named, listed) in [
+        for (shards, describe, listed) in [
             (ShardSet::from([4]), "shard 4 is", "4"),
             (ShardSet::from([0, 1, 2, 7]), "shards 0-2, 7 are", "0-2,7"),
             (ShardSet::from([u32::MAX]), "shard 4294967295 is", "4294967295"),
         ] {
-            assert_eq!((shards.named_are().as_str(), shards.to_string().as_str()), (named, listed));
+            assert_eq!(
+                (shards.describe_with_verb().as_str(), shards.to_string().as_str()),
+                (describe, listed)
+            );
         }
         assert_eq!(ShardSet::new().to_string(), "");
         let many: ShardSet = (0..40).map(|it| it * 2).collect();
-        assert_eq!(many.named(), "shards 0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, and 28 more");
+        assert_eq!(many.describe(), "shards 0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, and 28 more");
     }
 }

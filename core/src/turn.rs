@@ -8,9 +8,9 @@ use serde::Serialize;
 
 use crate::group::Group;
 use crate::member::{Member, Termination};
-use crate::members::{Ids, Targets};
+use crate::members::{MemberIds, Targets};
 use crate::settings::Settings;
-use crate::warnings::{Sign, WarningKind};
+use crate::warnings::{Anomaly, WarningKind};
 
 /// What a turn knows about the world outside the record.
 #[derive(Clone, Debug)]
@@ -26,14 +26,14 @@ pub struct Context {
     pub may_grant: bool,
     /// Nothing but time may be waited for: replicas have what was recorded (protocol 12, `wait-replicas`). Without it
     /// nothing new is handed out, and everything else goes on.
-    pub may_hand_out: bool,
+    pub replicas_in_sync: bool,
     /// The `metadataToken` to use if the version moves in this turn: random, drawn for this turn.
     pub metadata_token: String,
     /// How long this instance has used its present routing cache lease, in milliseconds (protocol 7).
     pub routing_ttl_age_ms: u64,
     /// The group is as a decision has left it, or differs from that by leases that were renewed, and this is what [`Group::quiet_until`] said then:
     /// its members need not be looked through before. `None`: look.
-    pub quiet_until: Option<Timestamp>,
+    pub idle_until: Option<Timestamp>,
 }
 
 /// Something that happened, for the history and the log; never read back as truth.
@@ -147,7 +147,7 @@ pub enum Transition {
 impl Transition {
     /// Whether people are told of it although no version moves: what has begun or ended for the whole group. Once each, with a
     /// commit that writes the record in any case; further signs of one loss are not told one by one.
-    pub(crate) fn is_turning_point(&self) -> bool {
+    pub(crate) fn is_milestone(&self) -> bool {
         matches!(
             self,
             Transition::GroupStable {}
@@ -160,7 +160,7 @@ impl Transition {
 
 /// What happened in a turn, as numbers for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct DecisionStats {
     /// Requests that showed that Redis lost writes (protocol 5).
     pub evidence_of_loss: u64,
     /// Progress rows of shards that the member did not report (protocol 4.1.9).
@@ -180,65 +180,65 @@ pub struct Counts {
     /// Shards given back.
     pub releases: u64,
     /// Correction rounds begun or begun anew.
-    pub corrections_begun: u64,
+    pub corrections_started: u64,
     /// Those of them that were on already.
-    pub corrections_begun_anew: u64,
+    pub corrections_restarted: u64,
     /// Holds lifted before their time.
     pub holds_lifted: u64,
 }
 
 /// The state under change and what is known about the change so far.
-pub(crate) struct Turn<'c> {
+pub(crate) struct GroupTxn<'c> {
     pub(crate) group: Group,
     pub(crate) context: &'c Context,
     /// `context.now`, never behind the record.
     pub(crate) now: Timestamp,
     /// The version the record had when the turn began: what a client can have seen.
-    pub(crate) recorded_version: u64,
-    pub(crate) recorded_token: String,
-    pub(crate) structural: bool,
-    pub(crate) version_moved: bool,
+    pub(crate) stored_version: u64,
+    pub(crate) stored_token: String,
+    pub(crate) metadata_changed: bool,
+    pub(crate) version_bumped: bool,
     pub(crate) membership_changed: bool,
     /// Every command is a heartbeat.
     pub(crate) only_heartbeats: bool,
     /// The former targets of members that come back in this turn.
     pub(crate) returning: Targets,
-    pub(crate) touched: Ids,
+    pub(crate) touched: MemberIds,
     pub(crate) removed: Vec<String>,
     pub(crate) transitions: Vec<Transition>,
     /// Members that have answered again without what they were granted: the history has told it before.
-    pub(crate) still_unread: BTreeSet<String>,
-    pub(crate) signs: Vec<Sign>,
-    pub(crate) counts: Counts,
+    pub(crate) still_unconfirmed: BTreeSet<String>,
+    pub(crate) anomalies: Vec<Anomaly>,
+    pub(crate) stats: DecisionStats,
 }
 
-impl<'c> Turn<'c> {
+impl<'c> GroupTxn<'c> {
     pub(crate) fn new(group: Group, context: &'c Context) -> Self {
-        Turn {
+        GroupTxn {
             now: context.now.max(group.updated_at),
-            recorded_version: group.metadata_version,
-            recorded_token: group.metadata_token.clone(),
+            stored_version: group.metadata_version,
+            stored_token: group.metadata_token.clone(),
             group,
             context,
-            structural: false,
-            version_moved: false,
+            metadata_changed: false,
+            version_bumped: false,
             membership_changed: false,
             only_heartbeats: false,
             returning: Targets::default(),
-            touched: Ids::default(),
+            touched: MemberIds::default(),
             removed: Vec::new(),
             transitions: Vec::new(),
-            still_unread: BTreeSet::new(),
-            signs: Vec::new(),
-            counts: Counts::default(),
+            still_unconfirmed: BTreeSet::new(),
+            anomalies: Vec::new(),
+            stats: DecisionStats::default(),
         }
     }
 
     /// Something a client can observe changed: the version moves, once per turn (protocol 1).
-    pub(crate) fn move_version(&mut self) {
-        self.structural = true;
-        if !self.version_moved {
-            self.version_moved = true;
+    pub(crate) fn bump_version(&mut self) {
+        self.metadata_changed = true;
+        if !self.version_bumped {
+            self.version_bumped = true;
             self.group.metadata_version += 1;
             self.group.metadata_token.clone_from(&self.context.metadata_token);
         }
@@ -253,18 +253,18 @@ impl<'c> Turn<'c> {
     pub(crate) fn change_membership(&mut self) -> u64 {
         self.membership_changed = true;
         self.group.group_epoch += 1;
-        self.move_version();
+        self.bump_version();
         self.group.group_epoch
     }
 
     /// Whether it is known that no member is due and the target is a legal one.
-    pub(crate) fn is_quiet(&self) -> bool {
-        self.context.quiet_until.is_some_and(|until| self.now < until)
+    pub(crate) fn is_idle(&self) -> bool {
+        self.context.idle_until.is_some_and(|until| self.now < until)
     }
 
     /// Whether nothing has changed of targets, and of members but those that are `touched`: the others need not be looked through.
-    pub(crate) fn is_local(&self) -> bool {
-        self.is_quiet() && self.only_heartbeats && !self.membership_changed
+    pub(crate) fn only_touched_members_changed(&self) -> bool {
+        self.is_idle() && self.only_heartbeats && !self.membership_changed
     }
 
     pub(crate) fn member(&self, id: &str) -> Option<&Member> {
@@ -282,29 +282,29 @@ impl<'c> Turn<'c> {
 
     /// A member to change what the aggregate says of it.
     pub(crate) fn change(&mut self, id: &str) -> Option<&mut Member> {
-        self.structural = true;
+        self.metadata_changed = true;
         self.touch(id)
     }
 
     /// Whether a live member other than `id` holds `shard`.
-    pub(crate) fn is_held_by_another(&self, id: &str, shard: u32) -> bool {
+    pub(crate) fn is_owned_by_another(&self, id: &str, shard: u32) -> bool {
         self.group.live_members().any(|(other, member)| {
-            let holds = if planted!(GrantIgnoresGranted) {
+            let owns = if planted!(GrantIgnoresGranted) {
                 member.current.contains(shard) || member.revoking.contains_key(&shard)
             } else {
-                member.holds(shard)
+                member.owns(shard)
             };
-            holds && other != id
+            owns && other != id
         })
     }
 
     /// Takes out what the history has told before: that a member has given back, unread, what it is granted again. Whether there is
     /// anything else to tell of this turn.
-    pub(crate) fn leave_out_repetitions(&mut self) -> bool {
+    pub(crate) fn drop_repeated_regrants(&mut self) -> bool {
         let all = self.transitions.len();
-        for id in std::mem::take(&mut self.still_unread) {
-            let shards_of = |is_it: fn(&Transition) -> Option<(&String, &String)>| {
-                let mut found = self.transitions.iter().filter_map(is_it).filter(|(of, _)| **of == id);
+        for id in std::mem::take(&mut self.still_unconfirmed) {
+            let shards_of = |select: fn(&Transition) -> Option<(&String, &String)>| {
+                let mut found = self.transitions.iter().filter_map(select).filter(|(of, _)| **of == id);
                 found.next().map(|(_, shards)| shards.clone())
             };
             let released = shards_of(|one| match one {
@@ -324,7 +324,7 @@ impl<'c> Turn<'c> {
         all == self.transitions.len() || !self.transitions.is_empty()
     }
 
-    pub(crate) fn note(&mut self, transition: Transition) {
+    pub(crate) fn emit(&mut self, transition: Transition) {
         self.transitions.push(transition);
     }
 }

@@ -59,8 +59,8 @@ pub struct Validator {
 impl Validator {
     /// What [`Group::validate`] finds of `group`, which `write` makes of `before`.
     pub fn check(&mut self, before: &Group, group: &Group, write: &Write) -> Vec<Violation> {
-        let is_sound = self.valid_revision == Some(before.store_revision);
-        let violations = if is_sound { group.validate_write(before, write) } else { group.validate() };
+        let was_valid = self.valid_revision == Some(before.store_revision);
+        let violations = if was_valid { group.validate_write(before, write) } else { group.validate() };
         self.valid_revision = violations.is_empty().then_some(group.store_revision);
         violations
     }
@@ -69,8 +69,8 @@ impl Validator {
 struct Findings(Vec<Violation>);
 
 impl Findings {
-    fn require(&mut self, holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) {
-        if !holds {
+    fn require(&mut self, condition: bool, invariant: &'static str, detail: impl FnOnce() -> String) {
+        if !condition {
             self.0.push(Violation { invariant, detail: detail() });
         }
     }
@@ -81,39 +81,38 @@ impl Group {
     #[must_use]
     pub fn validate(&self) -> Vec<Violation> {
         let mut findings = Findings(Vec::new());
-        self.validate_holders(&mut findings);
+        self.validate_owners(&mut findings);
         self.validate_targets(&mut findings);
         self.validate_members(with_targets(self.members.iter(), &self.targets), &mut findings);
-        self.validate_itself(findings)
+        self.validate_group_fields(findings)
     }
 
     /// What [`Group::validate`] finds, of a group that `write` has made of the valid `before`. Where some members have only reported
     /// what they read and drain, the others are not looked through.
     #[must_use]
     pub fn validate_write(&self, before: &Group, write: &Write) -> Vec<Violation> {
-        let concerns_nobody_else = |id: &String| {
+        let is_local_change = |id: &String| {
             before.members.get(id).zip(self.members.get(id)).is_some_and(|(former, member)| {
                 former.state == member.state
                     && before.targets.get(id) == self.targets.get(id)
-                    && member.held().all(|shard| former.holds(shard))
+                    && member.iter_ownership().all(|shard| former.owns(shard))
             })
         };
         let is_same_group =
             (self.group_epoch, self.shard_count, &self.active_resharding_id, &self.migrations)
                 == (before.group_epoch, before.shard_count, &before.active_resharding_id, &before.migrations)
                 && self.metadata_version >= before.metadata_version;
-        let changed =
-            write.changed_members().filter(|ids| is_same_group && ids.clone().all(concerns_nobody_else));
+        let changed = write.changed_members().filter(|ids| is_same_group && ids.clone().all(is_local_change));
         let Some(changed) = changed else { return self.validate() };
-        let written: BTreeSet<&String> = changed.chain(write.live.iter().map(|(id, _)| id)).collect();
+        let written: BTreeSet<&String> = changed.chain(write.leases.iter().map(|(id, _)| id)).collect();
         let members =
             written.into_iter().filter_map(|id| Some((id, self.members.get(id)?, self.targets.get(id))));
         let mut findings = Findings(Vec::new());
         self.validate_members(members, &mut findings);
-        self.validate_itself(findings)
+        self.validate_group_fields(findings)
     }
 
-    fn validate_itself(&self, mut findings: Findings) -> Vec<Violation> {
+    fn validate_group_fields(&self, mut findings: Findings) -> Vec<Violation> {
         self.validate_migrations(&mut findings);
         findings.require(self.assignment_epoch <= self.group_epoch, "epoch-order", || {
             format!("assignment epoch {} > group epoch {}", self.assignment_epoch, self.group_epoch)
@@ -121,15 +120,15 @@ impl Group {
         findings.0
     }
 
-    fn validate_holders(&self, findings: &mut Findings) {
+    fn validate_owners(&self, findings: &mut Findings) {
         // This is asked after every structural change: a list is ten times as fast as a map.
-        let mut holders: Vec<Option<&str>> = vec![None; self.read_set().end()];
+        let mut owners: Vec<Option<&str>> = vec![None; self.read_set().end()];
         let mut beyond: BTreeMap<u32, &str> = BTreeMap::new();
         for (id, member) in self.live_members() {
-            for shard in member.held() {
-                let slot = usize::try_from(shard).ok().and_then(|shard| holders.get_mut(shard));
+            for shard in member.iter_ownership() {
+                let slot = usize::try_from(shard).ok().and_then(|shard| owners.get_mut(shard));
                 let other = match slot {
-                    Some(holder) => holder.replace(id),
+                    Some(owner) => owner.replace(id),
                     None => beyond.insert(shard, id),
                 };
                 if let Some(other) = other.filter(|other| !std::ptr::eq(*other, id.as_str())) {
@@ -140,8 +139,8 @@ impl Group {
     }
 
     fn validate_targets(&self, findings: &mut Findings) {
-        if !handover::covers(self) {
-            self.tell_targets(findings);
+        if !handover::has_valid_targets(self) {
+            self.report_invalid_targets(findings);
         }
         let sizes = || self.targets.values().map(ShardSet::len);
         let spread = sizes().max().unwrap_or(0) - sizes().min().unwrap_or(0);
@@ -149,28 +148,28 @@ impl Group {
     }
 
     /// What is wrong with targets that are not what they should be.
-    fn tell_targets(&self, findings: &mut Findings) {
+    fn report_invalid_targets(&self, findings: &mut Findings) {
         let assignable: Vec<&String> =
             self.members.iter().filter(|(_, m)| m.state.is_assignable()).map(|(id, _)| id).collect();
         findings.require(self.targets.keys().collect::<Vec<_>>() == assignable, "legal-target", || {
             let without = assignable.iter().filter(|id| !self.targets.contains_key(**id));
-            let strange = self.targets.keys().filter(|id| !assignable.contains(id));
+            let unassignable = self.targets.keys().filter(|id| !assignable.contains(id));
             format!(
                 "assignable members without a target: {}; targets of members that are not assignable: {}",
                 listed(without),
-                listed(strange)
+                listed(unassignable)
             )
         });
         if assignable.is_empty() {
             return;
         }
-        let mut named: Vec<u32> = self.targets.values().flat_map(ShardSet::iter).collect();
-        named.sort_unstable();
+        let mut assigned: Vec<u32> = self.targets.values().flat_map(ShardSet::iter).collect();
+        assigned.sort_unstable();
         let read: Vec<u32> = self.read_set().iter().collect();
-        findings.require(named == read, "legal-target", || {
-            let twice: BTreeSet<u32> = named.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
-            let in_none = read.iter().filter(|shard| named.binary_search(shard).is_err());
-            let unread: BTreeSet<&u32> = named.iter().filter(|shard| read.binary_search(shard).is_err()).collect();
+        findings.require(assigned == read, "legal-target", || {
+            let twice: BTreeSet<u32> = assigned.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
+            let in_none = read.iter().filter(|shard| assigned.binary_search(shard).is_err());
+            let unread: BTreeSet<&u32> = assigned.iter().filter(|shard| read.binary_search(shard).is_err()).collect();
             format!(
                 "shards to be read that are in no target: {}; in more than one: {}; in a target and not to be read: {}",
                 listed(in_none),
@@ -184,7 +183,7 @@ impl Group {
         let running: Vec<&str> = self
             .migrations
             .values()
-            .filter(|migration| !migration.state.is_over())
+            .filter(|migration| !migration.state.is_terminal())
             .map(|migration| migration.resharding_id.as_str())
             .collect();
         let active: Vec<&str> = self.active_resharding_id.as_deref().into_iter().collect();
@@ -197,7 +196,7 @@ impl Group {
             findings.require(both.is_none(), "drained-or-read", || {
                 format!("{id}: shard {} is both given up and drained", listed(both))
             });
-            let is_over = migration.state.is_over();
+            let is_over = migration.state.is_terminal();
             findings.require(!is_over || draining.is_empty(), "drained-or-read", || {
                 format!("{id} is over, and nobody reads what it still drains: {}", listed(draining.iter()))
             });
@@ -214,14 +213,14 @@ impl Group {
         findings: &mut Findings,
     ) {
         for (id, member, target) in members {
-            let live = &member.live;
+            let lease = &member.lease;
             findings.require(
-                live.confirmed_member_epoch <= live.member_epoch && live.member_epoch <= self.group_epoch,
+                lease.confirmed_member_epoch <= lease.member_epoch && lease.member_epoch <= self.group_epoch,
                 "epoch-order",
                 || {
                     format!(
                         "{id}: confirmed {} ≤ member {} ≤ group {} does not hold",
-                        live.confirmed_member_epoch, live.member_epoch, self.group_epoch
+                        lease.confirmed_member_epoch, lease.member_epoch, self.group_epoch
                     )
                 },
             );
@@ -232,10 +231,10 @@ impl Group {
                     || format!("{id}, shard {shard}: {} > {}", grant.metadata_version, self.metadata_version),
                 );
             }
-            findings.require(member.is_live() || member.holds_nothing(), "terminal-holds-nothing", || {
-                format!("{id} is no member any more and holds shards: {}", listed(member.holding().iter()))
+            findings.require(member.is_live() || member.owns_nothing(), "terminal-holds-nothing", || {
+                format!("{id} is no member any more and holds shards: {}", listed(member.ownership().iter()))
             });
-            let beyond = member.is_live() && handover::holds_beyond_target(member, target);
+            let beyond = member.is_live() && handover::owns_beyond_target(member, target);
             findings.require(
                 beyond == member.rebalance_deadline_at.is_some(),
                 "drain-clock",
@@ -288,10 +287,11 @@ pub fn validate_transition(before: &Group, after: &Group, now: Timestamp) -> Vec
         let Some(later) = after.members.get(id) else {
             continue;
         };
-        findings.require(later.live.member_epoch >= member.live.member_epoch, "epoch-monotonic", || {
-            format!("{id}: {} after {}", later.live.member_epoch, member.live.member_epoch)
+        findings.require(later.lease.member_epoch >= member.lease.member_epoch, "epoch-monotonic", || {
+            format!("{id}: {} after {}", later.lease.member_epoch, member.lease.member_epoch)
         });
-        let (lease, lease_before) = (later.live.member_lease_expires_at, member.live.member_lease_expires_at);
+        let (lease, lease_before) =
+            (later.lease.member_lease_expires_at, member.lease.member_lease_expires_at);
         findings.require(lease >= lease_before, "lease-monotonic", || {
             format!("{id}: {lease} after {lease_before}")
         });
@@ -313,16 +313,16 @@ fn validate_grants(before: &Group, after: &Group, now: Timestamp, findings: &mut
     let now = now.max(before.updated_at);
     for (id, member) in after.live_members() {
         for (shard, grant) in &member.granted {
-            let held_before = before.members.get(id).is_some_and(|former| {
+            let owned_before = before.members.get(id).is_some_and(|former| {
                 let same_incarnation = former.join_metadata_version == member.join_metadata_version;
                 // A new stamp on a shard that was to be drained is a new grant (protocol 1).
-                let anew = former
+                let regranted = former
                     .granted
                     .get(shard)
                     .is_some_and(|old| old.metadata_version != grant.metadata_version);
-                same_incarnation && former.is_live() && former.holds(*shard) && !anew
+                same_incarnation && former.is_live() && former.owns(*shard) && !regranted
             });
-            findings.require(held_before || !after.is_on_hold(*shard, now), "hold-blocks-grant", || {
+            findings.require(owned_before || !after.is_on_hold(*shard, now), "hold-blocks-grant", || {
                 format!("{id} was granted shard {shard}, which is on hold")
             });
         }

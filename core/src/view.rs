@@ -3,46 +3,46 @@
 use rsc_protocol::heartbeat::EPOCH_LEAVE;
 use rsc_protocol::{Assignment, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
 
-use crate::settings::{Settings, told_lease_ms};
+use crate::settings::{Settings, advertised_lease_ms};
 use crate::shards::ShardSet;
-use crate::turn::Turn;
-use crate::waiting::longest_wait_ms;
+use crate::turn::GroupTxn;
+use crate::waiting::max_wait_ms;
 use crate::{correction, handover};
 
 /// The `OK` of a member that the request was applied to. Hands out the assignment epoch and what can be
 /// granted; moves the record accordingly.
-pub(crate) fn of_member(turn: &mut Turn<'_>, request: &HeartbeatRequest) -> HeartbeatResponse {
+pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> HeartbeatResponse {
     let id = request.member_id.as_str();
-    let status = correction::status(turn, request);
-    let entitlement = if correction::is_on(turn) {
+    let status = correction::status(txn, request);
+    let entitlement = if correction::is_active(txn) {
         let reported = match status {
             Status::Ok => ShardSet::new(),
             _ => request.owned_shards.iter().map(|shard| shard.shard_index).collect(),
         };
-        handover::keep(turn, id, &reported)
+        handover::retain_reported(txn, id, &reported)
     } else {
-        handover::grant(turn, id)
+        handover::grant(txn, id)
     };
-    let assignment_epoch = turn.group.assignment_epoch;
-    let mut response = blank(turn, request, status);
+    let assignment_epoch = txn.group.assignment_epoch;
+    let mut response = base_response(txn, request, status);
     response.reason = reason(status).to_owned();
-    let Some(member) = turn.member(id) else {
+    let Some(member) = txn.member(id) else {
         return response;
     };
     response.rebalance_timeout_ms = member.rebalance_timeout_ms;
     if member.is_live() {
-        response.assignment_lease_ms = told_lease_ms(member.live.member_lease_ttl_ms);
+        response.assignment_lease_ms = advertised_lease_ms(member.lease.member_lease_ttl_ms);
     }
     if member.state.is_assignable()
-        && member.live.member_epoch != assignment_epoch
-        && let Some(member) = turn.touch(id)
+        && member.lease.member_epoch != assignment_epoch
+        && let Some(member) = txn.touch(id)
     {
-        member.live.member_epoch = assignment_epoch;
+        member.lease.member_epoch = assignment_epoch;
     }
     response.member_epoch = if request.member_epoch == EPOCH_LEAVE {
         EPOCH_LEAVE
     } else {
-        let epoch = turn.member(id).map_or(0, |member| member.live.member_epoch);
+        let epoch = txn.member(id).map_or(0, |member| member.lease.member_epoch);
         i64::try_from(epoch).unwrap_or(i64::MAX)
     };
     response.assignment = Assignment {
@@ -69,13 +69,13 @@ fn reason(status: Status) -> &'static str {
 /// An answer that says nothing about the assignment. `RETRY` repeats what the member said, so that there is
 /// nothing to adopt; the other statuses carry the group's numbers and epoch 0, which is what to send next:
 /// a superseded process must never learn its successor's epoch.
-pub(crate) fn status(
-    turn: &Turn<'_>,
+pub(crate) fn with_status(
+    txn: &GroupTxn<'_>,
     request: &HeartbeatRequest,
     status: Status,
     reason: &str,
 ) -> HeartbeatResponse {
-    let mut response = blank(turn, request, status);
+    let mut response = base_response(txn, request, status);
     reason.clone_into(&mut response.reason);
     if status == Status::Retry {
         echo(&mut response, request);
@@ -84,18 +84,18 @@ pub(crate) fn status(
 }
 
 /// Sets the version the turn ended with.
-pub(crate) fn stamp_version(turn: &Turn<'_>, response: &mut HeartbeatResponse) {
-    response.metadata_version = turn.group.metadata_version;
-    response.assignment.metadata_version = turn.group.metadata_version;
-    response.metadata_token.clone_from(&turn.group.metadata_token);
-    response.group_epoch = turn.group.group_epoch;
-    response.assignment_epoch = turn.group.assignment_epoch;
+pub(crate) fn set_versions(txn: &GroupTxn<'_>, response: &mut HeartbeatResponse) {
+    response.metadata_version = txn.group.metadata_version;
+    response.assignment.metadata_version = txn.group.metadata_version;
+    response.metadata_token.clone_from(&txn.group.metadata_token);
+    response.group_epoch = txn.group.group_epoch;
+    response.assignment_epoch = txn.group.assignment_epoch;
 }
 
 /// An answer to a heartbeat of a group that is not there, or that could not be asked: every field, 0 or
 /// empty where there is no group (protocol 4).
 #[must_use]
-pub fn without_group(
+pub fn response_without_group(
     request: &HeartbeatRequest,
     status: Status,
     reason: &str,
@@ -130,14 +130,14 @@ fn echo(response: &mut HeartbeatResponse, request: &HeartbeatRequest) {
     response.metadata_token = request.metadata_token.clone().unwrap_or_default();
 }
 
-fn blank(turn: &Turn<'_>, request: &HeartbeatRequest, status: Status) -> HeartbeatResponse {
-    let mut response = without_group(request, status, "", &turn.context.settings);
+fn base_response(txn: &GroupTxn<'_>, request: &HeartbeatRequest, status: Status) -> HeartbeatResponse {
+    let mut response = response_without_group(request, status, "", &txn.context.settings);
     if status != Status::Retry {
-        stamp_version(turn, &mut response);
+        set_versions(txn, &mut response);
     }
-    response.group_epoch = turn.group.group_epoch;
-    response.assignment_epoch = turn.group.assignment_epoch;
-    response.max_wait_ms = longest_wait_ms(&turn.context.settings);
+    response.group_epoch = txn.group.group_epoch;
+    response.assignment_epoch = txn.group.assignment_epoch;
+    response.max_wait_ms = max_wait_ms(&txn.context.settings);
     response
 }
 

@@ -10,16 +10,16 @@ use crate::group::{Group, Hold, HoldCause};
 use crate::ownership;
 use crate::settings::{Settings, millis};
 use crate::shards::ShardSet;
-use crate::turn::{Transition, Turn};
+use crate::turn::{GroupTxn, Transition};
 
 /// Warnings of one kind in one record, at most: names are whatever a sender invents.
-pub const MOST_WARNINGS: usize = 6;
+pub const MAX_WARNINGS_PER_KIND: usize = 6;
 /// Shards that one of them names, at most: each write of the group carries them.
-const MOST_SHARDS: usize = 64;
+const MAX_WARNING_SHARDS: usize = 64;
 /// Parties whose signs are counted, at most.
-const MOST_SUSPICIONS: usize = 256;
+const MAX_TRACKED: usize = 256;
 /// Members that a sentence names as the other readers.
-const MOST_NAMED: usize = 4;
+const MAX_LISTED_READERS: usize = 4;
 
 /// What a consumer does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,8 +66,8 @@ pub struct Warning {
 
 /// One heartbeat that is worth a warning if more of its kind follow.
 #[derive(Clone, Debug)]
-pub struct Sign {
-    once: Warning,
+pub struct Anomaly {
+    occurrence: Warning,
     /// The one that a zombie keeps; who comes back properly in between has another each time.
     epoch: Option<i64>,
 }
@@ -83,24 +83,24 @@ impl Warning {
     }
 
     /// When it is dropped unless it happens again.
-    pub(crate) fn end(&self, settings: &Settings) -> Timestamp {
+    pub(crate) fn expires_at(&self, settings: &Settings) -> Timestamp {
         self.last.plus(self.lifetime(settings))
     }
 
     /// Whether such a hold is set anew for as long as this goes on: its end frees nothing.
     #[must_use]
     pub fn renews(&self, hold: &Hold) -> bool {
-        let is_its = hold.member_id == self.member_id;
+        let same_member = hold.member_id == self.member_id;
         match self.kind {
             WarningKind::FencedAgain => {
-                is_its || (self.has_other_ids && hold.cause == HoldCause::OwnershipViolation)
+                same_member || (self.has_other_ids && hold.cause == HoldCause::OwnershipViolation)
             }
-            WarningKind::DuplicateId | WarningKind::KeepsJoining => is_its,
+            WarningKind::DuplicateId | WarningKind::KeepsJoining => same_member,
             WarningKind::Zombie | WarningKind::NeverDrains => false,
         }
     }
 
-    fn is_like(&self, other: &Warning) -> bool {
+    fn same_source(&self, other: &Warning) -> bool {
         // Who takes a new id after each fence is known by its process, or by what it does not let go of.
         let is_renamed = || {
             (self.instance_id.is_some()
@@ -112,20 +112,20 @@ impl Warning {
             && (self.member_id == other.member_id || (self.kind == WarningKind::FencedAgain && is_renamed()))
     }
 
-    fn has_room(&self, recorded: &[Warning]) -> bool {
-        recorded.iter().filter(|other| other.kind == self.kind).count() < MOST_WARNINGS
+    fn fits_in(&self, stored: &[Warning]) -> bool {
+        stored.iter().filter(|other| other.kind == self.kind).count() < MAX_WARNINGS_PER_KIND
     }
 
     /// Whether these signs are to be recorded now.
     fn is_due(&self, group: &Group, settings: &Settings) -> bool {
-        if let Some(recorded) = group.warnings.iter().find(|recorded| recorded.is_like(self)) {
+        if let Some(stored) = group.warnings.iter().find(|stored| stored.same_source(self)) {
             // However often it happens, it costs a few writes in a lease.
-            return self.last.since(recorded.last) >= self.lifetime(settings) / 4;
+            return self.last.since(stored.last) >= self.lifetime(settings) / 4;
         }
         // Less than that a lost answer, or one restart, explains.
         let persists =
             self.times >= 3 && self.last.since(self.since) >= millis(settings.heartbeat_interval_ms);
-        self.has_room(&group.warnings)
+        self.fits_in(&group.warnings)
             && match self.kind {
                 WarningKind::FencedAgain | WarningKind::NeverDrains => {
                     self.times >= 2 + u64::from(self.has_other_ids)
@@ -138,7 +138,7 @@ impl Warning {
             }
     }
 
-    fn add(&mut self, later: Warning) {
+    fn merge(&mut self, later: Warning) {
         let times = self.times.saturating_add(later.times);
         let has_other_ids = self.has_other_ids || later.has_other_ids || self.member_id != later.member_id;
         *self = Warning {
@@ -156,17 +156,17 @@ impl Warning {
         let Warning { member_id: id, since, last, times, .. } = self;
         let instance =
             self.instance_id.as_ref().map(|it| format!(" (instance id {it:?})")).unwrap_or_default();
-        let remedy = format!("Neither waiting nor evicting it helps: end its process{instance}");
+        let hint = format!("Neither waiting nor evicting it helps: end its process{instance}");
         let shards = match self.more_shards {
             _ if self.shards.is_empty() => "shards that there are not".to_owned(),
-            0 => self.shards.named(),
-            more => format!("{}, and {more} above these", self.shards.named()),
+            0 => self.shards.describe(),
+            more => format!("{}, and {more} above these", self.shards.describe()),
         };
         let other_ids = if self.has_other_ids { ", under this id and others" } else { "" };
         match self.kind {
             WarningKind::KeepsJoining => format!(
                 "member {id:?} joins with every heartbeat (memberEpoch 0), {times} times from {since} to {last}, instead of sending the epoch \
-                 that it was given: what it reports does not count. It reports that it reads {shards}{}. {remedy}, and mend its client",
+                 that it was given: what it reports does not count. It reports that it reads {shards}{}. {hint}, and mend its client",
                 self.other_readers(group)
             ),
             WarningKind::NeverDrains => format!(
@@ -175,12 +175,12 @@ impl Warning {
             ),
             WarningKind::Zombie => format!(
                 "a process of {id:?} is no member any more and does not stop: it was told so {times} times from {since} to {last}, and \
-                 still reports that it reads {shards}{}. {remedy}",
+                 still reports that it reads {shards}{}. {hint}",
                 self.other_readers(group)
             ),
             WarningKind::FencedAgain => format!(
                 "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}: it comes back each time and reports again that it \
-                 reads shards that are not its own. It may be reading {shards}{}. {remedy}. If it stops, others read its shards when its \
+                 reads shards that are not its own. It may be reading {shards}{}. {hint}. If it stops, others read its shards when its \
                  last lease is over",
                 self.other_readers(group)
             ),
@@ -197,10 +197,11 @@ impl Warning {
         let others =
             group.live_members().filter(|(id, _)| self.kind == WarningKind::Zombie || **id != self.member_id);
         let mut shared = others.filter_map(|(id, member)| {
-            let shards: ShardSet = member.held().filter(|shard| self.shards.contains(*shard)).collect();
-            (!shards.is_empty()).then(|| format!("{} granted to {id:?}", shards.named_are()))
+            let shards: ShardSet =
+                member.iter_ownership().filter(|shard| self.shards.contains(*shard)).collect();
+            (!shards.is_empty()).then(|| format!("{} granted to {id:?}", shards.describe_with_verb()))
         });
-        let named: Vec<String> = shared.by_ref().take(MOST_NAMED).collect();
+        let named: Vec<String> = shared.by_ref().take(MAX_LISTED_READERS).collect();
         if named.is_empty() {
             return String::new();
         }
@@ -211,32 +212,35 @@ impl Warning {
 
 /// The signs that one actor has seen lately.
 #[derive(Debug, Default)]
-pub struct Suspicions {
+pub struct AnomalyTracker {
     /// Oldest first, with a zombie's epoch. `times`: those that have not been handed on.
     seen: Vec<(Option<i64>, Warning)>,
     due: Vec<Warning>,
 }
 
-impl Suspicions {
+impl AnomalyTracker {
     /// Counts the signs of a decision that has left `group`.
-    pub fn count(&mut self, signs: Vec<Sign>, group: &Group, settings: &Settings) {
-        let Some(now) = signs.first().map(|sign| sign.once.last) else { return };
-        self.seen.retain(|(_, seen)| seen.end(settings) > now);
-        for Sign { once, epoch } in signs {
-            let known =
-                self.seen.iter().position(|(_, seen)| seen.is_like(&once)).map(|at| self.seen.remove(at));
-            let mut seen = match known {
+    pub fn observe(&mut self, anomalies: Vec<Anomaly>, group: &Group, settings: &Settings) {
+        let Some(now) = anomalies.first().map(|anomaly| anomaly.occurrence.last) else { return };
+        self.seen.retain(|(_, seen)| seen.expires_at(settings) > now);
+        for Anomaly { occurrence, epoch } in anomalies {
+            let existing = self
+                .seen
+                .iter()
+                .position(|(_, seen)| seen.same_source(&occurrence))
+                .map(|at| self.seen.remove(at));
+            let mut seen = match existing {
                 Some((of, mut seen)) if of == epoch => {
-                    seen.add(once);
+                    seen.merge(occurrence);
                     seen
                 }
-                _ => once,
+                _ => occurrence,
             };
             if seen.is_due(group, settings) {
                 self.due.push(seen.clone());
                 seen.times = 0;
             }
-            if self.seen.len() >= MOST_SUSPICIONS {
+            if self.seen.len() >= MAX_TRACKED {
                 // Strangers can only pass for zombies: they push out nobody else.
                 self.seen
                     .remove(self.seen.iter().position(|(_, it)| it.kind == WarningKind::Zombie).unwrap_or(0));
@@ -254,81 +258,87 @@ impl Suspicions {
 /// Everything about its consumers for which a group needs a person: its warnings, and who has been heard for a lease and does not read.
 pub(crate) fn messages(group: &Group) -> Vec<String> {
     let idle = group.live_members().filter_map(|(id, member)| {
-        let since = member.unread?.since;
-        let is_idle = member.live.last_heartbeat_at.since(since) >= millis(member.live.member_lease_ttl_ms);
+        let since = member.unconfirmed?.since;
+        let is_idle = member.lease.last_heartbeat_at.since(since) >= millis(member.lease.member_lease_ttl_ms);
         (is_idle && group.warnings.iter().all(|warning| warning.member_id != *id)).then(|| {
             format!("member {id:?} sends heartbeats and does not read what it was granted, since {since}: look at that consumer")
         })
     });
-    group.warnings.iter().map(|warning| warning.message(group)).chain(idle.take(MOST_WARNINGS)).collect()
+    group
+        .warnings
+        .iter()
+        .map(|warning| warning.message(group))
+        .chain(idle.take(MAX_WARNINGS_PER_KIND))
+        .collect()
 }
 
 /// Notes what `request` is a sign of.
-pub(crate) fn sign(turn: &mut Turn<'_>, kind: WarningKind, request: &HeartbeatRequest) {
-    let read_set = turn.group.read_set();
+pub(crate) fn report(txn: &mut GroupTxn<'_>, kind: WarningKind, request: &HeartbeatRequest) {
+    let read_set = txn.group.read_set();
     let shards: ShardSet =
         ownership::claims(request).iter().filter(|shard| read_set.contains(*shard)).collect();
     let epoch = (kind == WarningKind::Zombie).then_some(request.member_epoch);
     if shards.is_empty() && matches!(kind, WarningKind::Zombie | WarningKind::KeepsJoining) {
         return;
     }
-    let more_shards = shards.len().saturating_sub(MOST_SHARDS);
-    let shards = shards.iter().take(MOST_SHARDS).collect();
-    let once = Warning {
+    let more_shards = shards.len().saturating_sub(MAX_WARNING_SHARDS);
+    let shards = shards.iter().take(MAX_WARNING_SHARDS).collect();
+    let occurrence = Warning {
         instance_id: request.instance_id.clone(),
         shards,
         more_shards,
-        ..once(turn, kind, &request.member_id)
+        ..first_occurrence(txn, kind, &request.member_id)
     };
-    turn.signs.push(Sign { once, epoch });
+    txn.anomalies.push(Anomaly { occurrence, epoch });
 }
 
 /// Notes that a member is fenced by the rebalance timeout.
-pub(crate) fn sign_of_timeout(turn: &mut Turn<'_>, id: &str) {
-    turn.signs.push(Sign { once: once(turn, WarningKind::NeverDrains, id), epoch: None });
+pub(crate) fn report_rebalance_timeout(txn: &mut GroupTxn<'_>, id: &str) {
+    txn.anomalies
+        .push(Anomaly { occurrence: first_occurrence(txn, WarningKind::NeverDrains, id), epoch: None });
 }
 
-fn once(turn: &Turn<'_>, kind: WarningKind, id: &str) -> Warning {
+fn first_occurrence(txn: &GroupTxn<'_>, kind: WarningKind, id: &str) -> Warning {
     Warning {
         kind,
         member_id: id.to_owned(),
         has_other_ids: false,
-        instance_id: turn.member(id).and_then(|member| member.instance_id.clone()),
+        instance_id: txn.member(id).and_then(|member| member.instance_id.clone()),
         shards: ShardSet::new(),
         more_shards: 0,
-        since: turn.now,
-        last: turn.now,
+        since: txn.now,
+        last: txn.now,
         times: 1,
     }
 }
 
 /// Records warnings; the history tells of each when it begins. No epoch and no version moves.
-pub(crate) fn record(turn: &mut Turn<'_>, warnings: &[Warning]) {
+pub(crate) fn record(txn: &mut GroupTxn<'_>, warnings: &[Warning]) {
     for warning in warnings {
-        let recorded = &mut turn.group.warnings;
-        if let Some(known) = recorded.iter_mut().find(|known| known.is_like(warning)) {
-            known.add(warning.clone());
-        } else if warning.has_room(recorded) {
-            recorded.push(warning.clone());
-            let (member_id, message) = (warning.member_id.clone(), warning.message(&turn.group));
-            turn.note(Transition::Warning { member_id, kind: warning.kind, message });
+        let stored = &mut txn.group.warnings;
+        if let Some(existing) = stored.iter_mut().find(|existing| existing.same_source(warning)) {
+            existing.merge(warning.clone());
+        } else if warning.fits_in(stored) {
+            stored.push(warning.clone());
+            let (member_id, message) = (warning.member_id.clone(), warning.message(&txn.group));
+            txn.emit(Transition::Warning { member_id, kind: warning.kind, message });
         } else {
             continue;
         }
-        turn.structural = true;
+        txn.metadata_changed = true;
     }
 }
 
 /// Drops those of whom there has been no sign for long enough.
-pub(crate) fn drop_ended(turn: &mut Turn<'_>) {
-    let before = turn.group.warnings.len();
-    turn.group.warnings.retain(|warning| warning.end(&turn.context.settings) > turn.now);
-    turn.structural |= turn.group.warnings.len() != before;
+pub(crate) fn remove_expired(txn: &mut GroupTxn<'_>) {
+    let before = txn.group.warnings.len();
+    txn.group.warnings.retain(|warning| warning.expires_at(&txn.context.settings) > txn.now);
+    txn.metadata_changed |= txn.group.warnings.len() != before;
 }
 
 /// A zombie that joins has stopped (protocol 4.3).
-pub(crate) fn drop_for_join(turn: &mut Turn<'_>, request: &HeartbeatRequest) {
-    turn.group.warnings.retain(|it| {
+pub(crate) fn clear_zombie_warning(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    txn.group.warnings.retain(|it| {
         it.kind != WarningKind::Zombie
             || it.member_id != request.member_id
             || it.instance_id != request.instance_id

@@ -3,17 +3,17 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use rsc_protocol::{GroupKey, LAYOUT_VERSION, SCHEMA_VERSION, Timestamp, WHOLE_LAYOUT_VERSION};
+use rsc_protocol::{GroupKey, LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::partial::{GROUP_FIELD, MEMBER_FIELD_PREFIX, Overlay};
+use crate::partial::{Delta, GROUP_FIELD, MEMBER_FIELD_PREFIX};
 use crate::recent;
-use crate::record::{LIVE_FIELD_PREFIX, Loaded};
+use crate::record::{LEASE_FIELD_PREFIX, Loaded};
 
 /// Identifies one written state of a group's hash. A remembered state is still the stored one only if all
 /// three match: after a rollback the same revision can come back with another content (protocol 2).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stamp {
+pub struct StoreVersion {
     /// The field `revision`: structural writes so far.
     pub revision: u64,
     /// The field `liveRevision`; 0 when absent. Never goes back.
@@ -29,9 +29,9 @@ pub type RawFields = BTreeMap<String, Vec<u8>>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteKind {
     /// The whole aggregate; `revision` becomes this number.
-    Structural {
+    Full {
         /// The aggregate as JSON.
-        aggregate: String,
+        snapshot: String,
         /// `storeRevision` of that aggregate: the expected revision + 1.
         revision: u64,
     },
@@ -44,7 +44,7 @@ pub enum WriteKind {
         /// `storeRevision` of what is written: the expected revision + 1.
         revision: u64,
         /// What this adds to what lies over the aggregate.
-        overlay: Overlay,
+        delta: Delta,
     },
     /// Members' live fields only; `aggregate` and `revision` stay as they are.
     LeaseOnly,
@@ -57,15 +57,15 @@ pub struct Write {
     /// How much is written.
     pub kind: WriteKind,
     /// `live:<memberId>` fields to set: member id and JSON.
-    pub live: Vec<(String, String)>,
+    pub leases: Vec<(String, String)>,
     /// Member ids whose live field is removed.
-    pub removed_live: Vec<String>,
+    pub removed_leases: Vec<String>,
     /// Fields that lay over the aggregate before it was written.
-    pub removed_overlay: Vec<String>,
+    pub obsolete_fields: Vec<String>,
     /// The field `layoutVersion`.
     pub layout: u64,
     /// Whether the write is remembered among the last ones ([`crate::recent`]).
-    pub is_remembered: bool,
+    pub in_changelog: bool,
     /// The field `updatedAt`.
     pub updated_at: Timestamp,
     /// A compact JSON entry for `P:G:history`, if the transition is observable.
@@ -78,20 +78,20 @@ pub type Field<'w> = (Cow<'w, str>, Cow<'w, str>);
 impl Write {
     /// A write over `before` that changes no member, and has no live fields to set or remove.
     #[must_use]
-    pub fn of(kind: WriteKind, before: Option<&Loaded>, updated_at: Timestamp) -> Self {
-        let overlay = before.and_then(|before| before.overlay.as_ref());
-        let (lies_over, is_gone) = match &kind {
-            WriteKind::Structural { .. } => (false, true),
+    pub fn new(kind: WriteKind, before: Option<&Loaded>, updated_at: Timestamp) -> Self {
+        let delta = before.and_then(|before| before.delta.as_ref());
+        let (has_delta, clears_delta) = match &kind {
+            WriteKind::Full { .. } => (false, true),
             WriteKind::Partial { .. } => (true, false),
-            WriteKind::LeaseOnly => (overlay.is_some(), false),
+            WriteKind::LeaseOnly => (delta.is_some(), false),
         };
         Write {
             kind,
-            live: Vec::new(),
-            removed_live: Vec::new(),
-            removed_overlay: overlay.filter(|_| is_gone).into_iter().flat_map(Overlay::fields).collect(),
-            is_remembered: false,
-            layout: if lies_over { LAYOUT_VERSION } else { WHOLE_LAYOUT_VERSION },
+            leases: Vec::new(),
+            removed_leases: Vec::new(),
+            obsolete_fields: delta.filter(|_| clears_delta).into_iter().flat_map(Delta::fields).collect(),
+            in_changelog: false,
+            layout: if has_delta { LAYOUT_VERSION } else { SNAPSHOT_LAYOUT_VERSION },
             updated_at,
             history: None,
         }
@@ -101,7 +101,7 @@ impl Write {
     #[must_use]
     pub fn revision(&self) -> Option<u64> {
         match &self.kind {
-            WriteKind::Structural { revision, .. } | WriteKind::Partial { revision, .. } => Some(*revision),
+            WriteKind::Full { revision, .. } | WriteKind::Partial { revision, .. } => Some(*revision),
             WriteKind::LeaseOnly => None,
         }
     }
@@ -110,7 +110,7 @@ impl Write {
     #[must_use]
     pub fn changed_members(&self) -> Option<impl Iterator<Item = &String> + Clone> {
         let members: &[(String, String)] = match &self.kind {
-            WriteKind::Structural { .. } => return None,
+            WriteKind::Full { .. } => return None,
             WriteKind::Partial { members, .. } => members,
             WriteKind::LeaseOnly => &[],
         };
@@ -119,7 +119,7 @@ impl Write {
 
     /// Whether nothing but leases is written: nothing to be told, and no field to remove.
     #[must_use]
-    pub fn renews_leases(&self) -> bool {
+    pub fn only_renews_leases(&self) -> bool {
         self.kind == WriteKind::LeaseOnly && self.history.is_none() && self.removed_fields().next().is_none()
     }
 
@@ -127,7 +127,7 @@ impl Write {
     #[must_use]
     pub fn group_fields(&self) -> Vec<Field<'_>> {
         let mut set: Vec<Field<'_>> = match &self.kind {
-            WriteKind::Structural { aggregate, .. } => vec![("aggregate".into(), aggregate.into())],
+            WriteKind::Full { snapshot, .. } => vec![("aggregate".into(), snapshot.into())],
             WriteKind::Partial { group, .. } => vec![(GROUP_FIELD.into(), group.into())],
             WriteKind::LeaseOnly => Vec::new(),
         };
@@ -144,45 +144,46 @@ impl Write {
     pub fn member_fields(&self) -> impl Iterator<Item = Field<'_>> {
         let changed: &[(String, String)] = match &self.kind {
             WriteKind::Partial { members, .. } => members,
-            WriteKind::Structural { .. } | WriteKind::LeaseOnly => &[],
+            WriteKind::Full { .. } | WriteKind::LeaseOnly => &[],
         };
         let changed = changed.iter().map(|member| (MEMBER_FIELD_PREFIX, member));
-        let live = self.live.iter().map(|member| (LIVE_FIELD_PREFIX, member));
-        changed.chain(live).map(|(prefix, (id, json))| ([prefix, id].concat().into(), json.as_str().into()))
+        let leases = self.leases.iter().map(|member| (LEASE_FIELD_PREFIX, member));
+        changed.chain(leases).map(|(prefix, (id, json))| ([prefix, id].concat().into(), json.as_str().into()))
     }
 
     /// Does to `fields`, whose stamp is `before`, what a store does with this write. For models of one.
-    pub fn apply(&self, fields: &mut RawFields, before: &Stamp, write_id: &str) -> Stamp {
-        let stamp = Stamp {
+    pub fn apply(&self, fields: &mut RawFields, before: &StoreVersion, write_id: &str) -> StoreVersion {
+        let store_version = StoreVersion {
             revision: self.revision().unwrap_or(before.revision),
             live_revision: before.live_revision.saturating_add(1),
             write_id: write_id.to_owned(),
         };
-        let of_the_store = [
+        let version_fields = [
             ("writeId".into(), write_id.into()),
-            ("liveRevision".into(), stamp.live_revision.to_string().into()),
+            ("liveRevision".into(), store_version.live_revision.to_string().into()),
         ];
-        for (field, text) in self.group_fields().into_iter().chain(of_the_store).chain(self.member_fields()) {
+        for (field, text) in self.group_fields().into_iter().chain(version_fields).chain(self.member_fields())
+        {
             fields.insert(field.into_owned(), text.into_owned().into_bytes());
         }
         for field in self.removed_fields() {
             fields.remove(&field);
         }
-        let recent = self.recent_field(before, &stamp);
-        fields.extend(recent.map(|(field, text)| (field, text.into_bytes())));
-        stamp
+        let entry = self.changelog_field(before, &store_version);
+        fields.extend(entry.map(|(field, text)| (field, text.into_bytes())));
+        store_version
     }
 
     /// The field by which who remembers an older state finds what was written since; `None` in small groups.
     #[must_use]
-    pub fn recent_field(&self, before: &Stamp, after: &Stamp) -> Option<(String, String)> {
-        self.is_remembered.then(|| recent::entry(self, before, after))
+    pub fn changelog_field(&self, before: &StoreVersion, after: &StoreVersion) -> Option<(String, String)> {
+        self.in_changelog.then(|| recent::entry(self, before, after))
     }
 
     /// What is removed after that.
     pub fn removed_fields(&self) -> impl Iterator<Item = String> {
-        let live = self.removed_live.iter().map(|id| format!("{LIVE_FIELD_PREFIX}{id}"));
-        live.chain(self.removed_overlay.iter().cloned())
+        let leases = self.removed_leases.iter().map(|id| format!("{LEASE_FIELD_PREFIX}{id}"));
+        leases.chain(self.obsolete_fields.iter().cloned())
     }
 }
 
@@ -216,7 +217,7 @@ impl Tombstone {
 
     /// Whether this tombstone is of `group` (and not of the pair that collides with it).
     #[must_use]
-    pub fn is_of(&self, group: &GroupKey) -> bool {
+    pub fn belongs_to(&self, group: &GroupKey) -> bool {
         self.stream_prefix == group.stream_prefix() && self.consumer_group == group.consumer_group()
     }
 }

@@ -15,7 +15,7 @@ pub struct Address {
 impl Address {
     /// An address of these parts; brackets around an IPv6 address are dropped.
     pub fn new(host: &str, port: u16) -> Self {
-        Address { host: bare(host).to_owned(), port }
+        Address { host: strip_brackets(host).to_owned(), port }
     }
 
     /// Reads `host:port`, as `MOVED` and people write it: an IPv6 address may have brackets or none.
@@ -27,7 +27,7 @@ impl Address {
     }
 }
 
-fn bare(host: &str) -> &str {
+fn strip_brackets(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
@@ -43,11 +43,11 @@ impl fmt::Display for Address {
 
 /// What servers announce, and where they can be reached from here.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mappings(BTreeMap<Address, Address>);
+pub struct NodeMappings(BTreeMap<Address, Address>);
 
-impl Mappings {
+impl NodeMappings {
     /// Reads pairs of `host:port`; the error is the text that is none.
-    pub fn read(pairs: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn parse(pairs: &BTreeMap<String, String>) -> Result<Self, String> {
         let address = |text: &String| {
             Address::parse(text).filter(|address| !address.host.is_empty()).ok_or_else(|| text.clone())
         };
@@ -55,11 +55,11 @@ impl Mappings {
             .iter()
             .map(|(from, to)| Ok((address(from)?, address(to)?)))
             .collect::<Result<_, _>>()
-            .map(Mappings)
+            .map(NodeMappings)
     }
 
     /// Where a server that announces `announced` is reached: there, unless mapped.
-    pub fn reachable(&self, announced: Address) -> Address {
+    pub fn map_address(&self, announced: Address) -> Address {
         self.0.get(&announced).cloned().unwrap_or(announced)
     }
 }
@@ -90,13 +90,13 @@ mod tests {
     #[test]
     fn what_is_not_mapped_is_reached_where_it_says() {
         let pairs = [("10.0.0.1:6379".to_owned(), "localhost:7001".to_owned())].into();
-        let mappings = Mappings::read(&pairs).unwrap();
+        let mappings = NodeMappings::parse(&pairs).unwrap();
         let other = Address::new("10.0.0.1", 6380);
-        assert_eq!(mappings.reachable(Address::new("10.0.0.1", 6379)), Address::new("localhost", 7001));
-        assert_eq!(mappings.reachable(other.clone()), other);
+        assert_eq!(mappings.map_address(Address::new("10.0.0.1", 6379)), Address::new("localhost", 7001));
+        assert_eq!(mappings.map_address(other.clone()), other);
         for (from, to) in [("10.0.0.1", "a:1"), ("a:1", "b"), (":1", "a:1"), ("a:1", ":1")] {
             let pairs = [(from.to_owned(), to.to_owned())].into();
-            assert!(Mappings::read(&pairs).is_err(), "{from} {to}");
+            assert!(NodeMappings::parse(&pairs).is_err(), "{from} {to}");
         }
     }
 }

@@ -19,54 +19,54 @@ use rand::seq::SliceRandom;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::address::{Address, Mappings};
+use super::address::{Address, NodeMappings};
 use super::dial::{Dialer, Endpoint};
-use super::link::{Answer, Failure, Patience, Refusal};
-use super::servers::{Lane, Node, fixed};
-use super::slots::{Layout, key_slot};
-use crate::error::LinkError;
+use super::link::{CommandError, Deadlines, Reply, ServerError};
+use super::servers::{ConnectionRole, Node, fixed};
+use super::slots::{SlotMap, key_slot};
+use crate::error::RedisClientError;
 
 /// How often one command may be sent on at a time.
-const MOST_REDIRECTIONS: u32 = 16;
+const MAX_REDIRECTIONS: u32 = 16;
 /// How long to wait until a slot that is being moved is asked again.
-const PAUSE_WHILE_MOVING: Duration = Duration::from_millis(25);
+const TRYAGAIN_BACKOFF: Duration = Duration::from_millis(25);
 /// How many nodes are asked for the layout.
-const ASKED_FOR_LAYOUT: usize = 7;
+const REFRESH_FANOUT: usize = 7;
 /// The layout is not asked for more often.
-const BETWEEN_LOOKS: Duration = Duration::from_millis(100);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A cluster.
 #[derive(Debug)]
 pub struct Cluster {
     dialer: Arc<Dialer>,
     seeds: Vec<Address>,
-    mappings: Mappings,
+    mappings: NodeMappings,
     connections: usize,
-    table: RwLock<Table>,
-    looking: Mutex<Looking>,
+    table: RwLock<RoutingTable>,
+    refresh_state: Mutex<RefreshState>,
 }
 
 /// The looks at the layout: there is one at a time, however many wait for it.
 #[derive(Debug, Default)]
-struct Looking {
+struct RefreshState {
     /// The one that is on.
-    now: Option<Shared<BoxFuture<'static, Result<(), LinkError>>>>,
+    in_flight: Option<Shared<BoxFuture<'static, Result<(), RedisClientError>>>>,
     /// When the last one ended.
-    last: Option<Instant>,
+    last_finished: Option<Instant>,
 }
 
 /// A look that is on; however it ends, the next one can begin.
-struct Look(Arc<Cluster>);
+struct RefreshGuard(Arc<Cluster>);
 
-impl Drop for Look {
+impl Drop for RefreshGuard {
     fn drop(&mut self) {
-        *self.0.looking() = Looking { now: None, last: Some(Instant::now()) };
+        *self.0.refresh_state() = RefreshState { in_flight: None, last_finished: Some(Instant::now()) };
     }
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    layout: Layout,
+struct RoutingTable {
+    slot_map: SlotMap,
     /// What `MOVED` has said since.
     moved: HashMap<u16, Address>,
     nodes: HashMap<Address, Arc<Node>>,
@@ -74,26 +74,26 @@ struct Table {
     generation: u64,
 }
 
-impl Table {
+impl RoutingTable {
     fn owner(&self, slot: u16) -> Option<Address> {
-        self.moved.get(&slot).or_else(|| self.layout.owner(slot)).cloned()
+        self.moved.get(&slot).or_else(|| self.slot_map.owner(slot)).cloned()
     }
 }
 
 /// What to do about an answer.
-enum Next {
+enum RetryAction {
     /// Send it there; `asking`: with permission to use a slot that is still arriving.
-    Go { to: Address, asking: bool },
+    Redirect { to: Address, asking: bool },
     /// Send it again in a moment.
-    Wait,
+    Backoff,
     /// Look at the layout; send it again if somebody else has the slot now.
-    Look,
+    Refresh,
     /// That is the answer.
-    Keep,
+    Done,
 }
 
 /// Where a request is sent again.
-struct Again {
+struct Retry {
     to: Address,
     asking: bool,
     /// Some time has passed since it was sent.
@@ -102,33 +102,33 @@ struct Again {
 
 impl Cluster {
     /// A cluster that is found through any of `seeds`.
-    pub fn new(dialer: Arc<Dialer>, seeds: Vec<Address>, mappings: Mappings, connections: usize) -> Self {
-        let (table, looking) = (RwLock::default(), Mutex::default());
-        Cluster { dialer, seeds, mappings, connections, table, looking }
+    pub fn new(dialer: Arc<Dialer>, seeds: Vec<Address>, mappings: NodeMappings, connections: usize) -> Self {
+        let (table, refresh_state) = (RwLock::default(), Mutex::default());
+        Cluster { dialer, seeds, mappings, connections, table, refresh_state }
     }
 
     /// As [`Servers::pipeline`](super::servers::Servers::pipeline).
     pub async fn pipeline(
         self: &Arc<Self>,
-        lane: Lane,
+        role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
         deadline: Instant,
-    ) -> Result<Vec<Answer>, Failure> {
+    ) -> Result<Vec<Reply>, CommandError> {
         let slot = key_slot(key);
         let (mut to, mut asking) = (self.owner(slot, deadline).await?, false);
         let mut redirections = 0;
         loop {
-            let answer = self.send(&to, asking, lane, key, commands, deadline.into()).await;
+            let reply = self.send(&to, asking, role, key, commands, deadline.into()).await;
             redirections += 1;
-            if redirections > MOST_REDIRECTIONS {
-                return answer;
+            if redirections > MAX_REDIRECTIONS {
+                return reply;
             }
-            match self.follow(self.judge(slot, &to, &answer), slot, &to, deadline).await? {
-                None => return answer,
-                Some(again) => {
-                    (to, asking) = (again.to, again.asking);
-                    if again.waited {
+            match self.prepare_retry(self.classify(slot, &to, &reply), slot, &to, deadline).await? {
+                None => return reply,
+                Some(retry) => {
+                    (to, asking) = (retry.to, retry.asking);
+                    if retry.waited {
                         redirections = 0;
                     }
                 }
@@ -137,85 +137,84 @@ impl Cluster {
     }
 
     /// Where what was certainly not carried out is sent now; `None`: the answer stands.
-    async fn follow(
+    async fn prepare_retry(
         self: &Arc<Self>,
-        next: Next,
+        action: RetryAction,
         slot: u16,
-        asked: &Address,
+        queried: &Address,
         deadline: Instant,
-    ) -> Result<Option<Again>, Failure> {
-        match next {
-            Next::Keep => Ok(None),
-            Next::Go { to, asking } => Ok(Some(Again { to, asking, waited: false })),
-            Next::Wait => {
+    ) -> Result<Option<Retry>, CommandError> {
+        match action {
+            RetryAction::Done => Ok(None),
+            RetryAction::Redirect { to, asking } => Ok(Some(Retry { to, asking, waited: false })),
+            RetryAction::Backoff => {
                 // What is asked again needs some time, too.
-                if Instant::now() + 2 * PAUSE_WHILE_MOVING >= deadline {
+                if Instant::now() + 2 * TRYAGAIN_BACKOFF >= deadline {
                     return Ok(None);
                 }
-                sleep(PAUSE_WHILE_MOVING).await;
+                sleep(TRYAGAIN_BACKOFF).await;
                 let to = self.owner(slot, deadline).await?;
-                Ok(Some(Again { to, asking: false, waited: true }))
+                Ok(Some(Retry { to, asking: false, waited: true }))
             }
-            Next::Look => {
-                let seen = self.table().generation;
-                let looked = timeout_at(deadline, self.look(seen)).await;
+            RetryAction::Refresh => {
+                let generation = self.table().generation;
+                let refreshed = timeout_at(deadline, self.refresh_slots(generation)).await;
                 let owner = self.table().owner(slot);
-                let is_known = matches!(looked, Ok(Ok(())));
-                let other = owner.filter(|owner| is_known && owner != asked);
-                Ok(other.map(|to| Again { to, asking: false, waited: false }))
+                let is_known = matches!(refreshed, Ok(Ok(())));
+                let other = owner.filter(|owner| is_known && owner != queried);
+                Ok(other.map(|to| Retry { to, asking: false, waited: false }))
             }
         }
     }
 
     /// As [`Servers::commands`](super::servers::Servers::commands).
-    pub async fn commands(
+    pub async fn multi_key_pipeline(
         self: &Arc<Self>,
-        lane: Lane,
+        role: ConnectionRole,
         commands: &[(String, Cmd)],
         deadline: Instant,
-    ) -> Result<Vec<Answer>, Failure> {
+    ) -> Result<Vec<Reply>, CommandError> {
         let mut by_node: HashMap<Address, Vec<usize>> = HashMap::new();
-        for (at, (key, _)) in commands.iter().enumerate() {
-            by_node.entry(self.owner(key_slot(key), deadline).await?).or_default().push(at);
+        for (index, (key, _)) in commands.iter().enumerate() {
+            by_node.entry(self.owner(key_slot(key), deadline).await?).or_default().push(index);
         }
-        let sent = by_node.into_iter().map(|(node, places)| async move {
-            let pipeline: Vec<Cmd> = places.iter().map(|at| commands[*at].1.clone()).collect();
-            let key = places.first().map_or("", |at| commands[*at].0.as_str());
-            let answers = self.send(&node, false, lane, key, &pipeline, deadline.into()).await;
-            (node, places, answers)
+        let sent = by_node.into_iter().map(|(node, positions)| async move {
+            let pipeline: Vec<Cmd> = positions.iter().map(|index| commands[*index].1.clone()).collect();
+            let key = positions.first().map_or("", |index| commands[*index].0.as_str());
+            let replies = self.send(&node, false, role, key, &pipeline, deadline.into()).await;
+            (node, positions, replies)
         });
-        let mut answers: Vec<Option<Answer>> = commands.iter().map(|_| None).collect();
-        for (node, places, sent) in join_all(sent).await {
+        let mut replies: Vec<Option<Reply>> = commands.iter().map(|_| None).collect();
+        for (node, positions, sent) in join_all(sent).await {
             let sent = match sent {
                 Ok(sent) => sent,
                 Err(failure) => {
-                    self.look_soon(&node);
+                    self.refresh_in_background(&node);
                     return Err(failure);
                 }
             };
-            for (at, answer) in places.into_iter().zip(sent) {
-                let (key, command) = &commands[at];
-                let answer = match answer {
-                    Err(refusal) if is_redirection(&refusal) => {
-                        let again = self.pipeline(lane, key, std::slice::from_ref(command), deadline).await?;
-                        again.into_iter().next()
+            for (index, reply) in positions.into_iter().zip(sent) {
+                let (key, command) = &commands[index];
+                let reply = match reply {
+                    Err(server_error) if is_redirection(&server_error) => {
+                        let retry = self.pipeline(role, key, std::slice::from_ref(command), deadline).await?;
+                        retry.into_iter().next()
                     }
-                    answer => Some(answer),
+                    reply => Some(reply),
                 };
-                answers[at] = answer;
+                replies[index] = reply;
             }
         }
-        answers
-            .into_iter()
-            .collect::<Option<Vec<_>>>()
-            .ok_or_else(|| Failure::Unknown(LinkError::Unexpected("fewer answers than commands".to_owned())))
+        replies.into_iter().collect::<Option<Vec<_>>>().ok_or_else(|| {
+            CommandError::Unknown(RedisClientError::Unexpected("fewer answers than commands".to_owned()))
+        })
     }
 
     /// Finds the nodes and connects to every master.
-    pub async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<(), LinkError> {
-        let seen = self.table().generation;
-        match timeout_at(deadline, self.look(seen)).await {
-            Ok(looked) => looked?,
+    pub async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
+        let generation = self.table().generation;
+        match timeout_at(deadline, self.refresh_slots(generation)).await {
+            Ok(refreshed) => refreshed?,
             Err(_) => return Err(no_node("no node has told the cluster's layout in time")),
         }
         let masters: Vec<Address> = self
@@ -225,30 +224,31 @@ impl Cluster {
             .map(|(address, _)| address)
             .collect();
         let connected = join_all(masters.into_iter().map(|address| async move {
-            let connected = self.node(&address).link(Lane::Work, "").connect(deadline).await;
+            let connected =
+                self.node(&address).connection(ConnectionRole::Default, "").connect(deadline).await;
             (address, connected)
         }))
         .await;
-        let none_is_reached = connected.iter().all(|(_, result)| result.is_err());
+        let all_failed = connected.iter().all(|(_, result)| result.is_err());
         for (address, result) in connected {
             match result {
                 Ok(()) => {}
-                Err(LinkError::Unavailable(why)) if !self.seeds.contains(&address) => {
+                Err(RedisClientError::Unavailable(reason)) if !self.seeds.contains(&address) => {
                     let sentence = format!(
-                        "the cluster announces a master at {address}, which cannot be reached: {why}: if it is reached \
+                        "the cluster announces a master at {address}, which cannot be reached: {reason}: if it is reached \
                          under another address from here, say so in redis.node-mappings"
                     );
                     // Some node was reached, or there would be no layout.
-                    return Err(if none_is_reached {
-                        LinkError::Misconfigured(sentence)
+                    return Err(if all_failed {
+                        RedisClientError::Misconfigured(sentence)
                     } else {
-                        LinkError::Unavailable(sentence)
+                        RedisClientError::Unavailable(sentence)
                     });
                 }
                 Err(error) => return Err(error),
             }
         }
-        let unserved = self.table().layout.unserved();
+        let unserved = self.table().slot_map.unserved();
         if unserved > 0 {
             tracing::warn!(
                 unserved,
@@ -259,7 +259,7 @@ impl Cluster {
     }
 
     /// Of `keys` one for every master that is known, and that holds it.
-    pub fn one_for_each_master(&self, keys: impl Iterator<Item = String>) -> Vec<String> {
+    pub fn one_key_per_master(&self, keys: impl Iterator<Item = String>) -> Vec<String> {
         let mut missing: BTreeSet<Address> = self
             .nodes()
             .into_iter()
@@ -279,13 +279,13 @@ impl Cluster {
     }
 
     /// Learns the layout, if it is not known.
-    pub async fn learn(self: &Arc<Self>, deadline: Instant) -> Result<(), LinkError> {
-        let seen = self.table().generation;
-        if seen > 0 {
+    pub async fn ensure_slot_map(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
+        let generation = self.table().generation;
+        if generation > 0 {
             return Ok(());
         }
-        match timeout_at(deadline, self.look(seen)).await {
-            Ok(looked) => looked,
+        match timeout_at(deadline, self.refresh_slots(generation)).await {
+            Ok(refreshed) => refreshed,
             Err(_) => Err(no_node("no node has told the cluster's layout in time")),
         }
     }
@@ -293,7 +293,7 @@ impl Cluster {
     /// Every node that the layout names, and whether it is a master.
     pub fn nodes(&self) -> Vec<(Address, bool)> {
         let table = self.table();
-        let ranges = table.layout.ranges();
+        let ranges = table.slot_map.ranges();
         let masters: BTreeSet<&Address> = ranges.iter().map(|range| &range.master).collect();
         let replicas: BTreeSet<&Address> = ranges.iter().flat_map(|range| &range.replicas).collect();
         let others = replicas.difference(&masters).map(|address| ((*address).clone(), false));
@@ -301,18 +301,18 @@ impl Cluster {
     }
 
     /// Where an announced address is reached from here.
-    pub fn reachable(&self, announced: Address) -> Address {
-        self.mappings.reachable(announced)
+    pub fn map_address(&self, announced: Address) -> Address {
+        self.mappings.map_address(announced)
     }
 
     /// The node that has a key, as far as is known.
-    pub fn known_node(&self, key: &str) -> Option<Arc<Node>> {
+    pub fn cached_owner(&self, key: &str) -> Option<Arc<Node>> {
         let owner = self.table().owner(key_slot(key))?;
         Some(self.node(&owner))
     }
 
     /// Every node that there may be connections to.
-    pub(crate) fn every_node(&self) -> Vec<Arc<Node>> {
+    pub(crate) fn cached_nodes(&self) -> Vec<Arc<Node>> {
         self.table().nodes.values().cloned().collect()
     }
 
@@ -322,206 +322,220 @@ impl Cluster {
             return Arc::clone(node);
         }
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
-        let made = || Arc::new(fixed(&self.dialer, Endpoint::Tcp(address.clone()), self.connections));
-        Arc::clone(table.nodes.entry(address.clone()).or_insert_with(made))
+        let create = || Arc::new(fixed(&self.dialer, Endpoint::Tcp(address.clone()), self.connections));
+        Arc::clone(table.nodes.entry(address.clone()).or_insert_with(create))
     }
 
-    fn table(&self) -> std::sync::RwLockReadGuard<'_, Table> {
+    fn table(&self) -> std::sync::RwLockReadGuard<'_, RoutingTable> {
         self.table.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Who has a slot; looks at the layout when nobody is known.
-    async fn owner(self: &Arc<Self>, slot: u16, deadline: Instant) -> Result<Address, Failure> {
-        let (known, seen) = {
+    async fn owner(self: &Arc<Self>, slot: u16, deadline: Instant) -> Result<Address, CommandError> {
+        let (known, generation) = {
             let table = self.table();
             (table.owner(slot), table.generation)
         };
         if let Some(owner) = known {
             return Ok(owner);
         }
-        match timeout_at(deadline, self.look(seen)).await {
-            Ok(looked) => looked.map_err(Failure::NotSent)?,
-            Err(_) => return Err(Failure::NotSent(no_node("no node has told the cluster's layout in time"))),
+        match timeout_at(deadline, self.refresh_slots(generation)).await {
+            Ok(refreshed) => refreshed.map_err(CommandError::NotSent)?,
+            Err(_) => {
+                return Err(CommandError::NotSent(no_node("no node has told the cluster's layout in time")));
+            }
         }
         let found = self.table().owner(slot);
-        found.ok_or_else(|| Failure::NotSent(no_node(&format!("slot {slot} of the cluster has no master"))))
+        found.ok_or_else(|| {
+            CommandError::NotSent(no_node(&format!("slot {slot} of the cluster has no master")))
+        })
     }
 
     async fn send(
         &self,
         to: &Address,
         asking: bool,
-        lane: Lane,
+        role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        patience: Patience<'_>,
-    ) -> Result<Vec<Answer>, Failure> {
+        deadlines: Deadlines<'_>,
+    ) -> Result<Vec<Reply>, CommandError> {
         let node = self.node(to);
-        let link = node.link(lane, key);
+        let connection = node.connection(role, key);
         if !asking {
-            return link.pipeline(commands, patience).await;
+            return connection.pipeline(commands, deadlines).await;
         }
-        let permitted: Vec<Cmd> =
+        let with_asking: Vec<Cmd> =
             commands.iter().flat_map(|command| [::redis::cmd("ASKING"), command.clone()]).collect();
-        let answers = link.pipeline(&permitted, patience).await?;
-        Ok(answers.into_iter().skip(1).step_by(2).collect())
+        let replies = connection.pipeline(&with_asking, deadlines).await?;
+        Ok(replies.into_iter().skip(1).step_by(2).collect())
     }
 
-    fn judge(self: &Arc<Self>, slot: u16, asked: &Address, answer: &Result<Vec<Answer>, Failure>) -> Next {
-        let refusal = match answer {
-            Ok(answers) => match answers.first() {
-                Some(Err(refusal)) => refusal,
-                _ => return Next::Keep,
+    fn classify(
+        self: &Arc<Self>,
+        slot: u16,
+        queried: &Address,
+        reply: &Result<Vec<Reply>, CommandError>,
+    ) -> RetryAction {
+        let server_error = match reply {
+            Ok(replies) => match replies.first() {
+                Some(Err(server_error)) => server_error,
+                _ => return RetryAction::Done,
             },
-            Err(Failure::Refused(refusal)) => refusal,
+            Err(CommandError::Rejected(server_error)) => server_error,
             // Another server may have its address by now, with another login, or of another kind.
-            Err(Failure::NotSent(_)) => return Next::Look,
-            Err(Failure::Unknown(_)) => {
-                self.look_soon(asked);
-                return Next::Keep;
+            Err(CommandError::NotSent(_)) => return RetryAction::Refresh,
+            Err(CommandError::Unknown(_)) => {
+                self.refresh_in_background(queried);
+                return RetryAction::Done;
             }
         };
-        match refusal.code.as_str() {
+        match server_error.code.as_str() {
             "MOVED" | "ASK" => {
-                let Some(to) = self.redirected(refusal, asked) else { return Next::Keep };
-                let asking = refusal.code == "ASK";
+                let Some(to) = self.redirect_target(server_error, queried) else { return RetryAction::Done };
+                let asking = server_error.code == "ASK";
                 if !asking {
                     self.table.write().unwrap_or_else(PoisonError::into_inner).moved.insert(slot, to.clone());
-                    self.look_soon(asked);
+                    self.refresh_in_background(queried);
                 }
-                Next::Go { to, asking }
+                RetryAction::Redirect { to, asking }
             }
-            "TRYAGAIN" => Next::Wait,
+            "TRYAGAIN" => RetryAction::Backoff,
             // A former master that starts again refuses for as long as it loads.
-            "CLUSTERDOWN" | "MASTERDOWN" | "READONLY" | "LOADING" => Next::Look,
-            _ => Next::Keep,
+            "CLUSTERDOWN" | "MASTERDOWN" | "READONLY" | "LOADING" => RetryAction::Refresh,
+            _ => RetryAction::Done,
         }
     }
 
     /// Where a `MOVED` or `ASK` sends us: its third word. Without a host it is the one that was asked.
-    fn redirected(&self, refusal: &Refusal, asked: &Address) -> Option<Address> {
-        let mut to = refusal.said.split_whitespace().nth(2).and_then(Address::parse)?;
+    fn redirect_target(&self, server_error: &ServerError, queried: &Address) -> Option<Address> {
+        let mut to = server_error.message.split_whitespace().nth(2).and_then(Address::parse)?;
         if to.host.is_empty() {
-            to.host.clone_from(&asked.host);
+            to.host.clone_from(&queried.host);
         }
-        Some(self.mappings.reachable(to))
+        Some(self.mappings.map_address(to))
     }
 
     /// Looks at the layout while others go on.
-    fn look_soon(self: &Arc<Self>, because_of: &Address) {
-        tracing::debug!(node = %because_of, "looks at the layout of the cluster");
-        let seen = self.table().generation;
-        drop(self.look(seen));
+    fn refresh_in_background(self: &Arc<Self>, trigger: &Address) {
+        tracing::debug!(node = %trigger, "looks at the layout of the cluster");
+        let generation = self.table().generation;
+        drop(self.refresh_slots(generation));
     }
 
     /// Learns the layout anew, unless somebody has done so since generation `seen`. There is one look at a time: during an
     /// outage each takes long, and comes to nothing for all who wait alike. It goes on when nobody waits for it any more:
     /// the next request profits.
-    fn look(self: &Arc<Self>, seen: u64) -> BoxFuture<'static, Result<(), LinkError>> {
-        let mut looking = self.looking();
-        if self.table().generation != seen {
+    fn refresh_slots(self: &Arc<Self>, generation: u64) -> BoxFuture<'static, Result<(), RedisClientError>> {
+        let mut refresh_state = self.refresh_state();
+        if self.table().generation != generation {
             return std::future::ready(Ok(())).boxed();
         }
-        if let Some(now) = &looking.now {
-            return now.clone().boxed();
+        if let Some(in_flight) = &refresh_state.in_flight {
+            return in_flight.clone().boxed();
         }
-        let (tell, heard) = oneshot::channel();
-        let ended = || Err(no_node("the look at the cluster's layout was cut off"));
-        let now = heard.map(move |heard| heard.unwrap_or_else(|_| ended())).boxed().shared();
-        let last = looking.last;
-        looking.now = Some(now.clone());
+        let (sender, receiver) = oneshot::channel();
+        let cancelled = || Err(no_node("the look at the cluster's layout was cut off"));
+        let in_flight =
+            receiver.map(move |receiver| receiver.unwrap_or_else(|_| cancelled())).boxed().shared();
+        let last_finished = refresh_state.last_finished;
+        refresh_state.in_flight = Some(in_flight.clone());
         // A runtime that has ended drops the task at once.
-        drop(looking);
-        let look = Look(Arc::clone(self));
+        drop(refresh_state);
+        let guard = RefreshGuard(Arc::clone(self));
         self.dialer.runtime.spawn(async move {
-            let looked = look.0.look_anew(last).await;
-            drop(look);
+            let refreshed = guard.0.run_refresh(last_finished).await;
+            drop(guard);
             // Nobody may be waiting any more.
-            let _ = tell.send(looked);
+            let _ = sender.send(refreshed);
         });
-        now.boxed()
+        in_flight.boxed()
     }
 
     /// Several nodes are asked, and what more than half of them say is taken as soon as they do; if no more answer, what most
     /// of those say that did: a node that was cut off from the others may tell an old story.
-    async fn look_anew(&self, last: Option<Instant>) -> Result<(), LinkError> {
-        if let Some(last) = last {
-            tokio::time::sleep_until(last + BETWEEN_LOOKS).await;
+    async fn run_refresh(&self, last_finished: Option<Instant>) -> Result<(), RedisClientError> {
+        if let Some(last_finished) = last_finished {
+            tokio::time::sleep_until(last_finished + MIN_REFRESH_INTERVAL).await;
         }
-        let layout = self.layout().await?;
+        let slot_map = self.vote_on_slot_map().await?;
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
-        let named: BTreeSet<&Address> =
-            layout.ranges().iter().flat_map(|range| range.replicas.iter().chain([&range.master])).collect();
-        table.nodes.retain(|address, _| named.contains(address));
-        table.layout = layout;
+        let current: BTreeSet<&Address> =
+            slot_map.ranges().iter().flat_map(|range| range.replicas.iter().chain([&range.master])).collect();
+        table.nodes.retain(|address, _| current.contains(address));
+        table.slot_map = slot_map;
         table.moved.clear();
         table.generation += 1;
         Ok(())
     }
 
-    fn looking(&self) -> MutexGuard<'_, Looking> {
-        self.looking.lock().unwrap_or_else(PoisonError::into_inner)
+    fn refresh_state(&self) -> MutexGuard<'_, RefreshState> {
+        self.refresh_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn layout(&self) -> Result<Layout, LinkError> {
+    async fn vote_on_slot_map(&self) -> Result<SlotMap, RedisClientError> {
         let mut known: Vec<Address> = self.nodes().into_iter().map(|(address, _)| address).collect();
         known.shuffle(&mut rand::rng());
         let seeds = self.seeds.iter().filter(|seed| !known.contains(seed)).cloned();
-        let asked: Vec<Address> = known.iter().cloned().chain(seeds.collect::<Vec<_>>()).collect();
-        let (mut trouble, mut votes): (Option<LinkError>, Vec<(Layout, usize)>) = (None, Vec::new());
-        for some in asked.chunks(ASKED_FOR_LAYOUT) {
-            let mut asking: FuturesUnordered<_> =
-                some.iter().map(|address| self.ask_for_layout(address)).collect();
-            while let Some(answer) = asking.next().await {
-                let layout = match answer {
-                    Ok(layout) => layout,
+        let queried: Vec<Address> = known.iter().cloned().chain(seeds.collect::<Vec<_>>()).collect();
+        let (mut last_error, mut votes): (Option<RedisClientError>, Vec<(SlotMap, usize)>) =
+            (None, Vec::new());
+        for batch in queried.chunks(REFRESH_FANOUT) {
+            let mut pending: FuturesUnordered<_> =
+                batch.iter().map(|address| self.fetch_slot_map(address)).collect();
+            while let Some(reply) = pending.next().await {
+                let slot_map = match reply {
+                    Ok(slot_map) => slot_map,
                     Err(error) => {
-                        if !matches!(trouble, Some(LinkError::Misconfigured(_))) {
-                            trouble = Some(error);
+                        if !matches!(last_error, Some(RedisClientError::Misconfigured(_))) {
+                            last_error = Some(error);
                         }
                         continue;
                     }
                 };
-                let at = votes.iter().position(|(other, _)| *other == layout).unwrap_or_else(|| {
-                    votes.push((layout, 0));
+                let index = votes.iter().position(|(other, _)| *other == slot_map).unwrap_or_else(|| {
+                    votes.push((slot_map, 0));
                     votes.len() - 1
                 });
-                votes[at].1 += 1;
-                if votes[at].1 * 2 > some.len() {
+                votes[index].1 += 1;
+                if votes[index].1 * 2 > batch.len() {
                     break;
                 }
             }
-            if let Some(at) = (0..votes.len()).max_by_key(|at| votes[*at].1) {
-                return Ok(votes.swap_remove(at).0);
+            if let Some(index) = (0..votes.len()).max_by_key(|index| votes[*index].1) {
+                return Ok(votes.swap_remove(index).0);
             }
         }
-        Err(trouble.unwrap_or_else(|| no_node(&self.dialer.words.tell("redis.urls names no node"))))
+        Err(last_error.unwrap_or_else(|| no_node(&self.dialer.name_style.tell("redis.urls names no node"))))
     }
 
-    async fn ask_for_layout(&self, address: &Address) -> Result<Layout, LinkError> {
+    async fn fetch_slot_map(&self, address: &Address) -> Result<SlotMap, RedisClientError> {
         let node = self.node(address);
         let deadline = Instant::now() + self.dialer.connect_timeout / 2;
         let mut command = ::redis::cmd("CLUSTER");
         command.arg("SLOTS");
-        let answer = node.link(Lane::Monitoring, "").command(&command, deadline).await;
-        let answer = answer.map_err(|failure| match failure {
-            Failure::Refused(Refusal { code, said, words }) if code == "ERR" => {
-                let mode = words.tell("redis.mode");
-                LinkError::Misconfigured(format!("{mode} is cluster, but {address} says: {said}"))
+        let reply = node.connection(ConnectionRole::Monitoring, "").command(&command, deadline).await;
+        let reply = reply.map_err(|failure| match failure {
+            CommandError::Rejected(ServerError { code, message, name_style }) if code == "ERR" => {
+                let mode = name_style.tell("redis.mode");
+                RedisClientError::Misconfigured(format!("{mode} is cluster, but {address} says: {message}"))
             }
             failure => failure.into_error(),
         })?;
-        Layout::read(answer, address, &self.mappings).ok_or_else(|| {
+        SlotMap::parse(reply, address, &self.mappings).ok_or_else(|| {
             // It answers; what it says may change.
-            LinkError::Refused(format!("CLUSTERDOWN {address} knows no node that serves slots"))
+            RedisClientError::Rejected(format!("CLUSTERDOWN {address} knows no node that serves slots"))
         })
     }
 }
 
-fn is_redirection(refusal: &Refusal) -> bool {
-    matches!(refusal.code.as_str(), "MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN" | "MASTERDOWN" | "READONLY")
+fn is_redirection(server_error: &ServerError) -> bool {
+    matches!(
+        server_error.code.as_str(),
+        "MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN" | "MASTERDOWN" | "READONLY"
+    )
 }
 
-fn no_node(what: &str) -> LinkError {
-    LinkError::Unavailable(what.to_owned())
+fn no_node(what: &str) -> RedisClientError {
+    RedisClientError::Unavailable(what.to_owned())
 }

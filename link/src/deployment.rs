@@ -8,20 +8,20 @@ use tokio::runtime::{Handle, Runtime};
 
 use super::address::Address;
 use super::cluster::Cluster;
-use super::dial::{Dialer, Endpoint, Kind};
-use super::link::{Link, Target};
+use super::dial::{Dialer, Endpoint, ServerKind};
+use super::link::{Connection, Target};
 use super::sentinel::Sentinels;
-use super::servers::{Node, Servers, fixed};
-use super::settings::{LinkSettings, Plan, RedisMode, SettingsError};
+use super::servers::{Node, RedisClient, fixed};
+use super::settings::{ConnectionSettings, RedisMode, ResolvedSettings, SettingsError};
 use super::tls::Tls;
 
 /// The thread on which connections live, but for those of threads that [keep their own](crate::keep_connections_here). Were they on the runtime of whoever called first, they would
 /// end with it (an HTTP worker that is stopped at shutdown, say) while an actor elsewhere waits for its
 /// commit, and answers would wait while that caller computes.
 #[derive(Debug)]
-pub struct Home(Option<Runtime>);
+pub struct IoRuntime(Option<Runtime>);
 
-impl Home {
+impl IoRuntime {
     fn start() -> Result<(Self, Handle), SettingsError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -30,11 +30,11 @@ impl Home {
             .build()
             .map_err(|error| SettingsError::Thread(error.to_string()))?;
         let handle = runtime.handle().clone();
-        Ok((Home(Some(runtime)), handle))
+        Ok((IoRuntime(Some(runtime)), handle))
     }
 }
 
-impl Drop for Home {
+impl Drop for IoRuntime {
     fn drop(&mut self) {
         // Waiting for the thread is forbidden where other tasks run.
         if let Some(runtime) = self.0.take() {
@@ -47,17 +47,17 @@ impl Drop for Home {
 #[derive(Debug)]
 pub struct Deployment {
     /// The servers that hold the data.
-    pub servers: Servers,
+    pub client: RedisClient,
     /// Who knows the master, in mode `sentinel`.
     pub sentinels: Option<Arc<Sentinels>>,
     /// For a look at any server, whatever it is.
-    pub looking: Arc<Dialer>,
+    pub inspection_dialer: Arc<Dialer>,
     /// What the URLs name.
-    pub named: Vec<Endpoint>,
+    pub endpoints: Vec<Endpoint>,
     /// Ends all connections with it.
-    pub home: Home,
+    pub io_runtime: IoRuntime,
     /// See [`Dialer::is_quiet`].
-    pub is_quiet: Arc<AtomicBool>,
+    pub suppress_warnings: Arc<AtomicBool>,
 }
 
 impl Deployment {
@@ -65,11 +65,11 @@ impl Deployment {
     ///
     /// # Errors
     /// When the settings cannot work with any server.
-    pub fn new(settings: &LinkSettings) -> Result<Self, SettingsError> {
-        let Plan { servers: named, login, tls, mappings } = settings.plan()?;
-        let (home, runtime) = Home::start()?;
-        let is_quiet = Arc::<AtomicBool>::default();
-        let dialer = |login: RedisConnectionInfo, kind: Kind, tls: Option<Tls>| {
+    pub fn new(settings: &ConnectionSettings) -> Result<Self, SettingsError> {
+        let ResolvedSettings { servers: configured, login, tls, mappings } = settings.resolve()?;
+        let (io_runtime, runtime) = IoRuntime::start()?;
+        let suppress_warnings = Arc::<AtomicBool>::default();
+        let dialer = |login: RedisConnectionInfo, kind: ServerKind, tls: Option<Tls>| {
             Arc::new(Dialer {
                 // `CLIENT SETINFO` (Redis 7.2) is of no use to us, and one right more that its log would miss.
                 login: login.set_skip_set_lib_name(),
@@ -79,44 +79,62 @@ impl Deployment {
                 runtime: runtime.clone(),
                 kind,
                 scripts: settings.scripts.clone(),
-                asks_for_ids: settings.ends_blocking,
-                is_quiet: Arc::clone(&is_quiet),
-                words: settings.words,
-                looked_at: std::sync::Mutex::default(),
+                fetch_client_id: settings.enable_unblock,
+                suppress_warnings: Arc::clone(&suppress_warnings),
+                name_style: settings.name_style,
+                probe_cache: std::sync::Mutex::default(),
             })
         };
         let connections = settings.connections;
-        let looking = dialer(login.clone(), Kind::Any, tls.clone());
-        let endpoints = named.iter().map(|(endpoint, _)| endpoint.clone()).collect();
-        let mut found_by = None;
-        let servers = match &settings.mode {
+        let inspection_dialer = dialer(login.clone(), ServerKind::Any, tls.clone());
+        let endpoints = configured.iter().map(|(endpoint, _)| endpoint.clone()).collect();
+        let mut sentinel_set = None;
+        let client = match &settings.mode {
             RedisMode::Standalone => {
-                let Some((endpoint, _)) = named.into_iter().next() else { return Err(SettingsError::NoUrl) };
-                Servers::One(Arc::new(fixed(&dialer(login, Kind::Standalone, tls), endpoint, connections)))
+                let Some((endpoint, _)) = configured.into_iter().next() else {
+                    return Err(SettingsError::NoUrl);
+                };
+                RedisClient::Single(Arc::new(fixed(
+                    &dialer(login, ServerKind::Standalone, tls),
+                    endpoint,
+                    connections,
+                )))
             }
             RedisMode::Cluster => {
-                let seeds = named.into_iter().map(|(endpoint, _)| tcp(endpoint)).collect::<Result<_, _>>()?;
-                let dialer = dialer(login, Kind::ClusterNode, tls);
-                Servers::Cluster(Arc::new(Cluster::new(dialer, seeds, mappings, connections)))
+                let seeds =
+                    configured.into_iter().map(|(endpoint, _)| tcp(endpoint)).collect::<Result<_, _>>()?;
+                let dialer = dialer(login, ServerKind::ClusterNode, tls);
+                RedisClient::Cluster(Arc::new(Cluster::new(dialer, seeds, mappings, connections)))
             }
             RedisMode::Sentinel { master } => {
-                let links = named
+                let sentinel_connections = configured
                     .into_iter()
                     .map(|(endpoint, login)| {
                         let target = Target::Server(Endpoint::Tcp(tcp(endpoint)?));
-                        Ok(Arc::new(Link::new(dialer(login, Kind::Sentinel, tls.clone()), target)))
+                        Ok(Arc::new(Connection::new(
+                            dialer(login, ServerKind::Sentinel, tls.clone()),
+                            target,
+                        )))
                     })
                     .collect::<Result<_, SettingsError>>()?;
-                let patience = settings.connect_timeout / 2;
-                let sentinels = Arc::new(Sentinels::new(links, master.clone(), mappings, patience));
+                let query_timeout = settings.connect_timeout / 2;
+                let sentinels =
+                    Arc::new(Sentinels::new(sentinel_connections, master.clone(), mappings, query_timeout));
                 let target = Target::Master(Arc::clone(&sentinels));
-                found_by = Some(Arc::clone(&sentinels));
-                let node = Arc::new(Node::new(&dialer(login, Kind::Master, tls), &target, connections));
+                sentinel_set = Some(Arc::clone(&sentinels));
+                let node = Arc::new(Node::new(&dialer(login, ServerKind::Master, tls), &target, connections));
                 runtime.spawn(Sentinels::watch(Arc::downgrade(&sentinels), Arc::downgrade(&node)));
-                Servers::One(node)
+                RedisClient::Single(node)
             }
         };
-        Ok(Deployment { servers, sentinels: found_by, looking, named: endpoints, home, is_quiet })
+        Ok(Deployment {
+            client,
+            sentinels: sentinel_set,
+            inspection_dialer,
+            endpoints,
+            io_runtime,
+            suppress_warnings,
+        })
     }
 }
 
@@ -132,6 +150,6 @@ fn tcp(endpoint: Endpoint) -> Result<Address, SettingsError> {
 
 /// A name that `CLIENT SETNAME` takes: printable ASCII without spaces.
 fn client_name(name: &str) -> String {
-    let printable = |letter: char| if letter.is_ascii_graphic() { letter } else { '-' };
+    let printable = |character: char| if character.is_ascii_graphic() { character } else { '-' };
     name.chars().map(printable).collect()
 }

@@ -18,15 +18,15 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use super::address::Address;
-use super::stranger::{self, Looked, Stranger};
+use super::stranger::{self, CachedProbe, ProbeResult};
 use super::tls::{self, Tls};
 use super::values::text;
-use crate::error::LinkError;
-use crate::words::Words;
+use crate::error::RedisClientError;
+use crate::words::SettingNameStyle;
 
 /// How many requests may wait for the socket. redis-rs' default of 50 is less than the groups that share a
 /// connection.
-const QUEUED_REQUESTS: usize = 1024;
+const MAX_QUEUED_REQUESTS: usize = 1024;
 
 /// Where a server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl std::fmt::Display for Endpoint {
 
 /// What a server has to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ServerKind {
     /// One that holds data, and no part of a cluster.
     Standalone,
     /// The same, and a master.
@@ -75,24 +75,24 @@ pub struct Dialer {
     /// Where connections live, whoever asked for them first.
     pub runtime: Handle,
     /// What the servers have to be.
-    pub kind: Kind,
+    pub kind: ServerKind,
     /// What servers that hold data are given, so that the first call of a script is sent once, as a hash.
     pub scripts: Vec<&'static str>,
     /// Every connection asks what the server calls it, so that what blocks on it can be ended ([`Servers::unblock`]).
     ///
     /// [`Servers::unblock`]: crate::Servers::unblock
-    pub asks_for_ids: bool,
+    pub fetch_client_id: bool,
     /// Failures to connect are told by whoever asks for the connection, and not on the log: while somebody looks whether
     /// everything is there, one sentence is enough.
-    pub is_quiet: Arc<AtomicBool>,
+    pub suppress_warnings: Arc<AtomicBool>,
     /// How settings are called in what people are told.
-    pub words: Words,
+    pub name_style: SettingNameStyle,
     /// Who was found where a server hung up on us, by address, until a connection comes about there.
-    pub(crate) looked_at: Mutex<HashMap<Address, Looked>>,
+    pub(crate) probe_cache: Mutex<HashMap<Address, CachedProbe>>,
 }
 
 /// A connection that was opened.
-pub(crate) struct Dialled {
+pub(crate) struct Established {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) driver: Driver,
     /// What the server calls it (`CLIENT ID`); unknown to a user who may not ask.
@@ -118,137 +118,142 @@ impl Drop for Driver {
 
 impl Dialer {
     /// Opens a connection. The caller bounds the time.
-    pub(crate) async fn dial(&self, to: &Endpoint) -> Result<Dialled, LinkError> {
-        self.try_to_dial(to).await.map_err(|error| match error {
-            LinkError::Misconfigured(what) => LinkError::Misconfigured(self.words.tell(&what)),
+    pub(crate) async fn dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
+        self.try_to_dial(endpoint).await.map_err(|error| match error {
+            RedisClientError::Misconfigured(what) => {
+                RedisClientError::Misconfigured(self.name_style.tell(&what))
+            }
             other => other,
         })
     }
 
-    async fn try_to_dial(&self, to: &Endpoint) -> Result<Dialled, LinkError> {
-        let opened = self.open(to).await;
-        let Endpoint::Tcp(address) = to else { return opened };
+    async fn try_to_dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
+        let opened = self.open(endpoint).await;
+        let Endpoint::Tcp(address) = endpoint else { return opened };
         match opened {
-            Ok(dialled) => {
-                self.looked_at().remove(address);
-                Ok(dialled)
+            Ok(established) => {
+                self.probe_cache().remove(address);
+                Ok(established)
             }
             // redis-rs hangs up on an answer that it does not understand, and does not always say so.
-            Err(LinkError::Unavailable(why)) if why.contains(HUNG_UP) => {
-                Err(self.who_hung_up(address, to).await.unwrap_or(LinkError::Unavailable(why)))
-            }
-            Err(LinkError::Misconfigured(why)) if why.contains(NOT_REDIS) => {
-                Err(self.who_hung_up(address, to).await.unwrap_or(LinkError::Misconfigured(why)))
-            }
+            Err(RedisClientError::Unavailable(reason)) if reason.contains(HUNG_UP) => Err(self
+                .diagnose_peer(address, endpoint)
+                .await
+                .unwrap_or(RedisClientError::Unavailable(reason))),
+            Err(RedisClientError::Misconfigured(reason)) if reason.contains(NOT_REDIS) => Err(self
+                .diagnose_peer(address, endpoint)
+                .await
+                .unwrap_or(RedisClientError::Misconfigured(reason))),
             Err(error) => Err(error),
         }
     }
 
     /// Looks who it is that hangs up on us; `None`: nobody who could be told from a Redis.
-    async fn who_hung_up(&self, address: &Address, to: &Endpoint) -> Option<LinkError> {
-        let known = self.looked_at().get(address).filter(|looked| looked.is_fresh()).cloned();
-        let stranger = match known {
-            Some(looked) => looked.stranger,
+    async fn diagnose_peer(&self, address: &Address, endpoint: &Endpoint) -> Option<RedisClientError> {
+        let cached = self.probe_cache().get(address).filter(|probed| probed.is_fresh()).cloned();
+        let result = match cached {
+            Some(probed) => probed.result,
             None => {
                 // The rest is for the way there.
-                let patience = self.connect_timeout / 4;
-                let looked = timeout(patience, self.look(address, to, patience * 3 / 4)).await;
-                let stranger = match looked {
-                    Ok(Ok(stranger)) => stranger,
+                let time_limit = self.connect_timeout / 4;
+                let probed = timeout(time_limit, self.probe(address, endpoint, time_limit * 3 / 4)).await;
+                let result = match probed {
+                    Ok(Ok(result)) => result,
                     Ok(Err(refused)) => return Some(refused),
-                    Err(_) => Stranger::None,
+                    Err(_) => ProbeResult::Inconclusive,
                 };
-                self.looked_at().insert(address.clone(), Looked::now(stranger.clone()));
-                stranger
+                self.probe_cache().insert(address.clone(), CachedProbe::now(result.clone()));
+                result
             }
         };
-        match stranger {
-            Stranger::None => None,
-            Stranger::TurnsAway(said) if said.contains(FULL) => {
-                Some(LinkError::Refused(format!("{said} ({to})")))
+        match result {
+            ProbeResult::Inconclusive => None,
+            ProbeResult::Rejected(message) if message.contains(MAX_CLIENTS_MESSAGE) => {
+                Some(RedisClientError::Rejected(format!("{message} ({endpoint})")))
             }
-            Stranger::TurnsAway(said) => {
-                Some(LinkError::Misconfigured(format!("{to} turns everybody away: {said}")))
+            ProbeResult::Rejected(message) => {
+                Some(RedisClientError::Misconfigured(format!("{endpoint} turns everybody away: {message}")))
             }
-            Stranger::WantsTls => Some(LinkError::Misconfigured(format!(
-                "{to} wants TLS: its URL in redis.urls has to begin with rediss://"
+            ProbeResult::RequiresTls => Some(RedisClientError::Misconfigured(format!(
+                "{endpoint} wants TLS: its URL in redis.urls has to begin with rediss://"
             ))),
-            Stranger::Other(said) => Some(another_service(to, Some(&said))),
+            ProbeResult::NotRedis(message) => Some(another_service(endpoint, Some(&message))),
         }
     }
 
-    async fn look(
+    async fn probe(
         &self,
         address: &Address,
-        to: &Endpoint,
-        patience: Duration,
-    ) -> Result<Stranger, LinkError> {
-        let Ok(socket) = self.socket(address).await else { return Ok(Stranger::None) };
+        endpoint: &Endpoint,
+        time_limit: Duration,
+    ) -> Result<ProbeResult, RedisClientError> {
+        let Ok(socket) = self.socket(address).await else { return Ok(ProbeResult::Inconclusive) };
         let Some(tls) = &self.tls else {
-            return Ok(stranger::look(socket, patience).await.unwrap_or(Stranger::None));
+            return Ok(stranger::probe(socket, time_limit).await.unwrap_or(ProbeResult::Inconclusive));
         };
         // With TLS 1.3 a server refuses our certificate after the handshake, while we are writing already: the alert that
         // says so is lost with the failed write, and is heard by reading alone, which this begins with.
-        let stream = tls.wrap(&address.host, socket, to).await?;
-        match stranger::look(stream, patience).await.map_err(RedisError::from) {
-            Ok(stranger) => Ok(stranger),
-            Err(error) => tls::behind(&error, to).map_or(Ok(Stranger::None), Err),
+        let stream = tls.wrap(&address.host, socket, endpoint).await?;
+        match stranger::probe(stream, time_limit).await.map_err(RedisError::from) {
+            Ok(result) => Ok(result),
+            Err(error) => tls::behind(&error, endpoint).map_or(Ok(ProbeResult::Inconclusive), Err),
         }
     }
 
-    fn looked_at(&self) -> std::sync::MutexGuard<'_, HashMap<Address, Looked>> {
-        self.looked_at.lock().unwrap_or_else(PoisonError::into_inner)
+    fn probe_cache(&self) -> std::sync::MutexGuard<'_, HashMap<Address, CachedProbe>> {
+        self.probe_cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn open(&self, to: &Endpoint) -> Result<Dialled, LinkError> {
-        let opened = match (to, &self.tls) {
+    async fn open(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
+        let opened = match (endpoint, &self.tls) {
             (Endpoint::Tcp(address), None) => match self.socket(address).await {
                 Ok(socket) => self.log_in(socket).await,
                 Err(error) => Err(error),
             },
             (Endpoint::Tcp(address), Some(tls)) => {
-                let socket = self.socket(address).await.map_err(|error| not_connected(&error, to, self))?;
-                self.log_in(self.shake_hands(tls, address, socket, to).await?).await
+                let socket =
+                    self.socket(address).await.map_err(|error| connect_error(&error, endpoint, self))?;
+                self.log_in(self.handshake(tls, address, socket, endpoint).await?).await
             }
             (Endpoint::Unix(path), _) => match UnixStream::connect(path).await {
                 Ok(socket) => self.log_in(socket).await,
                 Err(error) => Err(error.into()),
             },
         };
-        let (mut connection, driver) = opened.map_err(|error| not_connected(&error, to, self))?;
-        let client_id = self.prepare(&mut connection, to).await?;
-        Ok(Dialled { connection, driver, client_id })
+        let (mut connection, driver) = opened.map_err(|error| connect_error(&error, endpoint, self))?;
+        let client_id = self.initialize(&mut connection, endpoint).await?;
+        Ok(Established { connection, driver, client_id })
     }
 
     /// A Redis without TLS takes our greeting for the beginning of a command and waits for its end. While nothing comes it is
     /// looked at in clear.
-    async fn shake_hands(
+    async fn handshake(
         &self,
         tls: &Tls,
         address: &Address,
         socket: TcpStream,
-        to: &Endpoint,
-    ) -> Result<TlsStream<TcpStream>, LinkError> {
-        let shaking = tls.wrap(&address.host, socket, to);
-        tokio::pin!(shaking);
-        if let Ok(shaken) = timeout(self.connect_timeout / 2, &mut shaking).await {
-            return shaken;
+        endpoint: &Endpoint,
+    ) -> Result<TlsStream<TcpStream>, RedisClientError> {
+        let handshake = tls.wrap(&address.host, socket, endpoint);
+        tokio::pin!(handshake);
+        if let Ok(result) = timeout(self.connect_timeout / 2, &mut handshake).await {
+            return result;
         }
-        let look = async {
+        let probe = async {
             let Ok(socket) = self.socket(address).await else { return false };
-            stranger::speaks_in_clear(socket).await
+            stranger::is_plaintext_redis(socket).await
         };
-        let look = timeout(self.connect_timeout / 4, look);
+        let probe = timeout(self.connect_timeout / 4, probe);
         tokio::select! {
             biased;
-            shaken = &mut shaking => return shaken,
-            in_clear = look => if in_clear.unwrap_or(false) {
-                return Err(LinkError::Misconfigured(format!(
-                    "{to} is a Redis without TLS on this port: its URL in redis.urls has to begin with redis://"
+            result = &mut handshake => return result,
+            plaintext = probe => if plaintext.unwrap_or(false) {
+                return Err(RedisClientError::Misconfigured(format!(
+                    "{endpoint} is a Redis without TLS on this port: its URL in redis.urls has to begin with redis://"
                 )));
             }
         }
-        shaking.await
+        handshake.await
     }
 
     async fn socket(&self, address: &Address) -> RedisResult<TcpStream> {
@@ -265,7 +270,7 @@ impl Dialer {
         let config = AsyncConnectionConfig::new()
             .set_response_timeout(Some(self.connect_timeout))
             .set_connection_timeout(None)
-            .set_pipeline_buffer_size(QUEUED_REQUESTS);
+            .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS);
         let (connection, driver) =
             MultiplexedConnection::new_with_config(&self.login, socket, config).await?;
         Ok((connection, Driver(tokio::spawn(driver))))
@@ -277,69 +282,70 @@ impl Dialer {
     /// first call that needs it.
     ///
     /// Returns what the server calls the connection, if it tells.
-    async fn prepare(
+    async fn initialize(
         &self,
         connection: &mut MultiplexedConnection,
-        to: &Endpoint,
-    ) -> Result<Option<i64>, LinkError> {
+        endpoint: &Endpoint,
+    ) -> Result<Option<i64>, RedisClientError> {
         let mut pipeline = ::redis::pipe();
         pipeline.cmd("CLIENT").arg("SETNAME").arg(&self.client_name);
-        if self.asks_for_ids {
+        if self.fetch_client_id {
             pipeline.cmd("CLIENT").arg("ID");
         }
         pipeline.cmd("INFO").arg("server");
-        if self.kind == Kind::Master {
+        if self.kind == ServerKind::Master {
             pipeline.cmd("ROLE");
         }
-        if !matches!(self.kind, Kind::Sentinel | Kind::Any) {
+        if !matches!(self.kind, ServerKind::Sentinel | ServerKind::Any) {
             for script in &self.scripts {
                 pipeline.cmd("SCRIPT").arg("LOAD").arg(*script);
             }
         }
-        let answers: Vec<RedisResult<Value>> = pipeline
+        let replies: Vec<RedisResult<Value>> = pipeline
             .ignore_errors()
             .query_async(connection)
             .await
-            .map_err(|error| not_connected(&error, to, self))?;
+            .map_err(|error| connect_error(&error, endpoint, self))?;
         // A greeting that begins like Redis' OK is taken for the answer to something, and what follows knows no command at all.
-        let knows_nothing = |answer: &RedisResult<Value>| {
-            answer.as_ref().is_err_and(|error| {
-                server_code(error).as_deref() == Some("ERR") && !server_text(error).contains(FULL)
+        let is_generic_error = |reply: &RedisResult<Value>| {
+            reply.as_ref().is_err_and(|error| {
+                server_code(error).as_deref() == Some("ERR")
+                    && !server_text(error).contains(MAX_CLIENTS_MESSAGE)
             })
         };
-        if answers.len() > 1 && answers.iter().all(knows_nothing) {
-            return Err(another_service(to, None));
+        if replies.len() > 1 && replies.iter().all(is_generic_error) {
+            return Err(another_service(endpoint, None));
         }
-        let mut answers = answers.into_iter();
-        if let Some(Ok(named)) = answers.next()
+        let mut replies = replies.into_iter();
+        if let Some(Ok(named)) = replies.next()
             && named != Value::Okay
         {
-            return Err(another_service(to, Some(&words_of(&named))));
+            return Err(another_service(endpoint, Some(&reply_text(&named))));
         }
-        let client_id = match self.asks_for_ids.then(|| answers.next()) {
+        let client_id = match self.fetch_client_id.then(|| replies.next()) {
             Some(Some(Ok(Value::Int(id)))) => Some(id),
             _ => None,
         };
-        match answers.next() {
-            Some(Ok(info)) => self.check_mode(&text(info).unwrap_or_default(), to)?,
+        match replies.next() {
+            Some(Ok(info)) => self.check_mode(&text(info).unwrap_or_default(), endpoint)?,
             Some(Err(error)) if server_code(&error).as_deref() == Some("NOAUTH") => {
-                return Err(not_connected(&error, to, self));
+                return Err(connect_error(&error, endpoint, self));
             }
             Some(Err(_)) | None => {}
         }
-        if self.kind == Kind::Master
-            && let Some(Ok(Value::Array(role))) = answers.next()
+        if self.kind == ServerKind::Master
+            && let Some(Ok(Value::Array(role))) = replies.next()
             && let Some(role) = role.into_iter().next().and_then(|role| text(role).ok())
             && role != "master"
         {
-            let what = format!("the sentinels name {to} as master, but it is a {role}");
-            return Err(LinkError::Unavailable(what));
+            let what = format!("the sentinels name {endpoint} as master, but it is a {role}");
+            return Err(RedisClientError::Unavailable(what));
         }
         Ok(client_id)
     }
 
     /// Refuses a server of another kind than the configuration says.
-    fn check_mode(&self, info: &str, to: &Endpoint) -> Result<(), LinkError> {
+    fn check_mode(&self, info: &str, endpoint: &Endpoint) -> Result<(), RedisClientError> {
         let field = |name: &str| {
             info.lines().find_map(|line| line.strip_prefix(name)).and_then(|rest| rest.strip_prefix(':'))
         };
@@ -347,11 +353,11 @@ impl Dialer {
             return Ok(());
         };
         let (configured, wanted) = match self.kind {
-            Kind::Any => return Ok(()),
-            Kind::Standalone => ("standalone", "standalone"),
-            Kind::ClusterNode => ("cluster", "cluster"),
-            Kind::Master => ("sentinel", "standalone"),
-            Kind::Sentinel => ("sentinel", "sentinel"),
+            ServerKind::Any => return Ok(()),
+            ServerKind::Standalone => ("standalone", "standalone"),
+            ServerKind::ClusterNode => ("cluster", "cluster"),
+            ServerKind::Master => ("sentinel", "standalone"),
+            ServerKind::Sentinel => ("sentinel", "sentinel"),
         };
         if found == wanted || !matches!(found, "standalone" | "cluster" | "sentinel") {
             return Ok(());
@@ -361,15 +367,19 @@ impl Dialer {
             "sentinel" => "a sentinel",
             _ => "a standalone server",
         };
-        let remedy = match (self.kind, found) {
-            (Kind::Master, _) => "the master that the sentinels name must be a standalone server".to_owned(),
-            (Kind::Sentinel, "standalone") => {
+        let hint = match (self.kind, found) {
+            (ServerKind::Master, _) => {
+                "the master that the sentinels name must be a standalone server".to_owned()
+            }
+            (ServerKind::Sentinel, "standalone") => {
                 "redis.urls must name the sentinels, or redis.mode be standalone".to_owned()
             }
             (_, "sentinel") => "set redis.mode = \"sentinel\" and redis.sentinel-master".to_owned(),
             (_, found) => format!("set redis.mode = \"{found}\""),
         };
-        Err(LinkError::Misconfigured(format!("redis.mode is {configured}, but {to} is {is}: {remedy}")))
+        Err(RedisClientError::Misconfigured(format!(
+            "redis.mode is {configured}, but {endpoint} is {is}: {hint}"
+        )))
     }
 }
 
@@ -377,43 +387,43 @@ impl Dialer {
 const HUNG_UP: &str = ": it hung up";
 
 /// What a Redis says that has reached `maxclients`.
-const FULL: &str = "max number of clients";
+const MAX_CLIENTS_MESSAGE: &str = "max number of clients";
 
 /// What is said of whoever does not answer like a Redis.
 const NOT_REDIS: &str = "not in the language of Redis";
 
 /// What somebody says to a command that Redis answers with `OK`: an echo of our own words, or a greeting that begins like it.
-fn words_of(answer: &Value) -> String {
-    match answer {
-        Value::Array(items) => items.iter().map(words_of).collect::<Vec<_>>().join(" "),
+fn reply_text(reply: &Value) -> String {
+    match reply {
+        Value::Array(items) => items.iter().map(reply_text).collect::<Vec<_>>().join(" "),
         other => text(other.clone()).unwrap_or_default(),
     }
 }
 
 /// Something is there, and it is no Redis. `said`: what it said first, as far as it could be shown.
-fn another_service(to: &Endpoint, said: Option<&str>) -> LinkError {
-    let said = match said {
+fn another_service(endpoint: &Endpoint, message: Option<&str>) -> RedisClientError {
+    let message = match message {
         None => String::new(),
         Some("") => ", but with bytes that are no text".to_owned(),
-        Some(said) => format!(" {said:?}"),
+        Some(message) => format!(" {message:?}"),
     };
-    LinkError::Misconfigured(format!(
-        "{to} answers{said}, {NOT_REDIS}: is it a web server, or another service? See redis.urls"
+    RedisClientError::Misconfigured(format!(
+        "{endpoint} answers{message}, {NOT_REDIS}: is it a web server, or another service? See redis.urls"
     ))
 }
 
 /// Why no connection came about.
-fn not_connected(error: &RedisError, to: &Endpoint, dialer: &Dialer) -> LinkError {
+fn connect_error(error: &RedisError, endpoint: &Endpoint, dialer: &Dialer) -> RedisClientError {
     let code = server_code(error);
     if code.is_none() && error.kind() != ErrorKind::AuthenticationFailed {
-        if let Some(refused) = tls::behind(error, to) {
+        if let Some(refused) = tls::behind(error, endpoint) {
             return refused;
         }
         if error.kind() == ErrorKind::Parse {
-            return another_service(to, None);
+            return another_service(endpoint, None);
         }
         let hint = if error.is_connection_dropped() && !error.is_connection_refusal() {
-            let hint = match (to, &dialer.tls) {
+            let hint = match (endpoint, &dialer.tls) {
                 (Endpoint::Tcp(_), None) => "if it wants TLS, the URL begins with rediss://; or it",
                 (Endpoint::Tcp(_), Some(_)) => {
                     "perhaps it wants a certificate (redis.tls.certificate-file), or it"
@@ -424,29 +434,31 @@ fn not_connected(error: &RedisError, to: &Endpoint, dialer: &Dialer) -> LinkErro
         } else {
             String::new()
         };
-        return LinkError::Unavailable(format!("cannot connect: {error} ({to}){hint}"));
+        return RedisClientError::Unavailable(format!("cannot connect: {error} ({endpoint}){hint}"));
     }
     // redis-rs keeps the server's own words to itself here.
-    let said = if code.is_some() { server_text(error) } else { "wrong user or password".to_owned() };
+    let message = if code.is_some() { server_text(error) } else { "wrong user or password".to_owned() };
     match code.as_deref() {
         Some("LOADING" | "BUSY" | "MASTERDOWN" | "TRYAGAIN" | "CLUSTERDOWN") => {
-            LinkError::Refused(format!("{said} ({to})"))
+            RedisClientError::Rejected(format!("{message} ({endpoint})"))
         }
-        Some("ERR") if said.contains(FULL) => LinkError::Refused(format!("{said} ({to})")),
-        _ => LinkError::Misconfigured(format!(
-            "{to} refuses the login: {said}: {}",
-            login_remedy(&said, dialer.kind)
+        Some("ERR") if message.contains(MAX_CLIENTS_MESSAGE) => {
+            RedisClientError::Rejected(format!("{message} ({endpoint})"))
+        }
+        _ => RedisClientError::Misconfigured(format!(
+            "{endpoint} refuses the login: {message}: {}",
+            login_remedy(&message, dialer.kind)
         )),
     }
 }
 
 /// What to do about a login that is refused.
-fn login_remedy(said: &str, kind: Kind) -> &'static str {
-    if kind == Kind::Sentinel {
+fn login_remedy(message: &str, kind: ServerKind) -> &'static str {
+    if kind == ServerKind::Sentinel {
         "write the sentinels' user and password into redis.urls; redis.password is for the servers they name"
-    } else if said.contains("DB index") {
+    } else if message.contains("DB index") {
         "see redis.database and the server's \"databases\""
-    } else if said.starts_with("NOAUTH") {
+    } else if message.starts_with("NOAUTH") {
         "set redis.password, and redis.username where ACLs are used"
     } else {
         "see redis.username and redis.password"

@@ -4,13 +4,13 @@ use thiserror::Error;
 
 /// What went wrong between us and Redis.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum LinkError {
+pub enum RedisClientError {
     /// No connection, a broken one, or no answer in time.
     #[error("redis did not answer: {0}")]
     Unavailable(String),
     /// The server answered with an error (`OOM`, `READONLY`, `NOPERM`, `LOADING` …).
     #[error("redis refused: {0}")]
-    Refused(String),
+    Rejected(String),
     /// A key holds something else than it is for: which one, and what to do about it. Names no address.
     #[error("{0}")]
     WrongType(String),

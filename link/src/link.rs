@@ -23,109 +23,114 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::address::Address;
-use super::dial::{Dialer, Dialled, Driver, Endpoint, is_read_only, server_code, server_text};
+use super::dial::{Dialer, Driver, Endpoint, Established, is_read_only, server_code, server_text};
 use super::remedy::with_remedy;
 use super::sentinel::Sentinels;
-use crate::error::LinkError;
+use crate::error::RedisClientError;
 use crate::meter;
-use crate::words::Words;
+use crate::words::SettingNameStyle;
 
 /// What has less time left is not sent: its answer would come too late, and count as a broken connection for everybody.
-const LEAST_TIME: Duration = Duration::from_millis(2);
+const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);
 
 /// How long an answer is looked for that has not been found in time: where the thread of the connection stood still, it may lie there unread.
-const LAST_LOOK: Duration = Duration::from_millis(5);
+const REPLY_GRACE: Duration = Duration::from_millis(5);
 
 /// redis-rs' own limit, which would not look again: [`in_time`] sets the one that counts.
-const NOT_THEIRS: Duration = Duration::from_secs(24 * 60 * 60);
+const DISABLED_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long a failed attempt to connect stands for the next ones, give or take half of it: a server that is
 /// away or refuses must not get a connection for every request, nor all coordinators' at the same moment.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(100);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Waits for an answer until `deadline`, and looks for it once more.
-async fn in_time<T>(deadline: Instant, asking: impl Future<Output = RedisResult<T>>) -> RedisResult<T> {
-    let mut asking = pin!(asking);
-    if let Ok(answer) = timeout_at(deadline, &mut asking).await {
-        return answer;
+async fn await_reply<T>(deadline: Instant, request: impl Future<Output = RedisResult<T>>) -> RedisResult<T> {
+    let mut request = pin!(request);
+    if let Ok(reply) = timeout_at(deadline, &mut request).await {
+        return reply;
     }
-    timeout(LAST_LOOK, asking).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
+    timeout(REPLY_GRACE, request)
+        .await
+        .unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
 /// What a server refused a command with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ServerError {
     /// The first word of its answer, e.g. `NOSCRIPT`.
     pub code: String,
     /// The whole answer.
-    pub said: String,
+    pub message: String,
     /// How settings are called in what to do about it.
-    pub words: Words,
+    pub name_style: SettingNameStyle,
 }
 
-impl Refusal {
+impl ServerError {
     /// Adds the key; the server's own words do not name it.
-    pub fn about(self, key: &str) -> Self {
-        Refusal { said: format!("{} (key {key})", self.said), ..self }
+    pub fn with_key(self, key: &str) -> Self {
+        ServerError { message: format!("{} (key {key})", self.message), ..self }
     }
 
     /// As an error, with what to do about it.
-    pub fn into_error(self) -> LinkError {
-        LinkError::Refused(self.told())
+    pub fn into_error(self) -> RedisClientError {
+        RedisClientError::Rejected(self.told())
     }
 
     /// The server's words, with what to do about it where they do not say so.
     #[must_use]
     pub fn told(&self) -> String {
-        with_remedy(&self.code, &self.said, self.words)
+        with_remedy(&self.code, &self.message, self.name_style)
     }
 }
 
 /// What a server answered to one of several commands.
-pub type Answer = Result<Value, Refusal>;
+pub type Reply = Result<Value, ServerError>;
 
 /// What became of a request that failed.
 #[derive(Clone, Debug)]
-pub enum Failure {
+pub enum CommandError {
     /// It never left: no connection, and none could be made in time.
-    NotSent(LinkError),
+    NotSent(RedisClientError),
     /// The server answered with an error. The scripts write nothing before one.
-    Refused(Refusal),
+    Rejected(ServerError),
     /// It left, or may have left, and no answer came.
-    Unknown(LinkError),
+    Unknown(RedisClientError),
 }
 
-impl Failure {
+impl CommandError {
     /// Adds the key to what the server refused; its own words do not name it.
-    pub fn about(self, key: &str) -> Self {
+    pub fn with_key(self, key: &str) -> Self {
         match self {
-            Failure::Refused(refusal) => Failure::Refused(refusal.about(key)),
+            CommandError::Rejected(server_error) => CommandError::Rejected(server_error.with_key(key)),
             other => other,
         }
     }
 
     /// The error without what is known about the request.
-    pub fn into_error(self) -> LinkError {
+    pub fn into_error(self) -> RedisClientError {
         match self {
-            Failure::NotSent(error) | Failure::Unknown(error) => error,
-            Failure::Refused(refusal) => refusal.into_error(),
+            CommandError::NotSent(error) | CommandError::Unknown(error) => error,
+            CommandError::Rejected(server_error) => server_error.into_error(),
         }
     }
 }
 
 /// How long a request may take until it leaves, and how long its answer is waited for.
 #[derive(Clone, Copy)]
-pub struct Patience<'a> {
+pub struct Deadlines<'a> {
     deadline: Instant,
-    leaves_within: Option<&'a (dyn Fn() -> Duration + Send + Sync)>,
+    send_budget: Option<&'a (dyn Fn() -> Duration + Send + Sync)>,
 }
 
-impl<'a> Patience<'a> {
+impl<'a> Deadlines<'a> {
     /// What has not left while `leaves_within` tells more than zero is not sent; answers are waited for until `deadline`.
     /// It is asked again at the last moment, so that it may go by another clock than ours, one that goes on while the machine
     /// sleeps.
-    pub fn leaving(leaves_within: &'a (dyn Fn() -> Duration + Send + Sync), deadline: Instant) -> Self {
-        Patience { deadline, leaves_within: Some(leaves_within) }
+    pub fn with_send_budget(
+        send_budget: &'a (dyn Fn() -> Duration + Send + Sync),
+        deadline: Instant,
+    ) -> Self {
+        Deadlines { deadline, send_budget: Some(send_budget) }
     }
 
     /// Until when answers are waited for.
@@ -135,20 +140,20 @@ impl<'a> Patience<'a> {
     }
 
     /// Until when it has to have left, as things are now; `None`: it must not any more.
-    fn leaves_before(&self) -> Option<Instant> {
-        let Some(leaves_within) = self.leaves_within else { return Some(self.deadline) };
-        let left = leaves_within();
-        (!left.is_zero()).then(|| self.deadline.min(Instant::now() + left))
+    fn send_deadline(&self) -> Option<Instant> {
+        let Some(send_budget) = self.send_budget else { return Some(self.deadline) };
+        let remaining = send_budget();
+        (!remaining.is_zero()).then(|| self.deadline.min(Instant::now() + remaining))
     }
 }
 
-impl From<Instant> for Patience<'_> {
+impl From<Instant> for Deadlines<'_> {
     fn from(deadline: Instant) -> Self {
-        Patience { deadline, leaves_within: None }
+        Deadlines { deadline, send_budget: None }
     }
 }
 
-impl fmt::Debug for Patience<'_> {
+impl fmt::Debug for Deadlines<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Patience").field("deadline", &self.deadline).finish_non_exhaustive()
     }
@@ -173,19 +178,19 @@ impl fmt::Display for Target {
 }
 
 /// One connection, made when it is first needed and made anew when it broke.
-pub struct Link {
+pub struct Connection {
     /// Where its connection lives.
     runtime: Handle,
     dialer: Arc<Dialer>,
     target: Target,
-    slot: Mutex<Slot>,
+    inner: Mutex<Inner>,
 }
 
 #[derive(Default)]
-struct Slot {
+struct Inner {
     state: State,
     /// Connections made so far; numbers them.
-    made: u64,
+    generation: u64,
     /// The failure to connect has been logged; the next ones are the same news.
     failure_logged: bool,
 }
@@ -196,44 +201,44 @@ enum State {
     Unconnected,
     /// The last attempt failed; until then it answers for everybody who comes.
     Failed {
-        error: LinkError,
+        error: RedisClientError,
         until: Instant,
     },
     /// One attempt for everybody who waits; it goes on when a caller's time is up.
     Connecting(Attempt),
-    Connected(Live),
+    Connected(Active),
 }
 
-type Attempt = Shared<BoxFuture<'static, Result<Live, LinkError>>>;
+type Attempt = Shared<BoxFuture<'static, Result<Active, RedisClientError>>>;
 
 #[derive(Clone)]
-struct Live {
+struct Active {
     connection: MultiplexedConnection,
     /// Shared by the slot and every request under way: a connection that was given up ends with its last
     /// request, also when the server never answers.
     driver: Arc<Driver>,
     /// Where it leads.
     endpoint: Endpoint,
-    number: u64,
+    generation: u64,
     /// What the server calls it.
     client_id: Option<i64>,
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for Connection {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Link").field("target", &self.target).finish_non_exhaustive()
     }
 }
 
-impl Link {
+impl Connection {
     /// A link that is not connected yet.
     pub fn new(dialer: Arc<Dialer>, target: Target) -> Self {
-        Link { runtime: dialer.runtime.clone(), dialer, target, slot: Mutex::default() }
+        Connection { runtime: dialer.runtime.clone(), dialer, target, inner: Mutex::default() }
     }
 
     /// The same, on a runtime of its own.
-    pub(crate) fn on(runtime: Handle, dialer: Arc<Dialer>, target: Target) -> Self {
-        Link { runtime, ..Link::new(dialer, target) }
+    pub(crate) fn on_runtime(runtime: Handle, dialer: Arc<Dialer>, target: Target) -> Self {
+        Connection { runtime, ..Connection::new(dialer, target) }
     }
 
     /// Where it leads.
@@ -242,38 +247,38 @@ impl Link {
     }
 
     /// How settings are called in what people are told.
-    pub(crate) fn words(&self) -> Words {
-        self.dialer.words
+    pub(crate) fn name_style(&self) -> SettingNameStyle {
+        self.dialer.name_style
     }
 
     /// Makes sure that there is a connection, or says why there is none.
-    pub async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<(), LinkError> {
-        self.ready(deadline.into()).await.map(|_| ()).map_err(Failure::into_error)
+    pub async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
+        self.ready(deadline.into()).await.map(|_| ()).map_err(CommandError::into_error)
     }
 
     /// A failure to connect no longer stands for the next request.
-    pub fn forget_failure(&self) {
-        let mut slot = self.slot();
-        if matches!(slot.state, State::Failed { .. }) {
-            slot.state = State::Unconnected;
+    pub fn reset_backoff(&self) {
+        let mut inner = self.inner();
+        if matches!(inner.state, State::Failed { .. }) {
+            inner.state = State::Unconnected;
         }
     }
 
     /// Gives up a connection that leads elsewhere than to `endpoint`; `true` if there was one.
-    pub fn give_up_unless(&self, endpoint: &Endpoint) -> bool {
-        let mut slot = self.slot();
-        let elsewhere = matches!(&slot.state, State::Connected(live) if live.endpoint != *endpoint);
+    pub fn disconnect_unless(&self, endpoint: &Endpoint) -> bool {
+        let mut inner = self.inner();
+        let elsewhere = matches!(&inner.state, State::Connected(active) if active.endpoint != *endpoint);
         if elsewhere {
-            slot.state = State::Unconnected;
+            inner.state = State::Unconnected;
         }
         elsewhere
     }
 
     /// Sends one command and waits for its answer until `deadline`.
-    pub async fn command(self: &Arc<Self>, command: &Cmd, deadline: Instant) -> Result<Value, Failure> {
-        let (live, mut connection) = self.ready(deadline.into()).await?;
-        let answer = in_time(deadline, command.query_async::<Value>(&mut connection)).await;
-        self.judged(&live, answer)
+    pub async fn command(self: &Arc<Self>, command: &Cmd, deadline: Instant) -> Result<Value, CommandError> {
+        let (active, mut connection) = self.ready(deadline.into()).await?;
+        let reply = await_reply(deadline, command.query_async::<Value>(&mut connection)).await;
+        self.classify(&active, reply)
     }
 
     /// Sends several commands at once and waits for all answers as long as is asked. One that the server refuses is in
@@ -281,87 +286,93 @@ impl Link {
     pub async fn pipeline(
         self: &Arc<Self>,
         commands: &[Cmd],
-        patience: impl Into<Patience<'_>>,
-    ) -> Result<Vec<Answer>, Failure> {
-        let patience = patience.into();
-        let (live, mut connection) = self.ready(patience).await?;
+        deadlines: impl Into<Deadlines<'_>>,
+    ) -> Result<Vec<Reply>, CommandError> {
+        let deadlines = deadlines.into();
+        let (active, mut connection) = self.ready(deadlines).await?;
         let mut pipeline = ::redis::pipe();
         for command in commands {
             pipeline.add_command(command.clone());
         }
-        let asking = pipeline.ignore_errors().query_async::<Vec<RedisResult<Value>>>(&mut connection);
-        let answer = in_time(patience.deadline, asking).await;
-        let answers = self.judged(&live, answer)?;
-        Ok(answers.into_iter().map(|answer| answer.map_err(|error| self.refused(&live, &error))).collect())
+        let request = pipeline.ignore_errors().query_async::<Vec<RedisResult<Value>>>(&mut connection);
+        let reply = await_reply(deadlines.deadline, request).await;
+        let replies = self.classify(&active, reply)?;
+        Ok(replies
+            .into_iter()
+            .map(|reply| reply.map_err(|error| self.server_error(&active, &error)))
+            .collect())
     }
 
     /// What the server calls the connection that there is now, if there is one.
     pub(crate) fn client_id(&self) -> Option<i64> {
-        match &self.slot().state {
+        match &self.inner().state {
             // Ids begin anew when a server does.
-            State::Connected(live) if !live.driver.is_finished() => live.client_id,
+            State::Connected(active) if !active.driver.is_finished() => active.client_id,
             _ => None,
         }
     }
 
     async fn ready(
         self: &Arc<Self>,
-        patience: Patience<'_>,
-    ) -> Result<(Live, MultiplexedConnection), Failure> {
+        deadlines: Deadlines<'_>,
+    ) -> Result<(Active, MultiplexedConnection), CommandError> {
         let too_late =
-            || Failure::NotSent(self.unavailable("no connection before the time to send was over"));
-        let leaves_before = patience.leaves_before().ok_or_else(too_late)?;
-        let live = match timeout_at(leaves_before, self.live()).await {
-            Ok(live) => live.map_err(Failure::NotSent)?,
+            || CommandError::NotSent(self.unavailable("no connection before the time to send was over"));
+        let send_deadline = deadlines.send_deadline().ok_or_else(too_late)?;
+        let active = match timeout_at(send_deadline, self.active()).await {
+            Ok(active) => active.map_err(CommandError::NotSent)?,
             Err(_) => {
-                return Err(Failure::NotSent(self.no_connection("no connection within the command timeout")));
+                return Err(CommandError::NotSent(
+                    self.no_connection("no connection within the command timeout"),
+                ));
             }
         };
-        patience.leaves_before().ok_or_else(too_late)?;
-        let left = patience.deadline.saturating_duration_since(Instant::now());
-        if left < LEAST_TIME {
-            return Err(Failure::NotSent(self.unavailable("no connection within the command timeout")));
+        deadlines.send_deadline().ok_or_else(too_late)?;
+        let remaining = deadlines.deadline.saturating_duration_since(Instant::now());
+        if remaining < MIN_SEND_BUDGET {
+            return Err(CommandError::NotSent(self.unavailable("no connection within the command timeout")));
         }
-        let mut connection = live.connection.clone();
-        connection.set_response_timeout(NOT_THEIRS);
-        Ok((live, connection))
+        let mut connection = active.connection.clone();
+        connection.set_response_timeout(DISABLED_TIMEOUT);
+        Ok((active, connection))
     }
 
-    fn judged<T>(&self, live: &Live, answer: RedisResult<T>) -> Result<T, Failure> {
-        let error = match answer {
+    fn classify<T>(&self, active: &Active, reply: RedisResult<T>) -> Result<T, CommandError> {
+        let error = match reply {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
         if server_code(&error).is_some() {
-            return Err(Failure::Refused(self.refused(live, &error)));
+            return Err(CommandError::Rejected(self.server_error(active, &error)));
         }
-        self.give_up(live);
-        Err(Failure::Unknown(self.unavailable(&error.to_string())))
+        self.disconnect(active);
+        Err(CommandError::Unknown(self.unavailable(&error.to_string())))
     }
 
-    fn refused(&self, live: &Live, error: &RedisError) -> Refusal {
+    fn server_error(&self, active: &Active, error: &RedisError) -> ServerError {
         // A master that became a replica: the address may lead to the new one by now.
         if is_read_only(error) {
-            self.give_up(live);
+            self.disconnect(active);
         }
         let code = server_code(error).unwrap_or_else(|| "ERR".to_owned());
-        Refusal { code, said: server_text(error), words: self.words() }
+        ServerError { code, message: server_text(error), name_style: self.name_style() }
     }
 
     /// The connection, made if there is none.
-    async fn live(self: &Arc<Self>) -> Result<Live, LinkError> {
+    async fn active(self: &Arc<Self>) -> Result<Active, RedisClientError> {
         let attempt = {
-            let mut slot = self.slot();
-            match &slot.state {
-                State::Connected(live) if !live.driver.is_finished() => return Ok(live.clone()),
+            let mut inner = self.inner();
+            match &inner.state {
+                State::Connected(active) if !active.driver.is_finished() => return Ok(active.clone()),
                 State::Connecting(attempt) => attempt.clone(),
                 State::Failed { error, until } if Instant::now() < *until => return Err(error.clone()),
                 State::Connected(_) | State::Unconnected | State::Failed { .. } => {
                     let task = self.runtime.spawn(Arc::clone(self).attempt());
-                    let link = Arc::downgrade(self);
-                    let attempt = task.map(move |joined| joined.unwrap_or_else(|_| ended(&link)));
+                    let connection = Arc::downgrade(self);
+                    let attempt =
+                        task.map(move |joined| joined.unwrap_or_else(|_| runtime_stopped(&connection)));
                     let attempt = attempt.boxed().shared();
-                    slot.state = State::Connecting(attempt.clone());
+                    inner.state = State::Connecting(attempt.clone());
                     attempt
                 }
             }
@@ -370,44 +381,44 @@ impl Link {
     }
 
     /// Boxed, because sentinels are asked through a link too.
-    fn attempt(self: Arc<Self>) -> BoxFuture<'static, Result<Live, LinkError>> {
-        async move { self.try_once().await }.boxed()
+    fn attempt(self: Arc<Self>) -> BoxFuture<'static, Result<Active, RedisClientError>> {
+        async move { self.connect_once().await }.boxed()
     }
 
-    async fn try_once(&self) -> Result<Live, LinkError> {
+    async fn connect_once(&self) -> Result<Active, RedisClientError> {
         let mut named = None;
         let result = match timeout(self.dialer.connect_timeout, self.dial(&mut named)).await {
             Ok(result) => result,
             Err(_) => Err(self.no_connection("no connection within the connect timeout")),
         };
         let result = result.map_err(|error| perhaps_mapped(error, named));
-        meter::connected(result.is_ok());
-        let mut slot = self.slot();
+        meter::record_connect(result.is_ok());
+        let mut inner = self.inner();
         match result {
-            Ok((Dialled { connection, driver, client_id }, endpoint)) => {
+            Ok((Established { connection, driver, client_id }, endpoint)) => {
                 tracing::info!(address = %endpoint, "connected to redis");
-                slot.failure_logged = false;
-                slot.made += 1;
+                inner.failure_logged = false;
+                inner.generation += 1;
                 let driver = Arc::new(driver);
-                let live = Live { connection, driver, endpoint, number: slot.made, client_id };
-                slot.state = State::Connected(live.clone());
-                Ok(live)
+                let active = Active { connection, driver, endpoint, generation: inner.generation, client_id };
+                inner.state = State::Connected(active.clone());
+                Ok(active)
             }
             Err(error) => {
-                let is_quiet = self.dialer.is_quiet.load(Ordering::Relaxed);
-                if !slot.failure_logged && !is_quiet {
+                let suppress_warnings = self.dialer.suppress_warnings.load(Ordering::Relaxed);
+                if !inner.failure_logged && !suppress_warnings {
                     tracing::warn!(address = %self.target, %error, "cannot connect to redis");
                 }
-                slot.failure_logged |= !is_quiet;
-                let pause = PAUSE_AFTER_FAILURE.mul_f64(rand::rng().random_range(0.5..1.5));
-                slot.state = State::Failed { error: error.clone(), until: Instant::now() + pause };
+                inner.failure_logged |= !suppress_warnings;
+                let backoff = RECONNECT_BACKOFF.mul_f64(rand::rng().random_range(0.5..1.5));
+                inner.state = State::Failed { error: error.clone(), until: Instant::now() + backoff };
                 Err(error)
             }
         }
     }
 
     /// `named`: the master that the sentinels have named for this attempt.
-    async fn dial(&self, named: &mut Option<Address>) -> Result<(Dialled, Endpoint), LinkError> {
+    async fn dial(&self, named: &mut Option<Address>) -> Result<(Established, Endpoint), RedisClientError> {
         let endpoint = match &self.target {
             Target::Server(endpoint) => endpoint.clone(),
             Target::Master(sentinels) => Endpoint::Tcp(named.insert(sentinels.master().await?).clone()),
@@ -415,37 +426,37 @@ impl Link {
         Ok((self.dialer.dial(&endpoint).await?, endpoint))
     }
 
-    fn slot(&self) -> MutexGuard<'_, Slot> {
-        self.slot.lock().unwrap_or_else(PoisonError::into_inner)
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the next request use a new connection; those under way on this one run to their end.
-    fn give_up(&self, live: &Live) {
-        let mut slot = self.slot();
-        if matches!(&slot.state, State::Connected(current) if current.number == live.number) {
-            tracing::debug!(address = %live.endpoint, "gives up a connection");
-            slot.state = State::Unconnected;
+    fn disconnect(&self, active: &Active) {
+        let mut inner = self.inner();
+        if matches!(&inner.state, State::Connected(current) if current.generation == active.generation) {
+            tracing::debug!(address = %active.endpoint, "gives up a connection");
+            inner.state = State::Unconnected;
         }
     }
 
     /// With TLS a server that waits for something else looks like one that is not there.
-    fn no_connection(&self, what: &str) -> LinkError {
+    fn no_connection(&self, what: &str) -> RedisClientError {
         if self.dialer.tls.is_some() {
             return self.unavailable(&format!("{what}: is it there, and does it speak TLS on this port?"));
         }
         self.unavailable(what)
     }
 
-    fn unavailable(&self, what: &str) -> LinkError {
-        LinkError::Unavailable(format!("{what} ({})", self.target))
+    fn unavailable(&self, what: &str) -> RedisClientError {
+        RedisClientError::Unavailable(format!("{what} ({})", self.target))
     }
 }
 
 /// Adds to the failure to reach a master that sentinels name how its address can be another one from here.
-fn perhaps_mapped(error: LinkError, named: Option<Address>) -> LinkError {
+fn perhaps_mapped(error: RedisClientError, named: Option<Address>) -> RedisClientError {
     match (error, named) {
-        (LinkError::Unavailable(why), Some(master)) => LinkError::Unavailable(format!(
-            "{why}: the sentinels name {master} as master; if it is reached under another address from here, say so in \
+        (RedisClientError::Unavailable(reason), Some(master)) => RedisClientError::Unavailable(format!(
+            "{reason}: the sentinels name {master} as master; if it is reached under another address from here, say so in \
              redis.node-mappings"
         )),
         (error, _) => error,
@@ -453,9 +464,9 @@ fn perhaps_mapped(error: LinkError, named: Option<Address>) -> LinkError {
 }
 
 /// The end of an attempt whose runtime ended under it, with the store.
-fn ended(link: &Weak<Link>) -> Result<Live, LinkError> {
-    if let Some(link) = link.upgrade() {
-        link.slot().state = State::Unconnected;
+fn runtime_stopped(connection: &Weak<Connection>) -> Result<Active, RedisClientError> {
+    if let Some(connection) = connection.upgrade() {
+        connection.inner().state = State::Unconnected;
     }
-    Err(LinkError::Unavailable("the store is being closed".to_owned()))
+    Err(RedisClientError::Unavailable("the store is being closed".to_owned()))
 }

@@ -3,7 +3,7 @@
 use metrics::counter;
 
 /// Counts an attempt to connect.
-pub(crate) fn connected(succeeded: bool) {
+pub(crate) fn record_connect(succeeded: bool) {
     let outcome = if succeeded { "connected" } else { "failed" };
     counter!("rsc_redis_connect_total", "outcome" => outcome).increment(1);
 }

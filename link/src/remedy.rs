@@ -1,20 +1,20 @@
 //! What to do about what Redis refuses.
 
-use crate::words::{RIGHTS, Words};
+use crate::words::{RIGHTS, SettingNameStyle};
 
 /// A server's refusal, with what to do about it where its own words do not say so.
-pub(crate) fn with_remedy(code: &str, said: &str, words: Words) -> String {
-    match remedy(code) {
-        Some(remedy) => format!("{said}: {}", words.tell(&remedy)),
-        None => said.to_owned(),
+pub(crate) fn with_remedy(code: &str, message: &str, name_style: SettingNameStyle) -> String {
+    match hint(code) {
+        Some(hint) => format!("{message}: {}", name_style.tell(&hint)),
+        None => message.to_owned(),
     }
 }
 
-fn remedy(code: &str) -> Option<String> {
+fn hint(code: &str) -> Option<String> {
     if code == "NOPERM" {
         return Some(format!("give the user this right ({RIGHTS})"));
     }
-    let remedy = match code {
+    let hint = match code {
         "OOM" => "redis has reached maxmemory: give it more, or remove data; nothing was written",
         "READONLY" => {
             "the server is a replica: redis.urls must lead to the master (redis.mode sentinel and cluster find it by themselves)"
@@ -29,7 +29,7 @@ fn remedy(code: &str) -> Option<String> {
         "NOAUTH" | "WRONGPASS" => "see redis.username and redis.password",
         _ => return None,
     };
-    Some(remedy.to_owned())
+    Some(hint.to_owned())
 }
 
 #[cfg(test)]
@@ -39,14 +39,15 @@ mod tests {
     #[test]
     fn the_servers_own_words_come_first() {
         assert!(
-            with_remedy("OOM", "OOM command not allowed", Words::Fields)
+            with_remedy("OOM", "OOM command not allowed", SettingNameStyle::StructFields)
                 .starts_with("OOM command not allowed: ")
         );
-        assert_eq!(with_remedy("WRONGTYPE", "WRONGTYPE x", Words::Fields), "WRONGTYPE x");
-        let told = |words| with_remedy("NOPERM", "NOPERM no", words);
-        assert!(told(Words::Configuration).contains("docs/operations.md"));
+        assert_eq!(with_remedy("WRONGTYPE", "WRONGTYPE x", SettingNameStyle::StructFields), "WRONGTYPE x");
+        let told = |name_style| with_remedy("NOPERM", "NOPERM no", name_style);
+        assert!(told(SettingNameStyle::ConfigKeys).contains("docs/operations.md"));
         assert!(
-            told(Words::Flags).contains("docs/consuming.md") && !told(Words::Flags).contains("operations")
+            told(SettingNameStyle::CliFlags).contains("docs/consuming.md")
+                && !told(SettingNameStyle::CliFlags).contains("operations")
         );
     }
 }

@@ -9,12 +9,12 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::address::{Address, Mappings};
+use super::address::{Address, NodeMappings};
 use super::dial::Endpoint;
-use super::link::{Failure, Link, Refusal};
+use super::link::{CommandError, Connection, ServerError};
 use super::servers::Node;
 use super::values::text;
-use crate::error::LinkError;
+use crate::error::RedisClientError;
 
 /// How often a connected store asks whether its master is still the master: a server that was replaced while nobody
 /// could reach it goes on taking writes until it hears of it.
@@ -22,20 +22,20 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The sentinels of one master.
 pub struct Sentinels {
-    links: Vec<Arc<Link>>,
+    connections: Vec<Arc<Connection>>,
     master: String,
-    mappings: Mappings,
+    mappings: NodeMappings,
     /// How long one sentinel's answer is waited for.
-    patience: Duration,
+    query_timeout: Duration,
     /// The master that was named last, for people.
-    known: Mutex<Option<Address>>,
+    last_master: Mutex<Option<Address>>,
 }
 
 /// What one sentinel says.
-enum Said {
+enum Vote {
     Master(Address),
     Unknown,
-    Nothing(LinkError),
+    Failed(RedisClientError),
 }
 
 impl fmt::Debug for Sentinels {
@@ -46,8 +46,8 @@ impl fmt::Debug for Sentinels {
 
 impl fmt::Display for Sentinels {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*known {
+        let last_master = self.last_master.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*last_master {
             Some(address) => write!(formatter, "master {}, last at {address}", self.master),
             None => write!(formatter, "master {}", self.master),
         }
@@ -56,38 +56,45 @@ impl fmt::Display for Sentinels {
 
 impl Sentinels {
     /// Sentinels that are asked through `links` for the master of this name.
-    pub fn new(links: Vec<Arc<Link>>, master: String, mappings: Mappings, patience: Duration) -> Self {
-        Sentinels { links, master, mappings, patience, known: Mutex::default() }
+    pub fn new(
+        connections: Vec<Arc<Connection>>,
+        master: String,
+        mappings: NodeMappings,
+        query_timeout: Duration,
+    ) -> Self {
+        Sentinels { connections, master, mappings, query_timeout, last_master: Mutex::default() }
     }
 
     /// Where the master is reached. All sentinels are asked at once, and the address that more than half of them name is
     /// taken as soon as they do: one that was cut off with a replaced master must not lead us there. If no more
     /// answer, what most of those name that did.
-    pub async fn master(&self) -> Result<Address, LinkError> {
-        let mut asking: FuturesUnordered<_> = self.links.iter().map(|link| self.ask(link)).collect();
-        let (mut votes, mut unknown, mut trouble): (Vec<(Address, usize)>, _, _) = (Vec::new(), 0, None);
-        while let Some(said) = asking.next().await {
-            match said {
-                Said::Master(address) => {
-                    let at = votes.iter().position(|(named, _)| *named == address).unwrap_or_else(|| {
-                        votes.push((address, 0));
-                        votes.len() - 1
-                    });
-                    votes[at].1 += 1;
-                    if votes[at].1 * 2 > self.links.len() {
+    pub async fn master(&self) -> Result<Address, RedisClientError> {
+        let mut pending: FuturesUnordered<_> =
+            self.connections.iter().map(|connection| self.query(connection)).collect();
+        let (mut votes, mut unknown, mut last_error): (Vec<(Address, usize)>, _, _) = (Vec::new(), 0, None);
+        while let Some(vote) = pending.next().await {
+            match vote {
+                Vote::Master(address) => {
+                    let index =
+                        votes.iter().position(|(elected, _)| *elected == address).unwrap_or_else(|| {
+                            votes.push((address, 0));
+                            votes.len() - 1
+                        });
+                    votes[index].1 += 1;
+                    if votes[index].1 * 2 > self.connections.len() {
                         break;
                     }
                 }
-                Said::Unknown => unknown += 1,
-                Said::Nothing(error) => trouble = worse(trouble, error),
+                Vote::Unknown => unknown += 1,
+                Vote::Failed(error) => last_error = worse(last_error, error),
             }
         }
         // The first one of several with the same number of votes.
-        let named = votes.into_iter().rev().max_by_key(|(_, count)| *count).map(|(address, _)| address);
-        match (named, trouble) {
+        let elected = votes.into_iter().rev().max_by_key(|(_, count)| *count).map(|(address, _)| address);
+        match (elected, last_error) {
             (Some(address), _) => {
-                let address = self.mappings.reachable(address);
-                *self.known.lock().unwrap_or_else(PoisonError::into_inner) = Some(address.clone());
+                let address = self.mappings.map_address(address);
+                *self.last_master.lock().unwrap_or_else(PoisonError::into_inner) = Some(address.clone());
                 Ok(address)
             }
             (None, _) if unknown > 0 => {
@@ -95,50 +102,51 @@ impl Sentinels {
                     "no sentinel that answers knows a master {:?}: see redis.sentinel-master",
                     self.master
                 );
-                let words = self.links.first().map(|link| link.words()).unwrap_or_default();
-                Err(LinkError::Misconfigured(words.tell(&what)))
+                let name_style =
+                    self.connections.first().map(|connection| connection.name_style()).unwrap_or_default();
+                Err(RedisClientError::Misconfigured(name_style.tell(&what)))
             }
             (None, Some(error)) => Err(error),
-            (None, None) => Err(LinkError::Unavailable("no sentinel has answered".to_owned())),
+            (None, None) => Err(RedisClientError::Unavailable("no sentinel has answered".to_owned())),
         }
     }
 
     /// What each of them answers to `SENTINEL question` about the master, by its address. All are asked at once.
-    pub async fn ask_each(&self, question: &str) -> Vec<(String, Result<Value, LinkError>)> {
+    pub async fn query_all(&self, subcommand: &str) -> Vec<(String, Result<Value, RedisClientError>)> {
         let mut command = ::redis::cmd("SENTINEL");
-        command.arg(question).arg(&self.master);
-        let deadline = Instant::now() + self.patience;
-        let ask = async |link: &Arc<Link>| {
-            let answer = link.command(&command, deadline).await.map_err(Failure::into_error);
-            (link.target().to_string(), answer)
+        command.arg(subcommand).arg(&self.master);
+        let deadline = Instant::now() + self.query_timeout;
+        let query = async |connection: &Arc<Connection>| {
+            let reply = connection.command(&command, deadline).await.map_err(CommandError::into_error);
+            (connection.target().to_string(), reply)
         };
-        join_all(self.links.iter().map(ask)).await
+        join_all(self.connections.iter().map(query)).await
     }
 
     /// Where a server that a replica's master knows by this address is reached from here.
-    pub fn reachable(&self, announced: Address) -> Address {
-        self.mappings.reachable(announced)
+    pub fn map_address(&self, announced: Address) -> Address {
+        self.mappings.map_address(announced)
     }
 
-    async fn ask(&self, link: &Arc<Link>) -> Said {
+    async fn query(&self, connection: &Arc<Connection>) -> Vote {
         let mut command = ::redis::cmd("SENTINEL");
         command.arg("GET-MASTER-ADDR-BY-NAME").arg(&self.master);
-        match link.command(&command, Instant::now() + self.patience).await {
-            Ok(Value::Nil) => Said::Unknown,
+        match connection.command(&command, Instant::now() + self.query_timeout).await {
+            Ok(Value::Nil) => Vote::Unknown,
             Ok(Value::Array(parts)) => {
                 let parts: Option<Vec<String>> = parts.into_iter().map(|part| text(part).ok()).collect();
                 let address = match parts.as_deref() {
                     Some([host, port]) => port.parse().ok().map(|port| Address::new(host, port)),
                     _ => None,
                 };
-                address.map_or_else(|| Said::Nothing(not_understood()), Said::Master)
+                address.map_or_else(|| Vote::Failed(not_understood()), Vote::Master)
             }
-            Ok(_) => Said::Nothing(not_understood()),
-            Err(Failure::Refused(Refusal { code, said, words })) if code == "ERR" => {
-                let what = words.tell("redis.mode is sentinel, redis.urls must name sentinels");
-                Said::Nothing(LinkError::Misconfigured(format!("{said}: {what}")))
+            Ok(_) => Vote::Failed(not_understood()),
+            Err(CommandError::Rejected(ServerError { code, message: vote, name_style })) if code == "ERR" => {
+                let what = name_style.tell("redis.mode is sentinel, redis.urls must name sentinels");
+                Vote::Failed(RedisClientError::Misconfigured(format!("{vote}: {what}")))
             }
-            Err(failure) => Said::Nothing(failure.into_error()),
+            Err(failure) => Vote::Failed(failure.into_error()),
         }
     }
 
@@ -148,25 +156,26 @@ impl Sentinels {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             let (Some(sentinels), Some(_)) = (sentinels.upgrade(), master.upgrade()) else { return };
-            let Ok(named) = sentinels.master().await else { continue };
-            let named = Endpoint::Tcp(named);
+            let Ok(elected) = sentinels.master().await else { continue };
+            let elected = Endpoint::Tcp(elected);
             let Some(node) = master.upgrade() else { return };
-            let moved = node.links().filter(|link| link.give_up_unless(&named)).count();
+            let moved =
+                node.connections().filter(|connection| connection.disconnect_unless(&elected)).count();
             if moved > 0 {
-                tracing::info!(address = %named, "redis has another master");
+                tracing::info!(address = %elected, "redis has another master");
             }
         }
     }
 }
 
-fn not_understood() -> LinkError {
-    LinkError::Unexpected("a sentinel's answer was not understood".to_owned())
+fn not_understood() -> RedisClientError {
+    RedisClientError::Unexpected("a sentinel's answer was not understood".to_owned())
 }
 
 /// Of two errors the one that somebody has to do something about.
-fn worse(known: Option<LinkError>, other: LinkError) -> Option<LinkError> {
-    match known {
-        Some(known @ LinkError::Misconfigured(_)) => Some(known),
+fn worse(last_master: Option<RedisClientError>, other: RedisClientError) -> Option<RedisClientError> {
+    match last_master {
+        Some(last_master @ RedisClientError::Misconfigured(_)) => Some(last_master),
         _ => Some(other),
     }
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use ::redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
 use thiserror::Error;
 
-use super::address::{Address, Mappings};
+use super::address::{Address, NodeMappings};
 use super::dial::Endpoint;
 use super::tls::{Tls, TlsSettings};
-use super::words::Words;
+use super::words::SettingNameStyle;
 
 /// Kind of deployment (protocol 12, `redis.mode`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum RedisMode {
 
 /// How servers are reached.
 #[derive(Clone, PartialEq, Eq)]
-pub struct LinkSettings {
+pub struct ConnectionSettings {
     /// Kind of deployment.
     pub mode: RedisMode,
     /// `redis://[user:password@]host[:port][/database]`, `rediss://` for TLS, or `unix:///path`. One; in a cluster some
@@ -55,16 +55,16 @@ pub struct LinkSettings {
     pub scripts: Vec<&'static str>,
     /// Commands that block are to be ended early ([`Servers::unblock`](crate::Servers::unblock)). Needs the rights `CLIENT|ID` and
     /// `CLIENT|UNBLOCK`; without them they end in their own time.
-    pub ends_blocking: bool,
+    pub enable_unblock: bool,
     /// How settings are called in what people are told: these fields, unless somebody else than a programmer reads it.
-    pub words: Words,
+    pub name_style: SettingNameStyle,
 }
 
-impl LinkSettings {
+impl ConnectionSettings {
     /// The defaults for a server at `url`: connect timeout 1 s, one connection, no scripts.
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
-        LinkSettings {
+        ConnectionSettings {
             mode: RedisMode::Standalone,
             urls: vec![url.into()],
             username: None,
@@ -76,8 +76,8 @@ impl LinkSettings {
             connect_timeout: Duration::from_secs(1),
             connections: 1,
             scripts: Vec::new(),
-            ends_blocking: false,
-            words: Words::default(),
+            enable_unblock: false,
+            name_style: SettingNameStyle::default(),
         }
     }
 
@@ -86,43 +86,43 @@ impl LinkSettings {
     /// # Errors
     /// What cannot work with any server.
     pub fn check(&self) -> Result<(), SettingsError> {
-        self.plan().map(|_| ())
+        self.resolve().map(|_| ())
     }
 
     /// Checks everything that needs no server, and takes it apart.
-    pub fn plan(&self) -> Result<Plan, SettingsError> {
+    pub fn resolve(&self) -> Result<ResolvedSettings, SettingsError> {
         let addresses: Vec<(bool, ConnectionInfo)> =
-            self.urls.iter().map(|url| read(url)).collect::<Result<_, _>>()?;
+            self.urls.iter().map(|url| parse_url(url)).collect::<Result<_, _>>()?;
         let Some((is_tls, first)) = addresses.first() else { return Err(SettingsError::NoUrl) };
         if self.mode == RedisMode::Standalone && addresses.len() > 1 {
-            return Err(SettingsError::SeveralUrls(addresses.len()));
+            return Err(SettingsError::MultipleUrls(addresses.len()));
         }
         if addresses.iter().any(|(other, _)| other != is_tls) {
-            return Err(SettingsError::SomeTls);
+            return Err(SettingsError::MixedTls);
         }
         let tls = is_tls.then(|| Tls::new(&self.tls)).transpose()?;
         // What a sentinel's URL says is for the sentinel.
-        let own = match self.mode {
+        let from_url = match self.mode {
             RedisMode::Sentinel { .. } => RedisConnectionInfo::default(),
             RedisMode::Standalone | RedisMode::Cluster => first.redis_settings().clone(),
         };
-        let login = self.login(own)?;
+        let login = self.login(from_url)?;
         if self.connect_timeout.as_millis() == 0 {
             return Err(SettingsError::TooShort("redis.connect-timeout"));
         }
         if self.connections == 0 {
             return Err(SettingsError::NoConnections);
         }
-        let mappings = Mappings::read(&self.node_mappings).map_err(SettingsError::Mapping)?;
+        let mappings = NodeMappings::parse(&self.node_mappings).map_err(SettingsError::Mapping)?;
         let servers = addresses
             .into_iter()
             .map(|(_, info)| Ok((endpoint(&info)?, info.redis_settings().clone())))
             .collect::<Result<_, SettingsError>>()?;
-        Ok(Plan { servers, login, tls, mappings })
+        Ok(ResolvedSettings { servers, login, tls, mappings })
     }
 
-    fn login(&self, own: RedisConnectionInfo) -> Result<RedisConnectionInfo, SettingsError> {
-        let mut login = own;
+    fn login(&self, from_url: RedisConnectionInfo) -> Result<RedisConnectionInfo, SettingsError> {
+        let mut login = from_url;
         if let Some(username) = &self.username {
             login = login.set_username(username);
         }
@@ -147,17 +147,17 @@ impl LinkSettings {
 
 /// Settings that can work with some server.
 #[derive(Debug)]
-pub struct Plan {
+pub struct ResolvedSettings {
     /// What the URLs name, and what each says about the login.
     pub servers: Vec<(Endpoint, RedisConnectionInfo)>,
     /// How to log in where the data is.
     pub login: RedisConnectionInfo,
     pub tls: Option<Tls>,
-    pub mappings: Mappings,
+    pub mappings: NodeMappings,
 }
 
 /// Reads one URL, and whether it asks for TLS.
-fn read(url: &str) -> Result<(bool, ConnectionInfo), SettingsError> {
+fn parse_url(url: &str) -> Result<(bool, ConnectionInfo), SettingsError> {
     let plain = ["rediss://", "valkeys://"].iter().find_map(|scheme| url.strip_prefix(scheme));
     let (is_tls, url) = match plain {
         Some(rest) => (true, format!("redis://{rest}")),
@@ -179,7 +179,7 @@ fn endpoint(info: &ConnectionInfo) -> Result<Endpoint, SettingsError> {
 }
 
 /// Secrets masked: neither password nor URL (which may carry one) is shown.
-impl fmt::Debug for LinkSettings {
+impl fmt::Debug for ConnectionSettings {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
             .debug_struct("LinkSettings")
@@ -204,10 +204,10 @@ pub enum SettingsError {
     NoUrl,
     /// Several URLs for one server.
     #[error("redis.urls: {0} URLs, but redis.mode standalone takes exactly one")]
-    SeveralUrls(usize),
+    MultipleUrls(usize),
     /// Some URLs ask for TLS, some do not.
     #[error("redis.urls: either all or none begin with rediss://")]
-    SomeTls,
+    MixedTls,
     /// TLS cannot be set up: the key, and what is wrong with it.
     #[error("{0}: {1}")]
     Tls(&'static str, String),
@@ -240,10 +240,10 @@ mod tests {
 
     #[test]
     fn url_and_fields_make_one_login() {
-        let mut settings = LinkSettings::new("redis://anna:from-url@127.0.0.1:7000/3");
-        let plan = settings.plan().unwrap();
-        let info = &plan.login;
-        assert_eq!(plan.servers[0].0.to_string(), "127.0.0.1:7000");
+        let mut settings = ConnectionSettings::new("redis://anna:from-url@127.0.0.1:7000/3");
+        let resolved = settings.resolve().unwrap();
+        let info = &resolved.login;
+        assert_eq!(resolved.servers[0].0.to_string(), "127.0.0.1:7000");
         assert_eq!(info.username(), Some("anna"));
         assert_eq!(info.password(), Some("from-url"));
         assert_eq!(info.db(), 3);
@@ -251,7 +251,7 @@ mod tests {
         settings.username = Some("bert".into());
         settings.password = Some("from-field".into());
         settings.database = Some(5);
-        let info = settings.plan().unwrap().login;
+        let info = settings.resolve().unwrap().login;
         assert_eq!(info.username(), Some("bert"));
         assert_eq!(info.password(), Some("from-field"));
         assert_eq!(info.db(), 5);
@@ -259,53 +259,56 @@ mod tests {
 
     #[test]
     fn what_cannot_work_is_refused_with_the_key_that_is_wrong() {
-        let broken = |change: fn(&mut LinkSettings)| {
-            let mut settings = LinkSettings::new("redis://127.0.0.1");
+        let broken = |change: fn(&mut ConnectionSettings)| {
+            let mut settings = ConnectionSettings::new("redis://127.0.0.1");
             change(&mut settings);
-            settings.plan().unwrap_err().to_string()
+            settings.resolve().unwrap_err().to_string()
         };
         for url in ["", "localhost", "http://localhost", "redis://", "redis://host:notaport", "redis://h/x"] {
-            let error = LinkSettings::new(url).plan().unwrap_err();
+            let error = ConnectionSettings::new(url).resolve().unwrap_err();
             assert!(matches!(error, SettingsError::Url(_)), "{url}: {error}");
         }
         for (change, key) in [
-            (LinkSettings { urls: vec![], ..LinkSettings::new("") }, "redis.urls"),
+            (ConnectionSettings { urls: vec![], ..ConnectionSettings::new("") }, "redis.urls"),
             (
-                LinkSettings { urls: vec!["redis://a".into(), "redis://b".into()], ..LinkSettings::new("") },
+                ConnectionSettings {
+                    urls: vec!["redis://a".into(), "redis://b".into()],
+                    ..ConnectionSettings::new("")
+                },
                 "2 URLs",
             ),
             (
-                LinkSettings {
+                ConnectionSettings {
                     mode: RedisMode::Cluster,
                     urls: vec!["redis://a".into(), "rediss://b".into()],
-                    ..LinkSettings::new("")
+                    ..ConnectionSettings::new("")
                 },
                 "rediss://",
             ),
             (
-                LinkSettings {
+                ConnectionSettings {
                     mode: RedisMode::Cluster,
                     database: Some(1),
-                    ..LinkSettings::new("redis://a")
+                    ..ConnectionSettings::new("redis://a")
                 },
                 "redis.database",
             ),
             (
-                LinkSettings {
+                ConnectionSettings {
                     node_mappings: [("a".to_owned(), "b:1".to_owned())].into(),
-                    ..LinkSettings::new("redis://a")
+                    ..ConnectionSettings::new("redis://a")
                 },
                 "redis.node-mappings: \"a\"",
             ),
             (
-                LinkSettings {
+                ConnectionSettings {
                     tls: TlsSettings { ca_file: Some("/nowhere".into()), ..TlsSettings::default() },
-                    ..LinkSettings::new("rediss://a")
+                    ..ConnectionSettings::new("rediss://a")
                 },
                 "redis.tls.ca-file: /nowhere",
             ),
         ] {
-            let error = change.plan().unwrap_err().to_string();
+            let error = change.resolve().unwrap_err().to_string();
             assert!(error.contains(key), "{key}: {error}");
         }
         assert!(broken(|settings| settings.database = Some(-1)).contains("redis.database"));
@@ -318,9 +321,9 @@ mod tests {
 
     #[test]
     fn secrets_stay_out_of_debug_and_errors() {
-        let mut settings = LinkSettings::new("redis://u:geheim@host:port");
+        let mut settings = ConnectionSettings::new("redis://u:geheim@host:port");
         settings.password = Some("geheim".into());
         assert!(!format!("{settings:?}").contains("geheim"));
-        assert!(!settings.plan().unwrap_err().to_string().contains("geheim"));
+        assert!(!settings.resolve().unwrap_err().to_string().contains("geheim"));
     }
 }

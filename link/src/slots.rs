@@ -2,7 +2,7 @@
 
 use ::redis::Value;
 
-use super::address::{Address, Mappings};
+use super::address::{Address, NodeMappings};
 use super::values::text;
 
 /// How many slots there are.
@@ -27,14 +27,14 @@ pub(crate) struct SlotRange {
 
 /// A whole layout.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Layout(Vec<SlotRange>);
+pub(crate) struct SlotMap(Vec<SlotRange>);
 
-impl Layout {
+impl SlotMap {
     /// Reads an answer to `CLUSTER SLOTS` by the node at `from`; `None` when it is none. A node that does not know its
     /// own address leaves it out, and means the one it was asked at.
-    pub(crate) fn read(answer: Value, from: &Address, mappings: &Mappings) -> Option<Self> {
+    pub(crate) fn parse(reply: Value, from: &Address, mappings: &NodeMappings) -> Option<Self> {
         let mut ranges = Vec::new();
-        for range in answer.into_sequence().ok()? {
+        for range in reply.into_sequence().ok()? {
             let mut parts = range.into_sequence().ok()?.into_iter();
             let (first, last) = (slot(parts.next()?)?, slot(parts.next()?)?);
             if first > last {
@@ -43,12 +43,12 @@ impl Layout {
             // Without an address of its master nobody serves them, whatever its replicas are called.
             let Some(master) = parts.next().and_then(|node| address(node, from)) else { continue };
             let nodes = parts.filter_map(|node| address(node, from));
-            let mut replicas: Vec<Address> = nodes.map(|node| mappings.reachable(node)).collect();
+            let mut replicas: Vec<Address> = nodes.map(|node| mappings.map_address(node)).collect();
             replicas.sort();
-            ranges.push(SlotRange { first, last, master: mappings.reachable(master), replicas });
+            ranges.push(SlotRange { first, last, master: mappings.map_address(master), replicas });
         }
         ranges.sort();
-        (!ranges.is_empty()).then_some(Layout(ranges))
+        (!ranges.is_empty()).then_some(SlotMap(ranges))
     }
 
     /// Who serves a slot.
@@ -71,22 +71,24 @@ impl Layout {
 
 /// Who has no slots of his own in an answer to `CLUSTER SHARDS` (Redis 7) by the node at `from`, as announced: replicas, also
 /// those that `CLUSTER SLOTS` leaves out, which have just come, or do not answer; and failed masters that were replaced.
-pub fn slotless_of_shards(answer: Value, from: &Address, tls: bool) -> Option<Vec<Address>> {
+pub fn parse_slotless_shards(reply: Value, from: &Address, tls: bool) -> Option<Vec<Address>> {
     let mut slotless = Vec::new();
-    for shard in answer.into_sequence().ok()? {
+    for shard in reply.into_sequence().ok()? {
         let fields: Vec<(Value, Value)> = shard.into_map_iter().ok()?.collect();
         let field =
             |name: &str| fields.iter().find(|(key, _)| is_text(key, name)).map(|(_, value)| value.clone());
         let serves_slots = field("slots")?.into_sequence().is_ok_and(|slots| !slots.is_empty());
         for node in field("nodes")?.into_sequence().ok()? {
-            let facts: Vec<(Value, Value)> = node.into_map_iter().ok()?.collect();
-            let fact =
-                |name: &str| facts.iter().find(|(key, _)| is_text(key, name)).map(|(_, value)| value.clone());
-            let is_replica = fact("role").is_some_and(|role| !is_text(&role, "master"));
-            let has_failed = fact("health").is_some_and(|health| is_text(&health, "fail"));
-            let port = if tls { fact("tls-port").or_else(|| fact("port")) } else { fact("port") };
+            let attributes: Vec<(Value, Value)> = node.into_map_iter().ok()?.collect();
+            let attribute = |name: &str| {
+                attributes.iter().find(|(key, _)| is_text(key, name)).map(|(_, value)| value.clone())
+            };
+            let is_replica = attribute("role").is_some_and(|role| !is_text(&role, "master"));
+            let has_failed = attribute("health").is_some_and(|health| is_text(&health, "fail"));
+            let port =
+                if tls { attribute("tls-port").or_else(|| attribute("port")) } else { attribute("port") };
             if let (true, Some(port)) = (has_failed || (is_replica && serves_slots), port) {
-                let host = fact("endpoint").unwrap_or(Value::Nil);
+                let host = attribute("endpoint").unwrap_or(Value::Nil);
                 slotless.extend(address(Value::Array(vec![host, port]), from));
             }
         }
@@ -95,14 +97,14 @@ pub fn slotless_of_shards(answer: Value, from: &Address, tls: bool) -> Option<Ve
 }
 
 /// The same in an answer to `CLUSTER NODES`; what Redis 6.2 has instead of `CLUSTER SHARDS`.
-pub fn slotless_of_nodes(answer: Value, from: &Address) -> Option<Vec<Address>> {
-    let lines = text(answer).ok()?;
+pub fn parse_slotless_nodes(reply: Value, from: &Address) -> Option<Vec<Address>> {
+    let lines = text(reply).ok()?;
     let slotless = |line: &str| {
-        let mut words = line.split(' ').skip(1);
-        let (at, flags) = (words.next()?, words.next()?);
+        let mut columns = line.split(' ').skip(1);
+        let (at, flags) = (columns.next()?, columns.next()?);
         let is_flagged = |wanted: &str| flags.split(',').any(|flag| flag == wanted);
         // What follows the state of the connection are slots.
-        if !is_flagged("slave") && (!is_flagged("fail") || words.nth(5).is_some()) {
+        if !is_flagged("slave") && (!is_flagged("fail") || columns.nth(5).is_some()) {
             return None;
         }
         let mut address = Address::parse(at.split(['@', ',']).next()?)?;
@@ -166,58 +168,58 @@ mod tests {
     fn a_layout_is_read_and_asked() {
         let from = Address::new("localhost", 7000);
         let mappings =
-            Mappings::read(&[("10.0.0.2:6379".to_owned(), "localhost:7002".to_owned())].into()).unwrap();
+            NodeMappings::parse(&[("10.0.0.2:6379".to_owned(), "localhost:7002".to_owned())].into()).unwrap();
         let range = |first, last, nodes: Vec<Value>| {
             Value::Array([Value::Int(first), Value::Int(last)].into_iter().chain(nodes).collect())
         };
-        let answer = Value::Array(vec![
+        let reply = Value::Array(vec![
             range(8192, 16_000, vec![node(bulk("10.0.0.2"), 6379), node(bulk(""), 7001)]),
             range(0, 8191, vec![node(Value::Nil, 7000)]),
             range(16_001, 16_001, vec![node(bulk("?"), 7000)]),
         ]);
-        let layout = Layout::read(answer, &from, &mappings).unwrap();
-        assert_eq!(layout.owner(0), Some(&from));
-        assert_eq!(layout.owner(8191), Some(&from));
-        assert_eq!(layout.owner(8192), Some(&Address::new("localhost", 7002)));
-        assert_eq!(layout.owner(16_000), Some(&Address::new("localhost", 7002)));
-        assert_eq!((layout.owner(16_001), layout.unserved()), (None, 383));
+        let slot_map = SlotMap::parse(reply, &from, &mappings).unwrap();
+        assert_eq!(slot_map.owner(0), Some(&from));
+        assert_eq!(slot_map.owner(8191), Some(&from));
+        assert_eq!(slot_map.owner(8192), Some(&Address::new("localhost", 7002)));
+        assert_eq!(slot_map.owner(16_000), Some(&Address::new("localhost", 7002)));
+        assert_eq!((slot_map.owner(16_001), slot_map.unserved()), (None, 383));
         let nameless = range(0, 9, vec![node(bulk("?"), 7000), node(bulk("replica"), 7001)]);
-        assert_eq!(Layout::read(Value::Array(vec![nameless]), &from, &mappings), None);
-        assert_eq!(layout.ranges()[1].replicas, [Address::new("localhost", 7001)]);
+        assert_eq!(SlotMap::parse(Value::Array(vec![nameless]), &from, &mappings), None);
+        assert_eq!(slot_map.ranges()[1].replicas, [Address::new("localhost", 7001)]);
     }
 
     #[test]
     fn replicas_and_masters_that_were_replaced_have_no_slots() {
         let from = Address::new("a", 1);
         let node = |port: i64, role: &str, health: &str| {
-            let facts = [("port", Value::Int(port)), ("endpoint", bulk("a")), ("role", bulk(role))];
-            let facts = facts.into_iter().chain([("health", bulk(health))]);
-            Value::Array(facts.flat_map(|(name, value)| [bulk(name), value]).collect())
+            let attributes = [("port", Value::Int(port)), ("endpoint", bulk("a")), ("role", bulk(role))];
+            let attributes = attributes.into_iter().chain([("health", bulk(health))]);
+            Value::Array(attributes.flat_map(|(name, value)| [bulk(name), value]).collect())
         };
         let shard = |slots: &[i64], nodes: Vec<Value>| {
             let slots = slots.iter().copied().map(Value::Int).collect();
             Value::Array(vec![bulk("slots"), Value::Array(slots), bulk("nodes"), Value::Array(nodes)])
         };
         let of_one = vec![node(1, "master", "online"), node(2, "replica", "fail"), node(3, "master", "fail")];
-        let answer = Value::Array(vec![
+        let reply = Value::Array(vec![
             shard(&[0, 9], of_one),
             shard(&[], vec![node(4, "master", "fail")]),
             shard(&[], vec![node(5, "master", "online")]),
         ]);
-        let told = slotless_of_shards(answer, &from, false).unwrap();
-        assert_eq!(told, [2, 3, 4].map(|port| Address::new("a", port)));
+        let slotless = parse_slotless_shards(reply, &from, false).unwrap();
+        assert_eq!(slotless, [2, 3, 4].map(|port| Address::new("a", port)));
 
         let lines = "1f a:1@11 myself,master - 0 0 1 connected 0-9\n2f a:2@12,host slave,fail 1f 0 0 1 connected\n\
                      3f :3@13 master,fail - 0 0 1 disconnected\n4f a:4@14 master - 0 0 1 connected\n\
                      5f a:5@15 master,fail - 0 0 1 disconnected 10-19\n";
-        let told = slotless_of_nodes(bulk(lines), &from).unwrap();
-        assert_eq!(told, [2, 3].map(|port| Address::new("a", port)));
+        let slotless = parse_slotless_nodes(bulk(lines), &from).unwrap();
+        assert_eq!(slotless, [2, 3].map(|port| Address::new("a", port)));
     }
 
     #[test]
     fn what_is_no_layout_is_none() {
         let from = Address::new("a", 1);
-        for answer in [
+        for reply in [
             Value::Nil,
             Value::Okay,
             Value::Array(vec![]),
@@ -226,7 +228,7 @@ mod tests {
             Value::Array(vec![Value::Array(vec![Value::Int(0), Value::Int(1), node(bulk("a"), 0)])]),
             Value::Array(vec![Value::Array(vec![Value::Int(2), Value::Int(1), node(bulk("a"), 1)])]),
         ] {
-            assert_eq!(Layout::read(answer.clone(), &from, &Mappings::default()), None, "{answer:?}");
+            assert_eq!(SlotMap::parse(reply.clone(), &from, &NodeMappings::default()), None, "{reply:?}");
         }
     }
 }

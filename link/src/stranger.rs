@@ -7,109 +7,111 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 /// How much is read of what somebody says.
-const MOST_READ: usize = 64;
+const MAX_READ_BYTES: usize = 64;
 /// How much of it is shown.
-const MOST_SHOWN: usize = 48;
+const MAX_BANNER_LEN: usize = 48;
 /// So many printable bytes in a row are taken for words.
-const TELLING: usize = 4;
+const MIN_BANNER_LEN: usize = 4;
 /// An inline command that every Redis answers, with or without a login; and the empty line at which a web server stops waiting
 /// for more.
-const ASK: &[u8] = b"PING\r\n\r\n";
+const PING: &[u8] = b"PING\r\n\r\n";
 /// For how long the same server is not looked at again: who refuses gets no second connection per attempt.
-const GOOD_FOR: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 
 /// Who is there, by the first bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Stranger {
+pub(crate) enum ProbeResult {
     /// It said nothing, or what a Redis says.
-    None,
+    Inconclusive,
     /// A Redis that lets nobody in: what it says.
-    TurnsAway(String),
+    Rejected(String),
     /// It complains in TLS about what is not TLS.
-    WantsTls,
+    RequiresTls,
     /// Something else; its printable bytes.
-    Other(String),
+    NotRedis(String),
 }
 
 /// A look at a server, and when it was taken.
 #[derive(Clone, Debug)]
-pub(crate) struct Looked {
+pub(crate) struct CachedProbe {
     at: Instant,
     /// Who was there.
-    pub(crate) stranger: Stranger,
+    pub(crate) result: ProbeResult,
 }
 
-impl Looked {
-    pub(crate) fn now(stranger: Stranger) -> Self {
-        Looked { at: Instant::now(), stranger }
+impl CachedProbe {
+    pub(crate) fn now(result: ProbeResult) -> Self {
+        CachedProbe { at: Instant::now(), result }
     }
 
     pub(crate) fn is_fresh(&self) -> bool {
-        self.at.elapsed() < GOOD_FOR
+        self.at.elapsed() < CACHE_TTL
     }
 }
 
 /// Whether somebody answers an inline command in the words of a Redis, whoever is let in. The caller bounds the time.
-pub(crate) async fn speaks_in_clear<S>(mut stream: S) -> bool
+pub(crate) async fn is_plaintext_redis<S>(mut stream: S) -> bool
 where
     S: Unpin + AsyncRead + AsyncWrite,
 {
-    let mut said = Vec::with_capacity(MOST_READ);
-    if stream.write_all(ASK).await.is_err() {
+    let mut bytes = Vec::with_capacity(MAX_READ_BYTES);
+    if stream.write_all(PING).await.is_err() {
         return false;
     }
-    while said.len() < MOST_READ && !said.contains(&b'\n') {
-        let mut more = (&mut stream).take((MOST_READ - said.len()) as u64);
-        match more.read_buf(&mut said).await {
+    while bytes.len() < MAX_READ_BYTES && !bytes.contains(&b'\n') {
+        let mut more = (&mut stream).take((MAX_READ_BYTES - bytes.len()) as u64);
+        match more.read_buf(&mut bytes).await {
             Ok(1..) => {}
             Ok(0) | Err(_) => break,
         }
     }
-    [&b"+PONG"[..], b"-NOAUTH", b"-LOADING", b"-DENIED"].iter().any(|word| said.starts_with(word))
+    [&b"+PONG"[..], b"-NOAUTH", b"-LOADING", b"-DENIED"].iter().any(|word| bytes.starts_with(word))
 }
 
 /// Waits a third of `patience` for a greeting, then asks, and listens for the rest of it.
 ///
 /// # Errors
 /// What the first read failed with: over TLS it may say that our certificate is refused.
-pub(crate) async fn look<S>(mut stream: S, patience: Duration) -> io::Result<Stranger>
+pub(crate) async fn probe<S>(mut stream: S, time_limit: Duration) -> io::Result<ProbeResult>
 where
     S: Unpin + AsyncRead + AsyncWrite,
 {
-    let until = tokio::time::Instant::now() + patience;
-    let mut said = Vec::with_capacity(MOST_READ);
-    if let Ok(read) = timeout(patience / 3, (&mut stream).take(MOST_READ as u64).read_buf(&mut said)).await {
+    let until = tokio::time::Instant::now() + time_limit;
+    let mut bytes = Vec::with_capacity(MAX_READ_BYTES);
+    if let Ok(read) =
+        timeout(time_limit / 3, (&mut stream).take(MAX_READ_BYTES as u64).read_buf(&mut bytes)).await
+    {
         read?;
-        return Ok(judge(&said, true));
+        return Ok(classify(&bytes, true));
     }
-    if stream.write_all(ASK).await.is_ok() {
+    if stream.write_all(PING).await.is_ok() {
         // What was said until the time is over, or the connection fails, counts.
-        while said.len() < MOST_READ && !said.contains(&b'\n') {
-            let mut more = (&mut stream).take((MOST_READ - said.len()) as u64);
-            match tokio::time::timeout_at(until, more.read_buf(&mut said)).await {
+        while bytes.len() < MAX_READ_BYTES && !bytes.contains(&b'\n') {
+            let mut more = (&mut stream).take((MAX_READ_BYTES - bytes.len()) as u64);
+            match tokio::time::timeout_at(until, more.read_buf(&mut bytes)).await {
                 Ok(Ok(1..)) => {}
                 Ok(Ok(0) | Err(_)) | Err(_) => break,
             }
         }
     }
-    Ok(judge(&said, false))
+    Ok(classify(&bytes, false))
 }
 
 /// `unasked`: it spoke first. A Redis does that only to turn somebody away.
-fn judge(said: &[u8], unasked: bool) -> Stranger {
-    match said {
-        [] => Stranger::None,
-        [0x15, 0x03, ..] => Stranger::WantsTls,
-        [b'-', said @ ..] if unasked && said.first().is_some_and(u8::is_ascii_uppercase) => {
-            Stranger::TurnsAway(printable(said))
+fn classify(bytes: &[u8], unsolicited: bool) -> ProbeResult {
+    match bytes {
+        [] => ProbeResult::Inconclusive,
+        [0x15, 0x03, ..] => ProbeResult::RequiresTls,
+        [b'-', bytes @ ..] if unsolicited && bytes.first().is_some_and(u8::is_ascii_uppercase) => {
+            ProbeResult::Rejected(printable(bytes))
         }
-        _ if !unasked && starts_like_redis(said) => Stranger::None,
-        _ => Stranger::Other(printable(said)),
+        _ if !unsolicited && starts_like_redis(bytes) => ProbeResult::Inconclusive,
+        _ => ProbeResult::NotRedis(printable(bytes)),
     }
 }
 
-fn starts_like_redis(said: &[u8]) -> bool {
-    match said {
+fn starts_like_redis(bytes: &[u8]) -> bool {
+    match bytes {
         [b'+' | b'-' | b'_' | b'#' | b',' | b'(', ..] => true,
         [b'$' | b'*' | b':' | b'%' | b'~' | b'!' | b'=' | b'>' | b'|', second, ..] => {
             second.is_ascii_digit() || matches!(second, b'-' | b'?' | b'+')
@@ -119,11 +121,11 @@ fn starts_like_redis(said: &[u8]) -> bool {
 }
 
 /// The first piece of it that can be shown and is worth it; else the longest.
-fn printable(said: &[u8]) -> String {
-    let pieces = || said.split(|byte| !matches!(byte, b' '..=b'~')).map(<[u8]>::trim_ascii);
-    let telling = pieces().find(|piece| piece.len() >= TELLING);
-    let piece = telling.or_else(|| pieces().max_by_key(|piece| piece.len())).unwrap_or_default();
-    piece.iter().map(|byte| char::from(*byte)).take(MOST_SHOWN).collect()
+fn printable(bytes: &[u8]) -> String {
+    let pieces = || bytes.split(|byte| !matches!(byte, b' '..=b'~')).map(<[u8]>::trim_ascii);
+    let banner = pieces().find(|piece| piece.len() >= MIN_BANNER_LEN);
+    let piece = banner.or_else(|| pieces().max_by_key(|piece| piece.len())).unwrap_or_default();
+    piece.iter().map(|byte| char::from(*byte)).take(MAX_BANNER_LEN).collect()
 }
 
 #[cfg(test)]
@@ -132,20 +134,20 @@ mod tests {
 
     #[test]
     fn who_it_is_by_the_first_bytes() {
-        let other = |text: &str| Stranger::Other(text.to_owned());
-        let away = |text: &str| Stranger::TurnsAway(text.to_owned());
-        for (said, unasked, stranger) in [
-            (&b""[..], true, Stranger::None),
-            (b"+PONG\r\n", false, Stranger::None),
-            (b"-NOAUTH Authentication required.\r\n", false, Stranger::None),
-            (b"-ERR max number of clients reached\r\n", true, away("ERR max number of clients reached")),
+        let other = |text: &str| ProbeResult::NotRedis(text.to_owned());
+        let rejected = |text: &str| ProbeResult::Rejected(text.to_owned());
+        for (bytes, unsolicited, result) in [
+            (&b""[..], true, ProbeResult::Inconclusive),
+            (b"+PONG\r\n", false, ProbeResult::Inconclusive),
+            (b"-NOAUTH Authentication required.\r\n", false, ProbeResult::Inconclusive),
+            (b"-ERR max number of clients reached\r\n", true, rejected("ERR max number of clients reached")),
             (
                 b"-DENIED Redis is running in protected mode",
                 true,
-                away("DENIED Redis is running in protected mode"),
+                rejected("DENIED Redis is running in protected mode"),
             ),
-            (b"*2\r\n", false, Stranger::None),
-            (b"\x15\x03\x01\x00\x02\x02\x46", false, Stranger::WantsTls),
+            (b"*2\r\n", false, ProbeResult::Inconclusive),
+            (b"\x15\x03\x01\x00\x02\x02\x46", false, ProbeResult::RequiresTls),
             (b"SSH-2.0-OpenSSH_9.2p1 Debian\r\n", true, other("SSH-2.0-OpenSSH_9.2p1 Debian")),
             (b"+OK POP3 ready\r\n", true, other("+OK POP3 ready")),
             (b"* OK IMAP4 ready\r\n", false, other("* OK IMAP4 ready")),
@@ -153,9 +155,9 @@ mod tests {
             (b"\x01\x02", true, other("")),
             (b"\r\n\r\n  a\x1b[31mb", false, other("[31mb")),
         ] {
-            assert_eq!(judge(said, unasked), stranger, "{:?}", said.escape_ascii().to_string());
+            assert_eq!(classify(bytes, unsolicited), result, "{:?}", bytes.escape_ascii().to_string());
         }
-        let Stranger::Other(shown) = judge(&[b'x'; 64], true) else { panic!() };
-        assert_eq!(shown.len(), MOST_SHOWN);
+        let ProbeResult::NotRedis(shown) = classify(&[b'x'; 64], true) else { panic!() };
+        assert_eq!(shown.len(), MAX_BANNER_LEN);
     }
 }

@@ -15,7 +15,7 @@ use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore};
 
 use super::dial::Endpoint;
 use super::settings::SettingsError;
-use crate::error::LinkError;
+use crate::error::RedisClientError;
 
 /// How servers are known, and what we show them. All files are PEM.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -88,17 +88,17 @@ impl Tls {
         &self,
         host: &str,
         socket: TcpStream,
-        to: &Endpoint,
-    ) -> Result<TlsStream<TcpStream>, LinkError> {
+        endpoint: &Endpoint,
+    ) -> Result<TlsStream<TcpStream>, RedisClientError> {
         let name = match &self.server_name {
             Some(name) => name.clone(),
             None => ServerName::try_from(host.to_owned()).map_err(|_| {
-                LinkError::Misconfigured(format!(
-                    "TLS to {to}: {host:?} is no name that a certificate can have"
+                RedisClientError::Misconfigured(format!(
+                    "TLS to {endpoint}: {host:?} is no name that a certificate can have"
                 ))
             })?,
         };
-        self.connector.connect(name, socket).await.map_err(|error| failed(&error, to))
+        self.connector.connect(name, socket).await.map_err(|error| failed(&error, endpoint))
     }
 }
 
@@ -106,7 +106,7 @@ impl Tls {
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'a> {
     /// Nobody's: no connection over TLS is meant to come about.
-    Nobody,
+    None,
     /// What the authorities of the operating system have signed.
     System,
     /// What the authorities of this PEM file have signed.
@@ -120,12 +120,12 @@ pub enum Trust<'a> {
 pub fn client_config(trust: Trust<'_>) -> Result<ClientConfig, String> {
     let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
     let roots = match trust {
-        Trust::Nobody => Ok(RootCertStore::empty()),
+        Trust::None => Ok(RootCertStore::empty()),
         Trust::System => roots(None),
         Trust::File(path) => roots(Some(path)),
     };
     let roots = roots.map_err(|error| match error {
-        SettingsError::Tls(_, why) => why,
+        SettingsError::Tls(_, reason) => reason,
         other => other.to_string(),
     })?;
     let builder = ClientConfig::builder_with_provider(provider)
@@ -141,33 +141,33 @@ const NO_TLS: &str = "does it speak TLS on this port? Without TLS the URL begins
 const NO_SERVERS: &str = "CaUsedAsEndEntity";
 
 /// What a failed handshake means.
-fn failed(error: &io::Error, to: &Endpoint) -> LinkError {
+fn failed(error: &io::Error, endpoint: &Endpoint) -> RedisClientError {
     match cause(error) {
-        Some(cause) => refused(cause, to),
+        Some(cause) => refused(cause, endpoint),
         None => {
             let hung_up = matches!(
                 error.kind(),
                 io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
             );
             let hint = if hung_up { format!(": {NO_TLS}") } else { String::new() };
-            LinkError::Unavailable(format!("cannot connect: TLS: {error} ({to}){hint}"))
+            RedisClientError::Unavailable(format!("cannot connect: TLS: {error} ({endpoint}){hint}"))
         }
     }
 }
 
 /// What TLS has to do with an error on a connection that was made: a server of TLS 1.3 refuses our certificate only when it
 /// is first read from. `None`: nothing.
-pub(crate) fn behind(error: &RedisError, to: &Endpoint) -> Option<LinkError> {
+pub(crate) fn behind(error: &RedisError, endpoint: &Endpoint) -> Option<RedisClientError> {
     // redis-rs passes the driver's error on as a copy of its text, which is rustls' own.
     let text = error.to_string();
     let (_, alert) = text.split_once("received fatal alert: ")?;
-    let alert = alert.split(|letter: char| !letter.is_alphanumeric()).next().unwrap_or_default();
-    Some(alerted(alert, to))
+    let alert = alert.split(|character: char| !character.is_alphanumeric()).next().unwrap_or_default();
+    Some(alerted(alert, endpoint))
 }
 
-fn alerted(alert: &str, to: &Endpoint) -> LinkError {
-    LinkError::Misconfigured(format!(
-        "TLS to {to}: the server refuses ({alert}): see redis.tls.certificate-file and redis.tls.key-file"
+fn alerted(alert: &str, endpoint: &Endpoint) -> RedisClientError {
+    RedisClientError::Misconfigured(format!(
+        "TLS to {endpoint}: the server refuses ({alert}): see redis.tls.certificate-file and redis.tls.key-file"
     ))
 }
 
@@ -175,17 +175,17 @@ fn cause(error: &io::Error) -> Option<&Error> {
     error.get_ref().and_then(|cause| cause.downcast_ref::<Error>())
 }
 
-fn refused(cause: &Error, to: &Endpoint) -> LinkError {
-    LinkError::Misconfigured(match cause {
-        Error::AlertReceived(alert) => return alerted(&format!("{alert:?}"), to),
-        Error::InvalidCertificate(why) if format!("{why:?}").contains(NO_SERVERS) => format!(
-            "TLS to {to}: its certificate is that of an authority (CA:TRUE) and no server's: give the server one that the authority \
+fn refused(cause: &Error, endpoint: &Endpoint) -> RedisClientError {
+    RedisClientError::Misconfigured(match cause {
+        Error::AlertReceived(alert) => return alerted(&format!("{alert:?}"), endpoint),
+        Error::InvalidCertificate(reason) if format!("{reason:?}").contains(NO_SERVERS) => format!(
+            "TLS to {endpoint}: its certificate is that of an authority (CA:TRUE) and no server's: give the server one that the authority \
              has signed, and name the authority in redis.tls.ca-file"
         ),
-        Error::InvalidCertificate(why) => format!(
-            "TLS to {to}: its certificate is not accepted ({why}): see redis.tls.ca-file and redis.tls.server-name"
+        Error::InvalidCertificate(reason) => format!(
+            "TLS to {endpoint}: its certificate is not accepted ({reason}): see redis.tls.ca-file and redis.tls.server-name"
         ),
-        why => format!("TLS to {to}: {why}: {NO_TLS}"),
+        reason => format!("TLS to {endpoint}: {reason}: {NO_TLS}"),
     })
 }
 
@@ -237,11 +237,11 @@ mod tests {
 
     #[test]
     fn an_authoritys_certificate_is_told_as_that() {
-        let to = Endpoint::Unix("/run/redis".into());
-        let why = CertificateError::Other(OtherError(Arc::new(CaUsedAsEndEntity)));
-        let told = refused(&Error::InvalidCertificate(why), &to).to_string();
-        assert!(told.contains("CA:TRUE") && !told.contains("CaUsedAsEndEntity"), "{told}");
-        let told = refused(&Error::InvalidCertificate(CertificateError::Expired), &to).to_string();
-        assert!(told.contains("is not accepted"), "{told}");
+        let endpoint = Endpoint::Unix("/run/redis".into());
+        let reason = CertificateError::Other(OtherError(Arc::new(CaUsedAsEndEntity)));
+        let message = refused(&Error::InvalidCertificate(reason), &endpoint).to_string();
+        assert!(message.contains("CA:TRUE") && !message.contains("CaUsedAsEndEntity"), "{message}");
+        let message = refused(&Error::InvalidCertificate(CertificateError::Expired), &endpoint).to_string();
+        assert!(message.contains("is not accepted"), "{message}");
     }
 }

@@ -2,13 +2,13 @@
 
 use ::redis::Value;
 
-use crate::error::LinkError;
+use crate::error::RedisClientError;
 
 /// A text; bytes that are no UTF-8 are replaced.
 ///
 /// # Errors
 /// When the answer is of a kind that has no text.
-pub fn text(value: Value) -> Result<String, LinkError> {
+pub fn text(value: Value) -> Result<String, RedisClientError> {
     match value {
         Value::BulkString(bytes) => Ok(String::from_utf8(bytes)
             .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())),
@@ -21,6 +21,6 @@ pub fn text(value: Value) -> Result<String, LinkError> {
 
 /// An answer that this version does not understand.
 #[must_use]
-pub fn unexpected(what: &str) -> LinkError {
-    LinkError::Unexpected(what.to_owned())
+pub fn unexpected(what: &str) -> RedisClientError {
+    RedisClientError::Unexpected(what.to_owned())
 }

@@ -4,14 +4,14 @@
 /// Whose names of settings are used in what people are told. Messages are written with the coordinator's keys and translated
 /// here, in one place, so that none is forgotten.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Words {
+pub enum SettingNameStyle {
     /// The coordinator's configuration: `redis.urls`.
-    Configuration,
+    ConfigKeys,
     /// Flags of `rsc consume` and `rsc produce`: `--redis-url`.
-    Flags,
+    CliFlags,
     /// What an application writes: `LinkSettings::urls`.
     #[default]
-    Fields,
+    StructFields,
 }
 
 /// The coordinator's words, those of the flags, those of the fields. What is part of another comes after it.
@@ -53,15 +53,15 @@ pub(crate) const RIGHTS: &str = "docs/operations.md has the list; rsc doctor nam
 const CLIENT_RIGHTS: &str =
     "docs/consuming.md has the list for consumers, docs/producing.md the one for producers";
 
-impl Words {
+impl SettingNameStyle {
     /// A text that names the coordinator's keys, in these words.
     #[must_use]
     pub fn tell(self, text: &str) -> String {
         let translated =
             |(configuration, flags, fields): &(&'static str, &'static str, &'static str)| match self {
-                Words::Configuration => (*configuration, *configuration),
-                Words::Flags => (*configuration, *flags),
-                Words::Fields => (*configuration, *fields),
+                SettingNameStyle::ConfigKeys => (*configuration, *configuration),
+                SettingNameStyle::CliFlags => (*configuration, *flags),
+                SettingNameStyle::StructFields => (*configuration, *fields),
             };
         TABLE.iter().map(translated).fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
     }
@@ -74,13 +74,13 @@ mod tests {
     #[test]
     fn settings_are_called_what_the_reader_calls_them() {
         let text = "redis.mode is standalone, but a:1 is a sentinel: set redis.mode = \"sentinel\" and redis.sentinel-master";
-        assert_eq!(Words::Configuration.tell(text), text);
+        assert_eq!(SettingNameStyle::ConfigKeys.tell(text), text);
         assert_eq!(
-            Words::Flags.tell(text),
+            SettingNameStyle::CliFlags.tell(text),
             "--redis-mode is standalone, but a:1 is a sentinel: use --redis-mode sentinel and --sentinel-master"
         );
         assert_eq!(
-            Words::Fields.tell("see redis.tls.ca-file and redis.urls"),
+            SettingNameStyle::StructFields.tell("see redis.tls.ca-file and redis.urls"),
             "see TlsSettings::ca_file and LinkSettings::urls"
         );
     }

@@ -6,18 +6,18 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use rsc_link::{Deployment, LinkError, LinkSettings, Words};
+use rsc_link::{ConnectionSettings, Deployment, RedisClientError, SettingNameStyle};
 use tokio::time::Instant;
 
 /// Listens, and lets `talk` speak with everybody who comes.
-fn listen(talk: impl Fn(TcpStream) + Clone + Send + 'static) -> SocketAddr {
+fn listen(handler: impl Fn(TcpStream) + Clone + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for client in listener.incoming() {
-            let (Ok(client), talk) = (client, talk.clone()) else { return };
+            let (Ok(client), handler) = (client, handler.clone()) else { return };
             client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-            std::thread::spawn(move || talk(client));
+            std::thread::spawn(move || handler(client));
         }
     });
     address
@@ -33,23 +33,23 @@ fn read_line(client: &mut TcpStream) -> Vec<u8> {
 }
 
 /// Says `greeting`, waits for a line, says `complaint` and hangs up.
-fn service(greeting: &'static [u8], complaint: &'static [u8]) -> SocketAddr {
+fn service(greeting: &'static [u8], response: &'static [u8]) -> SocketAddr {
     listen(move |mut client| {
         let _ = client.write_all(greeting);
         read_line(&mut client);
-        let _ = client.write_all(complaint);
+        let _ = client.write_all(response);
         let _ = client.shutdown(Shutdown::Write);
         // What is still sent must not turn the answer into a reset.
         let _ = client.read_to_end(&mut Vec::new());
     })
 }
 
-async fn refusal(scheme: &str, address: SocketAddr) -> LinkError {
-    let mut settings = LinkSettings::new(format!("{scheme}://{address}"));
+async fn connect_error(scheme: &str, address: SocketAddr) -> RedisClientError {
+    let mut settings = ConnectionSettings::new(format!("{scheme}://{address}"));
     settings.connect_timeout = Duration::from_secs(8);
-    settings.words = Words::Configuration;
+    settings.name_style = SettingNameStyle::ConfigKeys;
     let deployment = Deployment::new(&settings).unwrap();
-    deployment.servers.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err()
+    deployment.client.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -63,7 +63,7 @@ async fn another_service_is_told_by_what_it_says() {
         let _ = client.shutdown(Shutdown::Write);
         let _ = client.read_to_end(&mut Vec::new());
     });
-    for (address, shown) in [
+    for (address, banner) in [
         (web, "<!DOCTYPE HTML>"),
         (service(b"", b"HTTP/1.1 400 Bad Request\r\nServer: x\r\n\r\n"), "HTTP/1.1 400 Bad Request"),
         (
@@ -73,17 +73,17 @@ async fn another_service_is_told_by_what_it_says() {
         (service(b"220 mx.example ESMTP\r\n", b"500 Error: bad syntax\r\n"), "220 mx.example ESMTP"),
         (service(b"\x4a\x00\x00\x00\x0a8.0.33\x00\x17\x00\x00\x00", b"\x07\x00\x00\x01"), "8.0.33"),
     ] {
-        let error = refusal("redis", address).await;
-        let LinkError::Misconfigured(why) = &error else { panic!("{shown}: {error:?}") };
-        for part in [&address.to_string(), shown, "not in the language of Redis", "redis.urls"] {
-            assert!(why.contains(part), "{part}: {why}");
+        let error = connect_error("redis", address).await;
+        let RedisClientError::Misconfigured(reason) = &error else { panic!("{banner}: {error:?}") };
+        for part in [&address.to_string(), banner, "not in the language of Redis", "redis.urls"] {
+            assert!(reason.contains(part), "{part}: {reason}");
         }
     }
     // An echo of our own words is no answer; nor is a greeting that begins like OK.
     let echo = listen(|mut client| {
-        let mut said = [0; 4096];
-        while let Ok(read @ 1..) = client.read(&mut said) {
-            let _ = client.write_all(&said[..read]);
+        let mut message = [0; 4096];
+        while let Ok(read @ 1..) = client.read(&mut message) {
+            let _ = client.write_all(&message[..read]);
         }
     });
     let mail = listen(|mut client| {
@@ -93,32 +93,35 @@ async fn another_service_is_told_by_what_it_says() {
         }
     });
     for address in [echo, mail] {
-        let error = refusal("redis", address).await;
-        let LinkError::Misconfigured(why) = &error else { panic!("{error:?}") };
-        assert!(why.contains("not in the language of Redis") && why.contains(&address.to_string()), "{why}");
+        let error = connect_error("redis", address).await;
+        let RedisClientError::Misconfigured(reason) = &error else { panic!("{error:?}") };
+        assert!(
+            reason.contains("not in the language of Redis") && reason.contains(&address.to_string()),
+            "{reason}"
+        );
     }
     // MySQL's own lines end nowhere: bytes that cannot be shown are not.
-    let error = refusal("redis", service(b"\x01\x02\x1b", b"")).await;
+    let error = connect_error("redis", service(b"\x01\x02\x1b", b"")).await;
     assert!(error.to_string().contains("bytes that are no text"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_redis_that_turns_us_away_stays_one() {
     let full = service(b"-ERR max number of clients reached\r\n", b"");
-    let error = refusal("redis", full).await.to_string();
+    let error = connect_error("redis", full).await.to_string();
     assert!(error.contains("max number of clients") && !error.contains("language"), "{error}");
     let silent = listen(drop);
-    let error = refusal("redis", silent).await;
-    assert!(matches!(error, LinkError::Unavailable(_)), "{error:?}");
+    let error = connect_error("redis", silent).await;
+    assert!(matches!(error, RedisClientError::Unavailable(_)), "{error:?}");
     assert!(error.to_string().contains("rediss://"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_and_no_tls_are_not_confused() {
     // What complains in TLS about a line that is none.
-    let error = refusal("redis", service(b"", b"\x15\x03\x01\x00\x02\x02\x46")).await;
-    let LinkError::Misconfigured(why) = &error else { panic!("{error:?}") };
-    assert!(why.contains("wants TLS") && why.contains("rediss://"), "{why}");
+    let error = connect_error("redis", service(b"", b"\x15\x03\x01\x00\x02\x02\x46")).await;
+    let RedisClientError::Misconfigured(reason) = &error else { panic!("{error:?}") };
+    assert!(reason.contains("wants TLS") && reason.contains("rediss://"), "{reason}");
 
     // Over TLS nobody is told to use TLS, and everybody asked whether it is spoken there.
     let plain = service(b"-ERR unknown command\r\n", b"");
@@ -126,17 +129,17 @@ async fn tls_and_no_tls_are_not_confused() {
     let waits = listen(|mut client| {
         let _ = client.read_to_end(&mut Vec::new());
     });
-    let mut settings = LinkSettings::new(format!("rediss://{waits}"));
-    settings.words = Words::Configuration;
+    let mut settings = ConnectionSettings::new(format!("rediss://{waits}"));
+    settings.name_style = SettingNameStyle::ConfigKeys;
     let deployment = Deployment::new(&settings).unwrap();
     let soon = Instant::now() + Duration::from_millis(300);
-    let error = deployment.servers.connect(soon).await.unwrap_err().to_string();
+    let error = deployment.client.connect(soon).await.unwrap_err().to_string();
     assert!(error.contains("does it speak TLS"), "{error}");
     let hangs_up = listen(|mut client| {
         let _ = client.read(&mut [0; 1]);
     });
     for address in [plain, hangs_up] {
-        let error = refusal("rediss", address).await.to_string();
+        let error = connect_error("rediss", address).await.to_string();
         assert!(error.contains("does it speak TLS"), "{error}");
         assert!(!error.contains("rediss://"), "{error}");
     }
@@ -144,21 +147,21 @@ async fn tls_and_no_tls_are_not_confused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_hangs_up_gets_one_look_in_a_while() {
-    let came = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    let counted = came.clone();
+    let accepted = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let counted = accepted.clone();
     let address = listen(move |mut client| {
         counted.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
         let _ = client.write_all(b"220 mx.example ESMTP\r\n");
         let _ = client.shutdown(Shutdown::Write);
         let _ = client.read_to_end(&mut Vec::new());
     });
-    let settings = LinkSettings::new(format!("redis://{address}"));
+    let settings = ConnectionSettings::new(format!("redis://{address}"));
     let deployment = Deployment::new(&settings).unwrap();
     for _ in 0..3 {
-        let error = deployment.servers.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err();
+        let error = deployment.client.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err();
         assert!(error.to_string().contains("220 mx.example"), "the sentence stays: {error}");
-        deployment.servers.forget_failures();
+        deployment.client.reset_backoff();
     }
-    let came = came.load(std::sync::atomic::Ordering::SeqCst);
-    assert_eq!(came, 4, "three attempts and one look");
+    let accepted = accepted.load(std::sync::atomic::Ordering::SeqCst);
+    assert_eq!(accepted, 4, "three attempts and one look");
 }

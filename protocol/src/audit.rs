@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::error::ErrorCode;
-use crate::monitoring::RecordId;
+use crate::monitoring::EntryId;
 use crate::time::Timestamp;
 
 /// One mutation, or one that was refused.
@@ -87,7 +87,7 @@ pub struct AuditResponse {
     /// Newest first.
     pub entries: Vec<AuditRow>,
     /// `before` of the next page, if there is one.
-    pub next: Option<RecordId>,
+    pub next: Option<EntryId>,
 }
 
 /// One row of the trail.
@@ -96,7 +96,7 @@ pub struct AuditResponse {
 #[serde(rename_all = "camelCase")]
 pub struct AuditRow {
     /// Its place in the trail.
-    pub id: RecordId,
+    pub id: EntryId,
     /// The entry; `null` when it cannot be read.
     pub entry: Option<AuditEntry>,
     /// What stands there instead.

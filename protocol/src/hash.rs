@@ -18,12 +18,12 @@ pub fn murmur3_32(mut bytes: &[u8], seed: u32) -> u32 {
 /// every shard is equally likely whatever the count.
 #[must_use]
 pub fn shard_of(partition_key: &[u8], shard_count: u32) -> Option<u32> {
-    shard_of_counted(partition_key, shard_count).map(|(shard, _)| shard)
+    shard_with_rejections(partition_key, shard_count).map(|(shard, _)| shard)
 }
 
 /// Like [`shard_of`], with the number of times the hash was drawn again.
 #[must_use]
-pub fn shard_of_counted(partition_key: &[u8], shard_count: u32) -> Option<(u32, u32)> {
+pub fn shard_with_rejections(partition_key: &[u8], shard_count: u32) -> Option<(u32, u32)> {
     const RANGE: u64 = 1 << 32;
     if shard_count == 0 {
         return None;

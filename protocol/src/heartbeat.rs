@@ -255,17 +255,17 @@ impl HeartbeatRequest {
     }
 
     fn check_shards(&self) -> Result<(), HeartbeatError> {
-        let mut named: Vec<u32> = self
+        let mut indexes: Vec<u32> = self
             .owned_shards
             .iter()
             .map(|shard| shard.shard_index)
             .chain(self.revoking_shards.iter().map(|report| report.shard.shard_index))
             .collect();
-        named.sort_unstable();
-        if let Some(&index) = named.last().filter(|index| **index > MAX_SHARD_INDEX) {
+        indexes.sort_unstable();
+        if let Some(&index) = indexes.last().filter(|index| **index > MAX_SHARD_INDEX) {
             return Err(HeartbeatError::ShardIndex(index));
         }
-        match named.windows(2).find(|pair| pair[0] == pair[1]) {
+        match indexes.windows(2).find(|pair| pair[0] == pair[1]) {
             Some(pair) => Err(HeartbeatError::DuplicateShard(pair[0])),
             None => Ok(()),
         }

@@ -34,32 +34,32 @@ impl Keys {
         &self.prefix
     }
 
-    fn of_group(&self, group: &GroupKey, what: &str) -> String {
-        [&self.prefix, ":{", group.stream_prefix(), ":", group.consumer_group(), "}:", what].concat()
+    fn group_key(&self, group: &GroupKey, suffix: &str) -> String {
+        [&self.prefix, ":{", group.stream_prefix(), ":", group.consumer_group(), "}:", suffix].concat()
     }
 
     /// The hash that is the group's one truth.
     #[must_use]
     pub fn metadata(&self, group: &GroupKey) -> String {
-        self.of_group(group, "metadata")
+        self.group_key(group, "metadata")
     }
 
     /// The mutex of the group's critical section.
     #[must_use]
     pub fn mutex(&self, group: &GroupKey) -> String {
-        self.of_group(group, "mutex")
+        self.group_key(group, "mutex")
     }
 
     /// The capped stream of observable transitions, for people.
     #[must_use]
     pub fn history(&self, group: &GroupKey) -> String {
-        self.of_group(group, "history")
+        self.group_key(group, "history")
     }
 
     /// What a deleted group had reached.
     #[must_use]
     pub fn tombstone(&self, group: &GroupKey) -> String {
-        self.of_group(group, "tombstone")
+        self.group_key(group, "tombstone")
     }
 
     /// The set of metadata keys; an index that can always be rebuilt.
@@ -84,15 +84,15 @@ impl Keys {
     /// The text between the braces of a metadata key of this prefix (`streamPrefix:consumerGroup`), or
     /// `None` for any other key. Which pair it is only the record itself can say.
     #[must_use]
-    pub fn joined_of_metadata<'a>(&self, key: &'a str) -> Option<&'a str> {
+    pub fn metadata_hash_tag<'a>(&self, key: &'a str) -> Option<&'a str> {
         key.strip_prefix(&self.prefix)?.strip_prefix(":{")?.strip_suffix("}:metadata")
     }
 
     /// Every pair whose metadata key is `key`: one for each colon that can separate the two names. The
     /// record under the key says which of them it is.
     #[must_use]
-    pub fn pairs_of_metadata(&self, key: &str) -> Vec<GroupKey> {
-        let Some(joined) = self.joined_of_metadata(key) else {
+    pub fn candidate_groups(&self, key: &str) -> Vec<GroupKey> {
+        let Some(joined) = self.metadata_hash_tag(key) else {
             return Vec::new();
         };
         joined
@@ -135,11 +135,11 @@ mod tests {
     #[test]
     fn metadata_keys_lead_back_to_every_possible_pair() {
         let keys = Keys::default();
-        let pairs = keys.pairs_of_metadata("redis-stream:coord:{a:b:c}:metadata");
+        let pairs = keys.candidate_groups("redis-stream:coord:{a:b:c}:metadata");
         assert_eq!(pairs, [GroupKey::new("a", "b:c").unwrap(), GroupKey::new("a:b", "c").unwrap()]);
-        assert!(keys.pairs_of_metadata("redis-stream:coord:groups").is_empty());
-        assert!(keys.pairs_of_metadata("other:{a:b}:metadata").is_empty());
-        assert!(keys.pairs_of_metadata("redis-stream:coord:{a}:metadata").is_empty());
+        assert!(keys.candidate_groups("redis-stream:coord:groups").is_empty());
+        assert!(keys.candidate_groups("other:{a:b}:metadata").is_empty());
+        assert!(keys.candidate_groups("redis-stream:coord:{a}:metadata").is_empty());
     }
 
     #[test]

@@ -28,14 +28,14 @@ pub use time::Timestamp;
 
 /// A number and what is counted, for people: `1 shard`, `2 shards`.
 #[must_use]
-pub fn counted(number: impl Into<u64>, what: &str) -> String {
+pub fn pluralize(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
-    if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
+    if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
 /// A word of a command that people are told to run, as a shell and `redis-cli` both take it for one word.
 #[must_use]
-pub fn quoted(word: &str) -> String {
+pub fn shell_quote(word: &str) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "_-./:+@%{}".contains(character);
     if !word.is_empty() && !word.contains("..") && word.chars().all(is_plain) {
         return word.to_owned();
@@ -61,15 +61,15 @@ pub const SCHEMA_VERSION: u64 = 1;
 /// (protocol 2).
 pub const LAYOUT_VERSION: u64 = 3;
 /// The layout of a record whose aggregate is the whole group.
-pub const WHOLE_LAYOUT_VERSION: u64 = 2;
+pub const SNAPSHOT_LAYOUT_VERSION: u64 = 2;
 
 #[cfg(test)]
 mod tests {
-    use super::quoted;
+    use super::shell_quote;
 
     #[test]
     fn words_of_commands_stay_one_word() {
-        for (word, shown) in [
+        for (word, expected) in [
             ("redis-stream:coord:{orders:billing}:metadata", "redis-stream:coord:{orders:billing}:metadata"),
             ("my orders:0", "'my orders:0'"),
             ("~orders:*", "'~orders:*'"),
@@ -80,7 +80,7 @@ mod tests {
             ("it's $5", "\"it's \\$5\""),
             ("a\\b", "\"a\\\\b\""),
         ] {
-            assert_eq!(quoted(word), shown);
+            assert_eq!(shell_quote(word), expected);
         }
     }
 }

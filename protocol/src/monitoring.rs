@@ -19,7 +19,7 @@ use crate::time::Timestamp;
 
 /// The id of a record in a Redis stream: `milliseconds-sequence`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct RecordId {
+pub struct EntryId {
     /// The first number; mostly, not always, the time of the record.
     pub milliseconds: u64,
     /// Tells records of one millisecond apart.
@@ -29,63 +29,63 @@ pub struct RecordId {
 /// Why a text is no record id.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{0:?} is no record id: write milliseconds-sequence, e.g. 1700000000000-0")]
-pub struct RecordIdError(String);
+pub struct EntryIdError(String);
 
-impl RecordId {
+impl EntryId {
     /// Below every record.
-    pub const MIN: RecordId = RecordId { milliseconds: 0, sequence: 0 };
+    pub const MIN: EntryId = EntryId { milliseconds: 0, sequence: 0 };
     /// The highest there can be.
-    pub const MAX: RecordId = RecordId { milliseconds: u64::MAX, sequence: u64::MAX };
+    pub const MAX: EntryId = EntryId { milliseconds: u64::MAX, sequence: u64::MAX };
 
     /// The id above this one; `None` above the highest.
     #[must_use]
-    pub fn next(self) -> Option<RecordId> {
+    pub fn next(self) -> Option<EntryId> {
         match self.sequence.checked_add(1) {
-            Some(sequence) => Some(RecordId { sequence, ..self }),
-            None => Some(RecordId { milliseconds: self.milliseconds.checked_add(1)?, sequence: 0 }),
+            Some(sequence) => Some(EntryId { sequence, ..self }),
+            None => Some(EntryId { milliseconds: self.milliseconds.checked_add(1)?, sequence: 0 }),
         }
     }
 
     /// The id below this one; `None` below the lowest.
     #[must_use]
-    pub fn previous(self) -> Option<RecordId> {
+    pub fn previous(self) -> Option<EntryId> {
         match self.sequence.checked_sub(1) {
-            Some(sequence) => Some(RecordId { sequence, ..self }),
-            None => Some(RecordId { milliseconds: self.milliseconds.checked_sub(1)?, sequence: u64::MAX }),
+            Some(sequence) => Some(EntryId { sequence, ..self }),
+            None => Some(EntryId { milliseconds: self.milliseconds.checked_sub(1)?, sequence: u64::MAX }),
         }
     }
 }
 
 /// A number as Redis writes one: digits only.
-fn number(digits: &str) -> Option<u64> {
+fn parse_digits(digits: &str) -> Option<u64> {
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok()).flatten()
 }
 
-impl FromStr for RecordId {
-    type Err = RecordIdError;
+impl FromStr for EntryId {
+    type Err = EntryIdError;
 
-    fn from_str(text: &str) -> Result<Self, RecordIdError> {
+    fn from_str(text: &str) -> Result<Self, EntryIdError> {
         let parts = text.split_once('-').and_then(|(milliseconds, sequence)| {
-            Some(RecordId { milliseconds: number(milliseconds)?, sequence: number(sequence)? })
+            Some(EntryId { milliseconds: parse_digits(milliseconds)?, sequence: parse_digits(sequence)? })
         });
         // What was sent is not sent back whole.
-        parts.ok_or_else(|| RecordIdError(text.chars().take(50).collect()))
+        parts.ok_or_else(|| EntryIdError(text.chars().take(50).collect()))
     }
 }
 
-impl fmt::Display for RecordId {
+impl fmt::Display for EntryId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}-{}", self.milliseconds, self.sequence)
     }
 }
 
-impl Serialize for RecordId {
+impl Serialize for EntryId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
 
-impl<'de> Deserialize<'de> for RecordId {
+impl<'de> Deserialize<'de> for EntryId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
     }
@@ -111,13 +111,13 @@ impl<'de> Deserialize<'de> for FieldText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
-        enum Written {
+        enum Repr {
             Text(String),
             Bytes { base64: String },
         }
-        Ok(FieldText(match Written::deserialize(deserializer)? {
-            Written::Text(text) => text.into_bytes(),
-            Written::Bytes { base64 } => STANDARD.decode(base64).map_err(D::Error::custom)?,
+        Ok(FieldText(match Repr::deserialize(deserializer)? {
+            Repr::Text(text) => text.into_bytes(),
+            Repr::Bytes { base64 } => STANDARD.decode(base64).map_err(D::Error::custom)?,
         }))
     }
 }
@@ -166,18 +166,18 @@ pub struct ShardOffsets {
     /// Records in the stream.
     pub length: Option<u64>,
     /// The oldest record.
-    pub first_id: Option<RecordId>,
+    pub first_id: Option<EntryId>,
     /// The newest record.
-    pub last_id: Option<RecordId>,
+    pub last_id: Option<EntryId>,
     /// The newest record there has ever been.
-    pub last_generated_id: Option<RecordId>,
+    pub last_generated_id: Option<EntryId>,
     /// Records that were ever added, for rates; Redis tells it from version 7.
     #[serde(default)]
     pub entries_added: Option<u64>,
     /// Bytes of Redis' memory.
     pub memory_bytes: Option<u64>,
     /// This group's cursor: the last record delivered.
-    pub cursor: Option<RecordId>,
+    pub cursor: Option<EntryId>,
     /// This group's records delivered and not acknowledged, those included that exist no longer.
     pub pending: Option<u64>,
     /// What Redis says about how many records are undelivered, a hint: after deletions it is unknown, or wrong for ever.
@@ -204,7 +204,7 @@ pub struct GroupOffsets {
     /// The Redis consumer group.
     pub consumer_group: String,
     /// The last record delivered.
-    pub cursor: RecordId,
+    pub cursor: EntryId,
     /// Records delivered and not acknowledged, those included that exist no longer.
     pub pending: u64,
     /// As in [`ShardOffsets::lag`].
@@ -348,7 +348,7 @@ pub struct MessagesResponse {
 #[serde(rename_all = "camelCase")]
 pub struct Message {
     /// Its id.
-    pub id: RecordId,
+    pub id: EntryId,
     /// Names and values, in the record's order; a name may occur again.
     pub fields: Vec<(FieldText, FieldText)>,
 }
@@ -365,7 +365,7 @@ pub struct HistoryResponse {
     /// What happened, newest first.
     pub entries: Vec<HistoryEntry>,
     /// Where the next page begins: send it as `before`. `null`: there is none.
-    pub next: Option<RecordId>,
+    pub next: Option<EntryId>,
 }
 
 /// One transition of a group.
@@ -374,7 +374,7 @@ pub struct HistoryResponse {
 #[serde(rename_all = "camelCase")]
 pub struct HistoryEntry {
     /// Its id.
-    pub id: RecordId,
+    pub id: EntryId,
     /// What was written: an object, or a string where somebody else wrote something else.
     pub entry: serde_json::Value,
 }
@@ -389,7 +389,7 @@ mod tests {
     fn record_ids_are_read_strictly() {
         for (text, id) in [("0-0", (0, 0)), ("17-3", (17, 3)), ("18446744073709551615-0", (u64::MAX, 0))] {
             let (milliseconds, sequence) = id;
-            let id = RecordId { milliseconds, sequence };
+            let id = EntryId { milliseconds, sequence };
             assert_eq!((text.parse(), id.to_string()), (Ok(id), text.to_owned()));
         }
         for text in [
@@ -408,32 +408,32 @@ mod tests {
             "18446744073709551616-0",
             "٣-1",
         ] {
-            assert!(text.parse::<RecordId>().is_err(), "{text}");
+            assert!(text.parse::<EntryId>().is_err(), "{text}");
         }
-        assert!("x".repeat(5000).parse::<RecordId>().unwrap_err().to_string().len() < 200);
+        assert!("x".repeat(5000).parse::<EntryId>().unwrap_err().to_string().len() < 200);
     }
 
     #[test]
     fn ids_have_neighbours() {
-        let id = |text: &str| text.parse::<RecordId>().unwrap();
+        let id = |text: &str| text.parse::<EntryId>().unwrap();
         for (low, high) in [("0-0", "0-1"), ("5-18446744073709551615", "6-0")] {
             assert_eq!((id(low).next(), id(high).previous()), (Some(id(high)), Some(id(low))));
             assert!(id(low) < id(high));
         }
-        assert_eq!((RecordId::MAX.next(), RecordId::MIN.previous()), (None, None));
+        assert_eq!((EntryId::MAX.next(), EntryId::MIN.previous()), (None, None));
     }
 
     #[test]
     fn bytes_of_every_kind_survive() {
-        for (bytes, shown) in [
+        for (bytes, expected) in [
             (b"plain".to_vec(), json!("plain")),
             ("주문\u{0}".into(), json!("주문\u{0}")),
             (vec![0xff, 0x00], json!({"base64": "/wA="})),
             (vec![], json!("")),
         ] {
             let text = FieldText(bytes);
-            assert_eq!(serde_json::to_value(&text).unwrap(), shown);
-            assert_eq!(serde_json::from_value::<FieldText>(shown).unwrap(), text);
+            assert_eq!(serde_json::to_value(&text).unwrap(), expected);
+            assert_eq!(serde_json::from_value::<FieldText>(expected).unwrap(), text);
         }
         assert!(serde_json::from_value::<FieldText>(json!({"base64": "?"})).is_err());
     }

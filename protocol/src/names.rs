@@ -127,7 +127,7 @@ impl GroupKey {
     /// `streamPrefix:consumerGroup`, what stands between the braces of this group's keys. Two pairs can
     /// give the same text (`a:b`+`c`, `a`+`b:c`): they collide (protocol 2).
     #[must_use]
-    pub fn joined(&self) -> String {
+    pub fn hash_tag(&self) -> String {
         format!("{}:{}", self.stream_prefix, self.consumer_group)
     }
 }
@@ -168,6 +168,6 @@ mod tests {
         let one = GroupKey::new("a:b", "c").unwrap();
         let other = GroupKey::new("a", "b:c").unwrap();
         assert_ne!(one, other);
-        assert_eq!(one.joined(), other.joined());
+        assert_eq!(one.hash_tag(), other.hash_tag());
     }
 }

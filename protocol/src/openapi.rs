@@ -7,7 +7,7 @@ use utoipa::openapi::{KnownFormat, RefOr, SchemaFormat};
 use utoipa::{PartialSchema, ToSchema};
 
 use crate::error::ErrorCode;
-use crate::monitoring::{FieldText, RecordId};
+use crate::monitoring::{EntryId, FieldText};
 use crate::time::Timestamp;
 
 // By hand, because utoipa does not see a name that a macro hands to `serde(rename)`.
@@ -43,7 +43,7 @@ impl ToSchema for Timestamp {
     }
 }
 
-impl PartialSchema for RecordId {
+impl PartialSchema for EntryId {
     fn schema() -> RefOr<Schema> {
         ObjectBuilder::new()
             .schema_type(Type::String)
@@ -53,7 +53,7 @@ impl PartialSchema for RecordId {
     }
 }
 
-impl ToSchema for RecordId {
+impl ToSchema for EntryId {
     fn name() -> Cow<'static, str> {
         "RecordId".into()
     }

@@ -45,13 +45,13 @@ impl MigrationState {
 
     /// Whether nothing more happens in this state.
     #[must_use]
-    pub fn is_over(self) -> bool {
+    pub fn is_terminal(self) -> bool {
         matches!(self, MigrationState::Deprecated | MigrationState::RolledBack)
     }
 
     /// Whether the way is back.
     #[must_use]
-    pub fn is_back(self) -> bool {
+    pub fn is_rollback(self) -> bool {
         matches!(self, MigrationState::RollingBack | MigrationState::RolledBack)
     }
 }

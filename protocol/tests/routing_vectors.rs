@@ -1,7 +1,7 @@
 //! Golden values of the shard hash and the cluster slot, shared with clients in other languages.
 #![expect(clippy::expect_used, reason = "the helpers of a test fail like the test")]
 
-use rsc_protocol::hash::{murmur3_32, redis_slot, shard_of, shard_of_counted};
+use rsc_protocol::hash::{murmur3_32, redis_slot, shard_of, shard_with_rejections};
 use serde::Deserialize;
 
 #[derive(Deserialize)]
@@ -45,7 +45,7 @@ fn every_shard_row() {
     assert!(rows.iter().any(|row| row.rejections > 0), "the rejection path is exercised");
     for row in rows {
         assert_eq!(
-            shard_of_counted(row.key.as_bytes(), row.shard_count),
+            shard_with_rejections(row.key.as_bytes(), row.shard_count),
             Some((row.shard_index, row.rejections)),
             "key {:?} of {} shards",
             row.key,

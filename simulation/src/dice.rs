@@ -5,13 +5,13 @@ use rand_pcg::Pcg64Mcg;
 
 /// A generator that one seed decides completely.
 #[derive(Debug)]
-pub(crate) struct Dice(Pcg64Mcg);
+pub(crate) struct Rng(Pcg64Mcg);
 
-impl Dice {
+impl Rng {
     /// The generator of `seed`.
     #[must_use]
     pub(crate) fn new(seed: u64) -> Self {
-        Dice(Pcg64Mcg::seed_from_u64(seed))
+        Rng(Pcg64Mcg::seed_from_u64(seed))
     }
 
     /// `true` with the given probability.

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use rsc_simulation::plan::{FaultMix, Mix, Plan, Planted};
-use rsc_simulation::report::{Figures, table};
+use rsc_simulation::plan::{ClientMix, FaultMix, Mutant, Plan};
+use rsc_simulation::report::{Summary, table};
 use rsc_simulation::run::run;
-use rsc_simulation::stream::plan::{StreamPlan, StreamPlanted};
-use rsc_simulation::stream::report::{StreamFigures, stream_table};
+use rsc_simulation::stream::plan::{StreamMutant, StreamPlan};
+use rsc_simulation::stream::report::{StreamSummary, stream_table};
 use rsc_simulation::stream::run::run_stream;
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,7 @@ struct Run {
     #[arg(long, value_parser = seeds)]
     seeds: (u64, u64),
     #[arg(long, value_enum, default_value = "all")]
-    mix: Mix,
+    mix: ClientMix,
     #[arg(long, value_enum, default_value = "all")]
     faults: FaultMix,
     /// A file to note progress in, and to go on from.
@@ -69,7 +69,7 @@ struct Replay {
     #[arg(long)]
     seed: u64,
     #[arg(long, value_enum, default_value = "all")]
-    mix: Mix,
+    mix: ClientMix,
     #[arg(long, value_enum, default_value = "all")]
     faults: FaultMix,
     /// The rule that is missing.
@@ -104,9 +104,9 @@ struct Progress {
     next: u64,
     seconds: f64,
     #[serde(default)]
-    figures: BTreeMap<String, Figures>,
+    figures: BTreeMap<String, Summary>,
     #[serde(default)]
-    of_streams: BTreeMap<String, StreamFigures>,
+    of_streams: BTreeMap<String, StreamSummary>,
     violations: Vec<String>,
 }
 
@@ -118,7 +118,7 @@ fn main() -> anyhow::Result<()> {
     match Cli::parse().command {
         Sub::Run(arguments) => run_many(&arguments),
         Sub::Replay(arguments) => replay(&arguments),
-        Sub::Faults(arguments) => find_faults(&arguments),
+        Sub::Faults(arguments) => find_mutants(&arguments),
     }
 }
 
@@ -134,11 +134,11 @@ fn faults_of(seed: u64, faults: FaultMix) -> FaultMix {
 }
 
 /// The client mixes that `all` stands for when many seeds are run.
-fn mix_of(seed: u64, mix: Mix) -> Mix {
+fn mix_of(seed: u64, mix: ClientMix) -> ClientMix {
     match (mix, seed / 8 % 3) {
-        (Mix::All, 0) => Mix::Modern,
-        (Mix::All, 1) => Mix::Old,
-        (Mix::All, _) => Mix::Mixed,
+        (ClientMix::All, 0) => ClientMix::Modern,
+        (ClientMix::All, 1) => ClientMix::Old,
+        (ClientMix::All, _) => ClientMix::Mixed,
         (mix, _) => mix,
     }
 }
@@ -161,16 +161,16 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
             serde_json::from_str(&text).with_context(|| format!("{} is no progress", path.display()))?;
         println!("going on from seed {}", progress.next);
     }
-    let (began, before) = (Instant::now(), progress.seconds);
+    let (started, before) = (Instant::now(), progress.seconds);
     let limit = arguments.seconds.map_or(Duration::MAX, Duration::from_secs);
     let mut saved = Instant::now();
     let first = progress.next;
-    while progress.next < to && began.elapsed() < limit && progress.violations.len() < 20 {
+    while progress.next < to && started.elapsed() < limit && progress.violations.len() < 20 {
         let seed = progress.next;
         let (mix, faults) = (mix_of(seed, arguments.mix), faults_of(seed, arguments.faults));
-        let (violation, again) = match arguments.world {
+        let (violation, replay_hint) = match arguments.world {
             World::Group => {
-                let outcome = run(Plan { seed, mix, faults, planted: None }, false);
+                let outcome = run(Plan { seed, mix, faults, mutant: None }, false);
                 if outcome.violation.is_none() {
                     let kind = format!("{}/{}", name(mix), name(faults));
                     progress.figures.entry(kind).or_default().add(&outcome);
@@ -178,7 +178,7 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
                 (outcome.violation, format!("--seed {seed} --mix {} --faults {}", name(mix), name(faults)))
             }
             World::Stream => {
-                let outcome = run_stream(StreamPlan { seed, faults, planted: None }, false);
+                let outcome = run_stream(StreamPlan { seed, faults, mutant: None }, false);
                 if outcome.violation.is_none() {
                     progress.of_streams.entry(name(faults)).or_default().add(&outcome);
                 }
@@ -186,11 +186,11 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
             }
         };
         progress.next += 1;
-        progress.seconds = before + began.elapsed().as_secs_f64();
-        if let Some(what) = violation {
-            let again = format!("cargo run -p rsc-simulation -- replay {again}");
-            println!("seed {seed}: {what}\n  {again}");
-            progress.violations.push(format!("{what}; {again}"));
+        progress.seconds = before + started.elapsed().as_secs_f64();
+        if let Some(message) = violation {
+            let replay_hint = format!("cargo run -p rsc-simulation -- replay {replay_hint}");
+            println!("seed {seed}: {message}\n  {replay_hint}");
+            progress.violations.push(format!("{message}; {replay_hint}"));
         }
         if let Some(path) = &arguments.resume
             && saved.elapsed() > Duration::from_secs(5)
@@ -202,7 +202,7 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
     if let Some(path) = &arguments.resume {
         save(path, &progress)?;
     }
-    let (runs, took) = (progress.next - first, began.elapsed().as_secs_f64());
+    let (runs, took) = (progress.next - first, started.elapsed().as_secs_f64());
     #[expect(clippy::cast_precision_loss, reason = "for people")]
     let rate = runs as f64 / took.max(0.001);
     let figures = match arguments.world {
@@ -221,17 +221,16 @@ fn replay(arguments: &Replay) -> anyhow::Result<()> {
     let (seed, faults) = (arguments.seed, arguments.faults);
     let (violation, trace) = match arguments.world {
         World::Group => {
-            let planted = arguments.fault.as_ref();
-            let planted =
-                planted.map(|name| Planted::named(name).with_context(|| no_such(name))).transpose()?;
-            let outcome = run(Plan { seed, mix: arguments.mix, faults, planted }, true);
+            let mutant = arguments.fault.as_ref();
+            let mutant = mutant.map(|name| Mutant::named(name).with_context(|| no_such(name))).transpose()?;
+            let outcome = run(Plan { seed, mix: arguments.mix, faults, mutant }, true);
             (outcome.violation, outcome.trace)
         }
         World::Stream => {
-            let planted = arguments.fault.as_ref();
-            let planted =
-                planted.map(|name| StreamPlanted::named(name).with_context(|| no_such(name))).transpose()?;
-            let outcome = run_stream(StreamPlan { seed, faults, planted }, true);
+            let mutant = arguments.fault.as_ref();
+            let mutant =
+                mutant.map(|name| StreamMutant::named(name).with_context(|| no_such(name))).transpose()?;
+            let outcome = run_stream(StreamPlan { seed, faults, mutant }, true);
             (outcome.violation, outcome.trace)
         }
     };
@@ -240,7 +239,7 @@ fn replay(arguments: &Replay) -> anyhow::Result<()> {
     }
     match violation {
         None => Ok(()),
-        Some(what) => bail!("{what}"),
+        Some(message) => bail!("{message}"),
     }
 }
 
@@ -254,40 +253,40 @@ fn find(at_most: u64, violation: impl Fn(u64) -> (Option<String>, String)) -> Fo
     })
 }
 
-fn find_faults(arguments: &Faults) -> anyhow::Result<()> {
+fn find_mutants(arguments: &Faults) -> anyhow::Result<()> {
     println!("| fault | seeds until found | clients, faults | found as |\n| --- | ---: | --- | --- |");
-    let of_group = |planted: Planted| {
+    let of_group = |mutant: Mutant| {
         find(arguments.at_most, |seed| {
-            let (mix, faults) = (mix_of(seed, Mix::All), faults_of(seed, arguments.faults));
-            let outcome = run(Plan { seed, mix, faults, planted: Some(planted) }, false);
+            let (mix, faults) = (mix_of(seed, ClientMix::All), faults_of(seed, arguments.faults));
+            let outcome = run(Plan { seed, mix, faults, mutant: Some(mutant) }, false);
             (outcome.violation, format!("{}, {}", name(mix), name(faults)))
         })
     };
-    let of_stream = |planted: StreamPlanted| {
+    let of_stream = |mutant: StreamMutant| {
         find(arguments.at_most, |seed| {
             let faults = faults_of(seed, arguments.faults);
-            let outcome = run_stream(StreamPlan { seed, faults, planted: Some(planted) }, false);
+            let outcome = run_stream(StreamPlan { seed, faults, mutant: Some(mutant) }, false);
             (outcome.violation, name(faults))
         })
     };
     let is_wanted = |name: &String| arguments.only.is_empty() || arguments.only.contains(name);
     let mut missed = Vec::new();
-    let mut tell = |fault: String, found: Found| match found {
-        Some((seed, kind, what)) => println!("| {fault} | {} | {kind} | {what} |", seed + 1),
+    let mut report = |mutant: String, found: Found| match found {
+        Some((seed, kind, message)) => println!("| {mutant} | {} | {kind} | {message} |", seed + 1),
         None => {
-            println!("| {fault} | not in {} | | |", arguments.at_most);
-            missed.push(fault);
+            println!("| {mutant} | not in {} | | |", arguments.at_most);
+            missed.push(mutant);
         }
     };
     match arguments.world {
-        World::Group => Planted::all()
+        World::Group => Mutant::all()
             .into_iter()
-            .filter(|planted| is_wanted(&planted.name()))
-            .for_each(|planted| tell(planted.name(), of_group(planted))),
-        World::Stream => StreamPlanted::all()
+            .filter(|mutant| is_wanted(&mutant.name()))
+            .for_each(|mutant| report(mutant.name(), of_group(mutant))),
+        World::Stream => StreamMutant::all()
             .into_iter()
-            .filter(|planted| is_wanted(&planted.name()))
-            .for_each(|planted| tell(planted.name(), of_stream(planted))),
+            .filter(|mutant| is_wanted(&mutant.name()))
+            .for_each(|mutant| report(mutant.name(), of_stream(mutant))),
     }
     if missed.is_empty() { Ok(()) } else { bail!("not found: {}", missed.join(", ")) }
 }

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 
 use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
 
-use crate::plan::{ModelFault, Plan, Timing};
+use crate::plan::{ModelMutant, Plan, Timing};
 
 /// Its state. Instants are microseconds of its own clock.
 #[derive(Debug)]
-pub(crate) struct OldClient {
+pub(crate) struct LegacyClient {
     member_id: String,
     name: String,
     requests: u64,
@@ -29,11 +29,11 @@ pub(crate) struct OldClient {
     ignores_lease_end: bool,
 }
 
-impl OldClient {
+impl LegacyClient {
     /// A process named `name` (unique) of the member.
     #[must_use]
     pub(crate) fn new(member_id: &str, name: String, timing: &Timing, plan: &Plan) -> Self {
-        OldClient {
+        LegacyClient {
             member_id: member_id.to_owned(),
             name,
             requests: 0,
@@ -48,8 +48,8 @@ impl OldClient {
             heartbeat: timing.heartbeat * 1_000,
             timeout: timing.request_timeout * 1_000,
             lease: timing.lease * 1_000,
-            from_receipt: plan.lacks(ModelFault::LeaseFromReceipt),
-            ignores_lease_end: plan.lacks(ModelFault::OldClientIgnoresLeaseEnd),
+            from_receipt: plan.has_mutant(ModelMutant::LeaseFromReceipt),
+            ignores_lease_end: plan.has_mutant(ModelMutant::OldClientIgnoresLeaseEnd),
         }
     }
 
@@ -78,11 +78,11 @@ impl OldClient {
 
     fn check_lease(&mut self, now: i64) {
         if self.lease_until.is_some_and(|until| now >= until) && !self.ignores_lease_end {
-            self.forget(now);
+            self.reset(now);
         }
     }
 
-    fn forget(&mut self, now: i64) {
+    fn reset(&mut self, now: i64) {
         self.reading.clear();
         self.lease_until = None;
         self.in_flight = None;
@@ -92,7 +92,7 @@ impl OldClient {
     }
 
     /// Time has passed: the next request, if one is due.
-    pub(crate) fn time(&mut self, now: i64) -> Option<HeartbeatRequest> {
+    pub(crate) fn on_timer(&mut self, now: i64) -> Option<HeartbeatRequest> {
         if self.ended {
             return None;
         }
@@ -143,7 +143,7 @@ impl OldClient {
     }
 
     /// A request got no answer and never will.
-    pub(crate) fn failed(&mut self, now: i64, request_id: &str) {
+    pub(crate) fn on_failure(&mut self, now: i64, request_id: &str) {
         if self.in_flight.as_ref().is_some_and(|(id, _)| id == request_id) {
             self.in_flight = None;
             self.due_at = now + self.heartbeat / 4;
@@ -151,7 +151,7 @@ impl OldClient {
     }
 
     /// An answer arrived.
-    pub(crate) fn answered(&mut self, now: i64, response: &HeartbeatResponse) {
+    pub(crate) fn on_response(&mut self, now: i64, response: &HeartbeatResponse) {
         self.check_lease(now);
         let is_mine = |(id, _): &mut (String, i64)| *id == response.response_to;
         let Some((_, sent_at)) = self.in_flight.take_if(is_mine) else { return };
@@ -175,13 +175,13 @@ impl OldClient {
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
                 self.version = response.metadata_version;
                 let was_a_join = self.epoch == 0;
-                self.forget(now);
+                self.reset(now);
                 if was_a_join {
                     self.due_at = now + self.heartbeat;
                 }
             }
             Status::UnsupportedProtocol | Status::InvalidRequest => {
-                self.forget(now);
+                self.reset(now);
                 self.ended = true;
             }
         }

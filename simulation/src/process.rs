@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rsc_client::decision::{Action, Consumer, End, Event, Identity, Settings, Work};
+use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
 
-use crate::old_client::OldClient;
+use crate::old_client::LegacyClient;
 use crate::plan::{Plan, Timing};
 
 /// Which of the additions a client sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ClientKind {
     /// All of them.
     Full,
     /// `instanceId` and `metadataToken`, no `sequence`.
@@ -24,29 +24,29 @@ pub(crate) enum Kind {
     Broken,
 }
 
-impl Kind {
+impl ClientKind {
     /// Whether it sends `sequence`, which tells its messages' order.
     #[must_use]
     pub(crate) fn has_sequence(self) -> bool {
-        matches!(self, Kind::Full | Kind::Broken)
+        matches!(self, ClientKind::Full | ClientKind::Broken)
     }
 
     /// Whether it sends `instanceId`.
     #[must_use]
     pub(crate) fn has_instance(self) -> bool {
-        matches!(self, Kind::Full | Kind::NoSequence | Kind::Broken)
+        matches!(self, ClientKind::Full | ClientKind::NoSequence | ClientKind::Broken)
     }
 }
 
 #[derive(Debug)]
 enum Machine {
-    Decided(Box<Consumer>),
-    Old(Box<OldClient>),
+    Current(Box<ConsumerState>),
+    Legacy(Box<LegacyClient>),
 }
 
 /// What a process wants done.
 #[derive(Debug)]
-pub(crate) enum Wish {
+pub(crate) enum Effect {
     /// Send this.
     Send(Box<HeartbeatRequest>),
     /// A shard is to be drained: tell when it is.
@@ -61,7 +61,7 @@ pub(crate) struct Process {
     /// The member's id.
     pub(crate) member: &'static str,
     /// What it sends.
-    pub(crate) kind: Kind,
+    pub(crate) kind: ClientKind,
     /// Its `instanceId`, sent or not.
     pub(crate) instance: String,
     machine: Machine,
@@ -70,26 +70,26 @@ pub(crate) struct Process {
     /// It does not run until then.
     pub(crate) paused_until: i64,
     /// Its messages do not pass until then.
-    pub(crate) cut_off_until: i64,
-    born_at: i64,
+    pub(crate) partitioned_until: i64,
+    started_at: i64,
     /// How much faster its clock runs, in millionths.
     fast_ppm: i64,
     /// For each shard that it has been reading without a break: since when, by which answer's decision.
     pub(crate) started: BTreeMap<u32, i64>,
     /// It drains until it is told to stop, or for ever.
-    pub(crate) never_finishes: bool,
-    lies: u64,
+    pub(crate) never_drains: bool,
+    version_offset: u64,
     /// Numbers its timers: only the newest one counts.
     pub(crate) timer: u64,
     /// It has sent a join.
     pub(crate) has_joined: bool,
     /// It sends no `instanceId`, and Redis lost writes since it joined: it cannot be told from another process of
     /// its id (protocol 5, *What remains*).
-    pub(crate) is_forgotten: bool,
+    pub(crate) is_ambiguous: bool,
     /// It was asked to leave.
     pub(crate) is_leaving: bool,
     /// It was refused for good.
-    pub(crate) refused: bool,
+    pub(crate) rejected: bool,
 }
 
 impl Process {
@@ -98,9 +98,9 @@ impl Process {
     #[expect(clippy::too_many_arguments, reason = "everything that tells one process from another")]
     pub(crate) fn new(
         member: &'static str,
-        kind: Kind,
+        kind: ClientKind,
         number: usize,
-        born_at: i64,
+        started_at: i64,
         wall_ahead: i64,
         fast_ppm: i64,
         timing: &Timing,
@@ -108,24 +108,24 @@ impl Process {
     ) -> Self {
         let instance = format!("i{number}");
         let millis = |millis: i64| Duration::from_millis(u64::try_from(millis).unwrap_or(0));
-        let machine = if kind == Kind::Old {
-            Machine::Old(Box::new(OldClient::new(member, instance.clone(), timing, plan)))
+        let machine = if kind == ClientKind::Old {
+            Machine::Legacy(Box::new(LegacyClient::new(member, instance.clone(), timing, plan)))
         } else {
             let identity = Identity {
                 member_id: member.to_owned(),
                 member_name: None,
                 instance_id: instance.clone(),
-                first_sequence: u64::try_from(1_000_000 + born_at + wall_ahead).unwrap_or(0),
+                first_sequence: u64::try_from(1_000_000 + started_at + wall_ahead).unwrap_or(0),
             };
             let settings = Settings {
                 heartbeat_interval: millis(timing.heartbeat),
                 request_timeout: millis(timing.request_timeout),
-                retry_pause: millis(timing.heartbeat / 4),
+                retry_backoff: millis(timing.heartbeat / 4),
                 assumed_lease: millis(timing.lease / 10 * 9),
                 max_wait: Duration::MAX,
             };
             let capacity = CapacityReport { runtime_max_concurrency: 1, available_concurrency: 1 };
-            Machine::Decided(Box::new(Consumer::new(identity, settings, capacity)))
+            Machine::Current(Box::new(ConsumerState::new(identity, settings, capacity)))
         };
         Process {
             member,
@@ -134,23 +134,23 @@ impl Process {
             machine,
             alive: true,
             paused_until: 0,
-            cut_off_until: 0,
-            born_at,
+            partitioned_until: 0,
+            started_at,
             fast_ppm,
             started: BTreeMap::new(),
-            never_finishes: false,
-            lies: 0,
+            never_drains: false,
+            version_offset: 0,
             timer: 0,
             has_joined: false,
-            is_forgotten: false,
+            is_ambiguous: false,
             is_leaving: false,
-            refused: false,
+            rejected: false,
         }
     }
 
     /// Its own clock, in microseconds since it started.
     fn clock(&self, at: i64) -> i64 {
-        (at - self.born_at) * (1_000_000 + self.fast_ppm) / 1_000
+        (at - self.started_at) * (1_000_000 + self.fast_ppm) / 1_000
     }
 
     fn duration(&self, at: i64) -> Duration {
@@ -159,7 +159,7 @@ impl Process {
 
     /// The simulated instant at which its clock shows `micros`, rounded up.
     fn instant(&self, micros: i64) -> i64 {
-        self.born_at + micros * 1_000 / (1_000_000 + self.fast_ppm) + 1
+        self.started_at + micros * 1_000 / (1_000_000 + self.fast_ppm) + 1
     }
 
     /// The simulated instant at which its clock has reached `due`. Nothing of it may be cut off: who is woken a part of a microsecond
@@ -172,83 +172,83 @@ impl Process {
     #[must_use]
     pub(crate) fn wakes_at(&self) -> Option<i64> {
         match &self.machine {
-            Machine::Decided(consumer) => Some(self.reaches(consumer.wakes_at()?)),
-            Machine::Old(client) => client.wakes_at().map(|at| self.instant(at)),
+            Machine::Current(consumer) => Some(self.reaches(consumer.next_wakeup()?)),
+            Machine::Legacy(client) => client.wakes_at().map(|at| self.instant(at)),
         }
     }
 
     /// Whether it reads for a lease of its own, and not for the one that it is told.
     #[must_use]
-    pub(crate) fn counts_its_own_lease(&self) -> bool {
-        matches!(self.machine, Machine::Old(_))
+    pub(crate) fn uses_configured_lease(&self) -> bool {
+        matches!(self.machine, Machine::Legacy(_))
     }
 
     /// Whether it has stopped, crashed or was told to.
     #[must_use]
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         !self.alive
             || match &self.machine {
-                Machine::Decided(consumer) => consumer.has_ended(),
-                Machine::Old(client) => client.has_ended(),
+                Machine::Current(consumer) => consumer.is_terminated(),
+                Machine::Legacy(client) => client.has_ended(),
             }
     }
 
     /// Shards that it may be touching at `at` as it believes: read, or with records still in flight.
     #[must_use]
-    pub(crate) fn touches(&self, at: i64) -> Vec<(u32, bool)> {
+    pub(crate) fn active_shards(&self, at: i64) -> Vec<(u32, bool)> {
         if !self.alive {
             return Vec::new();
         }
         match &self.machine {
-            Machine::Decided(consumer) if consumer.may_read(self.duration(at)) => consumer
+            Machine::Current(consumer) if consumer.may_read(self.duration(at)) => consumer
                 .shards()
-                .filter(|(_, work)| *work != Work::Drained)
-                .map(|(shard, work)| (shard, work == Work::Reading))
+                .filter(|(_, work)| *work != ShardState::Drained)
+                .map(|(shard, work)| (shard, work == ShardState::Reading))
                 .collect(),
-            Machine::Decided(_) => Vec::new(),
-            Machine::Old(client) => client.reads(self.clock(at)).map(|shard| (shard, true)).collect(),
+            Machine::Current(_) => Vec::new(),
+            Machine::Legacy(client) => client.reads(self.clock(at)).map(|shard| (shard, true)).collect(),
         }
     }
 
     /// Time has passed.
-    pub(crate) fn time(&mut self, at: i64) -> Vec<Wish> {
-        self.event(at, |_| Event::Time, |client, now| client.time(now))
+    pub(crate) fn on_timer(&mut self, at: i64) -> Vec<Effect> {
+        self.event(at, |_| Event::Tick, |client, now| client.on_timer(now))
     }
 
     /// An answer, or the certainty that none will come.
-    pub(crate) fn answered(
+    pub(crate) fn on_response(
         &mut self,
         at: i64,
         request_id: &str,
         response: Option<&HeartbeatResponse>,
-    ) -> Vec<Wish> {
-        let decided = |_: &Consumer| match response {
-            Some(response) => Event::Answer(Box::new(response.clone())),
+    ) -> Vec<Effect> {
+        let decided = |_: &ConsumerState| match response {
+            Some(response) => Event::Response(Box::new(response.clone())),
             None => Event::Failed { request_id: request_id.to_owned(), retry_after: None },
         };
-        let wishes = self.event(at, decided, |client, now| {
+        let effects = self.event(at, decided, |client, now| {
             match response {
-                Some(response) => client.answered(now, response),
-                None => client.failed(now, request_id),
+                Some(response) => client.on_response(now, response),
+                None => client.on_failure(now, request_id),
             }
-            client.time(now)
+            client.on_timer(now)
         });
         if response.is_some_and(|response| response.status == Status::InvalidRequest) {
-            self.refused |= self.is_over();
+            self.rejected |= self.is_stopped();
         }
-        wishes
+        effects
     }
 
     /// A drain has come to its end.
-    pub(crate) fn drained(&mut self, at: i64, shard: u32) -> Vec<Wish> {
-        self.event(at, |_| Event::Drain { shard, in_flight: 0 }, |client, now| client.time(now))
+    pub(crate) fn drained(&mut self, at: i64, shard: u32) -> Vec<Effect> {
+        self.event(at, |_| Event::Drain { shard, in_flight: 0 }, |client, now| client.on_timer(now))
     }
 
     /// It wants to leave.
-    pub(crate) fn leave(&mut self, at: i64) -> Vec<Wish> {
+    pub(crate) fn leave(&mut self, at: i64) -> Vec<Effect> {
         let now = self.duration(at);
-        if let Machine::Decided(consumer) = &self.machine
-            && self.kind == Kind::Bare
+        if let Machine::Current(consumer) = &self.machine
+            && self.kind == ClientKind::Bare
             && !consumer.may_read(now)
         {
             // As the old client: only a member leaves.
@@ -260,7 +260,7 @@ impl Process {
             |_| Event::Leave,
             |client, now| {
                 client.leave(now);
-                client.time(now)
+                client.on_timer(now)
             },
         )
     }
@@ -268,63 +268,63 @@ impl Process {
     fn event(
         &mut self,
         at: i64,
-        decided: impl FnOnce(&Consumer) -> Event,
-        old: impl FnOnce(&mut OldClient, i64) -> Option<HeartbeatRequest>,
-    ) -> Vec<Wish> {
+        decided: impl FnOnce(&ConsumerState) -> Event,
+        old: impl FnOnce(&mut LegacyClient, i64) -> Option<HeartbeatRequest>,
+    ) -> Vec<Effect> {
         let now = self.clock(at);
         let duration = self.duration(at);
-        let mut wishes = Vec::new();
+        let mut effects = Vec::new();
         match &mut self.machine {
-            Machine::Decided(consumer) => {
+            Machine::Current(consumer) => {
                 let event = decided(consumer);
                 for action in consumer.handle(duration, event) {
                     match action {
-                        Action::Send(request) => wishes.push(Wish::Send(request)),
-                        Action::Start(shard) => wishes.push(Wish::Started(shard.shard_index)),
-                        Action::Drain(shard) => wishes.push(Wish::Drain(shard)),
+                        Action::Send(request) => effects.push(Effect::Send(request)),
+                        Action::Start(shard) => effects.push(Effect::Started(shard.shard_index)),
+                        Action::Drain(shard) => effects.push(Effect::Drain(shard)),
                         Action::Abandon(shard) => {
                             self.started.remove(&shard);
                         }
-                        Action::Ended(End::Left | End::Refused { .. }) => {}
+                        Action::Terminated(Termination::Left | Termination::Rejected { .. }) => {}
                     }
                 }
             }
-            Machine::Old(client) => {
+            Machine::Legacy(client) => {
                 let before: Vec<u32> = client.reads(now).collect();
                 let request = old(client, now);
                 let after: Vec<u32> = client.reads(now).collect();
-                wishes.extend(after.iter().filter(|s| !before.contains(s)).map(|s| Wish::Started(*s)));
+                effects.extend(after.iter().filter(|s| !before.contains(s)).map(|s| Effect::Started(*s)));
                 self.started.retain(|shard, _| after.contains(shard));
-                wishes.extend(request.map(Box::new).map(Wish::Send));
+                effects.extend(request.map(Box::new).map(Effect::Send));
             }
         }
-        for wish in &mut wishes {
-            if let Wish::Send(request) = wish {
-                self.dress(request);
+        for effect in &mut effects {
+            if let Effect::Send(request) = effect {
+                self.adapt_request(request);
             }
         }
-        wishes
+        effects
     }
 
     /// Takes away what this kind of client does not send.
-    fn dress(&mut self, request: &mut HeartbeatRequest) {
+    fn adapt_request(&mut self, request: &mut HeartbeatRequest) {
         if request.member_epoch == 0 {
             self.has_joined = true;
-            self.is_forgotten = false;
+            self.is_ambiguous = false;
         }
         match self.kind {
-            Kind::Full | Kind::Old => {}
-            Kind::NoSequence => request.sequence = None,
-            Kind::Bare => {
+            ClientKind::Full | ClientKind::Old => {}
+            ClientKind::NoSequence => request.sequence = None,
+            ClientKind::Bare => {
                 request.sequence = None;
                 request.instance_id = None;
                 request.metadata_token = None;
             }
-            Kind::Broken if request.member_epoch > 0 => {
-                self.lies += 1_000;
-                request.metadata_version += self.lies;
+            ClientKind::Broken if request.member_epoch > 0 => {
+                self.version_offset += 1_000;
+                request.metadata_version += self.version_offset;
             }
-            Kind::Broken => {}
+            ClientKind::Broken => {}
         }
     }
 }
@@ -332,15 +332,15 @@ impl Process {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dice::Dice;
-    use crate::plan::{FaultMix, Mix};
+    use crate::dice::Rng;
+    use crate::plan::{ClientMix, FaultMix};
 
     #[test]
     fn who_is_woken_finds_due_what_it_was_woken_for() {
-        let plan = Plan { seed: 1, mix: Mix::Modern, faults: FaultMix::None, planted: None };
-        let timing = Timing::draw(&mut Dice::new(1));
+        let plan = Plan { seed: 1, mix: ClientMix::Modern, faults: FaultMix::None, mutant: None };
+        let timing = Timing::random(&mut Rng::new(1));
         for fast_ppm in -50..5_000 {
-            let process = Process::new("a", Kind::Full, 0, 7, 0, fast_ppm, &timing, &plan);
+            let process = Process::new("a", ClientKind::Full, 0, 7, 0, fast_ppm, &timing, &plan);
             for at in (1_000..1_100).map(|at| process.duration(at)) {
                 for due in [at, at + Duration::from_nanos(1), at + Duration::from_nanos(999)] {
                     assert!(process.duration(process.reaches(due)) >= due, "{fast_ppm} ppm, {due:?}");

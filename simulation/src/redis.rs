@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use rsc_core::{Group, RawFields, Stamp, Write};
+use rsc_core::{Group, RawFields, StoreVersion, Write};
 use rsc_protocol::Timestamp;
 
 /// Redis time when a run begins.
@@ -14,14 +14,14 @@ pub(crate) struct Snapshot {
     /// The hash.
     pub(crate) fields: RawFields,
     /// Its stamp.
-    pub(crate) stamp: Stamp,
+    pub(crate) version: StoreVersion,
     /// What was decided, to compare with what loads.
     pub(crate) group: Group,
 }
 
 /// What *enter* returns.
 #[derive(Clone, Debug)]
-pub(crate) enum Entered {
+pub(crate) enum LockResult {
     /// Somebody else holds the mutex.
     Busy,
     /// The record is the remembered one.
@@ -34,9 +34,9 @@ pub(crate) enum Entered {
 
 /// What *commit* returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Committed {
+pub(crate) enum CommitResult {
     /// Written.
-    Applied(Stamp),
+    Applied(StoreVersion),
     /// Certainly not written.
     Conflict(&'static str),
 }
@@ -47,11 +47,11 @@ pub(crate) struct Redis {
     /// What is stored; `None`: there is no key.
     pub(crate) stored: Option<Rc<Snapshot>>,
     /// Every state that was ever stored, oldest first, the present one excluded.
-    pub(crate) past: Vec<Rc<Snapshot>>,
+    pub(crate) history: Vec<Rc<Snapshot>>,
     /// Token and end (Redis time).
     mutex: Option<(String, i64)>,
     /// What Redis time is ahead of the time of the simulation.
-    pub(crate) ahead: i64,
+    pub(crate) clock_offset: i64,
     writes: u64,
 }
 
@@ -59,35 +59,36 @@ impl Redis {
     /// Redis time at the simulated instant `at`.
     #[must_use]
     pub(crate) fn time(&self, at: i64) -> i64 {
-        EPOCH + at + self.ahead
+        EPOCH + at + self.clock_offset
     }
 
     /// The script *enter*.
-    pub(crate) fn enter(
+    pub(crate) fn lock_and_load(
         &mut self,
         at: i64,
         token: &str,
         takeover: &[String],
-        remembered: Option<&Stamp>,
+        cached_version: Option<&StoreVersion>,
         ttl: i64,
         compare_write_id: bool,
-    ) -> Entered {
+    ) -> LockResult {
         let now = self.time(at);
         if let Some((holder, until)) = &self.mutex
             && *until > now
             && !takeover.contains(holder)
         {
-            return Entered::Busy;
+            return LockResult::Busy;
         }
         self.mutex = Some((token.to_owned(), now + ttl));
         match &self.stored {
-            None => Entered::Missing,
+            None => LockResult::Missing,
             Some(snapshot)
-                if remembered.is_some_and(|stamp| same(stamp, &snapshot.stamp, compare_write_id)) =>
+                if cached_version
+                    .is_some_and(|version| same(version, &snapshot.version, compare_write_id)) =>
             {
-                Entered::Unchanged
+                LockResult::Unchanged
             }
-            Some(snapshot) => Entered::Loaded(Rc::clone(snapshot)),
+            Some(snapshot) => LockResult::Loaded(Rc::clone(snapshot)),
         }
     }
 
@@ -97,34 +98,34 @@ impl Redis {
         &mut self,
         at: i64,
         token: &str,
-        expected: &Stamp,
+        expected: &StoreVersion,
         write: &Write,
         decided: &Group,
         compare_write_id: bool,
         checked: bool,
-    ) -> Committed {
+    ) -> CommitResult {
         let now = self.time(at);
         let holds_mutex = self.mutex.as_ref().is_some_and(|(holder, until)| holder == token && *until > now);
         if !holds_mutex && checked {
-            return Committed::Conflict("mutex lost");
+            return CommitResult::Conflict("mutex lost");
         }
         let Some(before) = self.stored.clone() else {
             self.release(token);
-            return Committed::Conflict("missing");
+            return CommitResult::Conflict("missing");
         };
-        if checked && !same(expected, &before.stamp, compare_write_id) {
+        if checked && !same(expected, &before.version, compare_write_id) {
             self.release(token);
-            return Committed::Conflict("moved");
+            return CommitResult::Conflict("moved");
         }
         let mut fields = before.fields.clone();
-        let stamp = self.write(&mut fields, &before.stamp, write);
-        self.past.push(before);
-        self.stored = Some(Rc::new(Snapshot { fields, stamp: stamp.clone(), group: decided.clone() }));
+        let version = self.write(&mut fields, &before.version, write);
+        self.history.push(before);
+        self.stored = Some(Rc::new(Snapshot { fields, version: version.clone(), group: decided.clone() }));
         self.release(token);
-        Committed::Applied(stamp)
+        CommitResult::Applied(version)
     }
 
-    fn write(&mut self, fields: &mut RawFields, before: &Stamp, write: &Write) -> Stamp {
+    fn write(&mut self, fields: &mut RawFields, before: &StoreVersion, write: &Write) -> StoreVersion {
         self.writes += 1;
         write.apply(fields, before, &format!("write-{}", self.writes))
     }
@@ -132,8 +133,8 @@ impl Redis {
     /// Creates the key.
     pub(crate) fn create(&mut self, write: &Write, group: &Group) {
         let mut fields = RawFields::new();
-        let stamp = self.write(&mut fields, &Stamp::default(), write);
-        self.stored = Some(Rc::new(Snapshot { fields, stamp, group: group.clone() }));
+        let version = self.write(&mut fields, &StoreVersion::default(), write);
+        self.stored = Some(Rc::new(Snapshot { fields, version, group: group.clone() }));
     }
 
     /// Gives the mutex back if `token` holds it.
@@ -145,11 +146,11 @@ impl Redis {
 
     /// Falls back to the state `writes` writes ago; mutexes are lost with it. `None`: there is no such past.
     pub(crate) fn roll_back(&mut self, writes: usize) -> Option<Rc<Snapshot>> {
-        if self.past.is_empty() || self.stored.is_none() {
+        if self.history.is_empty() || self.stored.is_none() {
             return None;
         }
-        let keep = self.past.len().saturating_sub(writes);
-        let found = self.past.drain(keep..).next()?;
+        let keep = self.history.len().saturating_sub(writes);
+        let found = self.history.drain(keep..).next()?;
         self.mutex = None;
         self.stored.replace(found)
     }
@@ -172,7 +173,7 @@ impl Redis {
     }
 }
 
-fn same(one: &Stamp, other: &Stamp, compare_write_id: bool) -> bool {
+fn same(one: &StoreVersion, other: &StoreVersion, compare_write_id: bool) -> bool {
     one.revision == other.revision
         && one.live_revision == other.live_revision
         && (one.write_id == other.write_id || !compare_write_id)

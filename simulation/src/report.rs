@@ -9,7 +9,7 @@ use crate::run::Outcome;
 
 /// Sums over the runs of one kind.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Figures {
+pub struct Summary {
     /// Runs without a violation.
     pub runs: u64,
     /// Simulated milliseconds in them.
@@ -24,19 +24,19 @@ pub struct Figures {
     pub longest_healing_ms: i64,
 }
 
-impl Figures {
+impl Summary {
     /// Adds a run.
     pub fn add(&mut self, outcome: &Outcome) {
         self.runs += 1;
-        self.simulated_ms += outcome.simulated;
-        self.decisions += outcome.decided;
+        self.simulated_ms += outcome.simulated_ms;
+        self.decisions += outcome.decisions;
         self.losses += u64::try_from(outcome.losses).unwrap_or(0);
-        self.excused += outcome.excused;
-        self.longest_healing_ms = self.longest_healing_ms.max(outcome.healing);
+        self.excused += outcome.allowed_overlaps;
+        self.longest_healing_ms = self.longest_healing_ms.max(outcome.convergence_ms);
     }
 
     /// Adds another sum.
-    pub fn merge(&mut self, other: &Figures) {
+    pub fn merge(&mut self, other: &Summary) {
         self.runs += other.runs;
         self.simulated_ms += other.simulated_ms;
         self.decisions += other.decisions;
@@ -48,7 +48,7 @@ impl Figures {
 
 /// Figures by client mix and fault mix, as a table.
 #[must_use]
-pub fn table(figures: &BTreeMap<String, Figures>) -> String {
+pub fn table(figures: &BTreeMap<String, Summary>) -> String {
     let mut text = String::from(
         "| clients | faults | runs | simulated hours | decisions | losses of redis | documented overlaps | longest healing, s |\n\
          | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",

@@ -1,6 +1,6 @@
 //! One run from its first event to its end.
 
-use crate::check::has_healed;
+use crate::check::has_converged;
 use crate::plan::{FaultMix, Plan};
 use crate::world::World;
 
@@ -12,42 +12,42 @@ pub struct Outcome {
     /// What happened, if it was asked for.
     pub trace: Vec<String>,
     /// Simulated milliseconds.
-    pub simulated: i64,
+    pub simulated_ms: i64,
     /// From the last fault until the group had healed, in simulated milliseconds.
-    pub healing: i64,
+    pub convergence_ms: i64,
     /// Decisions of coordinators.
-    pub decided: u64,
+    pub decisions: u64,
     /// Losses of Redis.
     pub losses: usize,
     /// Overlaps of the documented kind.
-    pub excused: u64,
+    pub allowed_overlaps: u64,
 }
 
 /// Runs `plan` to its end, or to the first violation.
 #[must_use]
 pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     let mut world = World::new(plan, with_trace);
-    rsc_core::fault::plant(world.core_fault());
-    let calm_at = world.timing.faulty;
-    advance(&mut world, calm_at);
-    let mut healing = 0;
+    rsc_core::fault::activate(world.core_mutant());
+    let faults_end = world.timing.fault_period;
+    advance(&mut world, faults_end);
+    let mut convergence_ms = 0;
     if world.violation.is_none() {
-        world.at = calm_at;
-        let runs_at = world.calm_down();
-        healing = heal(&mut world, runs_at);
+        world.now = faults_end;
+        let runs_at = world.stop_faults();
+        convergence_ms = converge(&mut world, runs_at);
     }
     if world.violation.is_none() {
-        stay_healed(&mut world);
+        check_steady_state(&mut world);
     }
-    rsc_core::fault::plant(None);
+    rsc_core::fault::activate(None);
     Outcome {
         violation: world.violation,
         trace: world.trace.unwrap_or_default(),
-        simulated: world.at,
-        healing,
-        decided: world.decided,
+        simulated_ms: world.now,
+        convergence_ms,
+        decisions: world.decisions,
         losses: world.losses.len(),
-        excused: world.excused,
+        allowed_overlaps: world.allowed_overlap_count,
     }
 }
 
@@ -59,7 +59,7 @@ fn advance(world: &mut World, until: i64) {
 }
 
 /// Within its bound the group becomes stable with every shard read.
-fn heal(world: &mut World, began: i64) -> i64 {
+fn converge(world: &mut World, started: i64) -> i64 {
     // The last messages of the faulty time arrive two leases later.
     let late = if world.plan.faults == FaultMix::None { 0 } else { 2 * world.timing.lease };
     // Where Redis time fell back behind the record, nothing is due before it has caught up.
@@ -67,39 +67,46 @@ fn heal(world: &mut World, began: i64) -> i64 {
         .redis
         .stored
         .as_ref()
-        .map_or(0, |stored| stored.group.updated_at.as_millis() - world.redis.time(world.at));
-    let bound = began + late + behind.max(0) + world.timing.healing_bound();
+        .map_or(0, |stored| stored.group.updated_at.as_millis() - world.redis.time(world.now));
+    let bound = started + late + behind.max(0) + world.timing.convergence_bound();
     let step = world.timing.heartbeat / 2;
     while world.violation.is_none() {
-        let until = world.at + step;
+        let until = world.now + step;
         advance(world, until);
-        world.at = until;
-        let starts = world.staff();
-        let healed =
-            world.redis.stored.as_ref().is_some_and(|it| has_healed(&it.group, &world.processes, world.at));
-        if healed && !starts && world.at >= began + late {
+        world.now = until;
+        let starts = world.restart_members();
+        let converged = world
+            .redis
+            .stored
+            .as_ref()
+            .is_some_and(|it| has_converged(&it.group, &world.processes, world.now));
+        if converged && !starts && world.now >= started + late {
             break;
         }
-        if world.at >= bound {
+        if world.now >= bound {
             let group = world.redis.stored.as_ref().map(|stored| stored.group.clone());
-            world.tell(|_| format!("{group:#?}"));
-            world.violate(format!("converges: not healed {} ms after the last fault", bound - began));
+            world.log(|_| format!("{group:#?}"));
+            world.report_violation(format!(
+                "converges: not healed {} ms after the last fault",
+                bound - started
+            ));
         }
     }
-    world.at - began
+    world.now - started
 }
 
 /// A group that has healed stays so: steady heartbeats move nothing (protocol 4.1).
-fn stay_healed(world: &mut World) {
+fn check_steady_state(world: &mut World) {
     // What a round left in somebody's hands, or an answer of it left out, is granted anew by the next heartbeat.
-    let settled = world.at + 2 * world.timing.heartbeat + world.timing.request_timeout;
+    let settled = world.now + 2 * world.timing.heartbeat + world.timing.request_timeout;
     advance(world, settled);
-    world.at = settled;
+    world.now = settled;
     let version = world.redis.stored.as_ref().map(|stored| stored.group.metadata_version);
-    let until = world.at + world.timing.lease;
+    let until = world.now + world.timing.lease;
     advance(world, until);
     let stored = world.redis.stored.as_ref().map(|stored| stored.group.metadata_version);
     if world.violation.is_none() && stored != version {
-        world.violate(format!("steady-moves-nothing: {version:?} became {stored:?} without a cause"));
+        world
+            .report_violation(format!("steady-moves-nothing: {version:?} became {stored:?} without a cause"));
     }
 }

@@ -2,449 +2,468 @@
 
 use std::rc::Rc;
 
-use rsc_core::{Context, Loaded, WriteKind, decide_while_some_wait};
+use rsc_core::{Context, Loaded, WriteKind, decide_with_long_polls};
 
 use crate::check::{self, Grant};
-use crate::coordinator::{Job, Pending, Stage, Turn, is_stored, keep_newest_of_each_member};
-use crate::messages::recorded;
-use crate::plan::ModelFault;
-use crate::redis::{Committed, Entered};
+use crate::coordinator::{Job, PendingCommit, Stage, Txn, is_stored, keep_newest_of_each_member};
+use crate::messages::format_commit;
+use crate::plan::ModelMutant;
+use crate::redis::{CommitResult, LockResult};
 use crate::world::{Event, Step, World};
 
 /// How often a batch is applied anew because the state had moved, and because an answer was lost.
-const CONFLICTS_BORNE: u32 = 5;
-const UNKNOWNS_BORNE: u32 = 3;
+const MAX_CONFLICT_RETRIES: u32 = 5;
+const MAX_TIMEOUT_RETRIES: u32 = 3;
 
 impl World {
-    pub(crate) fn begin_turn(&mut self, index: usize) {
-        let (now, acquire) = (self.at, self.timing.acquire);
+    pub(crate) fn start_txn(&mut self, index: usize) {
+        let (now, acquire) = (self.now, self.timing.acquire_timeout);
         let coordinator = &mut self.coordinators[index];
         let jobs: Vec<Job> = coordinator.queue.drain(..).collect();
-        coordinator.watch.turn_began(now);
-        coordinator.turn = Some(Turn {
+        coordinator.grace.txn_started(now);
+        coordinator.txn = Some(Txn {
             jobs,
             stage: Stage::Waiting,
-            lost: None,
+            in_doubt: None,
             conflicts: 0,
-            unknowns: 0,
+            timeouts: 0,
             deadline: now + acquire,
-            trip: 0,
+            rpc: 0,
             token: String::new(),
         });
-        if self.boundary(index, "before enter") {
-            self.go_on(index, 0, Step::Enter);
+        if self.crash_point(index, "before enter") {
+            self.schedule_step(index, 0, Step::LockAndLoad);
         }
     }
 
-    fn go_on(&mut self, coordinator: usize, after: i64, step: Step) {
-        let life = self.coordinators[coordinator].life;
-        self.schedule(self.at + after, Event::Continue { coordinator, life, step });
+    fn schedule_step(&mut self, coordinator: usize, after: i64, step: Step) {
+        let generation = self.coordinators[coordinator].generation;
+        self.schedule(self.now + after, Event::Continue { coordinator, generation, step });
     }
 
     /// A named boundary of a turn: here the process may crash or stand still. `false`: it is gone.
-    fn boundary(&mut self, index: usize, name: &'static str) -> bool {
-        if !self.is_faulty || !self.plan.faults.crash() {
+    fn crash_point(&mut self, index: usize, name: &'static str) -> bool {
+        if !self.faults_enabled || !self.plan.faults.crash() {
             return true;
         }
-        if self.dice.chance(0.006) {
-            self.tell(|_| format!("coordinator {index} crashes {name}"));
+        if self.rng.chance(0.006) {
+            self.log(|_| format!("coordinator {index} crashes {name}"));
             self.crash_coordinator(index);
             return false;
         }
-        if self.dice.chance(0.006) {
-            let longest = self.timing.lease * 2;
-            let length = self.dice.between(1, longest);
-            self.tell(|_| format!("coordinator {index} stands still {name} for {length}"));
+        if self.rng.chance(0.006) {
+            let max = self.timing.lease * 2;
+            let length = self.rng.between(1, max);
+            self.log(|_| format!("coordinator {index} stands still {name} for {length}"));
             self.pause_coordinator(index, length);
         }
         true
     }
 
     /// Events of a coordinator's turn.
-    pub(crate) fn trip(&mut self, event: Event) {
+    pub(crate) fn handle_txn_event(&mut self, event: Event) {
         match event {
-            Event::Enter { coordinator, life, trip, token, sent_at } => {
-                let is_mine = self.coordinators[coordinator].life == life;
-                let (takeover, remembered) = if is_mine {
+            Event::LockAndLoad { coordinator, generation, rpc, token, sent_at } => {
+                let is_mine = self.coordinators[coordinator].generation == generation;
+                let (takeover, cached_version) = if is_mine {
                     let coordinator = &self.coordinators[coordinator];
-                    let stamp = coordinator.known.as_ref().map(|known| known.stamp.clone());
-                    (coordinator.lost_tokens.clone(), stamp)
+                    let version = coordinator.cached.as_ref().map(|cached| cached.store_version.clone());
+                    (coordinator.stale_tokens.clone(), version)
                 } else {
                     (Vec::new(), None)
                 };
-                let compare = !self.plan.lacks(ModelFault::WriteIdNotCompared);
-                let entered = self.redis.enter(
-                    self.at,
+                let compare = !self.plan.has_mutant(ModelMutant::WriteIdNotCompared);
+                let lock_result = self.redis.lock_and_load(
+                    self.now,
                     &token,
                     &takeover,
-                    remembered.as_ref(),
-                    self.timing.mutex,
+                    cached_version.as_ref(),
+                    self.timing.mutex_ttl,
                     compare,
                 );
-                let redis_time = self.redis.time(self.at);
+                let redis_time = self.redis.time(self.now);
                 let _ = sent_at;
-                self.redis_answers(coordinator, |arrives| {
-                    (arrives, Event::Entered { coordinator, life, trip, redis_time, entered })
+                self.send_redis_reply(coordinator, |arrives| {
+                    (arrives, Event::Locked { coordinator, generation, rpc, redis_time, lock_result })
                 });
             }
-            Event::Commit { coordinator, life, trip, token, pending } => {
+            Event::Commit { coordinator, generation, rpc, token, pending } => {
                 let committed = self.apply(&token, &pending);
-                self.redis_answers(coordinator, |arrives| {
-                    (arrives, Event::Committed { coordinator, life, trip, committed })
+                self.send_redis_reply(coordinator, |arrives| {
+                    (arrives, Event::Committed { coordinator, generation, rpc, committed })
                 });
             }
             Event::Release { token } => self.redis.release(&token),
-            Event::Entered { coordinator, life, trip, redis_time, entered }
-                if self.is_current(coordinator, life, trip) =>
+            Event::Locked { coordinator, generation, rpc, redis_time, lock_result }
+                if self.is_current(coordinator, generation, rpc) =>
             {
-                self.entered(coordinator, redis_time, entered);
+                self.on_locked(coordinator, redis_time, lock_result);
             }
-            Event::Committed { coordinator, life, trip, committed }
-                if self.is_current(coordinator, life, trip) =>
+            Event::Committed { coordinator, generation, rpc, committed }
+                if self.is_current(coordinator, generation, rpc) =>
             {
-                self.committed(coordinator, committed);
+                self.on_committed(coordinator, committed);
             }
-            Event::TimedOut { coordinator, life, trip } if self.is_current(coordinator, life, trip) => {
-                self.timed_out(coordinator);
+            Event::TimedOut { coordinator, generation, rpc }
+                if self.is_current(coordinator, generation, rpc) =>
+            {
+                self.on_timeout(coordinator);
             }
-            Event::Continue { coordinator, life, step }
-                if self.coordinators[coordinator].life == life
-                    && self.coordinators[coordinator].turn.is_some() =>
+            Event::Continue { coordinator, generation, step }
+                if self.coordinators[coordinator].generation == generation
+                    && self.coordinators[coordinator].txn.is_some() =>
             {
                 match step {
-                    Step::Enter => self.send_enter(coordinator),
+                    Step::LockAndLoad => self.send_lock(coordinator),
                     Step::Commit(pending) => self.send_commit(coordinator, *pending),
                     Step::Reply(pending) => self.reply(coordinator, &pending),
                 }
             }
-            Event::Tick { coordinator, life, timer } => {
+            Event::Tick { coordinator, generation, timer } => {
                 let state = &self.coordinators[coordinator];
-                if state.life == life && state.timer == timer && state.turn.is_none() && state.alive {
-                    self.begin_turn(coordinator);
+                if state.generation == generation
+                    && state.timer == timer
+                    && state.txn.is_none()
+                    && state.alive
+                {
+                    self.start_txn(coordinator);
                 }
             }
-            Event::Look { coordinator, life } if self.coordinators[coordinator].life == life => {
-                self.look(coordinator);
+            Event::Poll { coordinator, generation }
+                if self.coordinators[coordinator].generation == generation =>
+            {
+                self.poll_version(coordinator);
             }
             _ => {}
         }
     }
 
     /// The supervisor looks at what is stored, also while the actor has nothing to do.
-    fn look(&mut self, index: usize) {
-        let (at, every) = (self.at, self.timing.lease / 3);
-        let stored = self.redis.stored.as_ref().map(|stored| stored.stamp.clone());
+    fn poll_version(&mut self, index: usize) {
+        let (at, every) = (self.now, self.timing.lease / 3);
+        let stored = self.redis.stored.as_ref().map(|stored| stored.version.clone());
         let coordinator = &mut self.coordinators[index];
-        let life = coordinator.life;
+        let generation = coordinator.generation;
         if !coordinator.alive {
             return;
         }
-        let is_free = coordinator.turn.is_none() && coordinator.paused_until <= at;
+        let is_free = coordinator.txn.is_none() && coordinator.paused_until <= at;
         if let (true, Some(stored)) = (is_free, stored) {
-            let known = coordinator.known.as_ref().map(|known| &known.stamp);
-            let moved = known.is_none_or(|known| {
-                known.revision != stored.revision || !rsc_core::is_successor(&stored, known)
+            let cached = coordinator.cached.as_ref().map(|cached| &cached.store_version);
+            let moved = cached.is_none_or(|cached| {
+                cached.revision != stored.revision || !rsc_core::is_successor(&stored, cached)
             });
-            coordinator.watch.sighted(at, &stored);
+            coordinator.grace.observe_polled(at, &stored);
             if moved {
-                self.begin_turn(index);
+                self.start_txn(index);
             }
         }
-        self.schedule(at + every, Event::Look { coordinator: index, life });
+        self.schedule(at + every, Event::Poll { coordinator: index, generation });
     }
 
-    fn is_current(&self, coordinator: usize, life: u64, trip: u64) -> bool {
+    fn is_current(&self, coordinator: usize, generation: u64, rpc: u64) -> bool {
         let coordinator = &self.coordinators[coordinator];
-        coordinator.life == life && coordinator.turn.as_ref().is_some_and(|turn| turn.trip == trip)
+        coordinator.generation == generation && coordinator.txn.as_ref().is_some_and(|txn| txn.rpc == rpc)
     }
 
     /// The way to Redis breaks now and then: the message never arrives, arrives very late, or its answer is
     /// lost.
-    fn link_breaks(&mut self) -> bool {
-        self.is_faulty && self.plan.faults != crate::plan::FaultMix::None && self.dice.chance(0.012)
+    fn connection_fails(&mut self) -> bool {
+        self.faults_enabled && self.plan.faults != crate::plan::FaultMix::None && self.rng.chance(0.012)
     }
 
-    fn redis_answers(&mut self, _coordinator: usize, event: impl FnOnce(i64) -> (i64, Event)) {
-        if self.link_breaks() {
-            self.tell(|_| "         the answer of redis is lost".to_owned());
+    fn send_redis_reply(&mut self, _coordinator: usize, event: impl FnOnce(i64) -> (i64, Event)) {
+        if self.connection_fails() {
+            self.log(|_| "         the answer of redis is lost".to_owned());
             return;
         }
-        let arrives = self.at + self.dice.between(0, 4);
+        let arrives = self.now + self.rng.between(0, 4);
         let (arrives, event) = event(arrives);
         self.schedule(arrives, event);
     }
 
     /// Sends a message to Redis and waits for the answer for so long.
-    fn ask_redis(&mut self, coordinator: usize, event: Event) {
+    fn send_to_redis(&mut self, coordinator: usize, event: Event) {
         let timeout = self.timing.redis_timeout;
         let state = &mut self.coordinators[coordinator];
-        let (life, trip) = (state.life, state.turn.as_ref().map_or(0, |turn| turn.trip));
-        self.schedule(self.at + timeout, Event::TimedOut { coordinator, life, trip });
-        let mut arrives = self.at + self.dice.between(0, 4);
-        if self.link_breaks() {
-            if self.dice.chance(0.5) {
-                self.tell(|_| "         the message to redis is lost".to_owned());
+        let (generation, rpc) = (state.generation, state.txn.as_ref().map_or(0, |txn| txn.rpc));
+        self.schedule(self.now + timeout, Event::TimedOut { coordinator, generation, rpc });
+        let mut arrives = self.now + self.rng.between(0, 4);
+        if self.connection_fails() {
+            if self.rng.chance(0.5) {
+                self.log(|_| "         the message to redis is lost".to_owned());
                 return;
             }
-            arrives += self.dice.between(0, self.timing.lease);
+            arrives += self.rng.between(0, self.timing.lease);
         }
         self.schedule(arrives, event);
     }
 
-    fn send_enter(&mut self, index: usize) {
-        let now = self.at;
+    fn send_lock(&mut self, index: usize) {
+        let now = self.now;
         let coordinator = &mut self.coordinators[index];
-        let (life, token, trip) =
-            (coordinator.life, coordinator.fresh_token(index), coordinator.fresh_trip());
-        let Some(turn) = &mut coordinator.turn else { return };
-        turn.trip = trip;
-        turn.token.clone_from(&token);
-        turn.stage = Stage::Entering { sent_at: now };
-        self.ask_redis(index, Event::Enter { coordinator: index, life, trip, token, sent_at: now });
+        let (generation, token, rpc) =
+            (coordinator.generation, coordinator.next_token(index), coordinator.next_rpc());
+        let Some(txn) = &mut coordinator.txn else { return };
+        txn.rpc = rpc;
+        txn.token.clone_from(&token);
+        txn.stage = Stage::Locking { sent_at: now };
+        self.send_to_redis(
+            index,
+            Event::LockAndLoad { coordinator: index, generation, rpc, token, sent_at: now },
+        );
     }
 
-    fn send_commit(&mut self, index: usize, pending: Pending) {
+    fn send_commit(&mut self, index: usize, pending: PendingCommit) {
         let coordinator = &mut self.coordinators[index];
-        let (life, trip) = (coordinator.life, coordinator.fresh_trip());
-        let Some(turn) = &mut coordinator.turn else { return };
-        turn.trip = trip;
-        let token = turn.token.clone();
-        turn.stage = Stage::Committing(Box::new(pending.clone()));
-        if self.plan.lacks(ModelFault::AnsweredBeforeRecorded) {
-            self.let_go_or_hold(index, &pending);
+        let (generation, rpc) = (coordinator.generation, coordinator.next_rpc());
+        let Some(txn) = &mut coordinator.txn else { return };
+        txn.rpc = rpc;
+        let token = txn.token.clone();
+        txn.stage = Stage::Committing(Box::new(pending.clone()));
+        if self.plan.has_mutant(ModelMutant::RespondsBeforeCommit) {
+            self.respond_or_park_all(index, &pending);
         }
         let pending = Box::new(pending);
-        self.ask_redis(index, Event::Commit { coordinator: index, life, trip, token, pending });
+        self.send_to_redis(index, Event::Commit { coordinator: index, generation, rpc, token, pending });
     }
 
     /// The commit script, and every invariant of what it wrote.
-    fn apply(&mut self, token: &str, pending: &Pending) -> Committed {
-        let Some(write) = &pending.decision.write else { return Committed::Conflict("nothing to write") };
+    fn apply(&mut self, token: &str, pending: &PendingCommit) -> CommitResult {
+        let Some(write) = &pending.decision.write else { return CommitResult::Conflict("nothing to write") };
         let before = self.redis.stored.clone();
-        let compare = !self.plan.lacks(ModelFault::WriteIdNotCompared);
-        let checked = !self.plan.lacks(ModelFault::CommitUnchecked);
+        let compare = !self.plan.has_mutant(ModelMutant::WriteIdNotCompared);
+        let checked = !self.plan.has_mutant(ModelMutant::CommitUnchecked);
         let decided = &pending.decision.group;
         let committed =
-            self.redis.commit(self.at, token, &pending.expected, write, decided, compare, checked);
-        let (Committed::Applied(_), Some(before)) = (&committed, before) else { return committed };
-        let mut wrong = check::commit(&before.group, &pending.decision, pending.now, self.timing.lease);
+            self.redis.commit(self.now, token, &pending.expected, write, decided, compare, checked);
+        let (CommitResult::Applied(_), Some(before)) = (&committed, before) else { return committed };
+        let mut violations = check::commit(&before.group, &pending.decision, pending.now, self.timing.lease);
         if (write.kind != WriteKind::LeaseOnly || self.plan.seed.is_multiple_of(8))
             && let Some(stored) = &self.redis.stored
         {
-            wrong.extend(check::stored(&pending.decision, &stored.fields, &self.timing.core));
+            violations.extend(check::stored(&pending.decision, &stored.fields, &self.timing.core));
         }
-        for what in wrong {
-            self.violate(what);
+        for message in violations {
+            self.report_violation(message);
         }
         for (shard, member) in check::new_grants(&before.group, decided) {
-            self.grants.push(Grant { shard, member, at: self.at, is_blind: pending.is_blind });
+            self.grants.push(Grant {
+                shard,
+                member,
+                at: self.now,
+                missed_clock_jump: pending.missed_clock_jump,
+            });
         }
-        if check::begins_round(&pending.decision.counts) {
-            let at = self.at;
-            self.losses.iter_mut().for_each(|loss| loss.noticed_at = loss.noticed_at.or(Some(at)));
+        if check::starts_correction(&pending.decision.stats) {
+            let at = self.now;
+            self.losses.iter_mut().for_each(|loss| loss.detected_at = loss.detected_at.or(Some(at)));
         }
-        self.tell(|_| recorded(pending));
+        self.log(|_| format_commit(pending));
         committed
     }
 
-    fn entered(&mut self, index: usize, redis_time: i64, entered: Entered) {
-        let (now, pause) = (self.at, 1 + self.dice.between(0, 50));
+    fn on_locked(&mut self, index: usize, redis_time: i64, lock_result: LockResult) {
+        let (now, pause) = (self.now, 1 + self.rng.between(0, 50));
         let settings = self.timing.core.clone();
-        let notices_jumps = !self.plan.lacks(ModelFault::TimeJumpUnnoticed);
-        let judges_itself = !self.plan.lacks(ModelFault::StaysInServiceAfterLoss);
+        let detects_jumps = !self.plan.has_mutant(ModelMutant::TimeJumpUnnoticed);
+        let grace_after_loss = !self.plan.has_mutant(ModelMutant::NoGracePeriodAfterLoss);
         let key = self.key.clone();
         let coordinator = &mut self.coordinators[index];
-        let Some(turn) = &mut coordinator.turn else { return };
-        let Stage::Entering { sent_at } = turn.stage else { return };
-        turn.trip = 0;
-        let loaded = match entered {
-            Entered::Busy if now + pause < turn.deadline => {
-                turn.stage = Stage::Waiting;
-                self.go_on(index, pause, Step::Enter);
+        let Some(txn) = &mut coordinator.txn else { return };
+        let Stage::Locking { sent_at } = txn.stage else { return };
+        txn.rpc = 0;
+        let loaded = match lock_result {
+            LockResult::Busy if now + pause < txn.deadline => {
+                txn.stage = Stage::Waiting;
+                self.schedule_step(index, pause, Step::LockAndLoad);
                 return;
             }
-            Entered::Busy => {
-                let response = if turn.lost.is_some() { None } else { Some("another instance works on it") };
+            LockResult::Busy => {
+                let response =
+                    if txn.in_doubt.is_some() { None } else { Some("another instance works on it") };
                 self.fail(index, response);
                 return;
             }
             other => other,
         };
-        coordinator.watch.entered(sent_at, now, redis_time, notices_jumps);
+        coordinator.grace.observe_clock(sent_at, now, redis_time, detects_jumps);
         match loaded {
-            Entered::Missing => {
-                coordinator.known = None;
-                coordinator.watch.key_missing();
-                let token = turn.token.clone();
+            LockResult::Missing => {
+                coordinator.cached = None;
+                coordinator.grace.key_missing();
+                let token = txn.token.clone();
                 self.schedule(now, Event::Release { token });
-                self.tell(|_| format!("coordinator {index} finds no key"));
-                self.coordinators[index].watch.turn_finished();
+                self.log(|_| format!("coordinator {index} finds no key"));
+                self.coordinators[index].grace.txn_finished();
                 self.fail(index, None);
                 return;
             }
-            Entered::Loaded(snapshot) => match rsc_core::load(&key, &snapshot.fields, &settings) {
-                Ok(found) => (coordinator.known, coordinator.quiet_until) = (Some(found), None),
+            LockResult::Loaded(snapshot) => match rsc_core::load(&key, &snapshot.fields, &settings) {
+                Ok(found) => (coordinator.cached, coordinator.next_member_deadline) = (Some(found), None),
                 Err(error) => {
-                    let what = format!("stored-is-decided: {error}");
-                    self.violate(what);
+                    let message = format!("stored-is-decided: {error}");
+                    self.report_violation(message);
                     return;
                 }
             },
-            Entered::Unchanged | Entered::Busy => {}
+            LockResult::Unchanged | LockResult::Busy => {}
         }
-        let Some(known) = coordinator.known.take() else { return };
-        if coordinator.watch.found(now, &known.stamp, judges_itself) {
+        let Some(cached) = coordinator.cached.take() else { return };
+        if coordinator.grace.observe_loaded(now, &cached.store_version, grace_after_loss) {
             coordinator.loss_to_report = true;
-            coordinator.loss_noticed_at = Some(now);
+            coordinator.loss_detected_at = Some(now);
         }
-        coordinator.seen_version = coordinator.seen_version.max(known.group.metadata_version);
-        self.decide(index, redis_time, known);
+        coordinator.seen_version = coordinator.seen_version.max(cached.group.metadata_version);
+        self.decide(index, redis_time, cached);
     }
 
-    fn decide(&mut self, index: usize, redis_time: i64, known: Loaded) {
-        let now = self.at;
+    fn decide(&mut self, index: usize, redis_time: i64, cached: Loaded) {
+        let now = self.now;
         let coordinator = &mut self.coordinators[index];
-        let Some(turn) = &mut coordinator.turn else { return };
+        let Some(txn) = &mut coordinator.txn else { return };
         let mut older = Vec::new();
-        if let Some(lost) = turn.lost.take() {
-            if is_stored(&lost, &known.group, &known.stamp) {
-                coordinator.watch.committed(now, &known.stamp);
-                coordinator.loss_to_report &= !lost.notices_loss;
-                coordinator.known = Some(known);
-                let token = turn.token.clone();
+        if let Some(lost) = txn.in_doubt.take() {
+            if is_stored(&lost, &cached.group, &cached.store_version) {
+                coordinator.grace.committed(now, &cached.store_version);
+                coordinator.loss_to_report &= !lost.reports_loss;
+                coordinator.cached = Some(cached);
+                let token = txn.token.clone();
                 self.schedule(now, Event::Release { token });
                 self.reply(index, &lost);
                 return;
             }
-            older = keep_newest_of_each_member(&mut turn.jobs);
+            older = keep_newest_of_each_member(&mut txn.jobs);
         }
-        let jobs = turn.jobs.clone();
-        let token = turn.token.clone();
-        let may_expire = coordinator.watch.may_expire(now);
-        let may_grant = coordinator.watch.may_grant(now);
-        let (notices_loss, noticed_at) = (coordinator.loss_to_report, coordinator.loss_noticed_at);
+        let jobs = txn.jobs.clone();
+        let token = txn.token.clone();
+        let may_expire = coordinator.grace.may_expire(now);
+        let may_grant = coordinator.grace.may_grant(now);
+        let (reports_loss, detected_at) = (coordinator.loss_to_report, coordinator.loss_detected_at);
         let commands = coordinator.commands(&jobs);
-        self.note_strays(&jobs);
+        self.track_stale_heartbeats(&jobs);
         let coordinator = &mut self.coordinators[index];
-        let first_sample = coordinator.watch.first_sample.unwrap_or(now);
-        let is_blind = self.is_blind(first_sample);
-        self.refuse(older, "a newer heartbeat of this member came with it");
+        let first_sample = coordinator.grace.first_sample.unwrap_or(now);
+        let missed_clock_jump = self.missed_clock_jump(first_sample);
+        self.reject(older, "a newer heartbeat of this member came with it");
         let decided_on = rsc_protocol::Timestamp::from_millis(redis_time);
-        let quiet_until = self.coordinators[index].quiet_until;
-        let context = Context { quiet_until, ..self.context(decided_on, may_expire, may_grant) };
-        let before = known.group.clone();
-        let expected = known.stamp.clone();
-        let waits = &mut self.coordinators[index].waits;
+        let next_member_deadline = self.coordinators[index].next_member_deadline;
+        let context =
+            Context { idle_until: next_member_deadline, ..self.context(decided_on, may_expire, may_grant) };
+        let before = cached.group.clone();
+        let expected = cached.store_version.clone();
+        let waits = &mut self.coordinators[index].long_polls;
         waits.mark_due(now);
-        let waiting = &waits.views;
-        let decision = decide_while_some_wait(&known, before.clone(), &commands, waiting, &context);
-        self.decided += 1;
+        let waiting = &waits.parked;
+        let decision = decide_with_long_polls(&cached, before.clone(), &commands, waiting, &context);
+        self.decisions += 1;
         // Several messages of one batch are applied one after the other.
-        let beats = decision.replies.iter().skip(commands.len() - jobs.len());
-        let wrong: Vec<String> = match (jobs.as_slice(), beats.last()) {
+        let heartbeats = decision.replies.iter().skip(commands.len() - jobs.len());
+        let violations: Vec<String> = match (jobs.as_slice(), heartbeats.last()) {
             ([job], Some(reply)) => {
                 let has_lost = !self.losses.is_empty();
-                check::answer(&before, &decision.group, &job.request, reply, decided_on, has_lost)
+                check::heartbeat(&before, &decision.group, &job.request, reply, decided_on, has_lost)
             }
             _ => Vec::new(),
         };
-        let spares = noticed_at.is_some_and(|at| now < at + self.timing.lease);
-        let wrong = wrong.into_iter().chain(spares.then(|| check::expires_somebody(&decision)).flatten());
-        for what in wrong.collect::<Vec<_>>() {
-            self.violate(what);
+        let in_grace_period = detected_at.is_some_and(|at| now < at + self.timing.lease);
+        let violations =
+            violations.into_iter().chain(in_grace_period.then(|| check::no_expiry(&decision)).flatten());
+        for message in violations.collect::<Vec<_>>() {
+            self.report_violation(message);
         }
         let decision = Rc::new(decision);
-        let pending = Pending {
+        let pending = PendingCommit {
             decision: Rc::clone(&decision),
             now: decided_on,
             decided_at: now,
             expected,
             jobs,
-            notices_loss,
-            is_blind,
+            reports_loss,
+            missed_clock_jump,
         };
         if decision.write.is_none() {
-            self.coordinators[index].known = Some(known);
+            self.coordinators[index].cached = Some(cached);
             self.schedule(now, Event::Release { token });
-            if self.boundary(index, "after deciding, nothing to write") {
-                self.go_on(index, 0, Step::Reply(Box::new(pending)));
+            if self.crash_point(index, "after deciding, nothing to write") {
+                self.schedule_step(index, 0, Step::Reply(Box::new(pending)));
             }
             return;
         }
-        self.coordinators[index].known = Some(known);
-        if self.boundary(index, "after enter, before commit") {
-            self.go_on(index, 0, Step::Commit(Box::new(pending)));
+        self.coordinators[index].cached = Some(cached);
+        if self.crash_point(index, "after enter, before commit") {
+            self.schedule_step(index, 0, Step::Commit(Box::new(pending)));
         }
     }
 
-    fn committed(&mut self, index: usize, committed: Committed) {
+    fn on_committed(&mut self, index: usize, committed: CommitResult) {
         let coordinator = &mut self.coordinators[index];
-        let Some(turn) = &mut coordinator.turn else { return };
-        let Stage::Committing(pending) = std::mem::replace(&mut turn.stage, Stage::Waiting) else { return };
-        turn.trip = 0;
+        let Some(txn) = &mut coordinator.txn else { return };
+        let Stage::Committing(pending) = std::mem::replace(&mut txn.stage, Stage::Waiting) else { return };
+        txn.rpc = 0;
         match committed {
-            Committed::Applied(stamp) => {
-                coordinator.watch.committed(self.at, &stamp);
-                coordinator.loss_to_report &= !pending.notices_loss;
+            CommitResult::Applied(version) => {
+                coordinator.grace.committed(self.now, &version);
+                coordinator.loss_to_report &= !pending.reports_loss;
                 let group = pending.decision.group.clone();
                 coordinator.seen_version = coordinator.seen_version.max(group.metadata_version);
                 let write = pending.decision.write.as_ref();
-                if let Some(known) = &mut coordinator.known {
-                    known.follow(group, stamp, write);
+                if let Some(cached) = &mut coordinator.cached {
+                    cached.apply_commit(group, version, write);
                     if let Some(write) = write.filter(|write| write.kind != WriteKind::LeaseOnly) {
-                        let after = |until| known.group.quiet_after(until, write, &self.timing.core);
-                        coordinator.quiet_until = coordinator.quiet_until.and_then(after);
+                        let after = |until| cached.group.idle_until_after(until, write, &self.timing.core);
+                        coordinator.next_member_deadline = coordinator.next_member_deadline.and_then(after);
                     }
-                    if coordinator.quiet_until.is_none_or(|until| until <= pending.now) {
-                        coordinator.quiet_until = known.group.quiet_until(&self.timing.core);
+                    if coordinator.next_member_deadline.is_none_or(|until| until <= pending.now) {
+                        coordinator.next_member_deadline = cached.group.idle_until(&self.timing.core);
                     }
                 }
-                if self.boundary(index, "after commit, before the answers leave") {
-                    self.go_on(index, 0, Step::Reply(pending));
+                if self.crash_point(index, "after commit, before the answers leave") {
+                    self.schedule_step(index, 0, Step::Reply(pending));
                 }
             }
-            Committed::Conflict(why) => {
-                coordinator.known = None;
-                turn.conflicts += 1;
-                let too_often = turn.conflicts > CONFLICTS_BORNE;
-                self.tell(|_| format!("coordinator {index}: conflict, {why}"));
-                if too_often {
+            CommitResult::Conflict(reason) => {
+                coordinator.cached = None;
+                txn.conflicts += 1;
+                let exhausted = txn.conflicts > MAX_CONFLICT_RETRIES;
+                self.log(|_| format!("coordinator {index}: conflict, {reason}"));
+                if exhausted {
                     self.fail(index, Some("the state moved again and again"));
                 } else {
-                    self.go_on(index, 0, Step::Enter);
+                    self.schedule_step(index, 0, Step::LockAndLoad);
                 }
             }
         }
     }
 
     /// No answer from Redis in time.
-    fn timed_out(&mut self, index: usize) {
-        let (now, acquire) = (self.at, self.timing.acquire);
-        let takes_it_for_done = self.plan.lacks(ModelFault::UnknownTakenForDone);
+    fn on_timeout(&mut self, index: usize) {
+        let (now, acquire) = (self.now, self.timing.acquire_timeout);
+        let assume_committed = self.plan.has_mutant(ModelMutant::TimeoutTreatedAsCommitted);
         let coordinator = &mut self.coordinators[index];
-        let Some(turn) = &mut coordinator.turn else { return };
-        turn.trip = 0;
-        let token = turn.token.clone();
-        match std::mem::replace(&mut turn.stage, Stage::Waiting) {
-            Stage::Entering { .. } => {
-                coordinator.lose_token(token);
-                self.tell(|_| format!("coordinator {index}: redis does not answer"));
+        let Some(txn) = &mut coordinator.txn else { return };
+        txn.rpc = 0;
+        let token = txn.token.clone();
+        match std::mem::replace(&mut txn.stage, Stage::Waiting) {
+            Stage::Locking { .. } => {
+                coordinator.mark_token_stale(token);
+                self.log(|_| format!("coordinator {index}: redis does not answer"));
                 self.fail(index, None);
             }
             Stage::Committing(pending) => {
-                coordinator.known = None;
-                turn.unknowns += 1;
-                turn.deadline = now + acquire;
-                let too_often = turn.unknowns > UNKNOWNS_BORNE;
-                turn.lost = Some(pending.clone());
-                coordinator.lose_token(token);
-                self.tell(|_| format!("coordinator {index}: no answer to its commit, looks what is stored"));
-                if takes_it_for_done {
-                    self.go_on(index, 0, Step::Reply(pending));
-                } else if too_often {
+                coordinator.cached = None;
+                txn.timeouts += 1;
+                txn.deadline = now + acquire;
+                let exhausted = txn.timeouts > MAX_TIMEOUT_RETRIES;
+                txn.in_doubt = Some(pending.clone());
+                coordinator.mark_token_stale(token);
+                self.log(|_| format!("coordinator {index}: no answer to its commit, looks what is stored"));
+                if assume_committed {
+                    self.schedule_step(index, 0, Step::Reply(pending));
+                } else if exhausted {
                     self.fail(index, None);
                 } else {
-                    self.go_on(index, 0, Step::Enter);
+                    self.schedule_step(index, 0, Step::LockAndLoad);
                 }
             }
             Stage::Waiting => {}
@@ -453,32 +472,32 @@ impl World {
 
     /// Nothing came of a turn: `RETRY` with a reason, or an error.
     fn fail(&mut self, index: usize, retry: Option<&str>) {
-        let now = self.at;
-        let Some(mut turn) = self.coordinators[index].turn.take() else { return };
-        turn.jobs.extend(self.coordinators[index].waits.take_due(now));
+        let now = self.now;
+        let Some(mut txn) = self.coordinators[index].txn.take() else { return };
+        txn.jobs.extend(self.coordinators[index].long_polls.take_due(now));
         match retry {
-            Some(reason) => self.refuse(turn.jobs, reason),
-            None => turn
+            Some(reason) => self.reject(txn.jobs, reason),
+            None => txn
                 .jobs
                 .iter()
-                .for_each(|job| self.respond(job.process, &job.request.request_id, None, self.at)),
+                .for_each(|job| self.respond(job.process, &job.request.request_id, None, self.now)),
         }
-        self.end_turn(index);
+        self.finish_txn(index);
     }
 
-    fn reply(&mut self, index: usize, pending: &Pending) {
-        if !self.plan.lacks(ModelFault::AnsweredBeforeRecorded) || pending.decision.write.is_none() {
-            self.let_go_or_hold(index, pending);
+    fn reply(&mut self, index: usize, pending: &PendingCommit) {
+        if !self.plan.has_mutant(ModelMutant::RespondsBeforeCommit) || pending.decision.write.is_none() {
+            self.respond_or_park_all(index, pending);
         }
-        self.coordinators[index].watch.turn_finished();
-        self.coordinators[index].turn = None;
+        self.coordinators[index].grace.txn_finished();
+        self.coordinators[index].txn = None;
         self.coordinators[index].evictions.clear();
-        self.end_turn(index);
+        self.finish_txn(index);
     }
 
-    fn end_turn(&mut self, index: usize) {
+    fn finish_txn(&mut self, index: usize) {
         if !self.coordinators[index].queue.is_empty() {
-            self.begin_turn(index);
+            self.start_txn(index);
             return;
         }
         self.set_tick(index);
@@ -486,25 +505,25 @@ impl World {
 
     /// The tick comes when a deadline is due and the actor may act on it.
     fn set_tick(&mut self, index: usize) {
-        let now = self.at;
+        let now = self.now;
         let redis_ahead = self.redis.time(0);
         let coordinator = &mut self.coordinators[index];
         coordinator.timer += 1;
-        let (life, timer) = (coordinator.life, coordinator.timer);
+        let (generation, timer) = (coordinator.generation, coordinator.timer);
         let deadline =
-            coordinator.known.as_ref().and_then(|known| known.group.next_deadline(&self.timing.core));
-        let at = match (&coordinator.known, deadline) {
+            coordinator.cached.as_ref().and_then(|cached| cached.group.next_deadline(&self.timing.core));
+        let at = match (&coordinator.cached, deadline) {
             (Some(_), Some(deadline)) => (deadline.as_millis() - redis_ahead + 2)
-                .max(coordinator.watch.in_service_from())
+                .max(coordinator.grace.grace_period_end())
                 .max(now + self.timing.heartbeat / 3),
             (Some(_), None) => i64::MAX,
             // Nothing is known: the actor looks again.
             (None, _) => now + self.timing.heartbeat,
         };
-        let at = coordinator.waits.first_end().map_or(at, |end| at.min(end.max(now + 1)));
+        let at = coordinator.long_polls.next_deadline().map_or(at, |end| at.min(end.max(now + 1)));
         if at == i64::MAX {
             return;
         }
-        self.schedule(at, Event::Tick { coordinator: index, life, timer });
+        self.schedule(at, Event::Tick { coordinator: index, generation, timer });
     }
 }

@@ -2,31 +2,31 @@
 
 use std::collections::BTreeMap;
 
-use rsc_core::waiting::longest_wait_ms;
-use rsc_core::{Held, Reply, Waiting};
+use rsc_core::waiting::max_wait_ms;
+use rsc_core::{ParkedHeartbeat, Reply};
 use rsc_protocol::HeartbeatResponse;
 
-use crate::coordinator::{Job, Pending};
+use crate::coordinator::{Job, PendingCommit};
 use crate::world::World;
 
 /// Who waits with one coordinator.
 #[derive(Debug, Default)]
-pub(crate) struct Waits {
+pub(crate) struct LongPolls {
     /// What the state machine compares.
-    pub(crate) views: Waiting,
+    pub(crate) parked: rsc_core::LongPolls,
     jobs: BTreeMap<String, (Job, i64)>,
 }
 
-impl Waits {
+impl LongPolls {
     /// When the first of them has waited long enough.
-    pub(crate) fn first_end(&self) -> Option<i64> {
+    pub(crate) fn next_deadline(&self) -> Option<i64> {
         self.jobs.values().map(|(_, until)| *until).min()
     }
 
     /// Those that have are answered by the next decision.
     pub(crate) fn mark_due(&mut self, now: i64) {
         for (id, _) in self.jobs.iter().filter(|(_, (_, until))| *until <= now) {
-            self.views.mark_due(id);
+            self.parked.mark_due(id);
         }
     }
 
@@ -38,48 +38,54 @@ impl Waits {
     }
 
     fn take(&mut self, id: &str) -> Option<Job> {
-        self.views.remove(id);
+        self.parked.remove(id);
         self.jobs.remove(id).map(|(job, _)| job)
     }
 
-    fn hold(&mut self, held: Held, job: Job, until: i64) {
-        let id = held.request.member_id.clone();
-        self.views.insert(held);
+    fn park(&mut self, parked: ParkedHeartbeat, job: Job, until: i64) {
+        let id = parked.request.member_id.clone();
+        self.parked.insert(parked);
         self.jobs.insert(id, (job, until));
     }
 }
 
 impl World {
     /// Answers what a recorded decision lets go, and holds back what has no news.
-    pub(crate) fn let_go_or_hold(&mut self, index: usize, pending: &Pending) {
-        for response in &pending.decision.released {
-            if let Some(job) = self.coordinators[index].waits.take(&response.member_id) {
-                self.tell(|_| format!("         {} waits no longer", response.member_id));
+    pub(crate) fn respond_or_park_all(&mut self, index: usize, pending: &PendingCommit) {
+        for response in &pending.decision.long_poll_responses {
+            if let Some(job) = self.coordinators[index].long_polls.take(&response.member_id) {
+                self.log(|_| format!("         {} waits no longer", response.member_id));
                 let response = Some(response.clone());
                 self.respond(job.process, &job.request.request_id, response, pending.decided_at);
             }
         }
         let replies = &pending.decision.replies;
-        let beats = replies.iter().skip(replies.len().saturating_sub(pending.jobs.len()));
-        for (job, reply) in pending.jobs.iter().zip(beats) {
+        let heartbeats = replies.iter().skip(replies.len().saturating_sub(pending.jobs.len()));
+        for (job, reply) in pending.jobs.iter().zip(heartbeats) {
             match reply {
-                Reply::Heartbeat(response) => self.hold_or_answer(index, pending, job, response),
-                Reply::Refused { .. } | Reply::Evicted(_) | Reply::Done => {
-                    self.answer_one(pending, job, reply)
+                Reply::Heartbeat(response) => self.respond_or_park(index, pending, job, response),
+                Reply::Rejected { .. } | Reply::Evicted(_) | Reply::Done => {
+                    self.send_reply(pending, job, reply)
                 }
             }
         }
-        self.coordinators[index].waits.views.compared_with(&pending.decision.group);
+        self.coordinators[index].long_polls.parked.mark_checked(&pending.decision.group);
     }
 
-    fn hold_or_answer(&mut self, index: usize, pending: &Pending, job: &Job, response: &HeartbeatResponse) {
-        let held = Held::of(&pending.decision.group, &job.request, response);
-        let Some(held) = held else {
-            return self.answer_one(pending, job, &Reply::Heartbeat(Box::new(response.clone())));
+    fn respond_or_park(
+        &mut self,
+        index: usize,
+        pending: &PendingCommit,
+        job: &Job,
+        response: &HeartbeatResponse,
+    ) {
+        let parked = ParkedHeartbeat::try_park(&pending.decision.group, &job.request, response);
+        let Some(parked) = parked else {
+            return self.send_reply(pending, job, &Reply::Heartbeat(Box::new(response.clone())));
         };
-        let wait = job.request.wait_ms.unwrap_or(0).min(longest_wait_ms(&self.timing.core));
-        let until = self.at + i64::try_from(wait).unwrap_or(i64::MAX / 4);
-        self.tell(|_| format!("         {} waits", job.request.member_id));
-        self.coordinators[index].waits.hold(held, job.clone(), until);
+        let wait = job.request.wait_ms.unwrap_or(0).min(max_wait_ms(&self.timing.core));
+        let until = self.now + i64::try_from(wait).unwrap_or(i64::MAX / 4);
+        self.log(|_| format!("         {} waits", job.request.member_id));
+        self.coordinators[index].long_polls.park(parked, job.clone(), until);
     }
 }

@@ -7,12 +7,12 @@ use std::rc::Rc;
 use rsc_core::{Command, Context, Loaded, decide, lifecycle};
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
 
-use crate::check::{Excuse, Grant, Jump, Loss};
-use crate::coordinator::{Coordinator, Pending};
-use crate::dice::Dice;
-use crate::plan::{Mix, Plan, Timing};
-use crate::process::{Kind, Process, Wish};
-use crate::redis::{Committed, Entered, Redis, Snapshot};
+use crate::check::{AllowedOverlap, ClockJump, Grant, WriteLoss};
+use crate::coordinator::{Coordinator, PendingCommit};
+use crate::dice::Rng;
+use crate::plan::{ClientMix, Plan, Timing};
+use crate::process::{ClientKind, Effect, Process};
+use crate::redis::{CommitResult, LockResult, Redis, Snapshot};
 
 /// The members' ids.
 pub(crate) const MEMBERS: [&str; 4] = ["a", "b", "c", "d"];
@@ -25,33 +25,33 @@ pub(crate) enum Event {
     /// A heartbeat reaches a coordinator.
     Request { coordinator: usize, process: usize, request: Rc<HeartbeatRequest>, sent_at: i64 },
     /// An answer, or the certainty that there is none, reaches a process.
-    Answer { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>>, decided_at: i64 },
+    Response { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>>, decided_at: i64 },
     /// A process wakes.
     Wake { process: usize, timer: u64 },
     /// A drain is done.
     Drained { process: usize, shard: u32 },
     /// *enter* reaches Redis.
-    Enter { coordinator: usize, life: u64, trip: u64, token: String, sent_at: i64 },
+    LockAndLoad { coordinator: usize, generation: u64, rpc: u64, token: String, sent_at: i64 },
     /// Its answer comes back.
-    Entered { coordinator: usize, life: u64, trip: u64, redis_time: i64, entered: Entered },
+    Locked { coordinator: usize, generation: u64, rpc: u64, redis_time: i64, lock_result: LockResult },
     /// *commit* reaches Redis.
-    Commit { coordinator: usize, life: u64, trip: u64, token: String, pending: Box<Pending> },
+    Commit { coordinator: usize, generation: u64, rpc: u64, token: String, pending: Box<PendingCommit> },
     /// Its answer comes back.
-    Committed { coordinator: usize, life: u64, trip: u64, committed: Committed },
+    Committed { coordinator: usize, generation: u64, rpc: u64, committed: CommitResult },
     /// The mutex is given back.
     Release { token: String },
     /// A round trip has taken too long.
-    TimedOut { coordinator: usize, life: u64, trip: u64 },
+    TimedOut { coordinator: usize, generation: u64, rpc: u64 },
     /// A turn goes on after a boundary or a pause.
-    Continue { coordinator: usize, life: u64, step: Step },
+    Continue { coordinator: usize, generation: u64, step: Step },
     /// A coordinator's tick is due.
-    Tick { coordinator: usize, life: u64, timer: u64 },
+    Tick { coordinator: usize, generation: u64, timer: u64 },
     /// The supervisor of a coordinator looks at what is stored.
-    Look { coordinator: usize, life: u64 },
+    Poll { coordinator: usize, generation: u64 },
     /// A process starts anew after a crash.
     StartCoordinator { coordinator: usize },
     /// A process of a member starts.
-    StartProcess { member: usize, kind: Kind },
+    StartProcess { member: usize, kind: ClientKind },
     /// The next disruption.
     Disrupt,
     /// The key comes back.
@@ -62,11 +62,11 @@ pub(crate) enum Event {
 #[derive(Debug)]
 pub(crate) enum Step {
     /// *enter* is sent (again).
-    Enter,
+    LockAndLoad,
     /// *commit* is sent.
-    Commit(Box<Pending>),
+    Commit(Box<PendingCommit>),
     /// The answers leave.
-    Reply(Box<Pending>),
+    Reply(Box<PendingCommit>),
 }
 
 /// A world under one seed.
@@ -77,12 +77,12 @@ pub(crate) struct World {
     /// Its times.
     pub(crate) timing: Timing,
     /// Chance.
-    pub(crate) dice: Dice,
+    pub(crate) rng: Rng,
     /// The simulated instant, in milliseconds.
-    pub(crate) at: i64,
+    pub(crate) now: i64,
     queue: BinaryHeap<Reverse<(i64, u64)>>,
     events: std::collections::HashMap<u64, Event>,
-    numbered: u64,
+    event_count: u64,
     /// The group.
     pub(crate) key: GroupKey,
     /// The server.
@@ -92,28 +92,28 @@ pub(crate) struct World {
     /// Every consumer process there ever was.
     pub(crate) processes: Vec<Process>,
     /// Losses so far.
-    pub(crate) losses: Vec<Loss>,
+    pub(crate) losses: Vec<WriteLoss>,
     /// Forward jumps of Redis time so far.
-    pub(crate) jumps: Vec<Jump>,
+    pub(crate) jumps: Vec<ClockJump>,
     /// Messages of a lost history that were taken for present ones: whose, and when.
-    pub(crate) strays: Vec<(&'static str, i64)>,
+    pub(crate) stale_heartbeats: Vec<(&'static str, i64)>,
     /// Grants so far.
     pub(crate) grants: Vec<Grant>,
     /// Overlaps that are documented to remain, while they last.
-    pub(crate) excuses: Vec<Excuse>,
+    pub(crate) allowed_overlaps: Vec<AllowedOverlap>,
     /// How many overlaps were excused.
-    pub(crate) excused: u64,
+    pub(crate) allowed_overlap_count: u64,
     /// Whether heartbeats go to one coordinator as long as it lives.
     pub(crate) is_sticky: bool,
     /// Faults happen.
-    pub(crate) is_faulty: bool,
+    pub(crate) faults_enabled: bool,
     /// What is wrong.
     pub(crate) violation: Option<String>,
     /// What happened, for people; only kept when asked for.
     pub(crate) trace: Option<Vec<String>>,
     /// Turns decided.
-    pub(crate) decided: u64,
-    pub(crate) lives: u64,
+    pub(crate) decisions: u64,
+    pub(crate) generations: u64,
     tokens: u64,
 }
 
@@ -121,40 +121,41 @@ impl World {
     /// The world of a plan before anything happened.
     #[must_use]
     pub(crate) fn new(plan: Plan, with_trace: bool) -> Self {
-        let mut dice = Dice::new(plan.seed);
+        let mut rng = Rng::new(plan.seed);
         let mut plan = plan;
-        if plan.mix == Mix::All {
-            plan.mix =
-                dice.weighted(&[(3, Mix::Modern), (3, Mix::Old), (4, Mix::Mixed)]).unwrap_or(Mix::Mixed);
+        if plan.mix == ClientMix::All {
+            plan.mix = rng
+                .weighted(&[(3, ClientMix::Modern), (3, ClientMix::Old), (4, ClientMix::Mixed)])
+                .unwrap_or(ClientMix::Mixed);
         }
-        let mut timing = Timing::draw(&mut dice);
-        timing.write_partially(plan.seed);
+        let mut timing = Timing::random(&mut rng);
+        timing.configure_partial_writes(plan.seed);
         #[expect(clippy::expect_used, reason = "two plain names")]
         let key = GroupKey::new("orders", "billing").expect("two plain names make a group");
         let mut world = World {
             plan,
             timing,
-            dice,
-            at: 0,
+            rng,
+            now: 0,
             queue: BinaryHeap::new(),
             events: std::collections::HashMap::new(),
-            numbered: 0,
+            event_count: 0,
             key,
             redis: Redis::default(),
             coordinators: Vec::new(),
             processes: Vec::new(),
             losses: Vec::new(),
             jumps: Vec::new(),
-            strays: Vec::new(),
+            stale_heartbeats: Vec::new(),
             grants: Vec::new(),
-            excuses: Vec::new(),
-            excused: 0,
+            allowed_overlaps: Vec::new(),
+            allowed_overlap_count: 0,
             is_sticky: false,
-            is_faulty: true,
+            faults_enabled: true,
             violation: None,
             trace: with_trace.then(Vec::new),
-            decided: 0,
-            lives: 0,
+            decisions: 0,
+            generations: 0,
             tokens: 0,
         };
         world.create_group();
@@ -168,55 +169,59 @@ impl World {
         self.redis.create(&creation.write, &creation.group);
         let context = self.context(now, true, true);
         let Some(stored) = self.redis.stored.clone() else { return };
-        let created = Loaded::whole(creation.group, stored.stamp.clone());
+        let created = Loaded::from_snapshot(creation.group, stored.version.clone());
         let decision = decide(&created, &[Command::Provisioned], &context);
         if let Some(write) = &decision.write {
-            self.redis.commit(0, "", &stored.stamp, write, &decision.group, true, false);
+            self.redis.commit(0, "", &stored.version, write, &decision.group, true, false);
         }
-        self.redis.past.clear();
+        self.redis.history.clear();
     }
 
     fn populate(&mut self) {
-        self.is_sticky = self.dice.chance(0.3);
-        let coordinators = usize::try_from(self.dice.between(2, 4)).unwrap_or(2);
+        self.is_sticky = self.rng.chance(0.3);
+        let coordinators = usize::try_from(self.rng.between(2, 4)).unwrap_or(2);
         for index in 0..coordinators {
-            self.lives += 1;
-            let coordinator = Coordinator::new(self.lives, 0, &self.timing);
+            self.generations += 1;
+            let coordinator = Coordinator::new(self.generations, 0, &self.timing);
             self.coordinators.push(coordinator);
-            self.begin_looking(index);
+            self.start_polling(index);
         }
         for member in 0..3 {
-            let at = self.dice.between(0, self.timing.heartbeat);
-            let kind = self.draw_kind();
+            let at = self.rng.between(0, self.timing.heartbeat);
+            let kind = self.random_kind();
             self.schedule(at, Event::StartProcess { member, kind });
         }
-        let first = self.dice.between(self.timing.heartbeat, 3 * self.timing.heartbeat);
+        let first = self.rng.between(self.timing.heartbeat, 3 * self.timing.heartbeat);
         self.schedule(first, Event::Disrupt);
     }
 
     /// A kind of client of the mix.
-    pub(crate) fn draw_kind(&mut self) -> Kind {
-        let weights: &[(u32, Kind)] = match self.plan.mix {
-            Mix::Modern => &[(4, Kind::Full), (1, Kind::NoSequence)],
-            Mix::Old => &[(3, Kind::Old), (1, Kind::Bare)],
-            Mix::Mixed | Mix::All => {
-                &[(8, Kind::Full), (3, Kind::NoSequence), (3, Kind::Bare), (5, Kind::Old), (1, Kind::Broken)]
-            }
+    pub(crate) fn random_kind(&mut self) -> ClientKind {
+        let weights: &[(u32, ClientKind)] = match self.plan.mix {
+            ClientMix::Modern => &[(4, ClientKind::Full), (1, ClientKind::NoSequence)],
+            ClientMix::Old => &[(3, ClientKind::Old), (1, ClientKind::Bare)],
+            ClientMix::Mixed | ClientMix::All => &[
+                (8, ClientKind::Full),
+                (3, ClientKind::NoSequence),
+                (3, ClientKind::Bare),
+                (5, ClientKind::Old),
+                (1, ClientKind::Broken),
+            ],
         };
-        self.dice.weighted(weights).unwrap_or(Kind::Full)
+        self.rng.weighted(weights).unwrap_or(ClientKind::Full)
     }
 
     /// Puts an event into the future.
     pub(crate) fn schedule(&mut self, at: i64, event: Event) {
-        self.numbered += 1;
-        self.queue.push(Reverse((at.max(self.at), self.numbered)));
-        self.events.insert(self.numbered, event);
+        self.event_count += 1;
+        self.queue.push(Reverse((at.max(self.now), self.event_count)));
+        self.events.insert(self.event_count, event);
     }
 
     /// Adds a line to the trace.
-    pub(crate) fn tell(&mut self, line: impl FnOnce(&Self) -> String) {
+    pub(crate) fn log(&mut self, line: impl FnOnce(&Self) -> String) {
         if self.trace.is_some() {
-            let line = format!("{:8} {}", self.at, line(self));
+            let line = format!("{:8} {}", self.now, line(self));
             if let Some(trace) = &mut self.trace {
                 trace.push(line);
             }
@@ -224,9 +229,9 @@ impl World {
     }
 
     /// Something is wrong; the first thing counts.
-    pub(crate) fn violate(&mut self, what: String) {
-        self.tell(|_| format!("VIOLATION {what}"));
-        self.violation.get_or_insert(what);
+    pub(crate) fn report_violation(&mut self, message: String) {
+        self.log(|_| format!("VIOLATION {message}"));
+        self.violation.get_or_insert(message);
     }
 
     /// What the core is told about the world.
@@ -242,15 +247,15 @@ impl World {
             settings: self.timing.core.clone(),
             may_expire,
             may_grant,
-            may_hand_out: true,
+            replicas_in_sync: true,
             metadata_token: format!("t{}", self.tokens),
             routing_ttl_age_ms: 0,
-            quiet_until: None,
+            idle_until: None,
         }
     }
 
     /// Processes that were still to start do not.
-    pub(crate) fn forget_starts(&mut self) {
+    pub(crate) fn cancel_starts(&mut self) {
         self.events.retain(|_, event| !matches!(event, Event::StartProcess { .. }));
     }
 
@@ -264,125 +269,128 @@ impl World {
     pub(crate) fn step(&mut self) -> bool {
         let Some(Reverse((at, number))) = self.queue.pop() else { return false };
         let Some(event) = self.events.remove(&number) else { return true };
-        self.at = at;
-        self.check_excuses();
-        if let Some(later) = self.put_off(&event) {
+        self.now = at;
+        self.check_overlap_deadlines();
+        if let Some(later) = self.resume_time(&event) {
             self.schedule(later, event);
             return true;
         }
-        self.happen(event);
+        self.dispatch(event);
         true
     }
 
     /// Whoever stands still takes nothing in.
-    fn put_off(&self, event: &Event) -> Option<i64> {
+    fn resume_time(&self, event: &Event) -> Option<i64> {
         let paused_until = match event {
-            Event::Answer { process, .. } | Event::Wake { process, .. } | Event::Drained { process, .. } => {
-                self.processes[*process].paused_until
-            }
+            Event::Response { process, .. }
+            | Event::Wake { process, .. }
+            | Event::Drained { process, .. } => self.processes[*process].paused_until,
             Event::Request { coordinator, .. }
-            | Event::Entered { coordinator, .. }
+            | Event::Locked { coordinator, .. }
             | Event::Committed { coordinator, .. }
             | Event::TimedOut { coordinator, .. }
             | Event::Continue { coordinator, .. }
             | Event::Tick { coordinator, .. } => self.coordinators[*coordinator].paused_until,
             _ => 0,
         };
-        (paused_until > self.at).then_some(paused_until)
+        (paused_until > self.now).then_some(paused_until)
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         match event {
             Event::Request { coordinator, process, request, sent_at } => {
-                self.arrive(coordinator, process, request, sent_at);
+                self.receive_heartbeat(coordinator, process, request, sent_at);
             }
-            Event::Answer { process, request_id, response, decided_at } => {
-                if !self.processes[process].is_over() {
-                    let wishes = self.processes[process].answered(self.at, &request_id, response.as_deref());
-                    self.carry_out_by(process, wishes, decided_at);
+            Event::Response { process, request_id, response, decided_at } => {
+                if !self.processes[process].is_stopped() {
+                    let effects =
+                        self.processes[process].on_response(self.now, &request_id, response.as_deref());
+                    self.apply_effects_decided_at(process, effects, decided_at);
                 }
             }
             Event::Wake { process, timer } => {
-                if self.processes[process].timer == timer && !self.processes[process].is_over() {
-                    let wishes = self.processes[process].time(self.at);
-                    self.carry_out(process, wishes);
+                if self.processes[process].timer == timer && !self.processes[process].is_stopped() {
+                    let effects = self.processes[process].on_timer(self.now);
+                    self.apply_effects(process, effects);
                 }
             }
             Event::Drained { process, shard } => {
-                if !self.processes[process].is_over() {
-                    let wishes = self.processes[process].drained(self.at, shard);
-                    self.carry_out(process, wishes);
+                if !self.processes[process].is_stopped() {
+                    let effects = self.processes[process].drained(self.now, shard);
+                    self.apply_effects(process, effects);
                 }
             }
             Event::StartProcess { member, kind } => self.start_process(member, kind),
             Event::StartCoordinator { coordinator } => self.start_coordinator(coordinator),
             Event::Disrupt => self.disrupt(),
             Event::Restore { snapshot } => self.restore(snapshot),
-            trip => self.trip(trip),
+            rpc => self.handle_txn_event(rpc),
         }
     }
 
-    fn start_process(&mut self, member: usize, kind: Kind) {
+    fn start_process(&mut self, member: usize, kind: ClientKind) {
         let number = self.processes.len();
-        let wall = self.dice.between(-60_000, 60_000);
+        let wall = self.rng.between(-60_000, 60_000);
         // A clock that runs slow by more than the way of a message would take is outside of the promise.
-        let fast = if self.dice.chance(0.3) { self.dice.between(-50, 5_000) } else { 0 };
+        let fast = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
         let mut process =
-            Process::new(MEMBERS[member], kind, number, self.at, wall, fast, &self.timing, &self.plan);
-        process.never_finishes = self.is_faulty && self.dice.chance(0.1);
-        self.tell(|_| format!("process {number} of {} starts, {kind:?}", MEMBERS[member]));
+            Process::new(MEMBERS[member], kind, number, self.now, wall, fast, &self.timing, &self.plan);
+        process.never_drains = self.faults_enabled && self.rng.chance(0.1);
+        self.log(|_| format!("process {number} of {} starts, {kind:?}", MEMBERS[member]));
         self.processes.push(process);
-        let wishes = self.processes[number].time(self.at);
-        self.carry_out(number, wishes);
+        let effects = self.processes[number].on_timer(self.now);
+        self.apply_effects(number, effects);
     }
 
     /// Does what a process wants, and sets its timer.
-    pub(crate) fn carry_out(&mut self, process: usize, wishes: Vec<Wish>) {
-        self.carry_out_by(process, wishes, self.at);
+    pub(crate) fn apply_effects(&mut self, process: usize, effects: Vec<Effect>) {
+        self.apply_effects_decided_at(process, effects, self.now);
     }
 
     /// The same, by an answer that was decided at that instant.
-    fn carry_out_by(&mut self, process: usize, wishes: Vec<Wish>, decided_at: i64) {
+    fn apply_effects_decided_at(&mut self, process: usize, effects: Vec<Effect>, decided_at: i64) {
         let mut has_started = false;
-        for wish in wishes {
-            match wish {
-                Wish::Send(request) => self.send(process, *request),
-                Wish::Drain(shard) => {
-                    let takes = self.drain_time(process);
-                    self.schedule(self.at + takes, Event::Drained { process, shard });
+        for effect in effects {
+            match effect {
+                Effect::Send(request) => self.send(process, *request),
+                Effect::Drain(shard) => {
+                    let delay = self.drain_time(process);
+                    self.schedule(self.now + delay, Event::Drained { process, shard });
                 }
-                Wish::Started(shard) => {
+                Effect::Started(shard) => {
                     has_started = true;
-                    self.tell(|_| format!("process {process} reads shard {shard}"));
+                    self.log(|_| format!("process {process} reads shard {shard}"));
                     self.processes[process].started.insert(shard, decided_at);
                     let member = self.processes[process].member;
                     if !self.grants.iter().any(|grant| grant.shard == shard && grant.member == member) {
-                        self.violate(format!("recorded-before-answered: {member} reads shard {shard}"));
+                        self.report_violation(format!(
+                            "recorded-before-answered: {member} reads shard {shard}"
+                        ));
                     }
                 }
             }
         }
         if has_started {
-            self.nobody_reads_twice();
+            self.check_single_reader();
         }
         let state = &mut self.processes[process];
         if let Some(at) = state.wakes_at() {
             state.timer += 1;
             let timer = state.timer;
             self.schedule(at, Event::Wake { process, timer });
-        } else if state.is_over() {
-            self.tell(|_| format!("process {process} has ended"));
+        } else if state.is_stopped() {
+            self.log(|_| format!("process {process} has ended"));
         }
     }
 
     fn drain_time(&mut self, process: usize) -> i64 {
-        if self.is_faulty && self.processes[process].never_finishes {
+        if self.faults_enabled && self.processes[process].never_drains {
             return 3 * self.timing.rebalance;
         }
-        match self.dice.between(0, 10) {
+        match self.rng.between(0, 10) {
             0..=3 => 0,
-            4..=7 => self.dice.between(0, self.timing.heartbeat * 2),
-            _ if self.is_faulty => self.dice.between(0, self.timing.rebalance),
+            4..=7 => self.rng.between(0, self.timing.heartbeat * 2),
+            _ if self.faults_enabled => self.rng.between(0, self.timing.rebalance),
             _ => self.timing.heartbeat,
         }
     }

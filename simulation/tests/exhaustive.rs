@@ -5,10 +5,12 @@
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-use rsc_client::decision::{Action as Wish, Consumer, Event, Identity, Settings as ClientSettings, Work};
+use rsc_client::decision::{
+    Action as Wish, ConsumerState, Event, Identity, Settings as ClientSettings, ShardState,
+};
 use rsc_core::validate::validate_transition;
 use rsc_core::{
-    Command, Context, Group, RawFields, Reply, Settings, Stamp, decide, is_successor, lifecycle, load,
+    Command, Context, Group, RawFields, Reply, Settings, StoreVersion, decide, is_successor, lifecycle, load,
 };
 use rsc_protocol::{CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, Timestamp};
 use stateright::{Checker, Model, Property};
@@ -20,10 +22,10 @@ const EPOCH: i64 = 1_800_000_000_000;
 
 /// A member's process and what is under way between it and the coordinator.
 #[derive(Clone, Debug)]
-struct Side {
-    consumer: Consumer,
+struct Client {
+    consumer: ConsumerState,
     request: Option<HeartbeatRequest>,
-    answer: Option<Box<HeartbeatResponse>>,
+    response: Option<Box<HeartbeatResponse>>,
 }
 
 #[derive(Clone, Debug)]
@@ -32,15 +34,15 @@ struct State {
     steps: i64,
     fields: RawFields,
     /// Every former state of the record, oldest first.
-    past: Vec<RawFields>,
-    sides: Vec<Side>,
+    history: Vec<RawFields>,
+    clients: Vec<Client>,
     /// The stamp of the coordinator's own last commit.
-    own: Stamp,
+    own: StoreVersion,
     /// It expires nobody before.
-    judges_from: i64,
+    expires_from: i64,
     /// When Redis lost writes, and when the record first showed it.
     lost_at: Option<i64>,
-    noticed_at: Option<i64>,
+    detected_at: Option<i64>,
     /// Shard, side and step of each shard's last grant to each.
     grants: Vec<(u32, usize, i64)>,
     writes: u64,
@@ -77,7 +79,7 @@ enum Step {
     /// Redis falls back by so many writes.
     RollBack(usize),
     /// Time goes on; what was not delivered is late.
-    Pass,
+    AdvanceTime,
 }
 
 struct World {
@@ -105,70 +107,70 @@ impl World {
     }
 
     fn store(&self, state: &mut State, write: &rsc_core::Write) {
-        state.past.push(state.fields.clone());
+        state.history.push(state.fields.clone());
         state.writes += 1;
-        let before = rsc_core::record::stamp(&state.fields).unwrap_or_default();
+        let before = rsc_core::record::read_version(&state.fields).unwrap_or_default();
         state.own = write.apply(&mut state.fields, &before, &format!("w{}", state.writes));
     }
 
     /// One turn of the coordinator.
-    fn turn(&self, state: &mut State, command: Command, side: Option<usize>) {
+    fn txn(&self, state: &mut State, command: Command, client: Option<usize>) {
         let now = Timestamp::from_millis(EPOCH + state.steps * STEP);
         let loaded = load(&self.key, &state.fields, &self.settings).expect("what was written loads");
         let mut commands = vec![command];
-        if !is_successor(&loaded.stamp, &state.own) {
-            state.judges_from = state.steps + LEASE / STEP;
+        if !is_successor(&loaded.store_version, &state.own) {
+            state.expires_from = state.steps + LEASE / STEP;
             commands.insert(0, Command::LostWrites { observed_metadata_version: 0 });
         }
         let context = Context {
             now,
             settings: self.settings.clone(),
-            may_expire: state.steps >= state.judges_from,
+            may_expire: state.steps >= state.expires_from,
             may_grant: true,
-            may_hand_out: true,
+            replicas_in_sync: true,
             metadata_token: format!("t{}", state.writes),
             routing_ttl_age_ms: 0,
-            quiet_until: None,
+            idle_until: None,
         };
         let before = loaded.group.clone();
         let decision = decide(&loaded, &commands, &context);
-        let mut wrong = decision.group.validate();
-        wrong.extend(validate_transition(&before, &decision.group, now));
-        if let Some(first) = wrong.first() {
+        let mut violations = decision.group.validate();
+        violations.extend(validate_transition(&before, &decision.group, now));
+        if let Some(first) = violations.first() {
             state.violation.get_or_insert(first.to_string());
         }
         if let Some(write) = &decision.write {
             self.store(state, write);
         }
-        if decision.counts.corrections_begun > 0 {
-            state.noticed_at = state.noticed_at.or(Some(state.steps));
+        if decision.stats.corrections_started > 0 {
+            state.detected_at = state.detected_at.or(Some(state.steps));
         }
-        self.note_grants(state, &before, &decision.group);
-        if let (Some(side), Some(Reply::Heartbeat(response))) = (side, decision.replies.last()) {
-            state.sides[side].answer = Some(response.clone());
+        self.track_grants(state, &before, &decision.group);
+        if let (Some(client), Some(Reply::Heartbeat(response))) = (client, decision.replies.last()) {
+            state.clients[client].response = Some(response.clone());
         }
     }
 
-    fn note_grants(&self, state: &mut State, before: &Group, after: &Group) {
-        for (side, id) in ["a", "b"].iter().enumerate() {
+    fn track_grants(&self, state: &mut State, before: &Group, after: &Group) {
+        for (client, id) in ["a", "b"].iter().enumerate() {
             let Some(member) = after.members.get(*id) else { continue };
             for (shard, grant) in &member.granted {
                 let former = before.members.get(*id).and_then(|former| former.granted.get(shard));
                 if former.is_none_or(|former| former.metadata_version != grant.metadata_version) {
-                    state.grants.retain(|(known, of, _)| (*known, *of) != (*shard, side));
-                    state.grants.push((*shard, side, state.steps));
+                    state.grants.retain(|(granted, of, _)| (*granted, *of) != (*shard, client));
+                    state.grants.push((*shard, client, state.steps));
                 }
             }
         }
     }
 
-    fn carry_out(state: &mut State, side: usize, event: Event) {
+    fn apply_effects(state: &mut State, client: usize, event: Event) {
         let now = Duration::from_millis((state.steps * STEP).unsigned_abs());
-        for wish in state.sides[side].consumer.handle(now, event) {
-            if let Wish::Send(request) = wish {
-                state.sides[side].request = Some(*request);
+        for effect in state.clients[client].consumer.handle(now, event) {
+            if let Wish::Send(request) = effect {
+                state.clients[client].request = Some(*request);
                 // The answer to an older request would be dropped.
-                state.sides[side].answer = None;
+                state.clients[client].response = None;
             }
         }
     }
@@ -176,21 +178,21 @@ impl World {
     /// No shard is read or drained by both, but by a grant between the loss and its first sign, for one lease.
     fn one_reader(&self, state: &State) -> Option<String> {
         let now = Duration::from_millis((state.steps * STEP).unsigned_abs());
-        let touches = |side: &Side| -> Vec<u32> {
-            let shards = side.consumer.shards().filter(|(_, work)| *work != Work::Drained);
-            if side.consumer.may_read(now) { shards.map(|(shard, _)| shard).collect() } else { Vec::new() }
+        let active_shards = |client: &Client| -> Vec<u32> {
+            let shards = client.consumer.shards().filter(|(_, work)| *work != ShardState::Drained);
+            if client.consumer.may_read(now) { shards.map(|(shard, _)| shard).collect() } else { Vec::new() }
         };
-        let (one, other) = (touches(&state.sides[0]), touches(&state.sides[1]));
+        let (one, other) = (active_shards(&state.clients[0]), active_shards(&state.clients[1]));
         let shard = one.iter().find(|shard| other.contains(shard))?;
-        let unaware = |at: i64| {
+        let undetected = |at: i64| {
             state.lost_at.is_some_and(|lost| {
                 at >= lost
-                    && state.noticed_at.is_none_or(|noticed| at <= noticed)
+                    && state.detected_at.is_none_or(|detected| at <= detected)
                     && state.steps < lost + LEASE / STEP
             })
         };
-        let excused = state.grants.iter().any(|(granted, _, at)| granted == shard && unaware(*at));
-        (!excused).then(|| format!("shard {shard} has two readers"))
+        let is_allowed = state.grants.iter().any(|(granted, _, at)| granted == shard && undetected(*at));
+        (!is_allowed).then(|| format!("shard {shard} has two readers"))
     }
 }
 
@@ -202,7 +204,7 @@ impl Model for World {
     fn init_states(&self) -> Vec<State> {
         let now = Timestamp::from_millis(EPOCH);
         let creation = lifecycle::create(&self.key, 2, now, "t", None, &self.settings);
-        let side = |id: &str| {
+        let client = |id: &str| {
             let identity = Identity {
                 member_id: id.to_owned(),
                 member_name: None,
@@ -212,37 +214,41 @@ impl Model for World {
             let settings = ClientSettings {
                 heartbeat_interval: Duration::from_millis(STEP.unsigned_abs()),
                 request_timeout: Duration::from_millis(STEP.unsigned_abs()),
-                retry_pause: Duration::from_millis(STEP.unsigned_abs()),
+                retry_backoff: Duration::from_millis(STEP.unsigned_abs()),
                 assumed_lease: Duration::from_millis(LEASE.unsigned_abs()),
                 // What an answer does that is held back (protocol 4.5), one that is late does, too; with both the schedules are too many.
                 max_wait: Duration::ZERO,
             };
             let capacity = CapacityReport { runtime_max_concurrency: 1, available_concurrency: 1 };
-            Side { consumer: Consumer::new(identity, settings, capacity), request: None, answer: None }
+            Client {
+                consumer: ConsumerState::new(identity, settings, capacity),
+                request: None,
+                response: None,
+            }
         };
         let mut state = State {
             steps: 0,
             fields: RawFields::from([("layoutVersion".to_owned(), b"2".to_vec())]),
-            past: Vec::new(),
-            sides: vec![side("a"), side("b")],
-            own: Stamp::default(),
-            judges_from: 0,
+            history: Vec::new(),
+            clients: vec![client("a"), client("b")],
+            own: StoreVersion::default(),
+            expires_from: 0,
             lost_at: None,
-            noticed_at: None,
+            detected_at: None,
             grants: Vec::new(),
             writes: 0,
             violation: None,
         };
         self.store(&mut state, &creation.write);
-        self.turn(&mut state, Command::Provisioned, None);
-        for side in [0, 1] {
-            Self::carry_out(&mut state, side, Event::Time);
-            state = self.next_state(&state, Step::Decide(side)).expect("a join");
-            if side == 0 {
-                state = self.next_state(&state, Step::Receive(side)).expect("its answer");
+        self.txn(&mut state, Command::Provisioned, None);
+        for client in [0, 1] {
+            Self::apply_effects(&mut state, client, Event::Tick);
+            state = self.next_state(&state, Step::Decide(client)).expect("a join");
+            if client == 0 {
+                state = self.next_state(&state, Step::Receive(client)).expect("its answer");
             }
         }
-        state.past.clear();
+        state.history.clear();
         vec![state]
     }
 
@@ -250,52 +256,52 @@ impl Model for World {
         if state.violation.is_some() {
             return;
         }
-        for (index, side) in state.sides.iter().enumerate() {
-            if side.request.is_some() {
+        for (index, client) in state.clients.iter().enumerate() {
+            if client.request.is_some() {
                 actions.push(Step::Decide(index));
             }
-            if side.answer.is_some() {
+            if client.response.is_some() {
                 actions.push(Step::Receive(index));
             }
-            for (shard, work) in side.consumer.shards() {
-                if matches!(work, Work::Draining { .. }) {
+            for (shard, work) in client.consumer.shards() {
+                if matches!(work, ShardState::Draining { .. }) {
                     actions.push(Step::Drained(index, shard));
                 }
             }
         }
         if self.may_roll_back && state.lost_at.is_none() {
-            actions.extend((1..=state.past.len().min(3)).map(Step::RollBack));
+            actions.extend((1..=state.history.len().min(3)).map(Step::RollBack));
         }
         if state.steps < self.steps {
-            actions.push(Step::Pass);
+            actions.push(Step::AdvanceTime);
         }
     }
 
     fn next_state(&self, last: &State, step: Step) -> Option<State> {
         let mut state = last.clone();
         match step {
-            Step::Decide(side) => {
-                let request = state.sides[side].request.take()?;
+            Step::Decide(client) => {
+                let request = state.clients[client].request.take()?;
                 let command =
                     Command::Heartbeat { path_member_id: request.member_id.clone(), request: request.into() };
-                self.turn(&mut state, command, Some(side));
+                self.txn(&mut state, command, Some(client));
             }
-            Step::Receive(side) => {
-                let answer = state.sides[side].answer.take()?;
-                Self::carry_out(&mut state, side, Event::Answer(answer));
+            Step::Receive(client) => {
+                let answer = state.clients[client].response.take()?;
+                Self::apply_effects(&mut state, client, Event::Response(answer));
             }
-            Step::Drained(side, shard) => {
-                Self::carry_out(&mut state, side, Event::Drain { shard, in_flight: 0 });
+            Step::Drained(client, shard) => {
+                Self::apply_effects(&mut state, client, Event::Drain { shard, in_flight: 0 });
             }
             Step::RollBack(writes) => {
-                let keep = state.past.len().checked_sub(writes)?;
-                state.fields = state.past.drain(keep..).next()?;
+                let keep = state.history.len().checked_sub(writes)?;
+                state.fields = state.history.drain(keep..).next()?;
                 state.lost_at = Some(state.steps);
             }
-            Step::Pass => {
+            Step::AdvanceTime => {
                 state.steps += 1;
-                for side in 0..state.sides.len() {
-                    Self::carry_out(&mut state, side, Event::Time);
+                for client in 0..state.clients.len() {
+                    Self::apply_effects(&mut state, client, Event::Tick);
                 }
             }
         }
@@ -304,8 +310,8 @@ impl Model for World {
         }
         // The past beyond what a rollback reaches does not tell states apart; after the loss none does.
         let reach = if state.lost_at.is_some() { 0 } else { 3 };
-        let beyond = state.past.len().saturating_sub(reach);
-        state.past.drain(..beyond);
+        let beyond = state.history.len().saturating_sub(reach);
+        state.history.drain(..beyond);
         Some(state)
     }
 
@@ -314,7 +320,8 @@ impl Model for World {
             Property::always("every invariant holds", |_: &World, state: &State| state.violation.is_none()),
             Property::sometimes("the hand-over comes to its end", |world: &World, state: &State| {
                 let group = world.group(state);
-                let readers: usize = state.sides.iter().map(|side| side.consumer.shards().count()).sum();
+                let readers: usize =
+                    state.clients.iter().map(|client| client.consumer.shards().count()).sum();
                 readers == 2
                     && group.members.len() == 2
                     && group.members.values().all(|member| member.current.len() == 1)
@@ -345,10 +352,10 @@ fn a_hand_over_with_one_rollback_at_any_moment() {
 
 #[test]
 fn the_model_bites() {
-    use rsc_core::fault::{Fault, plant};
+    use rsc_core::fault::{Mutant, activate};
     // One thread: faults are planted per thread.
-    let found = |fault: Fault, steps: i64| {
-        plant(Some(fault));
+    let found = |mutant: Mutant, steps: i64| {
+        activate(Some(mutant));
         let world = World::new(steps, false);
         let mut frontier = std::collections::VecDeque::from(world.init_states());
         let mut seen = std::collections::HashSet::new();
@@ -362,10 +369,10 @@ fn the_model_bites() {
             let next = actions.into_iter().filter_map(|action| world.next_state(&state, action));
             frontier.extend(next.filter(|state| seen.insert(state.text())));
         };
-        plant(None);
+        activate(None);
         found
     };
-    for fault in [Fault::GrantIgnoresGranted, Fault::DrainingCountsAsReleased] {
-        assert!(found(fault, 3), "{fault:?}");
+    for mutant in [Mutant::GrantIgnoresGranted, Mutant::DrainingCountsAsReleased] {
+        assert!(found(mutant, 3), "{mutant:?}");
     }
 }

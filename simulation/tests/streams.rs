@@ -2,61 +2,61 @@
 //! would notice.
 
 use rsc_simulation::plan::FaultMix;
-use rsc_simulation::stream::plan::{StreamPlan, StreamPlanted};
+use rsc_simulation::stream::plan::{StreamMutant, StreamPlan};
 use rsc_simulation::stream::run::run_stream;
 
 /// Seeds of each kind that CI runs.
 const SEEDS: u64 = 40;
 /// Seeds tried at most for a planted fault.
-const AT_MOST: u64 = 800;
+const MAX_SEEDS: u64 = 800;
 
-fn again(plan: StreamPlan) -> String {
+fn replay_hint(plan: StreamPlan) -> String {
     format!("{plan:?}; docs/simulation.md says how to replay it")
 }
 
-fn clean(faults: FaultMix) {
+fn assert_no_violations(faults: FaultMix) {
     for seed in 0..SEEDS {
-        let plan = StreamPlan { seed, faults, planted: None };
-        assert_eq!(run_stream(plan, false).violation, None, "{}", again(plan));
+        let plan = StreamPlan { seed, faults, mutant: None };
+        assert_eq!(run_stream(plan, false).violation, None, "{}", replay_hint(plan));
     }
 }
 
 #[test]
 fn no_record_is_lost_without_faults() {
-    clean(FaultMix::None);
+    assert_no_violations(FaultMix::None);
 }
 
 #[test]
 fn no_record_is_lost_with_a_bad_network() {
-    clean(FaultMix::Network);
+    assert_no_violations(FaultMix::Network);
 }
 
 #[test]
 fn no_record_is_lost_with_crashes() {
-    clean(FaultMix::Crash);
+    assert_no_violations(FaultMix::Crash);
 }
 
 #[test]
 fn no_record_is_lost_with_rollbacks() {
-    clean(FaultMix::Rollback);
+    assert_no_violations(FaultMix::Rollback);
 }
 
 #[test]
 fn no_record_is_lost_with_everything() {
-    clean(FaultMix::All);
+    assert_no_violations(FaultMix::All);
 }
 
 /// The schedules do what they are for: counts change, migrations end and are taken back, keys are deleted, records are
 /// published through all of it, and what is documented to remain does remain.
 #[test]
 fn the_schedules_reshard() {
-    let mut sum = rsc_simulation::stream::run::Counted::default();
+    let mut sum = rsc_simulation::stream::run::Counters::default();
     for seed in 0..SEEDS {
         for faults in [FaultMix::None, FaultMix::Rollback] {
-            sum.add(&run_stream(StreamPlan { seed, faults, planted: None }, false).counts);
+            sum.add(&run_stream(StreamPlan { seed, faults, mutant: None }, false).counts);
         }
     }
-    for (what, count) in [
+    for (label, count) in [
         ("changes begun", sum.scales),
         ("refusals", sum.refused),
         ("migrations finished", sum.finished),
@@ -65,7 +65,7 @@ fn the_schedules_reshard() {
         ("records", sum.published),
         ("losses", sum.losses),
     ] {
-        assert!(count >= SEEDS / 4, "{what}: {count} in {sum:?}");
+        assert!(count >= SEEDS / 4, "{label}: {count} in {sum:?}");
     }
     // Few seeds leave any, and those leave many at once: how many is chance.
     assert!(sum.forgotten > 0, "no records left as documented in {sum:?}");
@@ -74,14 +74,14 @@ fn the_schedules_reshard() {
 /// One seed decides everything: the same plan gives the same trace.
 #[test]
 fn a_seed_replays() {
-    let plan = StreamPlan { seed: 5, faults: FaultMix::All, planted: None };
+    let plan = StreamPlan { seed: 5, faults: FaultMix::All, mutant: None };
     let (one, other) = (run_stream(plan, true), run_stream(plan, true));
     assert!(one.trace.len() > 50);
     assert_eq!(one.trace, other.trace);
 }
 
 /// Where a fault shows: the kind of run that has what it takes, so that few seeds do.
-fn kind_of(name: &str) -> FaultMix {
+fn fault_mix_for(name: &str) -> FaultMix {
     match name {
         "CountsNotCompared" | "MissingRecordLeftOut" => FaultMix::Rollback,
         "ProducerLeaseFromReceipt" | "PublishedAfterLease" | "NoPublishMargin" | "LateDeletion" => {
@@ -93,13 +93,13 @@ fn kind_of(name: &str) -> FaultMix {
 }
 
 fn find(part: usize, parts: usize) {
-    for planted in StreamPlanted::all().into_iter().skip(part).step_by(parts) {
-        let faults = kind_of(&planted.name());
-        let plan = |seed| StreamPlan { seed, faults, planted: Some(planted) };
-        let found = (0..AT_MOST).find(|seed| run_stream(plan(*seed), false).violation.is_some());
-        assert!(found.is_some(), "{} is not found", planted.name());
-        let without = StreamPlan { planted: None, ..plan(found.unwrap_or(0)) };
-        assert_eq!(run_stream(without, false).violation, None, "{}", again(without));
+    for mutant in StreamMutant::all().into_iter().skip(part).step_by(parts) {
+        let faults = fault_mix_for(&mutant.name());
+        let plan = |seed| StreamPlan { seed, faults, mutant: Some(mutant) };
+        let found = (0..MAX_SEEDS).find(|seed| run_stream(plan(*seed), false).violation.is_some());
+        assert!(found.is_some(), "{} is not found", mutant.name());
+        let without = StreamPlan { mutant: None, ..plan(found.unwrap_or(0)) };
+        assert_eq!(run_stream(without, false).violation, None, "{}", replay_hint(without));
     }
 }
 

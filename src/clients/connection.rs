@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, CommandFactory};
-use rsc_client::{LinkSettings, RedisMode, TlsSettings, Words};
+use rsc_client::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};
 
 /// Where coordinators are, and the token with which they are asked.
 #[derive(Args, Clone, Debug)]
@@ -69,10 +69,10 @@ impl CoordinatorArguments {
     /// Ends the process with a usage error when an authority is named and no address uses TLS: whoever names one believes that it does.
     pub(crate) fn check(&self) {
         // The environment may keep what this start does not need.
-        let is_asked_for =
+        let from_flag =
             self.coordinator_ca_file.is_some() && std::env::var_os("RSC_COORDINATOR_CA_FILE").is_none();
         let is_https = |url: &String| url.to_lowercase().starts_with("https://");
-        if is_asked_for && !self.coordinators.iter().any(is_https) {
+        if from_flag && !self.coordinators.iter().any(is_https) {
             conflict("--coordinator-ca-file needs TLS: write https:// in --coordinator");
         }
     }
@@ -81,8 +81,8 @@ impl CoordinatorArguments {
 impl ConnectionArguments {
     /// Ends the process with a usage error when options of TLS are given and no address uses it: whoever gives them believes that it does.
     pub(crate) fn check(&self) {
-        let of_redis = [&self.redis_ca_file, &self.redis_certificate_file, &self.redis_key_file];
-        if of_redis.iter().any(|file| file.is_some())
+        let redis_tls_files = [&self.redis_ca_file, &self.redis_certificate_file, &self.redis_key_file];
+        if redis_tls_files.iter().any(|file| file.is_some())
             && !self.redis_urls.iter().any(|url| url.starts_with("rediss://"))
         {
             conflict(
@@ -93,13 +93,13 @@ impl ConnectionArguments {
     }
 
     /// How Redis is reached; `client_name` is shown by `CLIENT LIST`.
-    pub(crate) fn redis(&self, client_name: &str) -> LinkSettings {
+    pub(crate) fn redis(&self, client_name: &str) -> ConnectionSettings {
         let mode = match self.redis_mode.as_str() {
             "cluster" => RedisMode::Cluster,
             "sentinel" => RedisMode::Sentinel { master: self.sentinel_master.clone().unwrap_or_default() },
             _ => RedisMode::Standalone,
         };
-        LinkSettings {
+        ConnectionSettings {
             mode,
             urls: self.redis_urls.clone(),
             client_name: client_name.to_owned(),
@@ -111,8 +111,8 @@ impl ConnectionArguments {
                 key_file: self.redis_key_file.clone(),
                 ..TlsSettings::default()
             },
-            words: Words::Flags,
-            ..LinkSettings::new("")
+            name_style: SettingNameStyle::CliFlags,
+            ..ConnectionSettings::new("")
         }
     }
 }

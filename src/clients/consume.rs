@@ -8,22 +8,24 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
-use rsc_client::consumer::{AckMode, BoxError, Builder, Consumer, Declined, FailureMode, Message, Shard};
-use rsc_protocol::counted;
+use rsc_client::consumer::{
+    AckMode, BoxError, Consumer, ConsumerBuilder, Declined, FailureMode, Message, Shard,
+};
+use rsc_protocol::pluralize;
 use serde::Serialize;
 use tokio::sync::Notify;
 
 use super::connection::ConnectionArguments;
 use super::delivery_log::{DeliveryLog, Key, now_us};
-use super::in_flags;
+use super::start_error;
 use crate::config::TelemetryConfig;
-use crate::log_lines::say;
-use crate::logging::{init_logging, tell_lost};
+use crate::log_lines::print_line;
+use crate::logging::{init_logging, report_lost_lines};
 use crate::panics;
 use crate::signals::Signals;
 
 /// Ended as asked, but not every shard was given back, as far as is known.
-const ABANDONED: u8 = 3;
+const EXIT_UNCLEAN: u8 = 3;
 
 /// Read a stream's shards as a member of its consumer group until told to stop.
 ///
@@ -67,11 +69,11 @@ pub(crate) struct ConsumeArguments {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     drain_timeout: Duration,
     /// How records are acknowledged
-    #[arg(long, value_enum, default_value_t = Acks::Auto)]
-    ack_mode: Acks,
+    #[arg(long, value_enum, default_value_t = AckModeArg::Auto)]
+    ack_mode: AckModeArg,
     /// What becomes of failed records
-    #[arg(long, value_enum, default_value_t = Failures::LeavePending)]
-    failure_mode: Failures,
+    #[arg(long, value_enum, default_value_t = FailureModeArg::LeavePending)]
+    failure_mode: FailureModeArg,
     /// How long the coordinator may hold the answer to a heartbeat back until it has news; 0s: not at all [default: as long as it offers]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     max_wait: Option<Duration>,
@@ -89,12 +91,12 @@ pub(crate) struct ConsumeArguments {
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
     /// What is logged on standard error, such as info or rsc_client=debug
-    #[arg(long, value_name = "FILTER", default_value = "info", value_parser = crate::logging::read_filter)]
+    #[arg(long, value_name = "FILTER", default_value = "info", value_parser = crate::logging::parse_filter)]
     log_filter: String,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Acks {
+enum AckModeArg {
     /// XACKDEL where the server has it, else XACK
     Auto,
     /// The record stays in the stream
@@ -104,7 +106,7 @@ enum Acks {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Failures {
+enum FailureModeArg {
     /// They stay pending under the consumer's name
     LeavePending,
     /// They are released in the group
@@ -114,7 +116,7 @@ enum Failures {
 /// One line of the log.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Line<'a> {
+struct LogLine<'a> {
     at_us: u64,
     event: &'static str,
     member: &'a str,
@@ -132,9 +134,9 @@ struct Line<'a> {
     sequence: Option<u64>,
 }
 
-impl<'a> Line<'a> {
-    fn of_shard(event: &'static str, shard: &'a Shard) -> Self {
-        Line {
+impl<'a> LogLine<'a> {
+    fn for_shard(event: &'static str, shard: &'a Shard) -> Self {
+        LogLine {
             at_us: now_us(),
             event,
             member: shard.member_id(),
@@ -148,8 +150,8 @@ impl<'a> Line<'a> {
         }
     }
 
-    fn of_record(event: &'static str, message: &'a Message) -> Self {
-        Line {
+    fn for_message(event: &'static str, message: &'a Message) -> Self {
+        LogLine {
             at_us: now_us(),
             event,
             member: message.member_id(),
@@ -158,7 +160,7 @@ impl<'a> Line<'a> {
             fencing_token: message.fencing_token(),
             id: Some(message.id()),
             deliveries: Some(message.delivery_count()),
-            key: message.field("key").map(Key::of),
+            key: message.field("key").map(Key::new),
             sequence: message.text("sequence").ok().and_then(|text| text.parse().ok()),
         }
     }
@@ -171,7 +173,7 @@ pub(crate) fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         log_filter: arguments.log_filter.clone(),
         ..TelemetryConfig::default()
     })?;
-    panics::log();
+    panics::install_hook();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("no runtime")?;
     let code = runtime.block_on(consume(arguments));
     // A handler that does not end must not keep the process.
@@ -185,102 +187,102 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
         () = signals.next() => return Ok(ExitCode::SUCCESS),
     };
-    let work = Arc::new(Work {
+    let handler = Arc::new(Handler {
         log: Arc::clone(&log),
         delay: arguments.handler_delay,
         fail_every: arguments.fail_every,
         count: arguments.count,
         attempts: AtomicU64::new(0),
-        begun: AtomicU64::new(0),
+        started: AtomicU64::new(0),
         handled: AtomicU64::new(0),
-        enough: Notify::new(),
+        count_reached: Notify::new(),
     });
-    let at_work = Arc::clone(&work);
+    let shared = Arc::clone(&handler);
     let starting = callbacks(builder(arguments), &log).start(move |message: Message| {
-        let work = Arc::clone(&at_work);
-        async move { work.handle(&message).await }
+        let handler = Arc::clone(&shared);
+        async move { handler.handle(&message).await }
     });
     let consumer = tokio::select! {
-        consumer = starting => consumer.map_err(in_flags)?,
+        consumer = starting => consumer.map_err(start_error)?,
         () = signals.next() => return Ok(ExitCode::SUCCESS),
     };
     let ended: anyhow::Result<()> = tokio::select! {
         () = signals.next() => Ok(()),
-        () = work.enough.notified() => Ok(()),
+        () = handler.count_reached.notified() => Ok(()),
         // Said at the end.
-        _ = log.breaks() => Ok(()),
-        ended = consumer.ended() => ended.map_err(Into::into),
+        _ = log.failed() => Ok(()),
+        ended = consumer.terminated() => ended.map_err(Into::into),
     };
-    log.end();
+    log.begin_shutdown();
     let stopped = tokio::select! {
         stopped = consumer.stop() => stopped,
         () = signals.next() => anyhow::bail!("ended at once by a second signal: its shards are free when the lease has run out"),
     };
-    let handled = work.handled.load(Ordering::Relaxed);
+    let handled = handler.handled.load(Ordering::Relaxed);
     let (drained, abandoned) = (stopped.drained.len() as u64, stopped.abandoned.len());
-    tell_lost(0);
-    let (handled, drained) = (counted(handled, "record"), counted(drained, "shard"));
-    let mut sentence = format!("handled {handled}; gave back {drained}, abandoned {abandoned}");
+    report_lost_lines(0);
+    let (handled, drained) = (pluralize(handled, "record"), pluralize(drained, "shard"));
+    let mut summary = format!("handled {handled}; gave back {drained}, abandoned {abandoned}");
     if stopped.unconfirmed {
-        sentence
+        summary
             .push_str("; no coordinator has confirmed it: others get the shards when the lease has run out");
     }
-    say(&sentence);
+    print_line(&summary);
     ended?;
-    if let Some(broken) = log.broken() {
-        return Err(broken.into());
+    if let Some(error) = log.error() {
+        return Err(error.into());
     }
-    Ok(if abandoned == 0 && !stopped.unconfirmed { ExitCode::SUCCESS } else { ExitCode::from(ABANDONED) })
+    Ok(if abandoned == 0 && !stopped.unconfirmed { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNCLEAN) })
 }
 
 /// What is done with every record.
-struct Work {
+struct Handler {
     log: Arc<DeliveryLog>,
     delay: Duration,
     fail_every: Option<u64>,
     count: Option<u64>,
     attempts: AtomicU64,
-    begun: AtomicU64,
+    started: AtomicU64,
     handled: AtomicU64,
     /// `count` records were handled.
-    enough: Notify,
+    count_reached: Notify,
 }
 
-impl Work {
+impl Handler {
     async fn handle(&self, message: &Message) -> Result<(), BoxError> {
         // Shards are worked on at the same time: whoever comes after enough have begun leaves its record to the next run.
-        let begun = self.begun.fetch_add(1, Ordering::Relaxed);
-        if self.count.is_some_and(|count| begun >= count) {
+        let started = self.started.fetch_add(1, Ordering::Relaxed);
+        if self.count.is_some_and(|count| started >= count) {
             return Err(Declined.into());
         }
-        let handled = self.work_on(message).await;
+        let handled = self.process(message).await;
         if handled.is_err() {
-            self.begun.fetch_sub(1, Ordering::Relaxed);
+            self.started.fetch_sub(1, Ordering::Relaxed);
         }
         handled
     }
 
-    async fn work_on(&self, message: &Message) -> Result<(), BoxError> {
-        self.log.write(&Line::of_record("delivered", message)).await?;
+    async fn process(&self, message: &Message) -> Result<(), BoxError> {
+        self.log.write(&LogLine::for_message("delivered", message)).await?;
         if !self.delay.is_zero() {
             tokio::time::sleep(self.delay).await;
         }
         let attempt = self.attempts.fetch_add(1, Ordering::Relaxed) + 1;
         if message.delivery_count() == 1 && self.fail_every.is_some_and(|every| attempt.is_multiple_of(every))
         {
-            self.log.write(&Line::of_record("failed", message)).await?;
+            self.log.write(&LogLine::for_message("failed", message)).await?;
             return Err(BoxError::from("--fail-every"));
         }
-        self.log.write(&Line::of_record("handled", message)).await?;
+        self.log.write(&LogLine::for_message("handled", message)).await?;
         let handled = self.handled.fetch_add(1, Ordering::Relaxed) + 1;
         if self.count.is_some_and(|count| handled >= count) {
-            self.enough.notify_one();
+            self.count_reached.notify_one();
         }
         Ok(())
     }
 }
 
-fn builder(arguments: &ConsumeArguments) -> Builder {
+fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     let connection = &arguments.connection;
     let mut builder = Consumer::builder()
         .redis_settings(connection.redis("rsc-consume"))
@@ -292,13 +294,13 @@ fn builder(arguments: &ConsumeArguments) -> Builder {
         .redeliver_after(arguments.redeliver_after)
         .drain_timeout(arguments.drain_timeout)
         .ack_mode(match arguments.ack_mode {
-            Acks::Auto => AckMode::Auto,
-            Acks::Xack => AckMode::Xack,
-            Acks::Xackdel => AckMode::XackDel,
+            AckModeArg::Auto => AckMode::Auto,
+            AckModeArg::Xack => AckMode::Xack,
+            AckModeArg::Xackdel => AckMode::XackDel,
         })
         .failure_mode(match arguments.failure_mode {
-            Failures::LeavePending => FailureMode::LeavePending,
-            Failures::Xnack => FailureMode::Xnack,
+            FailureModeArg::LeavePending => FailureMode::LeavePending,
+            FailureModeArg::Xnack => FailureMode::Xnack,
         });
     for url in &connection.coordinator.coordinators {
         builder = builder.coordinator(url);
@@ -321,16 +323,16 @@ fn builder(arguments: &ConsumeArguments) -> Builder {
     builder
 }
 
-fn callbacks(builder: Builder, log: &Arc<DeliveryLog>) -> Builder {
-    let told = |event: &'static str| {
+fn callbacks(builder: ConsumerBuilder, log: &Arc<DeliveryLog>) -> ConsumerBuilder {
+    let log_event = |event: &'static str| {
         let log = Arc::clone(log);
         move |shard: Shard| {
             let log = Arc::clone(&log);
             async move {
                 // Whoever waits for the log to break is told.
-                let _ = log.write(&Line::of_shard(event, &shard)).await;
+                let _ = log.write(&LogLine::for_shard(event, &shard)).await;
             }
         }
     };
-    builder.on_assigned(told("assigned")).on_revoked(told("revoked")).on_lost(told("lost"))
+    builder.on_assigned(log_event("assigned")).on_revoked(log_event("revoked")).on_lost(log_event("lost"))
 }

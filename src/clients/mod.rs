@@ -8,19 +8,19 @@ mod record_source;
 
 use rsc_client::StartError;
 
-use crate::tools::Unusable;
+use crate::tools::UsageError;
 
 /// What keeps a client from starting, with the flag that is meant instead of the library's setting.
-pub(crate) fn in_flags(error: StartError) -> anyhow::Error {
+pub(crate) fn start_error(error: StartError) -> anyhow::Error {
     match error {
-        StartError::Settings { setting, why } => {
+        StartError::InvalidSetting { setting, reason } => {
             let flag = match setting {
                 "bearer_token" => "token".to_owned(),
                 "redis" => "redis-url".to_owned(),
                 "trim" => "max-len".to_owned(),
                 setting => setting.replace('_', "-"),
             };
-            Unusable::new(format!("--{flag}: {why}")).into()
+            UsageError::new(format!("--{flag}: {reason}")).into()
         }
         other => other.into(),
     }

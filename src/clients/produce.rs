@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use rsc_client::producer::{Producer, PublishError, Published, Record, Trim};
-use rsc_protocol::counted;
+use rsc_client::producer::{Message, Producer, PublishError, Published, Trim};
+use rsc_protocol::pluralize;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::connection::ConnectionArguments;
 use super::delivery_log::{DeliveryLog, Key, now_us};
-use super::in_flags;
-use super::record_source::{Next, RecordSource, Sent};
+use super::record_source::{Input, MessageSource, Next};
+use super::start_error;
 use crate::config::TelemetryConfig;
-use crate::log_lines::say;
-use crate::logging::{init_logging, tell_lost};
+use crate::log_lines::print_line;
+use crate::logging::{init_logging, report_lost_lines};
 use crate::panics;
 use crate::signals::Signals;
 
@@ -76,7 +76,7 @@ pub(crate) struct ProduceArguments {
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
     /// What is logged on standard error, such as info or rsc_client=debug
-    #[arg(long, value_name = "FILTER", default_value = "warn", value_parser = crate::logging::read_filter)]
+    #[arg(long, value_name = "FILTER", default_value = "warn", value_parser = crate::logging::parse_filter)]
     log_filter: String,
 }
 
@@ -96,10 +96,10 @@ fn max_len(text: &str) -> Result<u64, String> {
             Err("would keep no record, not even the one that was just published: write 1 or more".to_owned())
         }
         // What Redis reads.
-        Ok(records) if i64::try_from(records).is_err() => {
+        Ok(messages) if i64::try_from(messages).is_err() => {
             Err(format!("is more than Redis can count: at most {}", i64::MAX))
         }
-        Ok(records) => Ok(records),
+        Ok(messages) => Ok(messages),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -107,7 +107,7 @@ fn max_len(text: &str) -> Result<u64, String> {
 /// One line of the log.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Line<'a> {
+struct LogLine<'a> {
     at_us: u64,
     event: &'static str,
     sequence: u64,
@@ -142,7 +142,7 @@ pub(crate) fn run(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         log_filter: arguments.log_filter.clone(),
         ..TelemetryConfig::default()
     })?;
-    panics::log();
+    panics::install_hook();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("no runtime")?;
     let code = runtime.block_on(produce(arguments));
     runtime.shutdown_background();
@@ -153,60 +153,60 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let log = tokio::select! {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
-        () = signals.next() => return Ok(nothing_yet()),
+        () = signals.next() => return Ok(interrupted_at_startup()),
     };
     let started = builder(arguments).start();
     let producer = tokio::select! {
-        started = started => started.map_err(in_flags)?,
-        () = signals.next() => return Ok(nothing_yet()),
+        started = started => started.map_err(start_error)?,
+        () = signals.next() => return Ok(interrupted_at_startup()),
     };
     let mut source = match arguments.count {
-        Some(count) => RecordSource::made_up(count, arguments.keys, usize::try_from(arguments.size)?),
-        None => RecordSource::standard_input()?,
+        Some(count) => MessageSource::generated(count, arguments.keys, usize::try_from(arguments.size)?),
+        None => MessageSource::standard_input()?,
     };
     let mut counts = Counts::default();
-    let (began, mut sequence) = (Instant::now(), arguments.first_sequence);
-    let mut pace = Pace { began, rate: arguments.rate, done: 0 };
-    let mut end = Ending { signals, log: Arc::clone(&log), is_asked: false };
-    let mut is_all = false;
-    while !end.is_asked {
-        let most = tokio::select! {
-            most = pace.due(arguments.batch) => most,
-            () = end.asked() => break,
+    let (started, mut sequence) = (Instant::now(), arguments.first_sequence);
+    let mut limiter = RateLimiter { started, rate: arguments.rate, done: 0 };
+    let mut shutdown = Shutdown { signals, log: Arc::clone(&log), is_requested: false };
+    let mut reached_end = false;
+    while !shutdown.is_requested {
+        let max = tokio::select! {
+            max = limiter.due(arguments.batch) => max,
+            () = shutdown.requested() => break,
         };
         let next = tokio::select! {
-            next = source.next(most) => next,
-            () = end.asked() => break,
+            next = source.next(max) => next,
+            () = shutdown.requested() => break,
         };
         let lines = match next {
             Next::Lines(lines) => lines,
             Next::End => {
-                is_all = true;
+                reached_end = true;
                 break;
             }
-            Next::Broken(what) => {
+            Next::Failed(reason) => {
                 counts.failed += 1;
-                counts.last_error = Some(what);
+                counts.last_error = Some(reason);
                 break;
             }
         };
-        pace.done += lines.len() as u64;
+        limiter.done += lines.len() as u64;
         let first = sequence;
         sequence += lines.len() as u64;
         let publishing = publish(&producer, &lines, first, &mut counts);
-        let Some(outcomes) = end.unless_twice(publishing).await else {
+        let Some(outcomes) = shutdown.unless_forced(publishing).await else {
             anyhow::bail!(
                 "ended at once by a second signal, after {} published records: the {} from sequence {first} on may be published or not",
                 counts.published,
                 lines.len()
             );
         };
-        let told: Vec<Line<'_>> = (first..)
+        let log_lines: Vec<LogLine<'_>> = (first..)
             .zip(&lines)
             .zip(&outcomes)
-            .map(|((sequence, line), outcome)| told(sequence, &line.key, outcome))
+            .map(|((sequence, line), outcome)| log_line(sequence, &line.key, outcome))
             .collect();
-        let Some(written) = end.unless_twice(log.write_all(&told)).await else {
+        let Some(written) = shutdown.unless_forced(log.write_all(&log_lines)).await else {
             anyhow::bail!(
                 "ended at once by a second signal, after {} published records: the log of --log does not tell what became of those from sequence {first} on",
                 counts.published
@@ -217,63 +217,63 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         }
     }
     // Nothing is under way any more.
-    let _ = end.unless_twice(producer.close()).await;
-    let seconds = began.elapsed().as_secs_f64();
+    let _ = shutdown.unless_forced(producer.close()).await;
+    let seconds = started.elapsed().as_secs_f64();
     let Counts { published, failed, unknown, last_error } = counts;
-    tell_lost(0);
-    let mut sentence = format!(
+    report_lost_lines(0);
+    let mut summary = format!(
         "published {} in {seconds:.1} s; {failed} failed, of which {unknown} may be published all the same",
-        counted(published, "record")
+        pluralize(published, "record")
     );
-    let is_cut_short = end.is_asked && !is_all && !source.is_used_up();
-    if is_cut_short {
-        sentence.push_str(match arguments.count {
+    let interrupted = shutdown.is_requested && !reached_end && !source.is_exhausted();
+    if interrupted {
+        summary.push_str(match arguments.count {
             Some(_) => "; asked to end before the rest",
             None => "; asked to end before the lines that were read ahead",
         });
     }
     if let Some(error) = last_error {
-        sentence.push_str(&format!("\nthe last failure: {error}"));
+        summary.push_str(&format!("\nthe last failure: {error}"));
     }
-    say(&sentence);
-    if let Some(broken) = log.broken() {
-        return Err(broken.into());
+    print_line(&summary);
+    if let Some(error) = log.error() {
+        return Err(error.into());
     }
-    Ok(if failed == 0 && !is_cut_short { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failed == 0 && !interrupted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Somebody asked for the end before anything could be published.
-fn nothing_yet() -> ExitCode {
-    say("asked to end before anything was published");
+fn interrupted_at_startup() -> ExitCode {
+    print_line("asked to end before anything was published");
     ExitCode::FAILURE
 }
 
 /// What asks for the end: once, what is under way is finished; twice, nothing is waited for.
-struct Ending {
+struct Shutdown {
     signals: Signals,
     log: Arc<DeliveryLog>,
-    is_asked: bool,
+    is_requested: bool,
 }
 
-impl Ending {
-    async fn asked(&mut self) {
+impl Shutdown {
+    async fn requested(&mut self) {
         self.signals.next().await;
-        if !std::mem::replace(&mut self.is_asked, true) {
+        if !std::mem::replace(&mut self.is_requested, true) {
             tracing::info!("asked to end; finishes what is under way");
         }
-        self.log.end();
+        self.log.begin_shutdown();
     }
 
     /// What comes of it; `None`: somebody asked for the second time.
-    async fn unless_twice<T>(&mut self, working: impl Future<Output = T>) -> Option<T> {
+    async fn unless_forced<T>(&mut self, working: impl Future<Output = T>) -> Option<T> {
         tokio::pin!(working);
         loop {
-            let was_asked = self.is_asked;
+            let was_requested = self.is_requested;
             tokio::select! {
                 done = &mut working => return Some(done),
-                () = self.asked() => {}
+                () = self.requested() => {}
             }
-            if was_asked {
+            if was_requested {
                 return None;
             }
         }
@@ -283,19 +283,19 @@ impl Ending {
 /// Publishes these, and counts what became of each.
 async fn publish(
     producer: &Producer,
-    lines: &[Sent],
+    lines: &[Input],
     first: u64,
     counts: &mut Counts,
 ) -> Vec<Result<Published, PublishError>> {
-    let record = |(sequence, line): (u64, &Sent)| {
-        let record = Record::new(&line.key)
+    let message = |(sequence, line): (u64, &Input)| {
+        let message = Message::new(&line.key)
             .field("key", &line.key)
             .field("sequence", sequence.to_string())
             .field("sent_at", now_us().to_string());
-        record.field(line.name, &line.value)
+        message.field(line.name, &line.value)
     };
-    let records: Vec<Record> = (first..).zip(lines).map(record).collect();
-    let outcomes = producer.publish_batch(records).await;
+    let messages: Vec<Message> = (first..).zip(lines).map(message).collect();
+    let outcomes = producer.publish_batch(messages).await;
     for outcome in &outcomes {
         match outcome {
             Ok(_) => counts.published += 1,
@@ -309,14 +309,14 @@ async fn publish(
     outcomes
 }
 
-fn told<'a>(sequence: u64, key: &'a [u8], outcome: &'a Result<Published, PublishError>) -> Line<'a> {
+fn log_line<'a>(sequence: u64, key: &'a [u8], outcome: &'a Result<Published, PublishError>) -> LogLine<'a> {
     let published = outcome.as_ref().ok();
     let error = outcome.as_ref().err();
-    Line {
+    LogLine {
         at_us: now_us(),
         event: if published.is_some() { "published" } else { "failed" },
         sequence,
-        key: Key::of(key),
+        key: Key::new(key),
         shard: published.map(|published| published.shard),
         stream: published.map(|published| published.stream_key.as_str()),
         id: published.map(|published| published.id.as_str()),
@@ -326,35 +326,35 @@ fn told<'a>(sequence: u64, key: &'a [u8], outcome: &'a Result<Published, Publish
 }
 
 /// Longer than any run.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const FAR_FUTURE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// How many records may go.
-struct Pace {
-    began: Instant,
+struct RateLimiter {
+    started: Instant,
     rate: Option<f64>,
     done: u64,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Waits until at least one may go; how many may now, at most `most`.
-    async fn due(&self, most: u64) -> usize {
+    async fn due(&self, max: u64) -> usize {
         let due = match self.rate {
-            None => most,
+            None => max,
             Some(rate) => {
                 #[expect(clippy::cast_precision_loss, reason = "nobody counts so far")]
                 let at = Duration::try_from_secs_f64(self.done as f64 / rate).unwrap_or(Duration::MAX);
                 // Beyond all times: it never comes.
-                let at = self.began.checked_add(at).unwrap_or_else(|| self.began + FOR_EVER);
+                let at = self.started.checked_add(at).unwrap_or_else(|| self.started + FAR_FUTURE);
                 tokio::time::sleep_until(at).await;
                 // No more at once than the most are ever due.
-                let so_far = (self.began.elapsed().as_secs_f64() * rate).min(1e15);
+                let so_far = (self.started.elapsed().as_secs_f64() * rate).min(1e15);
                 #[expect(
                     clippy::cast_possible_truncation,
                     clippy::cast_sign_loss,
                     reason = "it is small and positive"
                 )]
                 let so_far = so_far as u64;
-                (so_far + 1).saturating_sub(self.done).clamp(1, most)
+                (so_far + 1).saturating_sub(self.done).clamp(1, max)
             }
         };
         usize::try_from(due).unwrap_or(usize::MAX)
@@ -378,11 +378,11 @@ fn builder(arguments: &ProduceArguments) -> rsc_client::producer::ProducerBuilde
     if let Some(token) = &connection.coordinator.token {
         builder = builder.bearer_token(token);
     }
-    if let Some(records) = arguments.max_len {
-        builder = builder.trim(Trim::max_len(records));
+    if let Some(messages) = arguments.max_len {
+        builder = builder.trim(Trim::max_len(messages));
     }
-    if let Some(records) = arguments.capacity {
-        builder = builder.capacity(records);
+    if let Some(messages) = arguments.capacity {
+        builder = builder.capacity(messages);
     }
     builder
 }

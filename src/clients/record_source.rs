@@ -11,19 +11,19 @@ const READ_AHEAD: usize = 10_000;
 /// Their bytes, at most.
 const READ_AHEAD_BYTES: usize = 64 << 20;
 /// Bytes of a line, at most.
-const LONGEST_LINE: usize = READ_AHEAD_BYTES;
+const MAX_LINE_BYTES: usize = READ_AHEAD_BYTES;
 /// Nothing is added to records of so many bytes that are sent at once.
 const BATCH_BYTES: usize = 16 << 20;
 
 /// A record to publish, without what every one carries.
-pub(crate) struct Sent {
+pub(crate) struct Input {
     pub(crate) key: Vec<u8>,
     /// Of the field that holds the value.
     pub(crate) name: &'static str,
     pub(crate) value: Vec<u8>,
 }
 
-impl Sent {
+impl Input {
     fn bytes(&self) -> usize {
         self.key.len() + self.value.len()
     }
@@ -32,95 +32,95 @@ impl Sent {
 /// What there is to publish next.
 pub(crate) enum Next {
     /// These, at least one.
-    Lines(Vec<Sent>),
+    Lines(Vec<Input>),
     /// Nothing more.
     End,
     /// Nothing more, because the input is not what it should be.
-    Broken(String),
+    Failed(String),
 }
 
 /// Where records come from.
-pub(crate) enum RecordSource {
-    MadeUp { next: u64, count: u64, keys: u64, value: Vec<u8> },
-    Read { lines: mpsc::Receiver<Result<Sent, String>>, room: Arc<Room>, broken: Option<String> },
+pub(crate) enum MessageSource {
+    Generated { next: u64, count: u64, keys: u64, value: Vec<u8> },
+    Stdin { lines: mpsc::Receiver<Result<Input, String>>, budget: Arc<ByteBudget>, error: Option<String> },
 }
 
-impl RecordSource {
+impl MessageSource {
     /// So many records with these many keys, one after the other, and a value of this many bytes.
-    pub(crate) fn made_up(count: u64, keys: u64, size: usize) -> Self {
-        RecordSource::MadeUp { next: 0, count, keys, value: vec![b'x'; size] }
+    pub(crate) fn generated(count: u64, keys: u64, size: usize) -> Self {
+        MessageSource::Generated { next: 0, count, keys, value: vec![b'x'; size] }
     }
 
     /// Key and value from each line of standard input.
     pub(crate) fn standard_input() -> anyhow::Result<Self> {
         let (send, lines) = mpsc::channel(READ_AHEAD);
-        let room = Arc::new(Room { left: Mutex::new(READ_AHEAD_BYTES), freed: Condvar::new() });
-        let taken = Arc::clone(&room);
+        let budget = Arc::new(ByteBudget { left: Mutex::new(READ_AHEAD_BYTES), freed: Condvar::new() });
+        let taken = Arc::clone(&budget);
         // Reading blocks, and ends with the process.
         let read = move || {
             let mut input = BufReader::new(io::stdin());
             for number in 1_u64.. {
-                let sent = match read_line(&mut input, number) {
+                let item = match read_line(&mut input, number) {
                     Ok(None) => return,
-                    Ok(Some(line)) => take_apart(&line, number),
-                    Err(what) => Err(what),
+                    Ok(Some(line)) => parse_line(&line, number),
+                    Err(reason) => Err(reason),
                 };
-                if let Ok(sent) = &sent {
-                    taken.take(sent.bytes());
+                if let Ok(item) = &item {
+                    taken.acquire(item.bytes());
                 }
-                let go_on = sent.is_ok();
-                if send.blocking_send(sent).is_err() || !go_on {
+                let is_ok = item.is_ok();
+                if send.blocking_send(item).is_err() || !is_ok {
                     return;
                 }
             }
         };
         let thread = std::thread::Builder::new().name("rsc-stdin".to_owned());
         thread.spawn(read).context("no thread to read standard input")?;
-        Ok(RecordSource::Read { lines, room, broken: None })
+        Ok(MessageSource::Stdin { lines, budget, error: None })
     }
 
     /// Whether everything that was asked for, or read so far, has been handed out.
-    pub(crate) fn is_used_up(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         match self {
-            RecordSource::MadeUp { next, count, .. } => next >= count,
-            RecordSource::Read { lines, broken, .. } => broken.is_none() && lines.is_empty(),
+            MessageSource::Generated { next, count, .. } => next >= count,
+            MessageSource::Stdin { lines, error, .. } => error.is_none() && lines.is_empty(),
         }
     }
 
     /// What is there, at most `most` records; waits for the first. Nothing is lost when it is not waited for to its end.
-    pub(crate) async fn next(&mut self, most: usize) -> Next {
+    pub(crate) async fn next(&mut self, max: usize) -> Next {
         match self {
-            RecordSource::MadeUp { next, count, keys, value } => {
-                let most = most.min((BATCH_BYTES / value.len().max(1)).max(1));
-                let numbers = *next..(*next).saturating_add(most as u64).min(*count);
+            MessageSource::Generated { next, count, keys, value } => {
+                let max = max.min((BATCH_BYTES / value.len().max(1)).max(1));
+                let numbers = *next..(*next).saturating_add(max as u64).min(*count);
                 *next = numbers.end;
-                let sent = |number: u64| Sent {
+                let item = |number: u64| Input {
                     key: format!("key-{}", number % *keys).into_bytes(),
                     name: "data",
                     value: value.clone(),
                 };
-                let lines: Vec<Sent> = numbers.map(sent).collect();
+                let lines: Vec<Input> = numbers.map(item).collect();
                 if lines.is_empty() { Next::End } else { Next::Lines(lines) }
             }
-            RecordSource::Read { lines, room, broken } => {
-                if let Some(what) = broken.take() {
-                    return Next::Broken(what);
+            MessageSource::Stdin { lines, budget, error } => {
+                if let Some(reason) = error.take() {
+                    return Next::Failed(reason);
                 }
                 let (mut found, mut bytes) = (Vec::new(), 0);
                 let Some(first) = lines.recv().await else { return Next::End };
                 let mut next = Some(first);
                 while let Some(line) = next {
                     match line {
-                        Ok(sent) => {
-                            room.give_back(sent.bytes());
-                            bytes += sent.bytes();
-                            found.push(sent);
+                        Ok(item) => {
+                            budget.release(item.bytes());
+                            bytes += item.bytes();
+                            found.push(item);
                         }
-                        Err(what) if found.is_empty() => return Next::Broken(what),
-                        Err(what) => *broken = Some(what),
+                        Err(reason) if found.is_empty() => return Next::Failed(reason),
+                        Err(reason) => *error = Some(reason),
                     }
-                    let has_room = found.len() < most && bytes < BATCH_BYTES;
-                    next = has_room.then(|| lines.try_recv().ok()).flatten();
+                    let has_capacity = found.len() < max && bytes < BATCH_BYTES;
+                    next = has_capacity.then(|| lines.try_recv().ok()).flatten();
                 }
                 Next::Lines(found)
             }
@@ -129,21 +129,21 @@ impl RecordSource {
 }
 
 /// Bytes that may still be read ahead.
-pub(crate) struct Room {
+pub(crate) struct ByteBudget {
     left: Mutex<usize>,
     freed: Condvar,
 }
 
-impl Room {
+impl ByteBudget {
     /// Waits until there is room for so many, or for all.
-    fn take(&self, bytes: usize) {
+    fn acquire(&self, bytes: usize) {
         let bytes = bytes.min(READ_AHEAD_BYTES);
         let left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
         let left = self.freed.wait_while(left, |left| *left < bytes);
         *left.unwrap_or_else(PoisonError::into_inner) -= bytes;
     }
 
-    fn give_back(&self, bytes: usize) {
+    fn release(&self, bytes: usize) {
         *self.left.lock().unwrap_or_else(PoisonError::into_inner) += bytes.min(READ_AHEAD_BYTES);
         self.freed.notify_one();
     }
@@ -153,31 +153,35 @@ impl Room {
 fn read_line(input: &mut impl BufRead, number: u64) -> Result<Option<Vec<u8>>, String> {
     let mut line = Vec::new();
     // With its end, and one byte more than it may have.
-    let read = input.take(LONGEST_LINE as u64 + 2).read_until(b'\n', &mut line);
+    let read = input.take(MAX_LINE_BYTES as u64 + 2).read_until(b'\n', &mut line);
     if read.map_err(|error| format!("standard input: {error}"))? == 0 {
         return Ok(None);
     }
     line.pop_if(|last| *last == b'\n');
-    if line.len() > LONGEST_LINE {
+    if line.len() > MAX_LINE_BYTES {
         return Err(format!(
             "standard input, line {number}: longer than {} MiB: shorten it; it and what comes after it was not published",
-            LONGEST_LINE >> 20
+            MAX_LINE_BYTES >> 20
         ));
     }
     Ok(Some(line))
 }
 
 /// How much of a line is shown that cannot be read.
-const EXCERPT: usize = 80;
+const MAX_EXCERPT_BYTES: usize = 80;
 
-fn take_apart(line: &[u8], number: u64) -> Result<Sent, String> {
+fn parse_line(line: &[u8], number: u64) -> Result<Input, String> {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let Some(tab) = line.iter().position(|byte| *byte == b'\t') else {
-        let begin = String::from_utf8_lossy(&line[..line.len().min(EXCERPT)]);
-        let more = if line.len() > EXCERPT { format!(" … ({} bytes)", line.len()) } else { String::new() };
+        let begin = String::from_utf8_lossy(&line[..line.len().min(MAX_EXCERPT_BYTES)]);
+        let more = if line.len() > MAX_EXCERPT_BYTES {
+            format!(" … ({} bytes)", line.len())
+        } else {
+            String::new()
+        };
         return Err(format!(
             "standard input, line {number}: no tab between key and value in {begin:?}{more}; it and what comes after it was not published"
         ));
     };
-    Ok(Sent { key: line[..tab].to_vec(), name: "value", value: line[tab + 1..].to_vec() })
+    Ok(Input { key: line[..tab].to_vec(), name: "value", value: line[tab + 1..].to_vec() })
 }

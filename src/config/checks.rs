@@ -9,13 +9,13 @@ use tracing_subscriber::EnvFilter;
 use super::{Config, ConfigError, redis_checks, security_checks};
 
 /// Longest duration anywhere, the year of humantime (365.25 days): what is longer is a slip of the pen.
-const LONGEST: Duration = Duration::from_secs(31_557_600);
+const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
 /// Longest instance id, bytes: it is part of every mutex token.
-const LONGEST_INSTANCE_ID: usize = 128;
+const MAX_INSTANCE_ID_BYTES: usize = 128;
 
 /// Refuses what cannot be run with. `origin` tells where the value of a key came from.
 pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> String) -> Result<(), ConfigError> {
-    let check = Check { config, origin };
+    let check = Validator { config, origin };
     check.server()?;
     check.store()?;
     redis_checks::check(&check)?;
@@ -26,23 +26,23 @@ pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> String) -> Result<
     check.telemetry()
 }
 
-pub(super) struct Check<'a> {
+pub(super) struct Validator<'a> {
     pub(super) config: &'a Config,
     pub(super) origin: &'a dyn Fn(&str) -> String,
 }
 
-pub(super) type Checked = Result<(), ConfigError>;
+pub(super) type ValidationResult = Result<(), ConfigError>;
 
-impl Check<'_> {
-    pub(super) fn refuse(&self, key: &str, problem: impl std::fmt::Display) -> Checked {
+impl Validator<'_> {
+    pub(super) fn reject(&self, key: &str, problem: impl std::fmt::Display) -> ValidationResult {
         Err(ConfigError::key(key, (self.origin)(key), problem))
     }
 
-    fn server(&self) -> Checked {
+    fn server(&self) -> ValidationResult {
         let server = &self.config.server;
         if self.config.insecure && !server.listen.ip().to_canonical().is_loopback() {
             let address = server.listen;
-            return self.refuse(
+            return self.reject(
                 "server.listen",
                 format!(
                     "{address} is not a loopback address, and --insecure serves without authentication on loopback \
@@ -54,22 +54,22 @@ impl Check<'_> {
         if let Some(id) = &server.instance_id {
             let key = "server.instance-id";
             if id.trim().is_empty() {
-                return self.refuse(key, "is blank; give it a visible character or remove the key");
+                return self.reject(key, "is blank; give it a visible character or remove the key");
             }
-            if id.len() > LONGEST_INSTANCE_ID {
+            if id.len() > MAX_INSTANCE_ID_BYTES {
                 let bytes = id.len();
                 return self
-                    .refuse(key, format!("has {bytes} bytes; at most {LONGEST_INSTANCE_ID} are allowed"));
+                    .reject(key, format!("has {bytes} bytes; at most {MAX_INSTANCE_ID_BYTES} are allowed"));
             }
             if id.contains(char::is_control) {
-                return self.refuse(key, "contains a control character; remove it");
+                return self.reject(key, "contains a control character; remove it");
             }
         }
         self.within("server.workers", server.workers.map_or(1, u64::from), 1, 512)?;
-        let (size, least, most) = (server.max_body, bytesize::KIB, 64 * bytesize::MIB);
-        if !(least..=most).contains(&size.as_u64()) {
+        let (size, min, max) = (server.max_body, bytesize::KIB, 64 * bytesize::MIB);
+        if !(min..=max).contains(&size.as_u64()) {
             let bytes = size.as_u64();
-            return self.refuse(
+            return self.reject(
                 "server.max-body",
                 format!("{bytes} bytes is out of range; 1KiB to 64MiB are allowed"),
             );
@@ -77,18 +77,18 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn store(&self) -> Checked {
+    fn store(&self) -> ValidationResult {
         match Keys::new(self.config.store.key_prefix.as_str()) {
             Ok(_) => Ok(()),
             Err(error) => {
                 let problem = error.to_string();
                 let problem = problem.strip_prefix("store.key-prefix ").unwrap_or(&problem);
-                self.refuse("store.key-prefix", problem)
+                self.reject("store.key-prefix", problem)
             }
         }
     }
 
-    fn durations(&self) -> Checked {
+    fn durations(&self) -> ValidationResult {
         let Config { server, redis, coordination, producer, security, .. } = self.config;
         if server.shutdown_drain_delay != Duration::ZERO {
             self.duration("server.shutdown-drain-delay", server.shutdown_drain_delay)?;
@@ -109,23 +109,23 @@ impl Check<'_> {
         self.duration("security.token-ttl", security.token_ttl)
     }
 
-    fn duration(&self, key: &str, value: Duration) -> Checked {
+    fn duration(&self, key: &str, value: Duration) -> ValidationResult {
         let shown = format_duration(value);
         if value.is_zero() {
-            return self.refuse(key, "0s is too short; at least 1ms is allowed");
+            return self.reject(key, "0s is too short; at least 1ms is allowed");
         }
         if !value.subsec_nanos().is_multiple_of(1_000_000) {
             return self
-                .refuse(key, format!("{shown} is finer than a millisecond; write whole milliseconds"));
+                .reject(key, format!("{shown} is finer than a millisecond; write whole milliseconds"));
         }
-        if value > LONGEST {
-            return self.refuse(key, format!("{shown} is longer than a year; at most 1year is allowed"));
+        if value > MAX_DURATION {
+            return self.reject(key, format!("{shown} is longer than a year; at most 1year is allowed"));
         }
         Ok(())
     }
 
     /// How durations must relate (protocol 10, and the ways a turn can outlast what protects it).
-    fn timing(&self) -> Checked {
+    fn timing(&self) -> ValidationResult {
         let Config { server, redis, coordination, .. } = self.config;
         let heartbeat = ("coordination.heartbeat-interval", coordination.heartbeat_interval);
         let lease = ("coordination.member-lease-ttl", coordination.member_lease_ttl);
@@ -157,11 +157,11 @@ impl Check<'_> {
         name: &str,
         other: (&str, Duration),
         bound: Duration,
-    ) -> Checked {
+    ) -> ValidationResult {
         if this.1 >= bound {
             Ok(())
         } else {
-            self.contradiction(this, "shorter", name, other, &format!("at least {}", format_duration(bound)))
+            self.conflict(this, "shorter", name, other, &format!("at least {}", format_duration(bound)))
         }
     }
 
@@ -171,38 +171,32 @@ impl Check<'_> {
         name: &str,
         other: (&str, Duration),
         bound: Duration,
-    ) -> Checked {
+    ) -> ValidationResult {
         if this.1 <= bound {
             Ok(())
         } else {
-            self.contradiction(this, "longer", name, other, &format!("at most {}", format_duration(bound)))
+            self.conflict(this, "longer", name, other, &format!("at most {}", format_duration(bound)))
         }
     }
 
-    fn below(&self, this: (&str, Duration), name: &str, other: (&str, Duration)) -> Checked {
+    fn below(&self, this: (&str, Duration), name: &str, other: (&str, Duration)) -> ValidationResult {
         if this.1 < other.1 {
             return Ok(());
         }
-        self.contradiction(
-            this,
-            "not shorter",
-            name,
-            other,
-            &format!("less than {}", format_duration(other.1)),
-        )
+        self.conflict(this, "not shorter", name, other, &format!("less than {}", format_duration(other.1)))
     }
 
-    fn contradiction(
+    fn conflict(
         &self,
         this: (&str, Duration),
         relation: &str,
         name: &str,
         other: (&str, Duration),
         allowed: &str,
-    ) -> Checked {
+    ) -> ValidationResult {
         let origin = (self.origin)(other.0);
         let (value, bound) = (format_duration(this.1), format_duration(other.1));
-        self.refuse(
+        self.reject(
             this.0,
             format!(
                 "{value} is {relation} than {name}, with {} = {bound} ({origin}); {allowed} is allowed",
@@ -211,49 +205,49 @@ impl Check<'_> {
         )
     }
 
-    fn numbers(&self) -> Checked {
+    fn numbers(&self) -> ValidationResult {
         let Config { coordination, streams, .. } = self.config;
         self.within("coordination.max-members-per-group", coordination.max_members_per_group, 1, 100_000)?;
         self.within("coordination.mailbox-capacity", coordination.mailbox_capacity, 1, 1_000_000)?;
         self.within("streams.max-shard-count", streams.max_shard_count, 1, 100_000)?;
-        let (count, most) = (streams.default_shard_count, streams.max_shard_count);
-        if !(1..=most).contains(&count) {
+        let (count, max) = (streams.default_shard_count, streams.max_shard_count);
+        if !(1..=max).contains(&count) {
             let origin = (self.origin)("streams.max-shard-count");
-            return self.refuse(
+            return self.reject(
                 "streams.default-shard-count",
                 format!(
-                    "{count} is out of range; 1 to {most}, the streams.max-shard-count ({origin}), are allowed"
+                    "{count} is out of range; 1 to {max}, the streams.max-shard-count ({origin}), are allowed"
                 ),
             );
         }
         Ok(())
     }
 
-    pub(super) fn within(&self, key: &str, value: impl Into<u64>, least: u64, most: u64) -> Checked {
+    pub(super) fn within(&self, key: &str, value: impl Into<u64>, min: u64, max: u64) -> ValidationResult {
         let value = value.into();
-        if (least..=most).contains(&value) {
+        if (min..=max).contains(&value) {
             return Ok(());
         }
-        self.refuse(key, format!("{value} is out of range; {least} to {most} are allowed"))
+        self.reject(key, format!("{value} is out of range; {min} to {max} are allowed"))
     }
 
-    fn telemetry(&self) -> Checked {
+    fn telemetry(&self) -> ValidationResult {
         let filter = &self.config.telemetry.log_filter;
         let form = "write a level (error, warn, info, debug, trace, off) or target=level, comma-separated";
         if filter.trim().is_empty() {
-            return self.refuse("telemetry.log-filter", format!("is blank; {form}"));
+            return self.reject("telemetry.log-filter", format!("is blank; {form}"));
         }
         if EnvFilter::try_new(filter).is_err() {
-            return self.refuse("telemetry.log-filter", format!("{filter:?} is not a log filter; {form}"));
+            return self.reject("telemetry.log-filter", format!("{filter:?} is not a log filter; {form}"));
         }
         let Some(endpoint) = &self.config.telemetry.otlp_endpoint else { return Ok(()) };
         let key = "telemetry.otlp-endpoint";
         match url::Url::parse(endpoint) {
             Ok(url) if !url.username().is_empty() || url.password().is_some() => {
-                self.refuse(key, "holds a user or password: put them into OTEL_EXPORTER_OTLP_HEADERS")
+                self.reject(key, "holds a user or password: put them into OTEL_EXPORTER_OTLP_HEADERS")
             }
             Ok(url) if matches!(url.scheme(), "http" | "https") && url.has_host() => Ok(()),
-            _ => self.refuse(
+            _ => self.reject(
                 key,
                 format!(
                     "{endpoint:?} is no address of a collector: write http://host:4318 (OTLP over HTTP; gRPC on 4317 is not spoken)"

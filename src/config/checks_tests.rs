@@ -1,14 +1,14 @@
 //! Every refusal of `checks`, at its border.
 
 use super::keys;
-use super::layers_tests::{environment, refusal, with};
+use super::layers_tests::{environment, load_error, load_with};
 use super::*;
 
 #[test]
 fn lease_of_two_heartbeat_intervals_at_least() {
-    with(&[("RSC_COORDINATION__HEARTBEAT_INTERVAL", "7500ms")]);
+    load_with(&[("RSC_COORDINATION__HEARTBEAT_INTERVAL", "7500ms")]);
     assert_eq!(
-        refusal(&[("RSC_COORDINATION__HEARTBEAT_INTERVAL", "7501ms")]),
+        load_error(&[("RSC_COORDINATION__HEARTBEAT_INTERVAL", "7501ms")]),
         "coordination.member-lease-ttl (built-in default): 15s is shorter than two heartbeat intervals, with \
          coordination.heartbeat-interval = 7s 501ms (environment variable RSC_COORDINATION__HEARTBEAT_INTERVAL); \
          at least 15s 2ms is allowed"
@@ -18,7 +18,7 @@ fn lease_of_two_heartbeat_intervals_at_least() {
 #[test]
 fn relations_hold_up_to_their_border() {
     let lease = ("RSC_COORDINATION__MEMBER_LEASE_TTL", "9s");
-    for (name, allowed, refused, sentence) in [
+    for (name, allowed, rejected, message) in [
         ("RSC_COORDINATION__REBALANCE_TIMEOUT", "9s", "8999ms", "8s 999ms is shorter than the lease"),
         ("RSC_COORDINATION__STALE_MEMBER_RETENTION", "18s", "17999ms", "is shorter than two leases"),
         ("RSC_COORDINATION__TICK_INTERVAL", "4500ms", "4501ms", "is longer than half a lease"),
@@ -29,9 +29,9 @@ fn relations_hold_up_to_their_border() {
     ] {
         let mutex = ("RSC_COORDINATION__MUTEX_TTL", "4s");
         let base: &[_] = if name == mutex.0 { &[lease] } else { &[lease, mutex] };
-        with(&[base, &[(name, allowed)]].concat());
-        let found = refusal(&[base, &[(name, refused)]].concat());
-        assert!(found.contains(sentence), "{found}");
+        load_with(&[base, &[(name, allowed)]].concat());
+        let found = load_error(&[base, &[(name, rejected)]].concat());
+        assert!(found.contains(message), "{found}");
         assert!(found.contains(&format!("(environment variable {name})")), "{found}");
         assert!(found.contains("coordination.member-lease-ttl = 9s"), "{found}");
     }
@@ -40,25 +40,25 @@ fn relations_hold_up_to_their_border() {
 #[test]
 fn command_timeout_shorter_than_the_mutex_ttl() {
     let command = ("RSC_REDIS__COMMAND_TIMEOUT", "1500ms");
-    with(&[command, ("RSC_COORDINATION__MUTEX_TTL", "1501ms")]);
-    let found = refusal(&[command, ("RSC_COORDINATION__MUTEX_TTL", "1500ms")]);
-    assert!(found.starts_with("redis.command-timeout (environment variable RSC_REDIS"), "{found}");
-    assert!(found.contains("is not shorter than the mutex TTL"), "{found}");
+    load_with(&[command, ("RSC_COORDINATION__MUTEX_TTL", "1501ms")]);
+    let message = load_error(&[command, ("RSC_COORDINATION__MUTEX_TTL", "1500ms")]);
+    assert!(message.starts_with("redis.command-timeout (environment variable RSC_REDIS"), "{message}");
+    assert!(message.contains("is not shorter than the mutex TTL"), "{message}");
 }
 
 #[test]
 fn replicas_are_waited_for_where_there_can_be_some() {
     let (memory, replicas) = (("RSC_STORE__TYPE", "memory"), ("RSC_REDIS__WAIT_REPLICAS", "1"));
-    with(&[memory, ("RSC_REDIS__WAIT_REPLICAS", "0")]);
-    with(&[replicas]);
-    let found = refusal(&[memory, replicas]);
-    assert!(found.starts_with("redis.wait-replicas (environment variable RSC_REDIS"), "{found}");
-    assert!(found.contains("store.type memory (environment variable RSC_STORE__TYPE)"), "{found}");
+    load_with(&[memory, ("RSC_REDIS__WAIT_REPLICAS", "0")]);
+    load_with(&[replicas]);
+    let message = load_error(&[memory, replicas]);
+    assert!(message.starts_with("redis.wait-replicas (environment variable RSC_REDIS"), "{message}");
+    assert!(message.contains("store.type memory (environment variable RSC_STORE__TYPE)"), "{message}");
 }
 
 #[test]
 fn what_nobody_has_set_follows_a_short_lease() {
-    let short = with(&[
+    let short = load_with(&[
         ("RSC_COORDINATION__HEARTBEAT_INTERVAL", "200ms"),
         ("RSC_COORDINATION__MEMBER_LEASE_TTL", "1s"),
         ("RSC_COORDINATION__REBALANCE_TIMEOUT", "2s"),
@@ -69,15 +69,15 @@ fn what_nobody_has_set_follows_a_short_lease() {
     assert_eq!(short.redis.connect_timeout, millis(333));
     assert_eq!(short.coordination.tick_interval, millis(333));
     assert_eq!(short.coordination.mutex_acquire_timeout, millis(333));
-    let untouched = with(&[("RSC_COORDINATION__MEMBER_LEASE_TTL", "30s")]);
+    let untouched = load_with(&[("RSC_COORDINATION__MEMBER_LEASE_TTL", "30s")]);
     assert_eq!(untouched.redis, Config::default().redis);
 }
 
 #[test]
 fn drain_delay_within_the_shutdown_timeout() {
-    with(&[("RSC_SERVER__SHUTDOWN_DRAIN_DELAY", "24s")]);
-    let found = refusal(&[("RSC_SERVER__SHUTDOWN_DRAIN_DELAY", "25s")]);
-    assert!(found.starts_with("server.shutdown-drain-delay (environment"), "{found}");
+    load_with(&[("RSC_SERVER__SHUTDOWN_DRAIN_DELAY", "24s")]);
+    let message = load_error(&[("RSC_SERVER__SHUTDOWN_DRAIN_DELAY", "25s")]);
+    assert!(message.starts_with("server.shutdown-drain-delay (environment"), "{message}");
 }
 
 #[test]
@@ -94,17 +94,17 @@ fn durations_are_not_zero_nor_finer_than_a_millisecond_nor_endless() {
         }
         seen += 1;
         let name = keys::environment_name(key);
-        for (text, word) in
+        for (text, fragment) in
             [("0s", "0s is too short"), ("1500us", "finer than a millisecond"), ("2years", "a year")]
         {
-            let found = refusal(&[(name.as_str(), text)]);
-            assert!(found.starts_with(&format!("{key} (environment variable {name}): ")), "{found}");
-            assert!(found.contains(word), "{found}");
+            let message = load_error(&[(name.as_str(), text)]);
+            assert!(message.starts_with(&format!("{key} (environment variable {name}): ")), "{message}");
+            assert!(message.contains(fragment), "{message}");
         }
         for text in ["5", "-3s", "5 parsecs", "", "99999999999999999999s"] {
-            let found = refusal(&[(name.as_str(), text)]);
-            assert!(found.starts_with(&format!("{key} (environment variable {name}): ")), "{found}");
-            assert!(found.contains("write a duration such as 500ms, 3s or 10m"), "{found}");
+            let message = load_error(&[(name.as_str(), text)]);
+            assert!(message.starts_with(&format!("{key} (environment variable {name}): ")), "{message}");
+            assert!(message.contains("write a duration such as 500ms, 3s or 10m"), "{message}");
         }
     }
     assert_eq!(seen, 14, "every duration was tried");
@@ -112,32 +112,32 @@ fn durations_are_not_zero_nor_finer_than_a_millisecond_nor_endless() {
 
 #[test]
 fn numbers_keep_to_their_range() {
-    for (key, least, most) in [
+    for (key, min, max) in [
         ("server.workers", 1, 512),
         ("coordination.max-members-per-group", 1, 100_000),
         ("coordination.mailbox-capacity", 1, 1_000_000),
         ("streams.default-shard-count", 1, 10_000),
     ] {
         let name = keys::environment_name(key);
-        for allowed in [least, most] {
-            with(&[(&name, &allowed.to_string())]);
+        for allowed in [min, max] {
+            load_with(&[(&name, &allowed.to_string())]);
         }
-        for refused in [least - 1, most + 1] {
-            let found = refusal(&[(&name, &refused.to_string())]);
+        for rejected in [min - 1, max + 1] {
+            let message = load_error(&[(&name, &rejected.to_string())]);
             assert!(
-                found.starts_with(&format!(
-                    "{key} (environment variable {name}): {refused} is out of range; 1 to {most}"
+                message.starts_with(&format!(
+                    "{key} (environment variable {name}): {rejected} is out of range; 1 to {max}"
                 )),
-                "{found}"
+                "{message}"
             );
         }
     }
-    let found = refusal(&[("RSC_STREAMS__MAX_SHARD_COUNT", "11")]);
+    let message = load_error(&[("RSC_STREAMS__MAX_SHARD_COUNT", "11")]);
     assert!(
-        found.contains("12 is out of range; 1 to 11, the streams.max-shard-count (environment"),
-        "{found}"
+        message.contains("12 is out of range; 1 to 11, the streams.max-shard-count (environment"),
+        "{message}"
     );
-    assert!(refusal(&[("RSC_STREAMS__MAX_SHARD_COUNT", "100001")]).contains("1 to 100000"));
+    assert!(load_error(&[("RSC_STREAMS__MAX_SHARD_COUNT", "100001")]).contains("1 to 100000"));
     for (text, allowed) in
         [("1KiB", true), ("64MiB", true), ("1023", false), ("67108865", false), ("0", false)]
     {
@@ -148,18 +148,18 @@ fn numbers_keep_to_their_range() {
 #[test]
 fn without_authentication_it_listens_on_loopback_addresses_only() {
     for address in ["127.0.0.1:0", "127.9.9.9:1", "[::1]:8080", "[::ffff:127.0.0.1]:8080"] {
-        with(&[("RSC_SERVER__LISTEN", address)]);
+        load_with(&[("RSC_SERVER__LISTEN", address)]);
     }
     for address in ["0.0.0.0:8080", "[::]:8080", "10.0.0.1:80", "[::ffff:10.0.0.1]:80"] {
         let mut sources = environment(&[("RSC_SERVER__LISTEN", address)]);
         assert!(load(&sources).is_ok(), "{address}");
         sources.insecure = true;
-        let found = load(&sources).unwrap_err().to_string();
-        assert!(found.contains("is not a loopback address") && found.contains("--insecure"), "{found}");
+        let message = load(&sources).unwrap_err().to_string();
+        assert!(message.contains("is not a loopback address") && message.contains("--insecure"), "{message}");
     }
     for address in ["", "8080", "127.0.0.1", "127.0.0.1:70000", "localhost:8080", ":8080"] {
         assert!(
-            refusal(&[("RSC_SERVER__LISTEN", address)]).contains("is not an IP address with a port"),
+            load_error(&[("RSC_SERVER__LISTEN", address)]).contains("is not an IP address with a port"),
             "{address}"
         );
     }
@@ -168,22 +168,22 @@ fn without_authentication_it_listens_on_loopback_addresses_only() {
 
 #[test]
 fn names_are_fit_to_be_names() {
-    for (text, word) in
+    for (text, fragment) in
         [("", "blank"), (" \t", "blank"), ("a\u{7}b", "control"), (&"x".repeat(129), "129 bytes")]
     {
-        assert!(refusal(&[("RSC_SERVER__INSTANCE_ID", text)]).contains(word), "{word}");
+        assert!(load_error(&[("RSC_SERVER__INSTANCE_ID", text)]).contains(fragment), "{fragment}");
     }
-    with(&[("RSC_SERVER__INSTANCE_ID", &"x".repeat(128))]);
-    for (text, word) in
+    load_with(&[("RSC_SERVER__INSTANCE_ID", &"x".repeat(128))]);
+    for (text, fragment) in
         [("", "is blank"), ("a{b}", "brace"), ("a\nb", "U+000A"), (&"x".repeat(513), "513 bytes")]
     {
-        let found = refusal(&[("RSC_STORE__KEY_PREFIX", text)]);
+        let message = load_error(&[("RSC_STORE__KEY_PREFIX", text)]);
         assert!(
-            found.starts_with("store.key-prefix (environment variable RSC_STORE__KEY_PREFIX): "),
-            "{found}"
+            message.starts_with("store.key-prefix (environment variable RSC_STORE__KEY_PREFIX): "),
+            "{message}"
         );
-        assert!(found.contains(word), "{found}");
-        assert_eq!(found.matches("store.key-prefix").count(), 1, "{found}");
+        assert!(message.contains(fragment), "{message}");
+        assert_eq!(message.matches("store.key-prefix").count(), 1, "{message}");
     }
 }
 
@@ -192,7 +192,7 @@ fn instance_ids_are_made_up_when_none_is_given() {
     let config = Config::default();
     assert_ne!(config.server.instance_id_or_random(), config.server.instance_id_or_random());
     assert!(config.server.instance_id_or_random().len() <= 4 * 64 + 9);
-    assert_eq!(with(&[("RSC_SERVER__INSTANCE_ID", "one")]).server.instance_id_or_random(), "one");
+    assert_eq!(load_with(&[("RSC_SERVER__INSTANCE_ID", "one")]).server.instance_id_or_random(), "one");
 }
 
 #[test]
@@ -203,22 +203,22 @@ fn redis_is_told_once_who_we_are() {
         ("RSC_REDIS__PASSWORD", "hunter2", "hunter3"),
         ("RSC_REDIS__DATABASE", "2", "0"),
     ] {
-        with(&[url, (name, same)]);
-        let found = refusal(&[url, (name, other)]);
+        load_with(&[url, (name, same)]);
+        let message = load_error(&[url, (name, other)]);
         assert!(
-            found.contains("differs from the one in redis.urls (environment variable RSC_REDIS__URLS)"),
-            "{found}"
+            message.contains("differs from the one in redis.urls (environment variable RSC_REDIS__URLS)"),
+            "{message}"
         );
-        assert!(!found.contains("hunter"), "{found}");
+        assert!(!message.contains("hunter"), "{message}");
     }
 }
 
 #[test]
 fn redis_gets_no_half_credentials() {
-    assert!(refusal(&[("RSC_REDIS__USERNAME", "app")]).starts_with("redis.username (environment"));
-    assert!(refusal(&[("RSC_REDIS__URLS", "redis://app@h")]).starts_with("redis.urls (environment"));
-    assert!(refusal(&[("RSC_REDIS__PASSWORD", "")]).contains("is empty"));
-    with(&[("RSC_REDIS__PASSWORD", "alone")]);
+    assert!(load_error(&[("RSC_REDIS__USERNAME", "app")]).starts_with("redis.username (environment"));
+    assert!(load_error(&[("RSC_REDIS__URLS", "redis://app@h")]).starts_with("redis.urls (environment"));
+    assert!(load_error(&[("RSC_REDIS__PASSWORD", "")]).contains("is empty"));
+    load_with(&[("RSC_REDIS__PASSWORD", "alone")]);
 }
 
 #[test]
@@ -228,18 +228,18 @@ fn a_redis_flag_with_the_memory_store_is_a_contradiction() {
     let mut sources = environment(&[("RSC_STORE__TYPE", "memory"), ("RSC_REDIS__URLS", "redis://h")]);
     assert!(load(&sources).is_ok(), "the environment may keep what this start does not need");
     sources.flags = vec![urls];
-    let found = load(&sources).unwrap_err().to_string();
-    assert!(found.starts_with("redis.urls (flag --redis-url): no Redis is used"), "{found}");
+    let message = load(&sources).unwrap_err().to_string();
+    assert!(message.starts_with("redis.urls (flag --redis-url): no Redis is used"), "{message}");
 }
 
 #[test]
 fn log_filters_can_be_read() {
     for filter in ["debug", "info,rsc_store=trace", "off", "rsc[turn{group=a}]=debug"] {
-        with(&[("RSC_TELEMETRY__LOG_FILTER", filter)]);
+        load_with(&[("RSC_TELEMETRY__LOG_FILTER", filter)]);
     }
     for filter in ["", "rsc=loud", "a=b=c"] {
         assert!(
-            refusal(&[("RSC_TELEMETRY__LOG_FILTER", filter)]).starts_with("telemetry.log-filter (env"),
+            load_error(&[("RSC_TELEMETRY__LOG_FILTER", filter)]).starts_with("telemetry.log-filter (env"),
             "{filter}"
         );
     }
@@ -248,17 +248,20 @@ fn log_filters_can_be_read() {
 #[test]
 fn traces_go_to_an_address_of_http() {
     for endpoint in ["http://127.0.0.1:4318", "https://collector.example/v1/traces"] {
-        with(&[("RSC_TELEMETRY__OTLP_ENDPOINT", endpoint)]);
+        load_with(&[("RSC_TELEMETRY__OTLP_ENDPOINT", endpoint)]);
     }
-    for (endpoint, word) in [
+    for (endpoint, fragment) in [
         ("", "is no address"),
         ("127.0.0.1:4318", "is no address"),
         ("grpc://h:4317", "is no address"),
         ("http://anna:hunter2@h:4318", "OTEL_EXPORTER_OTLP_HEADERS"),
     ] {
-        let found = refusal(&[("RSC_TELEMETRY__OTLP_ENDPOINT", endpoint)]);
-        assert!(found.starts_with("telemetry.otlp-endpoint (env") && found.contains(word), "{found}");
-        assert!(!found.contains("hunter2"), "{found}");
+        let message = load_error(&[("RSC_TELEMETRY__OTLP_ENDPOINT", endpoint)]);
+        assert!(
+            message.starts_with("telemetry.otlp-endpoint (env") && message.contains(fragment),
+            "{message}"
+        );
+        assert!(!message.contains("hunter2"), "{message}");
     }
 }
 
@@ -268,7 +271,7 @@ fn users_that_nobody_could_be_are_refused() {
         format!("{{username={name:?},password={password:?},roles=[{roles}]}}")
     };
     let good = user("anna", "hunter2", "\"READ\"");
-    for (users, word) in [
+    for (users, fragment) in [
         (vec![user("", "hunter2", "\"READ\"")], "blank username"),
         (vec![user("a:b", "hunter2", "\"READ\"")], "colon"),
         (vec![user("a", "hunter2", "\"READ\"").replace("\"a\"", "\"a\\u0007b\"")], "control character"),
@@ -279,18 +282,18 @@ fn users_that_nobody_could_be_are_refused() {
         (vec![user("anna", "$argon2id$hunter2", "\"READ\"")], "argon2"),
         (vec![good.clone(), good.clone()], "twice"),
     ] {
-        let found = refusal(&[("RSC_SECURITY__USERS", &format!("[{}]", users.join(",")))]);
-        assert!(found.starts_with("security.users") && found.contains(word), "{found}");
-        assert!(!found.contains("hunter2"), "{found}");
+        let message = load_error(&[("RSC_SECURITY__USERS", &format!("[{}]", users.join(",")))]);
+        assert!(message.starts_with("security.users") && message.contains(fragment), "{message}");
+        assert!(!message.contains("hunter2"), "{message}");
     }
-    let config = with(&[("RSC_SECURITY__USERS", &format!("[{good}]"))]);
+    let config = load_with(&[("RSC_SECURITY__USERS", &format!("[{good}]"))]);
     assert_eq!(config.security.users[0].roles, [crate::security::Role::Read]);
     assert!(!config.to_masked_toml().unwrap().contains("hunter2"));
 }
 
 #[test]
 fn what_cannot_be_true_about_callers_is_refused() {
-    for (name, value, word) in [
+    for (name, value, fragment) in [
         ("SECURITY__TOKEN_SECRET", "hunter2", "has 7 bytes"),
         ("SECURITY__TOKEN_TTL", "999ms", "shorter than a second"),
         ("SECURITY__RATE_LIMIT__FAILED_LOGINS_PER_MINUTE", "1000001", "out of range"),
@@ -300,13 +303,13 @@ fn what_cannot_be_true_about_callers_is_refused() {
         ("SERVER__TLS__KEY_FILE", "x", "no use without server.tls.certificate-file"),
         ("SERVER__TLS__CERTIFICATE_FILE", "x", "no use without server.tls.key-file"),
     ] {
-        let found = refusal(&[(&format!("RSC_{name}"), value)]);
-        assert!(found.contains(word), "{name}: {found}");
-        assert!(!found.contains("hunter2"), "{found}");
+        let message = load_error(&[(&format!("RSC_{name}"), value)]);
+        assert!(message.contains(fragment), "{name}: {message}");
+        assert!(!message.contains("hunter2"), "{message}");
     }
-    let found = refusal(&[("RSC_AUDIT__SINK", "redis"), ("RSC_STORE__TYPE", "memory")]);
-    assert!(found.starts_with("audit.sink") && found.contains("memory"), "{found}");
-    with(&[
+    let message = load_error(&[("RSC_AUDIT__SINK", "redis"), ("RSC_STORE__TYPE", "memory")]);
+    assert!(message.starts_with("audit.sink") && message.contains("memory"), "{message}");
+    load_with(&[
         ("RSC_SECURITY__TOKEN_SECRET", &"x".repeat(32)),
         ("RSC_SECURITY__RATE_LIMIT__MUTATIONS_PER_MINUTE", "0"),
         ("RSC_AUDIT__SINK", "redis"),
@@ -335,9 +338,9 @@ fn what_cannot_be_true_about_redis_is_refused() {
         (&[], &[("RSC_REDIS__WAIT_REPLICAS", "11")], "redis.wait-replicas"),
     ];
     for (one, other, key) in cases {
-        let found = refusal(&[one, other].concat());
-        assert!(found.starts_with(key), "{one:?} {other:?}: {found}");
-        assert!(!found.contains("hunter2"), "{found}");
+        let message = load_error(&[one, other].concat());
+        assert!(message.starts_with(key), "{one:?} {other:?}: {message}");
+        assert!(!message.contains("hunter2"), "{message}");
     }
     for good in [
         [("RSC_REDIS__MODE", "cluster"), ("RSC_REDIS__URLS", "redis://a,redis://b/0")].as_slice(),
@@ -349,6 +352,6 @@ fn what_cannot_be_true_about_redis_is_refused() {
         .concat(),
         &[&sentinel[..], &[("RSC_REDIS__URLS", "redis://u:x@a"), ("RSC_REDIS__PASSWORD", "y")]].concat(),
     ] {
-        with(good);
+        load_with(good);
     }
 }

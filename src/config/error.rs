@@ -94,13 +94,15 @@ fn dotted(path: &[String]) -> String {
 fn problem(kind: &Kind, secret: bool) -> String {
     match kind {
         Kind::InvalidType(actual, expected) | Kind::InvalidValue(actual, expected) => {
-            let found = if secret { "the value".to_owned() } else { found(actual) };
-            format!("{found} is not allowed here; write {}", wanted(expected))
+            let found = if secret { "the value".to_owned() } else { describe_actual(actual) };
+            format!("{found} is not allowed here; write {}", describe_expected(expected))
         }
         Kind::InvalidLength(length, expected) => {
-            format!("{length} entries are not allowed here; write {}", wanted(expected))
+            format!("{length} entries are not allowed here; write {}", describe_expected(expected))
         }
-        Kind::UnknownVariant(word, allowed) => format!("{word:?} is not known; write {}", OneOf(allowed)),
+        Kind::UnknownVariant(fragment, allowed) => {
+            format!("{fragment:?} is not known; write {}", OneOf(allowed))
+        }
         Kind::UnknownField(field, allowed) => {
             format!("{field} is not known; known are {}", allowed.join(", "))
         }
@@ -110,7 +112,7 @@ fn problem(kind: &Kind, secret: bool) -> String {
 }
 
 /// The value as it was written, as far as it is short.
-fn found(actual: &Actual) -> String {
+fn describe_actual(actual: &Actual) -> String {
     match actual {
         Actual::Bool(value) => value.to_string(),
         Actual::Unsigned(value) => value.to_string(),
@@ -124,7 +126,7 @@ fn found(actual: &Actual) -> String {
 }
 
 /// Says what a type means to somebody who writes a configuration.
-fn wanted(expected: &str) -> String {
+fn describe_expected(expected: &str) -> String {
     match expected {
         "u16" => format!("a whole number from 0 to {}", u16::MAX),
         "u32" => format!("a whole number from 0 to {}", u32::MAX),

@@ -34,7 +34,7 @@ pub(super) fn leaves() -> impl Iterator<Item = &'static str> {
 
 /// What a dotted name stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum KeyKind {
     /// A key that takes a value.
     Leaf,
     /// A table of keys.
@@ -44,13 +44,13 @@ pub(super) enum Place {
 }
 
 /// What `key` stands for.
-pub(super) fn place(key: &str) -> Place {
+pub(super) fn kind(key: &str) -> KeyKind {
     if leaves().any(|leaf| leaf == key) {
-        Place::Leaf
+        KeyKind::Leaf
     } else if leaves().any(|leaf| leaf.strip_prefix(key).is_some_and(|rest| rest.starts_with('.'))) {
-        Place::Table
+        KeyKind::Table
     } else {
-        Place::Unknown
+        KeyKind::Unknown
     }
 }
 
@@ -60,19 +60,19 @@ pub(super) fn environment_name(key: &str) -> String {
 }
 
 /// The leaf key of an environment variable.
-pub(super) fn of_environment(variable: &str) -> Option<&'static str> {
+pub(super) fn from_environment_name(variable: &str) -> Option<&'static str> {
     leaves().find(|leaf| environment_name(leaf) == variable)
 }
 
 /// What an unknown key could have been: the names in the innermost known table around it.
-pub(super) fn known_around(key: &str) -> String {
+pub(super) fn describe_siblings(key: &str) -> String {
     let mut table = key;
     loop {
         table = table.rsplit_once('.').map_or("", |(parent, _)| parent);
         if table.is_empty() {
             return format!("the sections are {}", names_in(""));
         }
-        if place(table) == Place::Table {
+        if kind(table) == KeyKind::Table {
             return format!("[{table}] has {}", names_in(table));
         }
     }
@@ -132,30 +132,32 @@ mod tests {
 
     #[test]
     fn names_stand_for_leaves_tables_or_nothing() {
-        assert_eq!(place("redis.urls"), Place::Leaf);
-        assert_eq!(place("redis.node-mappings"), Place::Leaf);
-        assert_eq!(place("security.rate-limit"), Place::Table);
-        assert_eq!(place("security"), Place::Table);
-        assert_eq!(place("secur"), Place::Unknown);
-        assert_eq!(place("redis.urls.0"), Place::Unknown);
+        assert_eq!(kind("redis.urls"), KeyKind::Leaf);
+        assert_eq!(kind("redis.node-mappings"), KeyKind::Leaf);
+        assert_eq!(kind("security.rate-limit"), KeyKind::Table);
+        assert_eq!(kind("security"), KeyKind::Table);
+        assert_eq!(kind("secur"), KeyKind::Unknown);
+        assert_eq!(kind("redis.urls.0"), KeyKind::Unknown);
     }
 
     #[test]
     fn environment_names_lead_back_to_their_key() {
         for key in leaves() {
-            assert_eq!(of_environment(&environment_name(key)), Some(key));
+            assert_eq!(from_environment_name(&environment_name(key)), Some(key));
         }
         assert_eq!(
-            of_environment("RSC_SECURITY__RATE_LIMIT__MUTATIONS_PER_MINUTE"),
+            from_environment_name("RSC_SECURITY__RATE_LIMIT__MUTATIONS_PER_MINUTE"),
             Some("security.rate-limit.mutations-per-minute")
         );
-        assert_eq!(of_environment("RSC_REDIS__Urls"), None);
+        assert_eq!(from_environment_name("RSC_REDIS__Urls"), None);
     }
 
     #[test]
     fn an_unknown_key_is_shown_its_neighbours() {
-        assert_eq!(known_around("store.kind"), "[store] has key-prefix, partial-writes-from, type");
-        assert_eq!(known_around("store.kind.deep"), "[store] has key-prefix, partial-writes-from, type");
-        assert!(known_around("stores").starts_with("the sections are audit, coordination, producer, redis"));
+        assert_eq!(describe_siblings("store.kind"), "[store] has key-prefix, partial-writes-from, type");
+        assert_eq!(describe_siblings("store.kind.deep"), "[store] has key-prefix, partial-writes-from, type");
+        assert!(
+            describe_siblings("stores").starts_with("the sections are audit, coordination, producer, redis")
+        );
     }
 }

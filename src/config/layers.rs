@@ -12,7 +12,7 @@ use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
 use super::error::one_line;
-use super::keys::{self, Place};
+use super::keys::{self, KeyKind};
 use super::{Config, ConfigError, checks};
 
 /// Where configuration is read from, besides the built-in defaults.
@@ -41,7 +41,7 @@ pub(crate) struct Flag {
 
 /// A checked configuration and what it was made from.
 #[derive(Clone, Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedConfig {
     /// Safe to run with.
     pub(crate) config: Config,
     /// The layers that set something, in their order, for people.
@@ -53,7 +53,7 @@ pub(crate) struct Loaded {
 ///
 /// # Errors
 /// The first problem found, as one sentence.
-pub(crate) fn load(sources: &Sources) -> Result<Loaded, ConfigError> {
+pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
     let defaults = Layer::defaults()?;
     let base = Figment::from(&defaults);
     let mut layers = vec![defaults];
@@ -71,7 +71,7 @@ pub(crate) fn load(sources: &Sources) -> Result<Loaded, ConfigError> {
         sources
             .flags
             .iter()
-            .map(|flag| Layer::of_key(format!("flag {}", flag.name), flag.key, flag.value.clone())),
+            .map(|flag| Layer::for_key(format!("flag {}", flag.name), flag.key, flag.value.clone())),
     );
 
     let merged = layers.iter().skip(1).fold(base, |merged, layer| merged.merge(layer));
@@ -83,14 +83,14 @@ pub(crate) fn load(sources: &Sources) -> Result<Loaded, ConfigError> {
             .find_metadata(key)
             .map_or_else(|| DEFAULT_ORIGIN.to_owned(), |metadata| metadata.name.to_string())
     };
-    follow_the_lease(&mut config, &origin);
+    scale_defaults_to_lease(&mut config, &origin);
     checks::check(&config, &origin)?;
-    Ok(Loaded { config, layers: layers.into_iter().map(|layer| one_line(layer.origin)).collect() })
+    Ok(LoadedConfig { config, layers: layers.into_iter().map(|layer| one_line(layer.origin)).collect() })
 }
 
 /// Shortens what nobody has set to what the configured lease and mutex TTL allow, so that a short lease alone is
 /// no contradiction. What was set is checked as it is.
-fn follow_the_lease(config: &mut Config, origin: &dyn Fn(&str) -> String) {
+fn scale_defaults_to_lease(config: &mut Config, origin: &dyn Fn(&str) -> String) {
     let part_of = |whole: Duration, parts: u128| {
         let millis = whole.as_millis() / parts;
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX).max(1))
@@ -130,19 +130,19 @@ impl Layer {
         Ok(Layer { origin: DEFAULT_ORIGIN.to_owned(), values: value.into_dict().unwrap_or_default() })
     }
 
-    fn of_key(origin: String, key: &str, value: Value) -> Self {
+    fn for_key(origin: String, key: &str, value: Value) -> Self {
         Layer { origin, values: figment::util::nest(key, value).into_dict().unwrap_or_default() }
     }
 
     /// Whether the layer can be read on top of `base`.
-    fn read_on(&self, base: &Figment) -> Result<(), ConfigError> {
-        match self.try_on(base) {
+    fn validate_on(&self, base: &Figment) -> Result<(), ConfigError> {
+        match self.extract_on(base) {
             Ok(_) => Ok(()),
             Err(error) => Err(ConfigError::from_figment(*error, &self.origin)),
         }
     }
 
-    fn try_on(&self, base: &Figment) -> Result<Config, Box<FigmentError>> {
+    fn extract_on(&self, base: &Figment) -> Result<Config, Box<FigmentError>> {
         base.clone().merge(self).extract().map_err(Box::new)
     }
 }
@@ -169,40 +169,40 @@ fn file_layer(base: &Figment, path: &Path) -> Result<Layer, ConfigError> {
     check_names(&table, "", &origin)?;
     let value = Value::serialize(&table).map_err(|error| ConfigError::from_figment(error, &origin))?;
     let layer = Layer { origin, values: value.into_dict().unwrap_or_default() };
-    layer.read_on(base)?;
+    layer.validate_on(base)?;
     Ok(layer)
 }
 
 /// Refuses names that stand for nothing.
-fn check_names(table: &toml::Table, around: &str, origin: &str) -> Result<(), ConfigError> {
+fn check_names(table: &toml::Table, parent: &str, origin: &str) -> Result<(), ConfigError> {
     for (name, value) in table {
-        let key = if around.is_empty() { name.clone() } else { format!("{around}.{name}") };
-        let place = if name.contains('.') { Place::Unknown } else { keys::place(&key) };
-        match (place, value) {
-            (Place::Unknown, _) => return Err(unknown(&key, origin)),
-            (Place::Table, toml::Value::Table(inner)) => check_names(inner, &key, origin)?,
-            (Place::Table, _) => {
+        let key = if parent.is_empty() { name.clone() } else { format!("{parent}.{name}") };
+        let kind = if name.contains('.') { KeyKind::Unknown } else { keys::kind(&key) };
+        match (kind, value) {
+            (KeyKind::Unknown, _) => return Err(unknown(&key, origin)),
+            (KeyKind::Table, toml::Value::Table(inner)) => check_names(inner, &key, origin)?,
+            (KeyKind::Table, _) => {
                 return Err(ConfigError::key(
                     &key,
                     origin,
                     format!("is a table, not a value; write [{key}]"),
                 ));
             }
-            (Place::Leaf, toml::Value::Datetime(_)) => {
+            (KeyKind::Leaf, toml::Value::Datetime(_)) => {
                 return Err(ConfigError::key(
                     &key,
                     origin,
                     "a date is not allowed here; write text in quotes",
                 ));
             }
-            (Place::Leaf, _) => {}
+            (KeyKind::Leaf, _) => {}
         }
     }
     Ok(())
 }
 
 fn unknown(key: &str, origin: &str) -> ConfigError {
-    ConfigError::key(key, origin, format!("unknown key; {}", keys::known_around(key)))
+    ConfigError::key(key, origin, format!("unknown key; {}", keys::describe_siblings(key)))
 }
 
 /// The layer of one environment variable, `None` for one that is no configuration.
@@ -212,27 +212,32 @@ fn environment_layer(base: &Figment, name: OsString, value: OsString) -> Result<
         return Ok(None);
     };
     let origin = format!("environment variable {name}");
-    let Some(key) = keys::of_environment(&name) else {
+    let Some(key) = keys::from_environment_name(&name) else {
         return Err(unknown(&path.replace("__", ".").replace('_', "-").to_lowercase(), &origin));
     };
     let Ok(text) = value.into_string() else {
         return Err(ConfigError::key(key, origin, "the value is not UTF-8 text"));
     };
-    read_text(base, key, &origin, &text).map(Some)
+    parse_environment_value(base, key, &origin, &text).map(Some)
 }
 
 /// Gives the text of an environment variable the type that its key takes: the text itself where text is
 /// taken (`007` stays `007`), else what it says as TOML (`8`, `true`, `["a", "b"]`), else a list of its
 /// comma-separated parts.
-fn read_text(base: &Figment, key: &str, origin: &str, text: &str) -> Result<Layer, ConfigError> {
+fn parse_environment_value(
+    base: &Figment,
+    key: &str,
+    origin: &str,
+    text: &str,
+) -> Result<Layer, ConfigError> {
     let as_text = Some(Value::from(text));
     let as_toml = || text.trim().parse::<toml::Value>().ok().and_then(|value| Value::serialize(value).ok());
     let as_list =
         || Some(Value::from(text.split(',').map(|part| part.trim().to_owned()).collect::<Vec<_>>()));
     let mut problem: Option<Box<FigmentError>> = None;
     for candidate in [as_text, as_toml(), as_list()].into_iter().flatten() {
-        let layer = Layer::of_key(origin.to_owned(), key, candidate);
-        match layer.try_on(base) {
+        let layer = Layer::for_key(origin.to_owned(), key, candidate);
+        match layer.extract_on(base) {
             Ok(_) => return Ok(layer),
             // A value of the right type that is not allowed says more than one of the wrong type.
             Err(error) if !matches!(error.kind, Kind::InvalidType(..)) => {

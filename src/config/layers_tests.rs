@@ -18,15 +18,15 @@ pub(super) fn environment(pairs: &[(&str, &str)]) -> Sources {
 }
 
 /// The configuration with these environment variables.
-pub(super) fn with(pairs: &[(&str, &str)]) -> Config {
+pub(super) fn load_with(pairs: &[(&str, &str)]) -> Config {
     load(&environment(pairs)).unwrap().config
 }
 
 /// The sentence that refuses these environment variables.
-pub(super) fn refusal(pairs: &[(&str, &str)]) -> String {
-    let sentence = load(&environment(pairs)).expect_err("the configuration is refused").to_string();
-    assert_eq!(sentence.lines().count(), 1, "{sentence}");
-    sentence
+pub(super) fn load_error(pairs: &[(&str, &str)]) -> String {
+    let message = load(&environment(pairs)).expect_err("the configuration is refused").to_string();
+    assert_eq!(message.lines().count(), 1, "{message}");
+    message
 }
 
 fn from_file(text: &str) -> Result<Config, ConfigError> {
@@ -94,7 +94,7 @@ fn collect(key: &str, value: &toml::Value, into: &mut Vec<String>) {
 
 #[test]
 fn what_is_shown_loads_again() {
-    let config = with(&[
+    let config = load_with(&[
         ("RSC_SERVER__INSTANCE_ID", "quote\"d and\\ back"),
         ("RSC_SERVER__WORKERS", "3"),
         ("RSC_SERVER__MAX_BODY", "1048577"),
@@ -110,7 +110,8 @@ fn what_is_shown_loads_again() {
 
 #[test]
 fn no_secret_is_shown() {
-    let config = with(&[("RSC_REDIS__URLS", "redis://user:hunter2@h"), ("RSC_REDIS__PASSWORD", "hunter2")]);
+    let config =
+        load_with(&[("RSC_REDIS__URLS", "redis://user:hunter2@h"), ("RSC_REDIS__PASSWORD", "hunter2")]);
     let shown = format!("{}{config:?}", config.to_masked_toml().unwrap());
     assert!(!shown.contains("hunter2"), "{shown}");
     assert!(shown.contains("redis://user:***@h"), "{shown}");
@@ -123,7 +124,7 @@ fn text_keys_take_environment_values_exactly_as_written() {
     for text in
         ["007", "12345", "1e3", "true", "1.0", " padded ", "[not, a, list]", "{x}", "\"quoted\"", "ünï🦀"]
     {
-        let config = with(&[("RSC_REDIS__PASSWORD", text), ("RSC_SERVER__INSTANCE_ID", text)]);
+        let config = load_with(&[("RSC_REDIS__PASSWORD", text), ("RSC_SERVER__INSTANCE_ID", text)]);
         assert_eq!(config.redis.password.unwrap().expose(), text);
         assert_eq!(config.server.instance_id.as_deref(), Some(text));
     }
@@ -131,7 +132,7 @@ fn text_keys_take_environment_values_exactly_as_written() {
 
 #[test]
 fn other_keys_take_environment_values_as_what_they_say() {
-    let config = with(&[
+    let config = load_with(&[
         ("RSC_SERVER__WORKERS", " 8 "),
         ("RSC_SERVER__LISTEN", "[::1]:9"),
         ("RSC_STREAMS__PROVISIONING_ENABLED", "false"),
@@ -151,21 +152,25 @@ fn other_keys_take_environment_values_as_what_they_say() {
 #[test]
 fn lists_are_written_with_commas_or_in_brackets() {
     for text in ["redis://a/1", "[\"redis://a/1\"]", " redis://a/1 ", "[ 'redis://a/1', ]"] {
-        assert_eq!(with(&[("RSC_REDIS__URLS", text)]).redis.urls[0].to_string(), "redis://a/1", "{text}");
+        assert_eq!(
+            load_with(&[("RSC_REDIS__URLS", text)]).redis.urls[0].to_string(),
+            "redis://a/1",
+            "{text}"
+        );
     }
     for text in ["redis://a, redis://b", "[\"redis://a\",\"redis://b\"]"] {
-        assert!(refusal(&[("RSC_REDIS__URLS", text)]).contains("2 URLs"), "{text}");
+        assert!(load_error(&[("RSC_REDIS__URLS", text)]).contains("2 URLs"), "{text}");
     }
-    let bad = refusal(&[("RSC_REDIS__URLS", "redis://a,hunter2@b")]);
+    let bad = load_error(&[("RSC_REDIS__URLS", "redis://a,hunter2@b")]);
     assert!(bad.starts_with("redis.urls[1] (environment variable RSC_REDIS__URLS): is not a URL;"), "{bad}");
     assert!(!bad.contains("hunter2"), "{bad}");
-    assert!(refusal(&[("RSC_REDIS__URLS", "")]).contains("is not a URL"));
-    assert!(refusal(&[("RSC_REDIS__URLS", "[]")]).contains("0 URLs"));
+    assert!(load_error(&[("RSC_REDIS__URLS", "")]).contains("is not a URL"));
+    assert!(load_error(&[("RSC_REDIS__URLS", "[]")]).contains("0 URLs"));
 }
 
 #[test]
 fn variables_that_are_no_configuration_are_passed_over() {
-    let config = with(&[
+    let config = load_with(&[
         ("RSC_FOO", "1"),
         ("RSC_SERVER", "x"),
         ("RSC_SERVICE_HOST", "10.0.0.1"),
@@ -180,14 +185,14 @@ fn variables_that_are_no_configuration_are_passed_over() {
 #[test]
 fn unknown_variables_are_refused() {
     assert_eq!(
-        refusal(&[("RSC_STORE__KIND", "memory")]),
+        load_error(&[("RSC_STORE__KIND", "memory")]),
         "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has key-prefix, partial-writes-from, type"
     );
-    assert!(refusal(&[("RSC_STORES__TYPE", "memory")]).contains("the sections are audit, "));
+    assert!(load_error(&[("RSC_STORES__TYPE", "memory")]).contains("the sections are audit, "));
     for name in
         ["RSC_STORE__", "RSC___TYPE", "RSC_STORE__TYPE__X", "RSC_Store__Type", "RSC_SERVER__INSTANCE-ID"]
     {
-        assert!(refusal(&[(name, "memory")]).contains("unknown key"), "{name}");
+        assert!(load_error(&[(name, "memory")]).contains("unknown key"), "{name}");
     }
 }
 
@@ -196,8 +201,8 @@ fn variables_that_are_not_text_are_refused() {
     let bad = OsString::from_vec(vec![b'a', 0xff]);
     let sources =
         Sources { environment: vec![("RSC_SERVER__INSTANCE_ID".into(), bad)], ..Sources::default() };
-    let sentence = load(&sources).unwrap_err().to_string();
-    assert!(sentence.starts_with("server.instance-id (environment variable"), "{sentence}");
+    let message = load(&sources).unwrap_err().to_string();
+    assert!(message.starts_with("server.instance-id (environment variable"), "{message}");
 }
 
 #[test]
@@ -208,15 +213,15 @@ fn a_secret_is_not_repeated_when_it_is_refused() {
         "redis.urls = 4711",
         "redis.urls = [4711]",
     ] {
-        let sentence = from_file(text).unwrap_err().to_string();
-        assert!(sentence.contains("is not allowed here"), "{sentence}");
-        assert!(!sentence.contains("4711"), "{sentence}");
+        let message = from_file(text).unwrap_err().to_string();
+        assert!(message.contains("is not allowed here"), "{message}");
+        assert!(!message.contains("4711"), "{message}");
     }
 }
 
 #[test]
 fn files_are_taken_at_their_word() {
-    for (text, sentence) in [
+    for (text, message) in [
         ("server.workers = \"4\"", "server.workers"),
         ("server.workers = -1", "-1 is not allowed here; write a whole number from 0 to 65535"),
         ("server.workers = 70000", "70000 is not allowed here"),
@@ -238,7 +243,7 @@ fn files_are_taken_at_their_word() {
         ("insecure = true", "unknown key"),
     ] {
         let found = from_file(text).unwrap_err().to_string();
-        assert!(found.contains(sentence), "{text}: {found}");
+        assert!(found.contains(message), "{text}: {found}");
         assert!(found.contains("(file /"), "{text}: {found}");
         assert_eq!(found.lines().count(), 1, "{found}");
     }
@@ -246,8 +251,8 @@ fn files_are_taken_at_their_word() {
 
 #[test]
 fn text_that_would_break_the_line_is_escaped() {
-    let sentence = from_file("\"a\\nb\\u001b[31m\" = 1").unwrap_err().to_string();
-    assert!(sentence.starts_with("a\\nb\\u{1b}[31m (file"), "{sentence}");
+    let message = from_file("\"a\\nb\\u001b[31m\" = 1").unwrap_err().to_string();
+    assert!(message.starts_with("a\\nb\\u{1b}[31m (file"), "{message}");
 }
 
 #[test]
@@ -257,21 +262,21 @@ fn each_layer_must_be_readable_by_itself() {
     assert!(load(&sources).unwrap_err().to_string().contains("RSC_COORDINATION__TICK_INTERVAL"));
 
     let covering = environment(&[("RSC_SERVER__WORKERS", "2")]);
-    let sentence = from_file_and("server.workers = \"two\"", covering).unwrap_err().to_string();
-    assert!(sentence.starts_with("server.workers (file /"), "{sentence}");
+    let message = from_file_and("server.workers = \"two\"", covering).unwrap_err().to_string();
+    assert!(message.starts_with("server.workers (file /"), "{message}");
 }
 
 #[test]
 fn of_two_refusals_always_the_same_is_reported() {
     let (one, other) = (("RSC_A__B", ""), ("RSC_C__D", ""));
-    assert_eq!(refusal(&[one, other]), refusal(&[other, one]));
+    assert_eq!(load_error(&[one, other]), load_error(&[other, one]));
 }
 
 #[test]
 fn words_are_not_counted() {
     for key in ["store.type", "redis.mode", "audit.sink", "telemetry.log-format"] {
-        let sentence = from_file(&format!("{key} = 0")).unwrap_err().to_string();
-        assert!(sentence.contains("0 is not allowed here"), "{sentence}");
+        let message = from_file(&format!("{key} = 0")).unwrap_err().to_string();
+        assert!(message.contains("0 is not allowed here"), "{message}");
     }
 }
 

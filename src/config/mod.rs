@@ -21,7 +21,7 @@ mod layers_tests;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use error::ConfigError;
-pub(crate) use layers::{Flag, Loaded, Sources, load};
+pub(crate) use layers::{Flag, LoadedConfig, Sources, load};
 pub(crate) use sections::{
     AuditConfig, AuditSink, CoordinationConfig, LogFormat, ProducerConfig, RedisConfig, RedisMode,
     SecurityConfig, ServerConfig, ServerTlsConfig, StoreConfig, StoreType, StreamsConfig, TelemetryConfig,

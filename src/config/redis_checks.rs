@@ -1,27 +1,27 @@
 //! What cannot be true about how Redis is reached (protocol 12, section `redis`).
 
-use super::checks::{Check, Checked};
+use super::checks::{ValidationResult, Validator};
 use super::{RedisConfig, RedisMode, StoreType};
 
 /// Most replicas that a commit can wait for.
-const MOST_REPLICAS: u64 = 10;
+const MAX_WAIT_REPLICAS: u64 = 10;
 
 /// Refuses what cannot be run with.
-pub(super) fn check(check: &Check<'_>) -> Checked {
+pub(super) fn check(check: &Validator<'_>) -> ValidationResult {
     let redis = &check.config.redis;
     store(check)?;
     addresses(check, redis)?;
     mode(check, redis)?;
     tls(check, redis)?;
     login(check, redis)?;
-    check.within("redis.wait-replicas", redis.wait_replicas, 0, MOST_REPLICAS)
+    check.within("redis.wait-replicas", redis.wait_replicas, 0, MAX_WAIT_REPLICAS)
 }
 
-fn store(check: &Check<'_>) -> Checked {
+fn store(check: &Validator<'_>) -> ValidationResult {
     let urls = (check.origin)("redis.urls");
     if check.config.store.store_type == StoreType::Memory && urls.starts_with("flag") {
         let store = (check.origin)("store.type");
-        return check.refuse(
+        return check.reject(
             "redis.urls",
             format!("no Redis is used with store.type memory ({store}); remove one of them"),
         );
@@ -29,7 +29,7 @@ fn store(check: &Check<'_>) -> Checked {
     let replicas = check.config.redis.wait_replicas;
     if check.config.store.store_type == StoreType::Memory && replicas > 0 {
         let store = (check.origin)("store.type");
-        return check.refuse(
+        return check.reject(
             "redis.wait-replicas",
             format!("{replicas}, but nothing has replicas with store.type memory ({store}); set it to 0, or use redis"),
         );
@@ -37,16 +37,16 @@ fn store(check: &Check<'_>) -> Checked {
     Ok(())
 }
 
-fn addresses(check: &Check<'_>, redis: &RedisConfig) -> Checked {
+fn addresses(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     let count = redis.urls.len();
     if redis.mode == RedisMode::Standalone && count != 1 {
         return check
-            .refuse("redis.urls", format!("{count} URLs, but redis.mode standalone takes exactly one"));
+            .reject("redis.urls", format!("{count} URLs, but redis.mode standalone takes exactly one"));
     }
     if count == 0 {
         let what =
             if redis.mode == RedisMode::Cluster { "some nodes of the cluster" } else { "the sentinels" };
-        return check.refuse("redis.urls", format!("names no server; name {what}"));
+        return check.reject("redis.urls", format!("names no server; name {what}"));
     }
     for (announced, reached) in &redis.node_mappings {
         for text in [announced, reached] {
@@ -54,7 +54,7 @@ fn addresses(check: &Check<'_>, redis: &RedisConfig) -> Checked {
             if !parts.is_some_and(|(host, port)| {
                 !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
             }) {
-                return check.refuse(
+                return check.reject(
                     "redis.node-mappings",
                     format!(
                         "{text:?} is not an address; write \"announced-host:port\" = \"reachable-host:port\""
@@ -64,7 +64,7 @@ fn addresses(check: &Check<'_>, redis: &RedisConfig) -> Checked {
         }
     }
     if redis.mode == RedisMode::Standalone && !redis.node_mappings.is_empty() {
-        return check.refuse(
+        return check.reject(
             "redis.node-mappings",
             "nobody announces addresses in redis.mode standalone; remove the key, or set redis.mode",
         );
@@ -72,13 +72,13 @@ fn addresses(check: &Check<'_>, redis: &RedisConfig) -> Checked {
     Ok(())
 }
 
-fn mode(check: &Check<'_>, redis: &RedisConfig) -> Checked {
+fn mode(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     match (redis.mode, redis.sentinel_master.as_deref()) {
-        (RedisMode::Sentinel, None | Some("")) => check.refuse(
+        (RedisMode::Sentinel, None | Some("")) => check.reject(
             "redis.sentinel-master",
             "is needed with redis.mode sentinel: the name the sentinels know",
         ),
-        (RedisMode::Standalone | RedisMode::Cluster, Some(_)) => check.refuse(
+        (RedisMode::Standalone | RedisMode::Cluster, Some(_)) => check.reject(
             "redis.sentinel-master",
             "is only for redis.mode sentinel; remove the key, or set the mode",
         ),
@@ -88,7 +88,7 @@ fn mode(check: &Check<'_>, redis: &RedisConfig) -> Checked {
             match named {
                 Some(database) if database != 0 => {
                     let key = if redis.database.is_some() { "redis.database" } else { "redis.urls" };
-                    check.refuse(key, format!("database {database}, but a cluster has database 0 only"))
+                    check.reject(key, format!("database {database}, but a cluster has database 0 only"))
                 }
                 _ => Ok(()),
             }
@@ -96,7 +96,7 @@ fn mode(check: &Check<'_>, redis: &RedisConfig) -> Checked {
         (RedisMode::Sentinel, Some(_)) => {
             if redis.urls.iter().any(|url| url.database().is_some()) {
                 return check
-                    .refuse("redis.urls", "a sentinel has no databases; write redis.database instead");
+                    .reject("redis.urls", "a sentinel has no databases; write redis.database instead");
             }
             Ok(())
         }
@@ -104,11 +104,11 @@ fn mode(check: &Check<'_>, redis: &RedisConfig) -> Checked {
     }
 }
 
-fn tls(check: &Check<'_>, redis: &RedisConfig) -> Checked {
+fn tls(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     let with_tls = redis.urls.iter().filter(|url| url.is_tls()).count();
     if with_tls != 0 && with_tls != redis.urls.len() {
         return check
-            .refuse("redis.urls", "some ask for TLS (rediss://) and some do not; write all in one way");
+            .reject("redis.urls", "some ask for TLS (rediss://) and some do not; write all in one way");
     }
     let tls = &redis.tls;
     for (key, is_set) in [
@@ -119,57 +119,57 @@ fn tls(check: &Check<'_>, redis: &RedisConfig) -> Checked {
     ] {
         if is_set && with_tls == 0 {
             return check
-                .refuse(key, "is not used without TLS; write rediss:// in redis.urls, or remove the key");
+                .reject(key, "is not used without TLS; write rediss:// in redis.urls, or remove the key");
         }
     }
     match (&tls.certificate_file, &tls.key_file) {
-        (Some(_), None) => check.refuse("redis.tls.certificate-file", "needs redis.tls.key-file"),
-        (None, Some(_)) => check.refuse("redis.tls.key-file", "needs redis.tls.certificate-file"),
+        (Some(_), None) => check.reject("redis.tls.certificate-file", "needs redis.tls.key-file"),
+        (None, Some(_)) => check.reject("redis.tls.key-file", "needs redis.tls.certificate-file"),
         _ => Ok(()),
     }
 }
 
-fn login(check: &Check<'_>, redis: &RedisConfig) -> Checked {
+fn login(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     for (key, value) in [
         ("redis.username", redis.username.as_deref()),
         ("redis.password", redis.password.as_ref().map(|password| password.expose())),
     ] {
         if value.is_some_and(str::is_empty) {
-            return check.refuse(key, "is empty; write it or remove the key");
+            return check.reject(key, "is empty; write it or remove the key");
         }
     }
     // What a sentinel's URL says is for the sentinel alone.
     let is_shared = redis.mode != RedisMode::Sentinel;
     if is_shared {
-        said_twice(check, redis)?;
+        conflicting_credentials(check, redis)?;
     }
-    let half = "a user without a password; add redis.password or remove the user";
+    let missing_password = "a user without a password; add redis.password or remove the user";
     let own_user = redis.username.is_some() && redis.password.is_none();
     let url_password = is_shared && redis.urls.first().is_some_and(|url| url.password().is_some());
     if own_user && !url_password {
-        return check.refuse("redis.username", half);
+        return check.reject("redis.username", missing_password);
     }
-    let is_half = |url: &super::values::RedisUrl| url.username().is_some() && url.password().is_none();
-    if redis.urls.iter().any(is_half) && !(is_shared && redis.password.is_some()) {
-        return check.refuse("redis.urls", half);
+    let lacks_password = |url: &super::values::RedisUrl| url.username().is_some() && url.password().is_none();
+    if redis.urls.iter().any(lacks_password) && !(is_shared && redis.password.is_some()) {
+        return check.reject("redis.urls", missing_password);
     }
     Ok(())
 }
 
 /// A user, password or database that both the URL and its own key give, or two URLs, and differently.
-fn said_twice(check: &Check<'_>, redis: &RedisConfig) -> Checked {
+fn conflicting_credentials(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     let urls = (check.origin)("redis.urls");
     for url in &redis.urls {
         let password = redis.password.as_ref().map(|password| password.expose());
-        let twice = [
+        let conflicts = [
             ("redis.username", differ(redis.username.as_deref(), url.username())),
             ("redis.password", differ(password, url.password())),
             ("redis.database", differ(redis.database, url.database())),
         ];
-        for (key, differs) in twice {
+        for (key, differs) in conflicts {
             if differs {
                 return check
-                    .refuse(key, format!("differs from the one in redis.urls ({urls}); write it once"));
+                    .reject(key, format!("differs from the one in redis.urls ({urls}); write it once"));
             }
         }
     }
@@ -177,7 +177,7 @@ fn said_twice(check: &Check<'_>, redis: &RedisConfig) -> Checked {
         (url.username().map(str::to_owned), url.password().map(str::to_owned))
     };
     if redis.urls.windows(2).any(|pair| login(&pair[0]) != login(&pair[1])) {
-        return check.refuse(
+        return check.reject(
             "redis.urls",
             "the URLs name different users or passwords; write redis.username and redis.password once",
         );

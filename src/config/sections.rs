@@ -172,10 +172,10 @@ impl Default for RedisConfig {
 impl RedisConfig {
     /// Who we are to the servers that hold the data; `None`: Redis's `default` user.
     pub(crate) fn user(&self) -> Option<&str> {
-        let of_urls = || self.urls.first().and_then(RedisUrl::username);
+        let url_user = || self.urls.first().and_then(RedisUrl::username);
         // What a sentinel's URL says is for the sentinel.
-        let of_urls = if self.mode == RedisMode::Sentinel { None } else { of_urls() };
-        self.username.as_deref().or(of_urls)
+        let url_user = if self.mode == RedisMode::Sentinel { None } else { url_user() };
+        self.username.as_deref().or(url_user)
     }
 }
 

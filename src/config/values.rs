@@ -38,7 +38,7 @@ impl Serialize for Secret {
 }
 
 /// How a Redis URL is written; part of every refusal of one.
-const REDIS_URL_FORM: &str = "write redis://[user:password@]host[:port][/database], or rediss:// for TLS";
+const REDIS_URL_HINT: &str = "write redis://[user:password@]host[:port][/database], or rediss:// for TLS";
 
 /// The address of a Redis server, checked when read. Shown and serialised with its password masked; no
 /// message ever contains the text it was read from.
@@ -57,16 +57,16 @@ impl RedisUrl {
 
     /// Reads a URL; the error is the rest of a sentence about it.
     fn parse(text: &str) -> Result<Self, String> {
-        let url = Url::parse(text).map_err(|_| format!("is not a URL; {REDIS_URL_FORM}"))?;
+        let url = Url::parse(text).map_err(|_| format!("is not a URL; {REDIS_URL_HINT}"))?;
         if !matches!(url.scheme(), "redis" | "rediss") {
-            return Err(format!("does not begin with redis://; {REDIS_URL_FORM}"));
+            return Err(format!("does not begin with redis://; {REDIS_URL_HINT}"));
         }
         if url.query().is_some() || url.fragment().is_some() {
-            return Err(format!("has a part after ? or #, which is not understood; {REDIS_URL_FORM}"));
+            return Err(format!("has a part after ? or #, which is not understood; {REDIS_URL_HINT}"));
         }
         let path = url.path().trim_matches('/');
         if !path.is_empty() && path.parse::<u32>().is_err() {
-            return Err(format!("has a path that is not a database number; {REDIS_URL_FORM}"));
+            return Err(format!("has a path that is not a database number; {REDIS_URL_HINT}"));
         }
         // The store adds TLS; what reads URLs here knows none.
         let plain = text.replacen("rediss://", "redis://", 1);
@@ -74,7 +74,7 @@ impl RedisUrl {
             Ok(connection) => Ok(RedisUrl { url, connection }),
             // `detail` would repeat what was written; the code of a parse failure never does.
             Err(_) => Err(format!(
-                "names no reachable host, or its user or password is not UTF-8; {REDIS_URL_FORM}"
+                "names no reachable host, or its user or password is not UTF-8; {REDIS_URL_HINT}"
             )),
         }
     }
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn refused_redis_urls_are_not_repeated() {
-        for (text, word) in [
+        for (text, fragment) in [
             ("hunter2@nowhere", "not a URL"),
             ("http://:hunter2@h", "redis://"),
             ("redis://:hunter2@h?protocol=resp3", "after ? or #"),
@@ -243,7 +243,7 @@ mod tests {
             ("redis://hunter2:pass word@h:x", "not a URL"),
         ] {
             let problem = RedisUrl::parse(text).unwrap_err();
-            assert!(problem.contains(word), "{text}: {problem}");
+            assert!(problem.contains(fragment), "{text}: {problem}");
             assert!(!problem.contains("hunter2"), "{text}: {problem}");
         }
     }

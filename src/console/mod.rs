@@ -16,7 +16,7 @@ const IMAGE: &str = "image/svg+xml";
 pub(crate) const MEDIA_TYPES: &[&str] = &[SCRIPT, STYLE, IMAGE];
 
 /// Under which the page is shown: nothing from elsewhere, nothing that stands in a tag, nothing that a text can become.
-pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; \
+pub(crate) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; \
      frame-ancestors 'none'; base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// One file.
@@ -110,8 +110,8 @@ mod tests {
             ] {
                 assert!(!asset.text.contains(banned), "{}: {banned}", asset.name);
             }
-            let elsewhere = asset.text.replace("http://www.w3.org/2000/svg", "");
-            assert!(!elsewhere.contains("http://"), "{}", asset.name);
+            let text = asset.text.replace("http://www.w3.org/2000/svg", "");
+            assert!(!text.contains("http://"), "{}", asset.name);
         }
     }
 }

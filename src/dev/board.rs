@@ -2,97 +2,97 @@
 
 use std::time::Instant;
 
-use super::consumer::{News, Report, Shards};
+use super::consumer::{DemoEvent, Report, Shards};
 
 /// What the screen says about one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cell {
     /// This consumer reads it.
-    Read(usize),
+    Reading(usize),
     /// This consumer has stopped new reads and finishes what is in flight.
-    Drained(usize),
+    Draining(usize),
     /// Its reader crashed; nobody else may read before that lease has run out.
     Crashed(usize),
     /// Nobody has it.
-    Nobody,
+    Unowned,
     /// Two consumers have it. The coordinator exists so that this never shows.
-    Two,
+    Conflict,
 }
 
 /// How a line about an event is to be read at a glance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mark {
+pub(crate) enum EventKind {
     /// Somebody came.
-    Came,
+    Joined,
     /// Somebody went.
-    Went,
+    Left,
     /// A step of a hand-over.
-    HandOver,
+    Handoff,
     /// Something that nobody announced.
-    Trouble,
+    Failure,
 }
 
-impl Mark {
+impl EventKind {
     /// The mark as it is printed.
     pub(crate) fn symbol(self) -> char {
         match self {
-            Mark::Came => '+',
-            Mark::Went => '-',
-            Mark::HandOver => '>',
-            Mark::Trouble => '!',
+            EventKind::Joined => '+',
+            EventKind::Left => '-',
+            EventKind::Handoff => '>',
+            EventKind::Failure => '!',
         }
     }
 }
 
 /// One line about one event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Line {
+pub(crate) struct EventLine {
     /// Its kind.
-    pub(crate) mark: Mark,
+    pub(crate) kind: EventKind,
     /// Its sentence.
     pub(crate) text: String,
 }
 
-impl Line {
+impl EventLine {
     /// A line.
-    pub(crate) fn new(mark: Mark, text: impl Into<String>) -> Self {
-        Line { mark, text: text.into() }
+    pub(crate) fn new(kind: EventKind, text: impl Into<String>) -> Self {
+        EventLine { kind, text: text.into() }
     }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Presence {
+enum RunState {
     #[default]
-    Away,
-    Here,
+    Stopped,
+    Running,
     Crashed,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Seat {
+struct ConsumerState {
     name: String,
-    presence: Presence,
-    start: u64,
+    state: RunState,
+    generation: u64,
     reading: Shards,
     draining: Shards,
     lease_ends: Option<Instant>,
 }
 
-impl Seat {
-    fn has(&self, shard: u32) -> bool {
+impl ConsumerState {
+    fn owns(&self, shard: u32) -> bool {
         self.reading.contains(&shard) || self.draining.contains(&shard)
     }
 
     /// Whether this consumer may be reading `shard`. One that hangs stops by its lease, whatever it last said.
     fn may_read(&self, shard: u32, now: Instant) -> bool {
-        self.has(shard) && self.lease_ends.is_some_and(|ends| ends > now)
+        self.owns(shard) && self.lease_ends.is_some_and(|ends| ends > now)
     }
 }
 
 /// The consumers and the shards of the demo.
 #[derive(Clone, Debug)]
 pub(crate) struct Board {
-    seats: Vec<Seat>,
+    consumers: Vec<ConsumerState>,
     shards: u32,
     last_reader: Vec<Option<usize>>,
 }
@@ -100,9 +100,9 @@ pub(crate) struct Board {
 impl Board {
     /// A board with nobody there.
     pub(crate) fn new(names: &[&str], shards: u32) -> Self {
-        let seat = |name: &&str| Seat { name: (*name).to_owned(), ..Seat::default() };
+        let consumer = |name: &&str| ConsumerState { name: (*name).to_owned(), ..ConsumerState::default() };
         Board {
-            seats: names.iter().map(seat).collect(),
+            consumers: names.iter().map(consumer).collect(),
             shards,
             last_reader: (0..shards).map(|_| None).collect(),
         }
@@ -110,99 +110,109 @@ impl Board {
 
     /// A consumer was started; returns which of its starts this is.
     pub(crate) fn started(&mut self, index: usize) -> u64 {
-        let seat = &mut self.seats[index];
-        seat.presence = Presence::Here;
-        seat.start += 1;
-        seat.start
+        let consumer = &mut self.consumers[index];
+        consumer.state = RunState::Running;
+        consumer.generation += 1;
+        consumer.generation
     }
 
     /// A consumer was killed; what it had stays shown until somebody else reads it.
-    pub(crate) fn crashed(&mut self, index: usize, now: Instant) -> Line {
-        let seat = &mut self.seats[index];
-        seat.presence = Presence::Crashed;
-        let left = seat.lease_ends.map(|ends| ends.saturating_duration_since(now).as_secs_f64());
-        let text = match left {
-            Some(left) => {
-                format!("{} crashed without a word: its lease must run out first ({left:.1} s)", seat.name)
+    pub(crate) fn crashed(&mut self, index: usize, now: Instant) -> EventLine {
+        let consumer = &mut self.consumers[index];
+        consumer.state = RunState::Crashed;
+        let remaining = consumer.lease_ends.map(|ends| ends.saturating_duration_since(now).as_secs_f64());
+        let text = match remaining {
+            Some(remaining) => {
+                format!(
+                    "{} crashed without a word: its lease must run out first ({remaining:.1} s)",
+                    consumer.name
+                )
             }
-            None => format!("{} crashed without a word, and without a lease", seat.name),
+            None => format!("{} crashed without a word, and without a lease", consumer.name),
         };
-        Line::new(Mark::Trouble, text)
+        EventLine::new(EventKind::Failure, text)
     }
 
     /// Whether nobody is there any more.
-    pub(crate) fn is_deserted(&self) -> bool {
-        self.seats.iter().all(|seat| seat.presence != Presence::Here)
+    pub(crate) fn all_stopped(&self) -> bool {
+        self.consumers.iter().all(|consumer| consumer.state != RunState::Running)
     }
 
     /// Takes in what a consumer says; what a dead one had still said is dropped.
-    pub(crate) fn apply(&mut self, report: &Report, now: Instant) -> Vec<Line> {
-        let seat = &mut self.seats[report.index];
-        if seat.start != report.start || seat.presence == Presence::Crashed {
+    pub(crate) fn apply(&mut self, report: &Report, now: Instant) -> Vec<EventLine> {
+        let consumer = &mut self.consumers[report.index];
+        if consumer.generation != report.generation || consumer.state == RunState::Crashed {
             return Vec::new();
         }
-        seat.reading.clone_from(&report.reading);
-        seat.draining.clone_from(&report.draining);
-        seat.lease_ends = report.lease_ends;
-        if report.over {
-            seat.presence = Presence::Away;
+        consumer.reading.clone_from(&report.reading);
+        consumer.draining.clone_from(&report.draining);
+        consumer.lease_ends = report.lease_ends;
+        if report.stopped {
+            consumer.state = RunState::Stopped;
         }
-        report.news.iter().flat_map(|news| self.tell(report.index, news, now)).collect()
+        report.demo_events.iter().flat_map(|event| self.describe(report.index, event, now)).collect()
     }
 
-    fn tell(&mut self, index: usize, news: &News, now: Instant) -> Vec<Line> {
-        let name = self.seats[index].name.clone();
-        let line = |mark, text: String| vec![Line::new(mark, text)];
-        match news {
-            News::Joined(epoch) => line(Mark::Came, format!("{name} joined with epoch {epoch}")),
-            News::Started(shards) => self.tell_started(index, shards, now),
-            News::AskedToDrain(shards) => {
-                line(Mark::HandOver, format!("{name} is asked to drain {}", list(shards)))
+    fn describe(&mut self, index: usize, event: &DemoEvent, now: Instant) -> Vec<EventLine> {
+        let name = self.consumers[index].name.clone();
+        let line = |kind, text: String| vec![EventLine::new(kind, text)];
+        match event {
+            DemoEvent::Joined(epoch) => line(EventKind::Joined, format!("{name} joined with epoch {epoch}")),
+            DemoEvent::Started(shards) => self.record_started(index, shards, now),
+            DemoEvent::Revoking(shards) => {
+                line(EventKind::Handoff, format!("{name} is asked to drain {}", list(shards)))
             }
-            News::GaveBack(shards) => {
-                line(Mark::HandOver, format!("{name} has drained and given back {}", list(shards)))
+            DemoEvent::Released(shards) => {
+                line(EventKind::Handoff, format!("{name} has drained and given back {}", list(shards)))
             }
-            News::Fenced(why) => line(Mark::Trouble, format!("{name} was fenced and stops: {why}")),
-            News::LeaseOver => {
-                line(Mark::Trouble, format!("{name} heard nothing for a lease: it stops reading"))
+            DemoEvent::Fenced(reason) => {
+                line(EventKind::Failure, format!("{name} was fenced and stops: {reason}"))
             }
-            News::Left => line(Mark::Went, format!("{name} left, with everything given back")),
-            News::Refused(why) => line(Mark::Trouble, format!("{name} gives up: {why}")),
+            DemoEvent::LeaseExpired => {
+                line(EventKind::Failure, format!("{name} heard nothing for a lease: it stops reading"))
+            }
+            DemoEvent::Left => line(EventKind::Left, format!("{name} left, with everything given back")),
+            DemoEvent::Rejected(reason) => line(EventKind::Failure, format!("{name} gives up: {reason}")),
         }
     }
 
     /// One line for each consumer that the shards come from.
-    fn tell_started(&mut self, index: usize, shards: &Shards, now: Instant) -> Vec<Line> {
+    fn record_started(&mut self, index: usize, shards: &Shards, now: Instant) -> Vec<EventLine> {
         let mut lines = Vec::new();
-        let both: Shards = shards
+        let conflicts: Shards = shards
             .iter()
             .copied()
-            .filter(|shard| (0..self.seats.len()).any(|i| i != index && self.seats[i].may_read(*shard, now)))
+            .filter(|shard| {
+                (0..self.consumers.len()).any(|i| i != index && self.consumers[i].may_read(*shard, now))
+            })
             .collect();
-        if !both.is_empty() {
-            lines.push(Line::new(Mark::Trouble, format!("TWO consumers may read {}", list(&both))));
+        if !conflicts.is_empty() {
+            lines.push(EventLine::new(
+                EventKind::Failure,
+                format!("TWO consumers may read {}", list(&conflicts)),
+            ));
         }
-        let name = self.seats[index].name.clone();
-        let before = std::iter::once(None).chain((0..self.seats.len()).map(Some));
-        for former in before {
-            let of: Shards =
-                shards.iter().copied().filter(|shard| self.last_reader(*shard) == former).collect();
-            if of.is_empty() {
+        let name = self.consumers[index].name.clone();
+        let previous_readers = std::iter::once(None).chain((0..self.consumers.len()).map(Some));
+        for previous in previous_readers {
+            let moved: Shards =
+                shards.iter().copied().filter(|shard| self.last_reader(*shard) == previous).collect();
+            if moved.is_empty() {
                 continue;
             }
-            let text = match former {
-                None => format!("{name} starts to read {}", list(&of)),
-                Some(former) if former == index => format!("{name} reads {} again", list(&of)),
-                Some(former) => {
-                    format!("{} moved from {} to {name}", list(&of), self.seats[former].name)
+            let text = match previous {
+                None => format!("{name} starts to read {}", list(&moved)),
+                Some(previous) if previous == index => format!("{name} reads {} again", list(&moved)),
+                Some(previous) => {
+                    format!("{} moved from {} to {name}", list(&moved), self.consumers[previous].name)
                 }
             };
-            lines.push(Line::new(Mark::HandOver, text));
+            lines.push(EventLine::new(EventKind::Handoff, text));
         }
-        for (other, seat) in self.seats.iter_mut().enumerate() {
-            if other != index && seat.presence == Presence::Crashed {
-                seat.reading.retain(|shard| !shards.contains(shard));
-                seat.draining.retain(|shard| !shards.contains(shard));
+        for (other, consumer) in self.consumers.iter_mut().enumerate() {
+            if other != index && consumer.state == RunState::Crashed {
+                consumer.reading.retain(|shard| !shards.contains(shard));
+                consumer.draining.retain(|shard| !shards.contains(shard));
             }
         }
         for shard in shards {
@@ -223,26 +233,29 @@ impl Board {
     }
 
     fn cell(&self, shard: u32, now: Instant) -> Cell {
-        let mut readers = (0..self.seats.len()).filter(|index| self.seats[*index].may_read(shard, now));
+        let mut readers =
+            (0..self.consumers.len()).filter(|index| self.consumers[*index].may_read(shard, now));
         let crashed = || {
-            let mut all = 0..self.seats.len();
+            let mut all = 0..self.consumers.len();
             all.find(|index| {
-                self.seats[*index].presence == Presence::Crashed && self.seats[*index].has(shard)
+                self.consumers[*index].state == RunState::Crashed && self.consumers[*index].owns(shard)
             })
         };
         match (readers.next(), readers.next()) {
-            (Some(_), Some(_)) => Cell::Two,
-            (Some(index), None) if self.seats[index].presence == Presence::Crashed => Cell::Crashed(index),
-            (Some(index), None) if self.seats[index].reading.contains(&shard) => Cell::Read(index),
-            (Some(index), None) => Cell::Drained(index),
-            (None, _) => crashed().map_or(Cell::Nobody, Cell::Crashed),
+            (Some(_), Some(_)) => Cell::Conflict,
+            (Some(index), None) if self.consumers[index].state == RunState::Crashed => Cell::Crashed(index),
+            (Some(index), None) if self.consumers[index].reading.contains(&shard) => Cell::Reading(index),
+            (Some(index), None) => Cell::Draining(index),
+            (None, _) => crashed().map_or(Cell::Unowned, Cell::Crashed),
         }
     }
 
     /// How many shards each consumer reads; `None` for one that is not there.
     pub(crate) fn counts(&self) -> Vec<Option<usize>> {
-        let count = |seat: &Seat| (seat.presence == Presence::Here).then_some(seat.reading.len());
-        self.seats.iter().map(count).collect()
+        let count = |consumer: &ConsumerState| {
+            (consumer.state == RunState::Running).then_some(consumer.reading.len())
+        };
+        self.consumers.iter().map(count).collect()
     }
 }
 

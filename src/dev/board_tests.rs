@@ -2,34 +2,40 @@ use std::time::Duration;
 
 use super::*;
 
-struct Bench {
+struct Fixture {
     board: Board,
     now: Instant,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         let mut board = Board::new(&["a", "b"], 2);
         board.started(0);
         board.started(1);
-        Bench { board, now: Instant::now() }
+        Fixture { board, now: Instant::now() }
     }
 
-    fn says(&mut self, index: usize, reading: &[u32], draining: &[u32], news: &[News]) -> Vec<String> {
+    fn report(
+        &mut self,
+        index: usize,
+        reading: &[u32],
+        draining: &[u32],
+        events: &[DemoEvent],
+    ) -> Vec<String> {
         let report = Report {
             index,
-            start: 1,
-            news: news.to_vec(),
+            generation: 1,
+            demo_events: events.to_vec(),
             reading: reading.iter().copied().collect(),
             draining: draining.iter().copied().collect(),
             lease_ends: Some(self.now + Duration::from_secs(6)),
-            over: false,
+            stopped: false,
         };
         self.board.apply(&report, self.now).into_iter().map(|line| line.text).collect()
     }
 
-    fn starts(&mut self, index: usize, shards: &[u32]) -> Vec<String> {
-        self.says(index, shards, &[], &[News::Started(shards.iter().copied().collect())])
+    fn start_reading(&mut self, index: usize, shards: &[u32]) -> Vec<String> {
+        self.report(index, shards, &[], &[DemoEvent::Started(shards.iter().copied().collect())])
     }
 
     fn cells(&self) -> Vec<Cell> {
@@ -39,48 +45,48 @@ impl Bench {
 
 #[test]
 fn a_hand_over_shows_who_drains_and_then_who_reads() {
-    let mut bench = Bench::new();
-    assert_eq!(bench.cells(), [Cell::Nobody, Cell::Nobody]);
-    assert_eq!(bench.starts(0, &[0, 1]), ["a starts to read 0 1"]);
-    bench.says(0, &[0], &[1], &[]);
-    assert_eq!(bench.cells(), [Cell::Read(0), Cell::Drained(0)]);
-    bench.says(0, &[0], &[], &[]);
-    assert_eq!(bench.cells(), [Cell::Read(0), Cell::Nobody]);
-    assert_eq!(bench.starts(1, &[1]), ["1 moved from a to b"]);
-    assert_eq!(bench.cells(), [Cell::Read(0), Cell::Read(1)]);
-    assert_eq!(bench.board.counts(), [Some(1), Some(1)]);
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.cells(), [Cell::Unowned, Cell::Unowned]);
+    assert_eq!(fixture.start_reading(0, &[0, 1]), ["a starts to read 0 1"]);
+    fixture.report(0, &[0], &[1], &[]);
+    assert_eq!(fixture.cells(), [Cell::Reading(0), Cell::Draining(0)]);
+    fixture.report(0, &[0], &[], &[]);
+    assert_eq!(fixture.cells(), [Cell::Reading(0), Cell::Unowned]);
+    assert_eq!(fixture.start_reading(1, &[1]), ["1 moved from a to b"]);
+    assert_eq!(fixture.cells(), [Cell::Reading(0), Cell::Reading(1)]);
+    assert_eq!(fixture.board.counts(), [Some(1), Some(1)]);
 }
 
 #[test]
 fn what_a_crashed_consumer_had_is_shown_until_somebody_else_reads_it() {
-    let mut bench = Bench::new();
-    bench.starts(0, &[0, 1]);
-    let line = bench.board.crashed(0, bench.now).text;
+    let mut fixture = Fixture::new();
+    fixture.start_reading(0, &[0, 1]);
+    let line = fixture.board.crashed(0, fixture.now).text;
     assert!(line.contains("its lease must run out first (6.0 s)"), "{line}");
-    assert_eq!(bench.says(0, &[], &[], &[News::Left]), [""; 0], "its last words are dropped");
-    bench.now += Duration::from_secs(6);
-    assert_eq!(bench.cells(), [Cell::Crashed(0), Cell::Crashed(0)]);
-    assert_eq!(bench.starts(1, &[0]), ["0 moved from a to b"]);
-    assert_eq!(bench.cells(), [Cell::Read(1), Cell::Crashed(0)]);
-    assert_eq!(bench.board.counts(), [None, Some(1)]);
+    assert_eq!(fixture.report(0, &[], &[], &[DemoEvent::Left]), [""; 0], "its last words are dropped");
+    fixture.now += Duration::from_secs(6);
+    assert_eq!(fixture.cells(), [Cell::Crashed(0), Cell::Crashed(0)]);
+    assert_eq!(fixture.start_reading(1, &[0]), ["0 moved from a to b"]);
+    assert_eq!(fixture.cells(), [Cell::Reading(1), Cell::Crashed(0)]);
+    assert_eq!(fixture.board.counts(), [None, Some(1)]);
 }
 
 #[test]
 fn two_readers_show_even_if_one_of_them_crashed() {
-    let mut bench = Bench::new();
-    bench.starts(0, &[0]);
-    assert_eq!(bench.starts(1, &[0])[0], "TWO consumers may read 0");
-    assert_eq!(bench.cells()[0], Cell::Two);
-    let mut bench = Bench::new();
-    bench.starts(0, &[0]);
-    bench.board.crashed(0, bench.now);
-    assert_eq!(bench.starts(1, &[0])[0], "TWO consumers may read 0");
+    let mut fixture = Fixture::new();
+    fixture.start_reading(0, &[0]);
+    assert_eq!(fixture.start_reading(1, &[0])[0], "TWO consumers may read 0");
+    assert_eq!(fixture.cells()[0], Cell::Conflict);
+    let mut fixture = Fixture::new();
+    fixture.start_reading(0, &[0]);
+    fixture.board.crashed(0, fixture.now);
+    assert_eq!(fixture.start_reading(1, &[0])[0], "TWO consumers may read 0");
 }
 
 #[test]
 fn a_consumer_that_hangs_stops_by_its_lease() {
-    let mut bench = Bench::new();
-    bench.starts(0, &[0]);
-    bench.now += Duration::from_secs(6);
-    assert_eq!(bench.cells()[0], Cell::Nobody);
+    let mut fixture = Fixture::new();
+    fixture.start_reading(0, &[0]);
+    fixture.now += Duration::from_secs(6);
+    assert_eq!(fixture.cells()[0], Cell::Unowned);
 }

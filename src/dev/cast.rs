@@ -7,16 +7,16 @@ use rsc_client::decision::Settings;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use super::board::{Board, Line, Mark};
+use super::board::{Board, EventKind, EventLine};
 use super::consumer::{Consumer, Report};
-use super::records::Records;
+use super::records::Traffic;
 
 /// The consumers of the demo by name.
 pub(crate) const NAMES: [&str; 3] = ["consumer-a", "consumer-b", "consumer-c"];
 
 /// What can happen to a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
+pub(crate) enum Step {
     /// It is started.
     Start,
     /// It is asked to leave, and does so in good order.
@@ -26,64 +26,66 @@ pub(crate) enum Act {
 }
 
 /// Second, what, to whom: how the consumers come in.
-const OPENING: [(u64, Act, usize); 3] = [(0, Act::Start, 0), (2, Act::Start, 1), (4, Act::Start, 2)];
+const STARTUP_STEPS: [(u64, Step, usize); 3] =
+    [(0, Step::Start, 0), (2, Step::Start, 1), (4, Step::Start, 2)];
 /// When the first round begins, and how long a round is, in seconds. A crash leaves time for the lease to
 /// run out before the consumer returns.
-const ROUNDS_BEGIN: u64 = 8;
-const ROUND: u64 = 24;
+const FIRST_CYCLE_SECS: u64 = 8;
+const CYCLE_SECS: u64 = 24;
 
 /// What happens in second `second` of the demo.
-pub(crate) fn script(second: u64) -> Vec<(Act, usize)> {
-    let opening = OPENING.iter().filter(|(at, ..)| *at == second).map(|(_, act, who)| (*act, *who));
-    let Some(since) = second.checked_sub(ROUNDS_BEGIN) else {
-        return opening.collect();
+pub(crate) fn steps_at(second: u64) -> Vec<(Step, usize)> {
+    let startup =
+        STARTUP_STEPS.iter().filter(|(at, ..)| *at == second).map(|(_, step, index)| (*step, *index));
+    let Some(since) = second.checked_sub(FIRST_CYCLE_SECS) else {
+        return startup.collect();
     };
-    let round = usize::try_from(since / ROUND).unwrap_or(0);
-    let (leaver, crasher) = ((round + 1) % NAMES.len(), (round + 2) % NAMES.len());
-    let act = match since % ROUND {
-        0 => Some((Act::Leave, leaver)),
-        5 => Some((Act::Start, leaver)),
-        9 => Some((Act::Crash, crasher)),
-        19 => Some((Act::Start, crasher)),
+    let cycle = usize::try_from(since / CYCLE_SECS).unwrap_or(0);
+    let (leaver, crasher) = ((cycle + 1) % NAMES.len(), (cycle + 2) % NAMES.len());
+    let step = match since % CYCLE_SECS {
+        0 => Some((Step::Leave, leaver)),
+        5 => Some((Step::Start, leaver)),
+        9 => Some((Step::Crash, crasher)),
+        19 => Some((Step::Start, crasher)),
         _ => None,
     };
-    opening.chain(act).collect()
+    startup.chain(step).collect()
 }
 
-struct Running {
+struct ConsumerTask {
     leave: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 /// The running consumers.
-pub(crate) struct Cast {
+pub(crate) struct ConsumerPool {
     group_url: String,
     http: reqwest::Client,
     settings: Settings,
-    records: Option<Records>,
+    traffic: Option<Traffic>,
     reports: mpsc::UnboundedSender<Report>,
-    running: [Option<Running>; NAMES.len()],
+    running: [Option<ConsumerTask>; NAMES.len()],
 }
 
-impl Cast {
+impl ConsumerPool {
     /// Nobody runs yet. `group_url`: where the group is found; `records`: what there is to read, if anything;
     /// `reports`: where consumers speak.
     pub(crate) fn new(
         group_url: String,
         http: reqwest::Client,
         settings: Settings,
-        records: Option<Records>,
+        traffic: Option<Traffic>,
         reports: mpsc::UnboundedSender<Report>,
     ) -> Self {
-        Cast { group_url, http, settings, records, reports, running: [const { None }; NAMES.len()] }
+        ConsumerPool { group_url, http, settings, traffic, reports, running: [const { None }; NAMES.len()] }
     }
 
     /// Does `act` to a consumer; what cannot be done to it now is passed over.
-    pub(crate) fn perform(&mut self, act: Act, index: usize, board: &mut Board) -> Option<Line> {
-        match act {
-            Act::Start => self.start(index, board),
-            Act::Leave => self.leave(index),
-            Act::Crash => self.crash(index, board),
+    pub(crate) fn perform(&mut self, step: Step, index: usize, board: &mut Board) -> Option<EventLine> {
+        match step {
+            Step::Start => self.start(index, board),
+            Step::Leave => self.leave(index),
+            Step::Crash => self.crash(index, board),
         }
     }
 
@@ -91,33 +93,33 @@ impl Cast {
         self.running[index].as_ref().is_some_and(|running| !running.task.is_finished())
     }
 
-    fn start(&mut self, index: usize, board: &mut Board) -> Option<Line> {
+    fn start(&mut self, index: usize, board: &mut Board) -> Option<EventLine> {
         if self.is_running(index) {
             return None;
         }
         let consumer = Consumer {
             index,
-            start: board.started(index),
+            generation: board.started(index),
             member_id: NAMES[index],
             url: format!("{}/members/{}/heartbeat", self.group_url, NAMES[index]),
             http: self.http.clone(),
-            records: self.records.clone(),
+            traffic: self.traffic.clone(),
             reports: self.reports.clone(),
         };
-        let (leave, asked_to_leave) = watch::channel(false);
-        let task = tokio::spawn(consumer.run(self.settings.clone(), asked_to_leave));
-        self.running[index] = Some(Running { leave, task });
+        let (leave, leave_requested) = watch::channel(false);
+        let task = tokio::spawn(consumer.run(self.settings.clone(), leave_requested));
+        self.running[index] = Some(ConsumerTask { leave, task });
         None
     }
 
-    fn leave(&mut self, index: usize) -> Option<Line> {
+    fn leave(&mut self, index: usize) -> Option<EventLine> {
         let running = self.running[index].as_ref().filter(|running| !running.task.is_finished())?;
         running.leave.send_replace(true);
         let text = format!("{} wants to leave: it drains what it reads", NAMES[index]);
-        Some(Line::new(Mark::Went, text))
+        Some(EventLine::new(EventKind::Left, text))
     }
 
-    fn crash(&mut self, index: usize, board: &mut Board) -> Option<Line> {
+    fn crash(&mut self, index: usize, board: &mut Board) -> Option<EventLine> {
         let running = self.running[index].take().filter(|running| !running.task.is_finished())?;
         running.task.abort();
         Some(board.crashed(index, Instant::now()))
@@ -137,16 +139,16 @@ mod tests {
 
     #[test]
     fn every_consumer_leaves_crashes_and_returns() {
-        let mut here = [false; NAMES.len()];
+        let mut running = [false; NAMES.len()];
         let mut seen = std::collections::BTreeSet::new();
-        for second in 0..ROUNDS_BEGIN + 3 * ROUND {
-            for (act, index) in script(second) {
-                assert_eq!(here[index], act != Act::Start, "second {second}: {act:?} {index}");
-                here[index] = act == Act::Start;
-                seen.insert((format!("{act:?}"), index));
+        for second in 0..FIRST_CYCLE_SECS + 3 * CYCLE_SECS {
+            for (step, index) in steps_at(second) {
+                assert_eq!(running[index], step != Step::Start, "second {second}: {step:?} {index}");
+                running[index] = step == Step::Start;
+                seen.insert((format!("{step:?}"), index));
             }
         }
         assert_eq!(seen.len(), 9, "{seen:?}");
-        assert!(here.iter().all(|here| *here));
+        assert!(running.iter().all(|running| *running));
     }
 }

@@ -22,20 +22,20 @@ use rsc_protocol::admin::CreateStreamRequest;
 use tokio::time::{Instant, sleep};
 
 use crate::config::{self, Config, CoordinationConfig, Flag, Sources};
-use crate::serve::Running;
+use crate::serve::RunningServer;
 use crate::{logging, panics, recorder};
 
 use crate::signals::Signals;
 use private_redis::PrivateRedis;
-use records::Records;
+use records::Traffic;
 use screen::Screen;
-use stage::Stage;
+use stage::Demo;
 
 const STREAM: &str = "demo";
 const GROUP: &str = "workers";
 const SHARDS: u32 = 12;
 /// How long the coordinator may take until it can create the demo stream.
-const SETUP: Duration = Duration::from_secs(15);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Timing that makes a first look lively, checked like anybody's (protocol 10).
 const TIMING: [(&str, &str); 4] = [
@@ -72,22 +72,22 @@ fn loopback_address(text: &str) -> Result<SocketAddr, &'static str> {
 /// # Errors
 /// When the address is taken, or the coordinator does not start.
 pub(crate) fn run(arguments: DevArguments) -> anyhow::Result<ExitCode> {
-    refuse_taken_address(arguments.listen)?;
+    check_address_free(arguments.listen)?;
     actix_rt::System::new().block_on(async {
         // First of all, so that a signal during the start leaves nothing behind.
         let mut signals = Signals::listen()?;
         let (mut redis, store) = start_redis().await;
-        let shown = show(&arguments, redis.as_mut(), &store, &mut signals).await;
+        let result = run_demo(&arguments, redis.as_mut(), &store, &mut signals).await;
         // Last, so that what the coordinator still has to record can be recorded.
         if let Some(redis) = redis {
             redis.stop().await;
         }
-        shown.map(|()| ExitCode::SUCCESS)
+        result.map(|()| ExitCode::SUCCESS)
     })
 }
 
 /// Says so before anything is started. Binding for real happens later, and fails too if somebody is faster.
-fn refuse_taken_address(listen: SocketAddr) -> anyhow::Result<()> {
+fn check_address_free(listen: SocketAddr) -> anyhow::Result<()> {
     match TcpListener::bind(listen) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => bail!(
             "{listen} is taken by another process: stop that one, or name another address with --listen \
@@ -127,7 +127,7 @@ fn configuration(arguments: &DevArguments, redis_port: Option<u16>) -> anyhow::R
     Ok(config::load(&sources)?.config)
 }
 
-async fn show(
+async fn run_demo(
     arguments: &DevArguments,
     redis: Option<&mut PrivateRedis>,
     store: &str,
@@ -136,26 +136,26 @@ async fn show(
     let port = redis.as_ref().map(|redis| redis.port());
     let config = configuration(arguments, port)?;
     logging::init_logging(&config.telemetry)?;
-    panics::log();
-    let running = Running::start(&config, recorder::install()?).await?;
+    panics::install_hook();
+    let running = RunningServer::start(&config, recorder::install()?).await?;
     let api = format!("http://{}/coord/v1", running.address);
     rsc_client::install_crypto_provider();
     let http = reqwest::Client::builder().no_proxy().build()?;
     let result = async {
         create_stream(&http, &api).await?;
-        let records = match port {
-            Some(port) => Some(Records::connect(port).await.context("the private redis-server")?),
+        let traffic = match port {
+            Some(port) => Some(Traffic::connect(port).await.context("the private redis-server")?),
             None => None,
         };
         let mut screen = Screen::new();
-        screen.say(&introduction(&config.coordination, running.address, store));
+        screen.print(&banner(&config.coordination, running.address, store));
         let group_url = format!("{api}/streams/{STREAM}/groups/{GROUP}");
         let settings = Settings {
             heartbeat_interval: config.coordination.heartbeat_interval,
             assumed_lease: config.coordination.member_lease_ttl / 10 * 9,
             ..Settings::default()
         };
-        Stage::new(screen, http, group_url, settings, records).play(arguments.seconds, redis, signals).await;
+        Demo::new(screen, http, group_url, settings, traffic).run(arguments.seconds, redis, signals).await;
         Ok(())
     }
     .await;
@@ -175,14 +175,14 @@ async fn create_stream(http: &reqwest::Client, api: &str) -> anyhow::Result<()> 
         reason: Some("first look".to_owned()),
         consumer_groups: Some(vec![GROUP.to_owned()]),
     };
-    let deadline = Instant::now() + SETUP;
+    let deadline = Instant::now() + SETUP_TIMEOUT;
     loop {
-        let answer = http.post(format!("{api}/streams/{STREAM}")).json(&request).send().await?;
-        let status = answer.status();
+        let response = http.post(format!("{api}/streams/{STREAM}")).json(&request).send().await?;
+        let status = response.status();
         if status.is_success() {
             return Ok(());
         }
-        let message = answer.text().await.context("the answer to the creation of the demo stream")?;
+        let message = response.text().await.context("the answer to the creation of the demo stream")?;
         if status != StatusCode::SERVICE_UNAVAILABLE || Instant::now() > deadline {
             bail!("the demo stream could not be created: {message}");
         }
@@ -190,8 +190,8 @@ async fn create_stream(http: &reqwest::Client, api: &str) -> anyhow::Result<()> 
     }
 }
 
-fn introduction(timing: &CoordinationConfig, address: SocketAddr, store: &str) -> String {
-    let usual = CoordinationConfig::default();
+fn banner(timing: &CoordinationConfig, address: SocketAddr, store: &str) -> String {
+    let defaults = CoordinationConfig::default();
     let text = humantime::format_duration;
     let group = format!("streams/{STREAM}/groups/{GROUP}");
     format!(
@@ -206,8 +206,8 @@ fn introduction(timing: &CoordinationConfig, address: SocketAddr, store: &str) -
          {:13}read/sent, with redis: records of a producer that routes by what it is told\n",
         text(timing.heartbeat_interval),
         text(timing.member_lease_ttl),
-        text(usual.heartbeat_interval),
-        text(usual.member_lease_ttl),
+        text(defaults.heartbeat_interval),
+        text(defaults.member_lease_ttl),
         "",
         "",
         "",

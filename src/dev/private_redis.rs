@@ -15,16 +15,16 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long a server may take until it answers.
-const START: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server may take to end.
-const STOP: Duration = Duration::from_secs(3);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// A free port can be taken by somebody else before the server binds it.
-const ATTEMPTS: usize = 3;
+const MAX_START_ATTEMPTS: usize = 3;
 
 /// Runs the server given as `$0 $@` for as long as standard input is open. The pipe closes when this
 /// process ends in whatever way, `kill -9` included, so that no server is ever left behind. The server is
 /// not in the terminal's process group: a Ctrl-C must not end it before the coordinator has.
-const WHILE_STDIN_IS_OPEN: &str = r#"
+const WRAPPER_SCRIPT: &str = r#"
 exec 3<&0
 "$0" "$@" 3<&- &
 server=$!
@@ -36,7 +36,7 @@ wait "$server"
 /// A running private server.
 #[derive(Debug)]
 pub(crate) struct PrivateRedis {
-    guard: Child,
+    wrapper: Child,
     /// Held open, and not by the guard itself: waiting for a child closes the pipe that it holds.
     pipe: Option<ChildStdin>,
     port: u16,
@@ -66,11 +66,11 @@ impl PrivateRedis {
     /// # Errors
     /// When it cannot be started or does not answer in time; the sentence carries its last log lines.
     pub(crate) async fn start(program: &Path) -> anyhow::Result<Self> {
-        let deadline = Instant::now() + START;
+        let deadline = Instant::now() + START_TIMEOUT;
         let mut attempts = 1;
         loop {
             match Self::try_start(program, deadline).await {
-                Err(_) if attempts < ATTEMPTS && Instant::now() < deadline => attempts += 1,
+                Err(_) if attempts < MAX_START_ATTEMPTS && Instant::now() < deadline => attempts += 1,
                 result => return result,
             }
         }
@@ -79,8 +79,8 @@ impl PrivateRedis {
     async fn try_start(program: &Path, deadline: Instant) -> anyhow::Result<Self> {
         let directory = TempDir::with_prefix("rsc-dev-")?;
         let port = TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port();
-        let mut guard = Command::new("/bin/sh")
-            .args(["-c", WHILE_STDIN_IS_OPEN])
+        let mut wrapper = Command::new("/bin/sh")
+            .args(["-c", WRAPPER_SCRIPT])
             .arg(program)
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
             .args(["--save", "", "--appendonly", "no", "--daemonize", "no"])
@@ -92,9 +92,9 @@ impl PrivateRedis {
             .process_group(0)
             .spawn()
             .context("a shell to run redis-server under")?;
-        let pipe = guard.stdin.take();
-        let mut server = PrivateRedis { guard, pipe, port, directory };
-        if server.answers(deadline).await {
+        let pipe = wrapper.stdin.take();
+        let mut server = PrivateRedis { wrapper, pipe, port, directory };
+        if server.wait_until_ready(deadline).await {
             return Ok(server);
         }
         let log = std::fs::read_to_string(server.directory.path().join("redis.log")).unwrap_or_default();
@@ -104,9 +104,9 @@ impl PrivateRedis {
     }
 
     /// Waits until the server answers; `false` if it ends before, or takes too long.
-    async fn answers(&mut self, deadline: Instant) -> bool {
+    async fn wait_until_ready(&mut self, deadline: Instant) -> bool {
         while Instant::now() < deadline {
-            if self.guard.try_wait().ok().flatten().is_some() {
+            if self.wrapper.try_wait().ok().flatten().is_some() {
                 return false;
             }
             if timeout(Duration::from_secs(1), ping(self.port)).await.is_ok_and(|pong| pong.is_ok()) {
@@ -123,8 +123,8 @@ impl PrivateRedis {
     }
 
     /// Resolves when the server ends by itself, or somebody ends it.
-    pub(crate) async fn died(&mut self) -> String {
-        match self.guard.wait().await {
+    pub(crate) async fn wait_for_exit(&mut self) -> String {
+        match self.wrapper.wait().await {
             Ok(status) => describe(status),
             Err(error) => error.to_string(),
         }
@@ -134,7 +134,7 @@ impl PrivateRedis {
     pub(crate) async fn stop(mut self) {
         drop(self.pipe.take());
         // The guard waits for the server; what does not end in time ends when the guard's pipe is gone.
-        let _ = timeout(STOP, self.guard.wait()).await;
+        let _ = timeout(STOP_TIMEOUT, self.wrapper.wait()).await;
     }
 }
 
@@ -150,9 +150,9 @@ fn describe(status: ExitStatus) -> String {
 async fn ping(port: u16) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
     stream.write_all(b"PING\r\n").await?;
-    let mut answer = [0; 7];
-    stream.read_exact(&mut answer).await?;
-    if &answer == b"+PONG\r\n" { Ok(()) } else { Err(std::io::ErrorKind::InvalidData.into()) }
+    let mut reply = [0; 7];
+    stream.read_exact(&mut reply).await?;
+    if &reply == b"+PONG\r\n" { Ok(()) } else { Err(std::io::ErrorKind::InvalidData.into()) }
 }
 
 #[cfg(test)]

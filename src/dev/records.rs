@@ -17,13 +17,13 @@ use super::consumer::Shards;
 use super::{GROUP, STREAM};
 
 /// One record in so long.
-const PUBLISH_EVERY: Duration = Duration::from_millis(50);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 /// Records that one command reads of each shard, or takes over.
-const BATCH: usize = 1_000;
+const BATCH_SIZE: usize = 1_000;
 
 /// The way to the demo's records, and how many there were.
 #[derive(Clone)]
-pub(crate) struct Records {
+pub(crate) struct Traffic {
     connection: MultiplexedConnection,
     sent: Arc<AtomicU64>,
     read: Arc<AtomicU64>,
@@ -32,11 +32,11 @@ pub(crate) struct Records {
 /// What producers were told, and until when it may be used.
 struct Route {
     shard_count: u32,
-    good_until: Instant,
+    expires_at: Instant,
     refresh_at: Instant,
 }
 
-impl Records {
+impl Traffic {
     /// Connects to the private server.
     ///
     /// # Errors
@@ -44,7 +44,7 @@ impl Records {
     pub(crate) async fn connect(port: u16) -> RedisResult<Self> {
         let client = redis::Client::open(format!("redis://127.0.0.1:{port}"))?;
         let connection = client.get_multiplexed_async_connection().await?;
-        Ok(Records { connection, sent: Arc::default(), read: Arc::default() })
+        Ok(Traffic { connection, sent: Arc::default(), read: Arc::default() })
     }
 
     /// Records read and acknowledged, and records sent.
@@ -56,16 +56,16 @@ impl Records {
     pub(crate) async fn publish(mut self, http: reqwest::Client, group_url: String) {
         let url = format!("{group_url}/producer-routing");
         let mut route: Option<Route> = None;
-        let mut every = interval(PUBLISH_EVERY);
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(PUBLISH_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for number in 0_u64.. {
-            every.tick().await;
+            ticker.tick().await;
             if route.as_ref().is_none_or(|route| route.refresh_at <= Instant::now()) {
-                route = ask_for_route(&http, &url).await.or(route);
+                route = fetch_route(&http, &url).await.or(route);
             }
-            let good = route.as_ref().filter(|route| route.good_until > Instant::now());
+            let valid = route.as_ref().filter(|route| route.expires_at > Instant::now());
             let key = format!("order-{number}");
-            let Some(shard) = good.and_then(|route| shard_of(key.as_bytes(), route.shard_count)) else {
+            let Some(shard) = valid.and_then(|route| shard_of(key.as_bytes(), route.shard_count)) else {
                 continue;
             };
             // NOMKSTREAM: a shard that is gone must not come back because a producer has not heard of it.
@@ -85,24 +85,24 @@ impl Records {
         }
         let keys: Vec<String> = shards.iter().map(|shard| shard_key(STREAM, *shard)).collect();
         let mut read = cmd("XREADGROUP");
-        read.arg("GROUP").arg(GROUP).arg(consumer).arg("COUNT").arg(BATCH).arg("STREAMS").arg(&keys);
+        read.arg("GROUP").arg(GROUP).arg(consumer).arg("COUNT").arg(BATCH_SIZE).arg("STREAMS").arg(&keys);
         read.arg(vec![">"; keys.len()]);
         let found: Option<StreamReadReply> = read.query_async(&mut self.connection).await?;
         for stream in found.into_iter().flat_map(|found| found.keys) {
-            self.acknowledge(&stream.key, stream.ids.into_iter().map(|record| record.id).collect()).await?;
+            self.acknowledge(&stream.key, stream.ids.into_iter().map(|message| message.id).collect()).await?;
         }
         Ok(())
     }
 
     /// Takes over what former readers of `shards` left pending. Only for shards that may be read now: then
     /// nobody else works on them, however short their idle time.
-    pub(crate) async fn take_over(&mut self, consumer: &str, shards: &Shards) -> RedisResult<()> {
+    pub(crate) async fn claim_pending(&mut self, consumer: &str, shards: &Shards) -> RedisResult<()> {
         for shard in shards {
             let key = shard_key(STREAM, *shard);
             let mut claim = cmd("XAUTOCLAIM");
-            claim.arg(&key).arg(GROUP).arg(consumer).arg(0).arg("0").arg("COUNT").arg(BATCH);
+            claim.arg(&key).arg(GROUP).arg(consumer).arg(0).arg("0").arg("COUNT").arg(BATCH_SIZE);
             let claimed: StreamAutoClaimReply = claim.query_async(&mut self.connection).await?;
-            self.acknowledge(&key, claimed.claimed.into_iter().map(|record| record.id).collect()).await?;
+            self.acknowledge(&key, claimed.claimed.into_iter().map(|message| message.id).collect()).await?;
         }
         Ok(())
     }
@@ -119,10 +119,14 @@ impl Records {
 }
 
 /// Asks what to route with. Its time counts from when it was asked for.
-async fn ask_for_route(http: &reqwest::Client, url: &str) -> Option<Route> {
-    let asked = Instant::now();
-    let answer = http.get(url).timeout(Duration::from_secs(1)).send().await.ok()?;
-    let routing: ProducerRouting = answer.error_for_status().ok()?.json().await.ok()?;
+async fn fetch_route(http: &reqwest::Client, url: &str) -> Option<Route> {
+    let requested_at = Instant::now();
+    let response = http.get(url).timeout(Duration::from_secs(1)).send().await.ok()?;
+    let routing: ProducerRouting = response.error_for_status().ok()?.json().await.ok()?;
     let lease = Duration::from_millis(routing.routing_cache_ttl_ms);
-    Some(Route { shard_count: routing.shard_count, good_until: asked + lease, refresh_at: asked + lease / 3 })
+    Some(Route {
+        shard_count: routing.shard_count,
+        expires_at: requested_at + lease,
+        refresh_at: requested_at + lease / 3,
+    })
 }

@@ -3,10 +3,10 @@
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::time::Instant;
 
-use super::board::{Board, Cell, Line, Mark};
+use super::board::{Board, Cell, EventKind, EventLine};
 
 /// Rows after which the head of the columns is printed again.
-const ROWS_PER_HEAD: u32 = 20;
+const ROWS_PER_HEADER: u32 = 20;
 /// The letter and colour of each consumer.
 const LETTERS: [char; 3] = ['A', 'B', 'C'];
 const COLOURS: [&str; 3] = ["32", "36", "35"];
@@ -15,7 +15,7 @@ const DIM: &str = "2";
 
 /// Standard output as the demo uses it.
 pub(crate) struct Screen {
-    began: Instant,
+    started_at: Instant,
     colour: bool,
     rows: u32,
     closed: bool,
@@ -26,7 +26,7 @@ impl Screen {
     pub(crate) fn new() -> Self {
         let wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         let colour = wanted && std::io::stdout().is_terminal();
-        Screen { began: Instant::now(), colour, rows: 0, closed: false }
+        Screen { started_at: Instant::now(), colour, rows: 0, closed: false }
     }
 
     /// Whether nobody reads standard output any more (`rsc dev | head`).
@@ -35,31 +35,31 @@ impl Screen {
     }
 
     /// Text as it is.
-    pub(crate) fn say(&mut self, text: &str) {
+    pub(crate) fn print(&mut self, text: &str) {
         let mut out = std::io::stdout().lock();
         let written = writeln!(out, "{text}").and_then(|()| out.flush());
         self.closed |= written.is_err_and(|error| error.kind() == ErrorKind::BrokenPipe);
     }
 
     /// A line about an event.
-    pub(crate) fn event(&mut self, line: &Line) {
-        let text = format!("{} {} {}", self.time(), line.mark.symbol(), line.text);
-        let text = match line.mark {
-            Mark::Trouble => self.paint(RED, &text),
-            Mark::Came | Mark::Went | Mark::HandOver => text,
+    pub(crate) fn event(&mut self, line: &EventLine) {
+        let text = format!("{} {} {}", self.time(), line.kind.symbol(), line.text);
+        let text = match line.kind {
+            EventKind::Failure => self.paint(RED, &text),
+            EventKind::Joined | EventKind::Left | EventKind::Handoff => text,
         };
-        self.say(&text);
+        self.print(&text);
     }
 
     /// The line of this second. `state`: what the coordinator calls the group's state; `records`: how many
     /// were read and sent, where there are any.
-    pub(crate) fn row(&mut self, board: &Board, state: &str, records: Option<(u64, u64)>) {
+    pub(crate) fn row(&mut self, board: &Board, state: &str, messages: Option<(u64, u64)>) {
         let cells = board.cells(Instant::now());
-        if self.rows.is_multiple_of(ROWS_PER_HEAD) {
-            let read = if records.is_some() { "   read/sent" } else { "" };
-            let head: String = (0..cells.len()).map(|shard| format!("{shard:>3}")).collect();
-            let text = self.paint(DIM, &format!("{:>5} {:<12}{head}  shards each{read}", "time", "group"));
-            self.say(&text);
+        if self.rows.is_multiple_of(ROWS_PER_HEADER) {
+            let read = if messages.is_some() { "   read/sent" } else { "" };
+            let header: String = (0..cells.len()).map(|shard| format!("{shard:>3}")).collect();
+            let text = self.paint(DIM, &format!("{:>5} {:<12}{header}  shards each{read}", "time", "group"));
+            self.print(&text);
         }
         self.rows += 1;
         let cells: String = cells.into_iter().map(|cell| format!("  {}", self.cell(cell))).collect();
@@ -72,20 +72,20 @@ impl Screen {
                 self.paint(COLOURS[index], &format!(" {}{count:>2}", LETTERS[index]))
             })
             .collect();
-        let records =
-            records.map(|(read, sent)| format!("{:>12}", format!("{read}/{sent}"))).unwrap_or_default();
-        self.say(&format!("{} {state:<12}{cells} {counts}{records}", self.time()));
+        let messages =
+            messages.map(|(read, sent)| format!("{:>12}", format!("{read}/{sent}"))).unwrap_or_default();
+        self.print(&format!("{} {state:<12}{cells} {counts}{messages}", self.time()));
     }
 
     fn cell(&self, cell: Cell) -> String {
         match cell {
-            Cell::Read(index) => self.paint(COLOURS[index], &LETTERS[index].to_string()),
-            Cell::Drained(index) => {
+            Cell::Reading(index) => self.paint(COLOURS[index], &LETTERS[index].to_string()),
+            Cell::Draining(index) => {
                 self.paint(COLOURS[index], &LETTERS[index].to_ascii_lowercase().to_string())
             }
             Cell::Crashed(_) => self.paint(RED, "x"),
-            Cell::Nobody => self.paint(DIM, "."),
-            Cell::Two => self.paint(RED, "#"),
+            Cell::Unowned => self.paint(DIM, "."),
+            Cell::Conflict => self.paint(RED, "#"),
         }
     }
 
@@ -94,6 +94,6 @@ impl Screen {
     }
 
     fn time(&self) -> String {
-        format!("{:>4}s", self.began.elapsed().as_secs())
+        format!("{:>4}s", self.started_at.elapsed().as_secs())
     }
 }

@@ -10,32 +10,32 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::SHARDS;
-use super::board::{Board, Line, Mark};
-use super::cast::{self, Act, Cast, NAMES};
+use super::board::{Board, EventKind, EventLine};
+use super::cast::{self, ConsumerPool, NAMES, Step};
 use super::consumer::Report;
 use super::private_redis::PrivateRedis;
-use super::records::Records;
+use super::records::Traffic;
 use super::screen::Screen;
 use crate::signals::Signals;
 
 /// Everybody gets this long to leave at the end.
-const FAREWELL: Duration = Duration::from_secs(4);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(4);
 /// How often the group's state is asked for.
-const ASK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Everything that plays.
-pub(crate) struct Stage {
+pub(crate) struct Demo {
     screen: Screen,
     board: Board,
-    cast: Cast,
+    pool: ConsumerPool,
     reports: mpsc::UnboundedReceiver<Report>,
     group_state: watch::Receiver<String>,
-    records: Option<Records>,
+    traffic: Option<Traffic>,
     /// What goes on beside: asking for the group's state, publishing. Ends with this.
-    _beside: JoinSet<()>,
+    _background: JoinSet<()>,
 }
 
-impl Stage {
+impl Demo {
     /// The demo before its first second. `group_url`: where the group is found over HTTP; `records`: the way
     /// to the streams, where there are any.
     pub(crate) fn new(
@@ -43,29 +43,29 @@ impl Stage {
         http: reqwest::Client,
         group_url: String,
         settings: Settings,
-        records: Option<Records>,
+        traffic: Option<Traffic>,
     ) -> Self {
-        let (speak, reports) = mpsc::unbounded_channel();
-        let (tell, group_state) = watch::channel(String::new());
-        let mut beside = JoinSet::new();
-        beside.spawn(ask_for_state(http.clone(), group_url.clone(), tell));
-        if let Some(records) = records.clone() {
-            beside.spawn(records.publish(http.clone(), group_url.clone()));
+        let (report_tx, reports) = mpsc::unbounded_channel();
+        let (state_tx, group_state) = watch::channel(String::new());
+        let mut background = JoinSet::new();
+        background.spawn(poll_group_state(http.clone(), group_url.clone(), state_tx));
+        if let Some(traffic) = traffic.clone() {
+            background.spawn(traffic.publish(http.clone(), group_url.clone()));
         }
-        Stage {
+        Demo {
             screen,
             board: Board::new(&NAMES, SHARDS),
-            cast: Cast::new(group_url, http, settings, records.clone(), speak),
+            pool: ConsumerPool::new(group_url, http, settings, traffic.clone(), report_tx),
             reports,
             group_state,
-            records,
-            _beside: beside,
+            traffic,
+            _background: background,
         }
     }
 
     /// Plays until a signal comes, `seconds` are over, or nobody reads standard output any more; then
     /// everybody leaves.
-    pub(crate) async fn play(
+    pub(crate) async fn run(
         &mut self,
         seconds: Option<u64>,
         mut redis: Option<&mut PrivateRedis>,
@@ -73,98 +73,98 @@ impl Stage {
     ) {
         let mut second = interval(Duration::from_secs(1));
         second.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut passed = 0;
+        let mut elapsed = 0;
         while !self.screen.is_closed() {
             tokio::select! {
                 biased;
                 () = signals.next() => break,
-                how = death_of(&mut redis) => self.tell_of_death(&how),
-                Some(report) = self.reports.recv() => self.hear(&report),
+                status = redis_exit(&mut redis) => self.report_redis_exit(&status),
+                Some(report) = self.reports.recv() => self.handle_report(&report),
                 _ = second.tick() => {
-                    if seconds.is_some_and(|seconds| passed >= seconds) {
+                    if seconds.is_some_and(|seconds| elapsed >= seconds) {
                         break;
                     }
-                    self.pass(passed);
-                    passed += 1;
+                    self.tick(elapsed);
+                    elapsed += 1;
                 }
             }
         }
-        self.farewell(signals).await;
+        self.shut_down(signals).await;
     }
 
     /// What happens in second `second`, and its line.
-    fn pass(&mut self, second: u64) {
-        for (act, index) in cast::script(second) {
-            self.act(act, index);
+    fn tick(&mut self, second: u64) {
+        for (step, index) in cast::steps_at(second) {
+            self.perform(step, index);
         }
         let state = self.group_state.borrow().clone();
-        self.screen.row(&self.board, &state, self.records.as_ref().map(Records::counts));
+        self.screen.row(&self.board, &state, self.traffic.as_ref().map(Traffic::counts));
     }
 
-    fn act(&mut self, act: Act, index: usize) {
+    fn perform(&mut self, step: Step, index: usize) {
         // What was said before it happened is shown before it.
         while let Ok(report) = self.reports.try_recv() {
-            self.hear(&report);
+            self.handle_report(&report);
         }
-        if let Some(line) = self.cast.perform(act, index, &mut self.board) {
+        if let Some(line) = self.pool.perform(step, index, &mut self.board) {
             self.screen.event(&line);
         }
     }
 
-    fn hear(&mut self, report: &Report) {
+    fn handle_report(&mut self, report: &Report) {
         for line in self.board.apply(report, Instant::now()) {
             self.screen.event(&line);
         }
     }
 
-    fn tell_of_death(&mut self, how: &str) {
-        let text = format!("redis-server has died ({how}): nothing can be recorded any more,");
-        self.screen.event(&Line::new(Mark::Trouble, text));
+    fn report_redis_exit(&mut self, status: &str) {
+        let text = format!("redis-server has died ({status}): nothing can be recorded any more,");
+        self.screen.event(&EventLine::new(EventKind::Failure, text));
         let text = "so nothing is promised: the consumers stop when their leases end";
-        self.screen.event(&Line::new(Mark::Trouble, text));
+        self.screen.event(&EventLine::new(EventKind::Failure, text));
     }
 
     /// Consumers leave in good order, unless a second signal has no time for that.
-    async fn farewell(&mut self, signals: &mut Signals) {
+    async fn shut_down(&mut self, signals: &mut Signals) {
         let text = "the demo ends, everybody leaves first (Ctrl-C: at once)";
-        self.screen.event(&Line::new(Mark::Went, text));
-        self.cast.leave_all();
-        let everybody_leaves = async {
-            while !self.board.is_deserted()
+        self.screen.event(&EventLine::new(EventKind::Left, text));
+        self.pool.leave_all();
+        let all_left = async {
+            while !self.board.all_stopped()
                 && let Some(report) = self.reports.recv().await
             {
-                self.hear(&report);
+                self.handle_report(&report);
             }
         };
         tokio::select! {
             () = signals.next() => {}
-            _ = timeout(FAREWELL, everybody_leaves) => {}
+            _ = timeout(SHUTDOWN_GRACE, all_left) => {}
         }
     }
 }
 
 /// Resolves when the private server dies, once; never if there is none.
-async fn death_of(redis: &mut Option<&mut PrivateRedis>) -> String {
+async fn redis_exit(redis: &mut Option<&mut PrivateRedis>) -> String {
     let Some(running) = redis else { return pending().await };
-    let how = running.died().await;
+    let status = running.wait_for_exit().await;
     *redis = None;
-    how
+    status
 }
 
 /// Keeps `tell` at what the coordinator calls the group's state.
-async fn ask_for_state(http: reqwest::Client, group_url: String, tell: watch::Sender<String>) {
+async fn poll_group_state(http: reqwest::Client, group_url: String, state_tx: watch::Sender<String>) {
     loop {
-        let answer = http.get(&group_url).timeout(Duration::from_secs(1)).send().await;
-        let state = match answer {
+        let response = http.get(&group_url).timeout(Duration::from_secs(1)).send().await;
+        let state = match response {
             Err(_) => "NO ANSWER".to_owned(),
-            Ok(answer) if answer.status().is_success() => match answer.json::<GroupResponse>().await {
+            Ok(response) if response.status().is_success() => match response.json::<GroupResponse>().await {
                 Ok(group) if group.healthy => state_text(&group),
                 _ => "UNHEALTHY".to_owned(),
             },
             Ok(_) => "UNAVAILABLE".to_owned(),
         };
-        tell.send_replace(state);
-        sleep(ASK).await;
+        state_tx.send_replace(state);
+        sleep(POLL_INTERVAL).await;
     }
 }
 

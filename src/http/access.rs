@@ -7,16 +7,16 @@ use actix_web::http::Method;
 use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN};
 use rsc_protocol::ErrorCode;
 
-use super::ServerState;
+use super::AppState;
 use super::error::ApiError;
-use crate::security::limits::TooOften;
-use crate::security::{Caller, Need, NotLetIn, Security, whole_seconds};
+use crate::security::limits::RateLimited;
+use crate::security::{AuthError, Authenticator, Caller, Permission, ceil_seconds};
 
 /// What a route is, as far as rights go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
     /// For everybody: probes, the login, documents without data.
-    Open,
+    Public,
     /// What a scraper reads: needs READ where `security.metrics-require-auth` is set.
     Scrape,
     /// Reading needs READ, everything else WRITE.
@@ -29,17 +29,17 @@ pub(super) enum Access {
 
 impl Access {
     /// What a request needs; `None`: nothing.
-    fn need(self, method: &Method, security: &Security) -> Option<Need> {
-        if !security.is_on() {
+    fn required_permission(self, method: &Method, auth: &Authenticator) -> Option<Permission> {
+        if !auth.is_enabled() {
             return None;
         }
         match self {
-            Access::Open => None,
-            Access::Scrape => security.metrics_require_auth.then_some(Need::Read),
-            Access::Data if is_read(method) => Some(Need::Read),
-            Access::Data => Some(Need::Write),
-            Access::Member => security.authenticate_member_api.then_some(Need::Member),
-            Access::Routing => security.authenticate_member_api.then_some(Need::Routing),
+            Access::Public => None,
+            Access::Scrape => auth.metrics_require_auth.then_some(Permission::Read),
+            Access::Data if is_read(method) => Some(Permission::Read),
+            Access::Data => Some(Permission::Write),
+            Access::Member => auth.authenticate_member_api.then_some(Permission::Member),
+            Access::Routing => auth.authenticate_member_api.then_some(Permission::Routing),
         }
     }
 
@@ -55,68 +55,68 @@ fn is_read(method: &Method) -> bool {
 
 /// Where a request comes from, as limits and the audit trail know it. What a proxy says of its clients is not believed: anybody
 /// could say it.
-pub(super) fn address_of(request: &ServiceRequest) -> Option<IpAddr> {
+pub(super) fn peer_ip(request: &ServiceRequest) -> Option<IpAddr> {
     request.peer_addr().map(|address| address.ip().to_canonical())
 }
 
 /// Lets a request in, or says why not. Whoever need not say who they are is [`Caller::anonymous`], whatever they send.
-pub(super) async fn admit(
+pub(super) async fn authorize(
     access: Access,
     request: &ServiceRequest,
-    state: &ServerState,
-) -> Result<Caller, Refused> {
-    let (security, address) = (&state.security, address_of(request));
+    state: &AppState,
+) -> Result<Caller, Denied> {
+    let (auth, address) = (&state.auth, peer_ip(request));
     let is_mutation = access.is_mutation(request.method());
-    let refused = |caller: Caller, error: ApiError| {
-        let told = if is_mutation { security.note_refusal(&caller, address) } else { Ok(()) };
-        Refused { caller, error, is_told: told.map_or_else(|beyond| beyond.is_first, |()| true) }
+    let deny = |caller: Caller, error: ApiError| {
+        let audit_quota = if is_mutation { auth.record_denial(&caller, address) } else { Ok(()) };
+        Denied { caller, error, should_audit: audit_quota.map_or_else(|limited| limited.is_first, |()| true) }
     };
-    if is_mutation && let Err(error) = check_origin(request, security) {
-        return Err(refused(Caller::anonymous(), error));
+    if is_mutation && let Err(error) = check_origin(request, auth) {
+        return Err(deny(Caller::anonymous(), error));
     }
-    let caller = match access.need(request.method(), security) {
+    let caller = match access.required_permission(request.method(), auth) {
         None => Caller::anonymous(),
-        Some(need) => {
-            let caller = match identify(request, security, address).await {
+        Some(permission) => {
+            let caller = match authenticate(request, auth, address).await {
                 Ok(caller) => caller,
-                Err(error) => return Err(refused(Caller::anonymous(), error)),
+                Err(error) => return Err(deny(Caller::anonymous(), error)),
             };
-            if !caller.may(need) {
-                let error = forbidden(&caller, need);
-                return Err(refused(caller, error));
+            if !caller.has_permission(permission) {
+                let error = forbidden(&caller, permission);
+                return Err(deny(caller, error));
             }
             caller
         }
     };
-    if is_mutation && let Err(too_often) = security.note_mutation(&caller, address) {
-        let most = security.most_mutations();
+    if is_mutation && let Err(limited) = auth.record_mutation(&caller, address) {
+        let limit = auth.mutation_limit();
         let message = format!(
-            "more than {most} mutations within a minute (security.rate-limit.mutations-per-minute): nothing was changed"
+            "more than {limit} mutations within a minute (security.rate-limit.mutations-per-minute): nothing was changed"
         );
-        let error = ApiError::too_often(message, whole_seconds(too_often.wait));
-        return Err(Refused { caller, error, is_told: too_often.is_first });
+        let error = ApiError::rate_limited(message, ceil_seconds(limited.retry_after));
+        return Err(Denied { caller, error, should_audit: limited.is_first });
     }
     Ok(caller)
 }
 
 /// A request that was not let in.
-pub(super) struct Refused {
+pub(super) struct Denied {
     /// As far as that is known.
     pub(super) caller: Caller,
     pub(super) error: ApiError,
     /// Whether the audit trail is told: of a flood of the same some are enough.
-    pub(super) is_told: bool,
+    pub(super) should_audit: bool,
 }
 
 /// Pages of other sites may not change anything through a browser that can reach us, or has logged in here: they cannot hide
 /// where they come from. Without users a site that calls itself by our address is not believed either (DNS rebinding).
-fn check_origin(request: &ServiceRequest, security: &Security) -> Result<(), ApiError> {
+fn check_origin(request: &ServiceRequest, auth: &Authenticator) -> Result<(), ApiError> {
     let header =
         |name: HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
     let Some(origin) = header(ORIGIN) else { return Ok(()) };
     let authority = origin.split_once("://").map_or(origin, |(_, authority)| authority);
-    let is_ours = header(HOST).is_some_and(|host| host.eq_ignore_ascii_case(authority));
-    if is_ours && (security.is_on() || is_loopback(authority)) {
+    let is_same_origin = header(HOST).is_some_and(|host| host.eq_ignore_ascii_case(authority));
+    if is_same_origin && (auth.is_enabled() || is_loopback(authority)) {
         return Ok(());
     }
     Err(ApiError::new(
@@ -135,9 +135,9 @@ fn is_loopback(authority: &str) -> bool {
         || host.parse::<IpAddr>().is_ok_and(|it| it.to_canonical().is_loopback())
 }
 
-async fn identify(
+async fn authenticate(
     request: &ServiceRequest,
-    security: &Security,
+    auth: &Authenticator,
     address: Option<IpAddr>,
 ) -> Result<Caller, ApiError> {
     let mut headers = request.headers().get_all(AUTHORIZATION);
@@ -149,34 +149,34 @@ async fn identify(
     if headers.next().is_some() {
         return Err(ApiError::unauthorized("the header Authorization is there twice: send it once"));
     }
-    security.identify(authorization.as_bytes(), address).await.map_err(|why| not_let_in(why, security))
+    auth.authenticate(authorization.as_bytes(), address).await.map_err(|error| auth_error(error, auth))
 }
 
 /// The answer to somebody who has not proven who they are.
-pub(super) fn not_let_in(why: NotLetIn, security: &Security) -> ApiError {
-    match why {
-        NotLetIn::Unknown(what) => ApiError::unauthorized(what),
-        NotLetIn::TooOften(too_often) => too_many_failures(security, too_often),
-        NotLetIn::Busy => ApiError::too_often("too many passwords are being checked right now", 5),
+pub(super) fn auth_error(error: AuthError, auth: &Authenticator) -> ApiError {
+    match error {
+        AuthError::Unknown(what) => ApiError::unauthorized(what),
+        AuthError::RateLimited(limited) => too_many_failures(auth, limited),
+        AuthError::Busy => ApiError::rate_limited("too many passwords are being checked right now", 5),
     }
 }
 
-fn too_many_failures(security: &Security, too_often: TooOften) -> ApiError {
-    let most = security.most_failed_logins();
+fn too_many_failures(auth: &Authenticator, limited: RateLimited) -> ApiError {
+    let limit = auth.failed_login_limit();
     let message = format!(
-        "more than {most} failed logins within a minute from this address \
+        "more than {limit} failed logins within a minute from this address \
          (security.rate-limit.failed-logins-per-minute); bearer tokens are still accepted"
     );
-    ApiError::too_often(message, whole_seconds(too_often.wait))
+    ApiError::rate_limited(message, ceil_seconds(limited.retry_after))
 }
 
-fn forbidden(caller: &Caller, need: Need) -> ApiError {
+fn forbidden(caller: &Caller, permission: Permission) -> ApiError {
     let user = caller.user.as_deref().unwrap_or_default();
-    let has: Vec<_> = caller.roles.iter().map(|role| role.name()).collect();
+    let roles: Vec<_> = caller.roles.iter().map(|role| role.name()).collect();
     let message = format!(
         "user {user:?} has {}, and this needs one of {} (security.users)",
-        has.join(", "),
-        need.roles()
+        roles.join(", "),
+        permission.roles()
     );
     ApiError::new(ErrorCode::Forbidden, message)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_actors::Look;
+use rsc_actors::GroupSnapshot;
 use rsc_core::{Correction, Group, Hold, HoldCause, Member, ShardSet};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::{RevokingState, Timestamp};
@@ -135,7 +135,7 @@ struct ViolationRow {
 
 impl<'a> Assignments<'a> {
     /// What a group says about its shards.
-    pub(super) fn of(look: &'a Look) -> Self {
+    pub(super) fn of(look: &'a GroupSnapshot) -> Self {
         let group = &look.group;
         let view = View::of(group, looked_at(look));
         let mut answer = Assignments {
@@ -148,7 +148,7 @@ impl<'a> Assignments<'a> {
             shard_count: group.shard_count,
             updated_at: group.updated_at,
             read_at: look.read_at,
-            expires_nobody_before: look.expires_nobody_before,
+            expires_nobody_before: look.expiry_suspended_until,
             blocked: why_blocked(look),
             served_elsewhere: look.is_served_elsewhere,
             target_assignment: &group.targets,
@@ -188,7 +188,7 @@ impl<'a> View<'a> {
                 *longest = hold;
             }
         }
-        View { group, looked, holders: group.holders(), targets: targets.collect(), holds }
+        View { group, looked, holders: group.owners(), targets: targets.collect(), holds }
     }
 
     fn pending(&self) -> Vec<PendingRow<'a>> {
@@ -276,7 +276,7 @@ pub(crate) fn shard_states(group: &Group, now: Timestamp) -> impl Iterator<Item 
 }
 
 /// Every shard that consumers read.
-pub(super) fn rows(look: &Look) -> Vec<AssignmentRow> {
+pub(super) fn rows(look: &GroupSnapshot) -> Vec<AssignmentRow> {
     rows_at(&look.group, looked_at(look))
 }
 
@@ -328,32 +328,32 @@ pub(super) fn free_at(group: &Group, hold: &Hold) -> Option<Timestamp> {
     (!group.warnings.iter().any(|warning| warning.renews(hold))).then(|| group.hold_end(hold))
 }
 
-pub(super) fn looked_at(look: &Look) -> LookedAt {
+pub(super) fn looked_at(look: &GroupSnapshot) -> LookedAt {
     LookedAt {
         now: look.read_at,
-        expires_nobody_before: look.expires_nobody_before,
+        expires_nobody_before: look.expiry_suspended_until,
         is_served_elsewhere: look.is_served_elsewhere,
         is_blocked: look.blocked.is_some(),
     }
 }
 
 /// Why nothing can be recorded of the group, for people.
-pub(super) fn why_blocked(look: &Look) -> Option<&str> {
+pub(super) fn why_blocked(look: &GroupSnapshot) -> Option<&str> {
     look.blocked.as_ref().map(|refusal| refusal.message.as_str())
 }
 
 /// How the wait for a member ends if it does nothing.
 pub(super) fn wait_end(group: &Group, member_id: &str, looked: LookedAt) -> WaitEnd {
     let Some(member) = group.members.get(member_id) else { return WaitEnd::default() };
-    let live = &member.live;
+    let live = &member.lease;
     WaitEnd::of(live.last_heartbeat_at, live.member_lease_expires_at, member.rebalance_deadline_at, looked)
 }
 
-fn revoke_progress(look: &Look) -> Vec<RevokeRow<'_>> {
+fn revoke_progress(look: &GroupSnapshot) -> Vec<RevokeRow<'_>> {
     let group = &look.group;
     let mut rows = Vec::new();
     for (id, member) in group.live_members() {
-        let mut draining = member.holding().minus(&group.target(id));
+        let mut draining = member.ownership().minus(&group.target(id));
         draining.extend(member.revoking.keys().copied());
         let end = wait_end(group, id, looked_at(look));
         for shard_index in draining.iter() {

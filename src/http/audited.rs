@@ -16,65 +16,65 @@ use rsc_protocol::audit::{AuditEntry, AuditOutcome};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::access::address_of;
-use super::error::{AnsweredError, ApiError};
-use super::query::{Query, refused};
+use super::access::peer_ip;
+use super::error::{ApiError, ErrorInfo};
+use super::query::{Query, invalid_parameter};
 use super::request_id::RequestId;
-use super::{ServerState, answer};
-use crate::audit::Audit;
+use super::{AppState, json_response};
+use crate::audit::AuditLog;
 use crate::security::Caller;
 
 /// Longest text of a request that is taken over, characters.
-const LONGEST_TEXT: usize = 1_024;
+const MAX_TEXT_CHARS: usize = 1_024;
 
 /// Actions that can be tried.
-const TAKE_DRY_RUN: &[&str] = &["scale_stream", "scale_group"];
+const DRY_RUN_ACTIONS: &[&str] = &["scale_stream", "scale_group"];
 
 /// What handlers and extractors say about a mutation, kept in the request's extensions.
 #[derive(Clone, Default)]
-pub(super) struct Notes(Rc<RefCell<Noted>>);
+pub(super) struct AuditContext(Rc<RefCell<AuditDetails>>);
 
 #[derive(Default)]
-struct Noted {
-    takes_dry_run: bool,
+struct AuditDetails {
+    supports_dry_run: bool,
     body_sha256: Option<String>,
-    said: Said,
+    fields: BodyFields,
     before: Option<Value>,
     after: Option<Value>,
 }
 
 /// What a body says about itself, whatever else is in it.
 #[derive(Default)]
-struct Said {
+struct BodyFields {
     requested_by: Value,
     reason: Value,
     dry_run: Value,
 }
 
-impl Notes {
+impl AuditContext {
     /// The notes of a request; `None`: it is not audited.
-    pub(super) fn of(request: &HttpRequest) -> Option<Notes> {
-        request.extensions().get::<Notes>().cloned()
+    pub(super) fn of(request: &HttpRequest) -> Option<AuditContext> {
+        request.extensions().get::<AuditContext>().cloned()
     }
 
     /// The body that was sent.
-    pub(super) fn body(&self, body: &[u8]) {
+    pub(super) fn record_body(&self, body: &[u8]) {
         let hash = digest::digest(&digest::SHA256, body);
         let hash = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        let mut noted = self.0.borrow_mut();
-        noted.body_sha256 = Some(hash);
+        let mut details = self.0.borrow_mut();
+        details.body_sha256 = Some(hash);
         // Through a map, in which of two fields of one name the last one stands: nobody hides what they say by saying it twice.
-        let said: Option<serde_json::Map<String, Value>> = serde_json::from_slice(body).ok();
-        let mut said = said.unwrap_or_default();
-        let mut take = |name: &str| said.remove(name).unwrap_or_default();
-        noted.said =
-            Said { requested_by: take("requestedBy"), reason: take("reason"), dry_run: take("dryRun") };
+        let fields: Option<serde_json::Map<String, Value>> = serde_json::from_slice(body).ok();
+        let mut fields = fields.unwrap_or_default();
+        let mut take = |name: &str| fields.remove(name).unwrap_or_default();
+        details.fields =
+            BodyFields { requested_by: take("requestedBy"), reason: take("reason"), dry_run: take("dryRun") };
     }
 
     /// Refuses to be only asked what would happen where that cannot be answered: it would happen.
-    pub(super) fn check(&self) -> Result<(), ApiError> {
-        let noted = self.0.borrow();
-        if noted.takes_dry_run || matches!(noted.said.dry_run, Value::Null | Value::Bool(false)) {
+    pub(super) fn check_dry_run(&self) -> Result<(), ApiError> {
+        let details = self.0.borrow();
+        if details.supports_dry_run || matches!(details.fields.dry_run, Value::Null | Value::Bool(false)) {
             return Ok(());
         }
         Err(ApiError::invalid(
@@ -84,32 +84,32 @@ impl Notes {
 }
 
 /// Tells the trail what was changed.
-pub(super) fn changed(request: &HttpRequest, before: impl Serialize, after: impl Serialize) {
-    let Some(notes) = Notes::of(request) else { return };
+pub(super) fn record_change(request: &HttpRequest, before: impl Serialize, after: impl Serialize) {
+    let Some(context) = AuditContext::of(request) else { return };
     let value = |value: Result<Value, _>| value.ok().filter(|value| !value.is_null());
-    let mut noted = notes.0.borrow_mut();
-    noted.before = value(serde_json::to_value(before));
-    noted.after = value(serde_json::to_value(after));
+    let mut details = context.0.borrow_mut();
+    details.before = value(serde_json::to_value(before));
+    details.after = value(serde_json::to_value(after));
 }
 
 /// An entry in the making. When it is dropped without an answer (the process ends, a handler panicked), the trail is told that.
-pub(super) struct Auditing {
-    state: Data<ServerState>,
-    notes: Notes,
+pub(super) struct AuditGuard {
+    state: Data<AppState>,
+    context: AuditContext,
     entry: Option<AuditEntry>,
 }
 
-impl Auditing {
+impl AuditGuard {
     /// Before the handler runs.
-    pub(super) fn begin(
+    pub(super) fn start(
         action: &str,
         request: &ServiceRequest,
         caller: &Caller,
-        state: &Data<ServerState>,
+        state: &Data<AppState>,
     ) -> Self {
-        let notes = Notes::default();
-        notes.0.borrow_mut().takes_dry_run = TAKE_DRY_RUN.contains(&action);
-        request.extensions_mut().insert(notes.clone());
+        let context = AuditContext::default();
+        context.0.borrow_mut().supports_dry_run = DRY_RUN_ACTIONS.contains(&action);
+        request.extensions_mut().insert(context.clone());
         let request_id = request.extensions().get::<RequestId>().map(|id| id.0.clone()).unwrap_or_default();
         let entry = AuditEntry {
             at: now(),
@@ -120,7 +120,7 @@ impl Auditing {
             path: request.path_as_sent(),
             user: caller.user.clone(),
             roles: caller.roles.iter().map(|role| role.name().to_owned()).collect(),
-            address: address_of(request).map(|address| address.to_string()),
+            address: peer_ip(request).map(|address| address.to_string()),
             requested_by: None,
             reason: None,
             dry_run: false,
@@ -132,22 +132,22 @@ impl Auditing {
             after: None,
             body_sha256: None,
         };
-        Auditing { state: state.clone(), notes, entry: Some(entry) }
+        AuditGuard { state: state.clone(), context, entry: Some(entry) }
     }
 
     /// The handler has answered.
-    pub(super) async fn answered<B: MessageBody>(mut self, answer: &ServiceResponse<B>) {
-        let error = answer.response().extensions().get::<AnsweredError>().cloned();
-        self.ended(answer.status(), error).await;
+    pub(super) async fn finish_with_response<B: MessageBody>(mut self, response: &ServiceResponse<B>) {
+        let error = response.response().extensions().get::<ErrorInfo>().cloned();
+        self.finish(response.status(), error).await;
     }
 
     /// It did not come to the handler.
-    pub(super) async fn refused(mut self, error: &ApiError) {
-        self.ended(error.status(), Some(error.answered())).await;
+    pub(super) async fn finish_with_error(mut self, error: &ApiError) {
+        self.finish(error.status(), Some(error.info())).await;
     }
 
-    async fn ended(&mut self, status: StatusCode, error: Option<AnsweredError>) {
-        let Some(mut entry) = self.completed() else { return };
+    async fn finish(&mut self, status: StatusCode, error: Option<ErrorInfo>) {
+        let Some(mut entry) = self.take_entry() else { return };
         entry.status = status.as_u16();
         entry.outcome = match status {
             _ if error.as_ref().is_some_and(|error| error.is_in_doubt) => AuditOutcome::Unknown,
@@ -162,39 +162,39 @@ impl Auditing {
         }
         if status == StatusCode::SERVICE_UNAVAILABLE {
             // Whoever was refused because Redis is silent does not wait for it once more.
-            let (state, text) = (self.state.clone(), Audit::tell(&entry));
-            actix_rt::spawn(async move { state.audit.keep(entry, text).await });
+            let (state, text) = (self.state.clone(), AuditLog::log(&entry));
+            actix_rt::spawn(async move { state.audit.persist(entry, text).await });
             return;
         }
         self.state.audit.record(entry).await;
     }
 
-    fn completed(&mut self) -> Option<AuditEntry> {
+    fn take_entry(&mut self) -> Option<AuditEntry> {
         let mut entry = self.entry.take()?;
-        let noted = std::mem::take(&mut *self.notes.0.borrow_mut());
+        let details = std::mem::take(&mut *self.context.0.borrow_mut());
         entry.at = now();
-        entry.requested_by = text(noted.said.requested_by);
-        entry.reason = text(noted.said.reason);
-        entry.dry_run = noted.said.dry_run == Value::Bool(true);
-        entry.before = noted.before;
-        entry.after = noted.after;
-        entry.body_sha256 = noted.body_sha256;
+        entry.requested_by = text(details.fields.requested_by);
+        entry.reason = text(details.fields.reason);
+        entry.dry_run = details.fields.dry_run == Value::Bool(true);
+        entry.before = details.before;
+        entry.after = details.after;
+        entry.body_sha256 = details.body_sha256;
         Some(entry)
     }
 }
 
-impl Drop for Auditing {
+impl Drop for AuditGuard {
     fn drop(&mut self) {
-        let Some(entry) = self.completed() else { return };
+        let Some(entry) = self.take_entry() else { return };
         // The log first: there may be no time for anything else.
-        let (state, text) = (self.state.clone(), Audit::tell(&entry));
-        actix_rt::spawn(async move { state.audit.keep(entry, text).await });
+        let (state, text) = (self.state.clone(), AuditLog::log(&entry));
+        actix_rt::spawn(async move { state.audit.persist(entry, text).await });
     }
 }
 
 fn text(value: Value) -> Option<String> {
     match value {
-        Value::String(text) => Some(text.chars().take(LONGEST_TEXT).collect()),
+        Value::String(text) => Some(text.chars().take(MAX_TEXT_CHARS).collect()),
         _ => None,
     }
 }
@@ -210,22 +210,26 @@ trait PathAsSent {
 
 impl PathAsSent for ServiceRequest {
     fn path_as_sent(&self) -> String {
-        self.uri().path().chars().take(LONGEST_TEXT).collect()
+        self.uri().path().chars().take(MAX_TEXT_CHARS).collect()
     }
 }
 
 /// `GET /monitoring/audit`.
-pub(super) async fn read(request: HttpRequest, state: Data<ServerState>) -> Result<HttpResponse, ApiError> {
+pub(super) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
     let before = match query.get("before") {
         None => None,
         Some(text) => Some(text.parse().map_err(|_| {
-            refused("before", text, "the id of an entry: milliseconds-sequence, e.g. 1700000000000-0")
+            invalid_parameter(
+                "before",
+                text,
+                "the id of an entry: milliseconds-sequence, e.g. 1700000000000-0",
+            )
         })?),
     };
     let page = state.audit.read(before, query.limit()?).await;
     let page = page.map_err(|error| {
         ApiError::new(ErrorCode::RedisUnavailable, format!("the audit trail cannot be read: {error}"))
     })?;
-    Ok(answer(HttpResponse::Ok(), &page))
+    Ok(json_response(HttpResponse::Ok(), &page))
 }

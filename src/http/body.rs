@@ -8,16 +8,16 @@ use actix_web::web::{Bytes, BytesMut, Data};
 use actix_web::{FromRequest, HttpMessage, HttpRequest};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, stream};
-use rsc_actors::Refusal;
+use rsc_actors::CoordinatorError;
 use rsc_protocol::ErrorCode;
 use serde::de::DeserializeOwned;
 
-use super::audited::Notes;
+use super::audited::AuditContext;
 use super::error::ApiError;
-use super::{ServerState, json, routes};
+use super::{AppState, json, routes};
 
 /// What is said of a login that cannot be understood.
-const SECRET_BODY: &str = "the body is no object with the strings username and password";
+const INVALID_LOGIN_BODY: &str = "the body is no object with the strings username and password";
 /// How long a client may take to send its body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -32,22 +32,22 @@ impl<T: DeserializeOwned + 'static> FromRequest for JsonBody<T> {
     type Future = LocalBoxFuture<'static, Result<Self, ApiError>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let limit = request.app_data::<Data<ServerState>>().map_or(0, |state| state.max_body);
+        let limit = request.app_data::<Data<AppState>>().map_or(0, |state| state.max_body);
         let acceptable = check_headers(request, limit);
         let payload = payload.take();
-        let state = request.app_data::<Data<ServerState>>().cloned();
-        let notes = Notes::of(request);
+        let state = request.app_data::<Data<AppState>>().cloned();
+        let audit = AuditContext::of(request);
         let is_secret = routes::name_of(request) == routes::LOGIN;
         Box::pin(async move {
             acceptable?;
             let body = read_to_end(payload, limit, state).await?;
-            if let Some(notes) = notes {
-                notes.body(&body);
-                notes.check()?;
+            if let Some(audit) = audit {
+                audit.record_body(&body);
+                audit.check_dry_run()?;
             }
             json::parse(&body).map(JsonBody).map_err(|message| {
                 // What is wrong with it may be a password that stands in the wrong place.
-                ApiError::invalid(if is_secret { SECRET_BODY.to_owned() } else { message })
+                ApiError::invalid(if is_secret { INVALID_LOGIN_BODY.to_owned() } else { message })
             })
         })
     }
@@ -57,7 +57,7 @@ impl<T: DeserializeOwned + 'static> FromRequest for JsonBody<T> {
 pub(super) async fn read<T: DeserializeOwned>(
     request: &HttpRequest,
     payload: Payload,
-    state: &Data<ServerState>,
+    state: &Data<AppState>,
 ) -> Result<T, ApiError> {
     check_headers(request, state.max_body)?;
     let body = read_to_end(payload, state.max_body, Some(state.clone())).await?;
@@ -66,7 +66,7 @@ pub(super) async fn read<T: DeserializeOwned>(
 
 /// Reads the body of a request to its end, and leaves it there for its handler: what comes after needs the connection no more.
 pub(super) async fn buffer(request: &mut ServiceRequest) -> Result<(), ApiError> {
-    let state = request.app_data::<Data<ServerState>>().cloned();
+    let state = request.app_data::<Data<AppState>>().cloned();
     let limit = state.as_ref().map_or(0, |state| state.max_body);
     check_headers(request.request(), limit)?;
     let body = read_to_end(request.take_payload(), limit, state).await?;
@@ -78,18 +78,18 @@ pub(super) async fn buffer(request: &mut ServiceRequest) -> Result<(), ApiError>
 async fn read_to_end(
     payload: Payload,
     limit: usize,
-    state: Option<Data<ServerState>>,
+    state: Option<Data<AppState>>,
 ) -> Result<Bytes, ApiError> {
     tokio::select! {
         biased;
         body = read_within(BODY_TIMEOUT, payload, limit) => body,
-        () = terminating(state) => Err(Refusal::terminating().into()),
+        () = terminating(state) => Err(CoordinatorError::terminating().into()),
     }
 }
 
 /// Resolves once the coordinator has been terminating for long enough for a body that is on its way: who does
 /// not send the rest must not delay the end (protocol 9).
-async fn terminating(state: Option<Data<ServerState>>) {
+async fn terminating(state: Option<Data<AppState>>) {
     const GRACE: Duration = Duration::from_millis(300);
     let Some(state) = state else { return std::future::pending().await };
     state.coordinator.terminating().await;
@@ -137,11 +137,11 @@ fn is_json(media_type: &str) -> bool {
         })
 }
 
-async fn read_within(longest: Duration, payload: Payload, limit: usize) -> Result<Bytes, ApiError> {
-    match tokio::time::timeout(longest, collect(payload, limit)).await {
+async fn read_within(timeout: Duration, payload: Payload, limit: usize) -> Result<Bytes, ApiError> {
+    match tokio::time::timeout(timeout, collect(payload, limit)).await {
         Ok(body) => body,
         Err(_) => {
-            let seconds = longest.as_secs_f64();
+            let seconds = timeout.as_secs_f64();
             Err(ApiError::invalid(format!("the body did not arrive within {seconds} s")))
         }
     }
@@ -193,8 +193,8 @@ mod tests {
 
     #[actix_web::test]
     async fn a_body_that_never_ends_is_given_up() {
-        let begun = stream::iter([Ok(Bytes::from_static(b"{"))]).chain(stream::pending()).boxed_local();
-        let payload = Payload::Stream { payload: begun };
+        let partial = stream::iter([Ok(Bytes::from_static(b"{"))]).chain(stream::pending()).boxed_local();
+        let payload = Payload::Stream { payload: partial };
         let error = read_within(Duration::from_millis(20), payload, 100).await.unwrap_err();
         assert_eq!(error, ApiError::invalid("the body did not arrive within 0.02 s"));
     }

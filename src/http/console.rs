@@ -13,7 +13,7 @@ const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-p
 
 /// `GET /console`.
 pub(super) async fn page(request: HttpRequest) -> HttpResponse {
-    served(&request, &console::PAGE)
+    serve_asset(&request, &console::PAGE)
 }
 
 /// `GET /console/{asset}`.
@@ -24,24 +24,24 @@ pub(super) async fn asset(request: HttpRequest) -> Result<HttpResponse, ApiError
         return Ok(HttpResponse::PermanentRedirect().insert_header((LOCATION, "../console")).finish());
     }
     let asset = console::asset(name).ok_or_else(ApiError::no_route)?;
-    Ok(served(&request, asset))
+    Ok(serve_asset(&request, asset))
 }
 
 /// Browsers ask each time whether they have the newest: after an update of the daemon no page consists of old and new parts.
-fn served(request: &HttpRequest, asset: &Asset) -> HttpResponse {
-    let known = request.headers().get_all(IF_NONE_MATCH).filter_map(|value| value.to_str().ok());
-    let is_known = known.flat_map(|value| value.split(',')).any(|etag| {
+fn serve_asset(request: &HttpRequest, asset: &Asset) -> HttpResponse {
+    let etags = request.headers().get_all(IF_NONE_MATCH).filter_map(|value| value.to_str().ok());
+    let is_cached = etags.flat_map(|value| value.split(',')).any(|etag| {
         let etag = etag.trim();
         etag == "*" || etag.strip_prefix("W/").unwrap_or(etag) == asset.etag
     });
-    let mut answer = if is_known { HttpResponse::NotModified() } else { HttpResponse::Ok() };
-    answer
+    let mut response = if is_cached { HttpResponse::NotModified() } else { HttpResponse::Ok() };
+    response
         .insert_header((CACHE_CONTROL, "no-cache"))
         .insert_header((ETAG, asset.etag.as_str()))
-        .insert_header((CONTENT_SECURITY_POLICY, console::POLICY))
+        .insert_header((CONTENT_SECURITY_POLICY, console::CONTENT_SECURITY_POLICY))
         .insert_header((OPENER_POLICY, "same-origin"));
-    if is_known {
-        return answer.finish();
+    if is_cached {
+        return response.finish();
     }
-    answer.insert_header((CONTENT_TYPE, asset.content_type())).body(asset.text)
+    response.insert_header((CONTENT_TYPE, asset.content_type())).body(asset.text)
 }

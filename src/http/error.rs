@@ -5,7 +5,7 @@ use std::fmt;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{ALLOW, CACHE_CONTROL, RETRY_AFTER, WWW_AUTHENTICATE};
 use actix_web::{HttpResponse, ResponseError};
-use rsc_actors::Refusal;
+use rsc_actors::CoordinatorError;
 use rsc_protocol::{ErrorBody, ErrorCode, NameError};
 
 /// Why a request was not done. Becomes the error body of protocol 8; status and `Retry-After` follow from
@@ -15,14 +15,14 @@ pub(crate) struct ApiError {
     code: ErrorCode,
     message: String,
     /// What may have been done all the same, and where to see it; a part of the message.
-    doubt: Option<String>,
+    in_doubt_hint: Option<String>,
     allow: Option<&'static str>,
     retry_after: Option<u64>,
 }
 
 /// What was answered, kept beside the answer for the log and the metrics.
 #[derive(Clone, Debug)]
-pub(super) struct AnsweredError {
+pub(super) struct ErrorInfo {
     /// The code in the answer.
     pub(super) code: ErrorCode,
     /// The message, also where the answer itself must not carry it.
@@ -34,7 +34,7 @@ pub(super) struct AnsweredError {
 impl ApiError {
     /// An error of the given code with a sentence for people.
     pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        ApiError { code, message: message.into(), doubt: None, allow: None, retry_after: None }
+        ApiError { code, message: message.into(), in_doubt_hint: None, allow: None, retry_after: None }
     }
 
     /// `INVALID_REQUEST`: the body, path or a header breaks the schema or a limit.
@@ -56,7 +56,7 @@ impl ApiError {
         ApiError {
             code: ErrorCode::MethodNotAllowed,
             message: format!("this route takes {allow}"),
-            doubt: None,
+            in_doubt_hint: None,
             allow: Some(allow),
             retry_after: None,
         }
@@ -68,7 +68,7 @@ impl ApiError {
     }
 
     /// `RATE_LIMIT_EXCEEDED`, for so many seconds.
-    pub(crate) fn too_often(message: impl Into<String>, seconds: u64) -> Self {
+    pub(crate) fn rate_limited(message: impl Into<String>, seconds: u64) -> Self {
         ApiError { retry_after: Some(seconds.max(1)), ..ApiError::new(ErrorCode::RateLimitExceeded, message) }
     }
 
@@ -88,8 +88,12 @@ impl ApiError {
     }
 
     /// What the log and the audit trail are told of it.
-    pub(super) fn answered(&self) -> AnsweredError {
-        AnsweredError { code: self.code, message: self.message.clone(), is_in_doubt: self.doubt.is_some() }
+    pub(super) fn info(&self) -> ErrorInfo {
+        ErrorInfo {
+            code: self.code,
+            message: self.message.clone(),
+            is_in_doubt: self.in_doubt_hint.is_some(),
+        }
     }
 }
 
@@ -101,10 +105,10 @@ impl fmt::Display for ApiError {
 
 impl std::error::Error for ApiError {}
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
-        let message = refusal.text();
-        ApiError { doubt: refusal.in_doubt, ..ApiError::new(refusal.code, message) }
+impl From<CoordinatorError> for ApiError {
+    fn from(error: CoordinatorError) -> Self {
+        let message = error.text();
+        ApiError { in_doubt_hint: error.in_doubt, ..ApiError::new(error.code, message) }
     }
 }
 
@@ -121,29 +125,29 @@ impl ResponseError for ApiError {
 
     fn error_response(&self) -> HttpResponse {
         // What went wrong inside is for the log. The request id is added on the way out (see `observe`).
-        let shown = match self.code {
-            ErrorCode::InternalError => match &self.doubt {
+        let message = match self.code {
+            ErrorCode::InternalError => match &self.in_doubt_hint {
                 None => "internal error".to_owned(),
-                Some(doubt) => format!("internal error; {doubt}"),
+                Some(in_doubt_hint) => format!("internal error; {in_doubt_hint}"),
             },
             _ => self.message.clone(),
         };
-        let mut answer = HttpResponse::build(self.status_code());
-        answer.insert_header((CACHE_CONTROL, "no-store"));
+        let mut response = HttpResponse::build(self.status_code());
+        response.insert_header((CACHE_CONTROL, "no-store"));
         if let Some(seconds) = self.retry_after.or(self.code.retry_after_seconds().map(u64::from)) {
-            answer.insert_header((RETRY_AFTER, seconds));
+            response.insert_header((RETRY_AFTER, seconds));
         }
         if self.code == ErrorCode::Unauthorized {
-            answer.append_header((WWW_AUTHENTICATE, "Bearer realm=\"rsc\""));
-            answer.append_header((WWW_AUTHENTICATE, "Basic realm=\"rsc\", charset=\"UTF-8\""));
+            response.append_header((WWW_AUTHENTICATE, "Bearer realm=\"rsc\""));
+            response.append_header((WWW_AUTHENTICATE, "Basic realm=\"rsc\", charset=\"UTF-8\""));
         }
         if let Some(allow) = self.allow {
-            answer.insert_header((ALLOW, allow));
+            response.insert_header((ALLOW, allow));
         }
-        let mut answer =
-            answer.json(ErrorBody { in_doubt: self.doubt.is_some(), ..ErrorBody::new(self.code, shown) });
-        answer.extensions_mut().insert(self.answered());
-        answer
+        let mut response = response
+            .json(ErrorBody { in_doubt: self.in_doubt_hint.is_some(), ..ErrorBody::new(self.code, message) });
+        response.extensions_mut().insert(self.info());
+        response
     }
 }
 
@@ -162,28 +166,29 @@ mod tests {
     #[actix_web::test]
     async fn every_code_has_its_status_and_tells_when_to_come_back() {
         for &code in ErrorCode::ALL {
-            let answer = ApiError::new(code, "why").error_response();
-            assert_eq!(answer.status().as_u16(), code.http_status(), "{code:?}");
+            let response = ApiError::new(code, "why").error_response();
+            assert_eq!(response.status().as_u16(), code.http_status(), "{code:?}");
             let retry_after =
-                answer.headers().get(RETRY_AFTER).map(|value| value.to_str().unwrap().to_owned());
+                response.headers().get(RETRY_AFTER).map(|value| value.to_str().unwrap().to_owned());
             assert_eq!(
                 retry_after,
                 code.retry_after_seconds().map(|seconds| seconds.to_string()),
                 "{code:?}"
             );
-            assert_eq!(answer.headers().get(CONTENT_TYPE).unwrap(), "application/json");
+            assert_eq!(response.headers().get(CONTENT_TYPE).unwrap(), "application/json");
             let body: ErrorBody =
-                serde_json::from_slice(&to_bytes(answer.into_body()).await.unwrap()).unwrap();
+                serde_json::from_slice(&to_bytes(response.into_body()).await.unwrap()).unwrap();
             assert_eq!((body.status.as_str(), body.error_code), (code.status_text(), code));
         }
     }
 
     #[actix_web::test]
     async fn an_internal_error_keeps_its_cause_to_itself() {
-        let answer = ApiError::new(ErrorCode::InternalError, "thread 'x' at src/secret.rs").error_response();
-        let kept = answer.extensions().get::<AnsweredError>().cloned().unwrap();
-        assert_eq!(kept.message, "thread 'x' at src/secret.rs");
-        let body = to_bytes(answer.into_body()).await.unwrap();
+        let response =
+            ApiError::new(ErrorCode::InternalError, "thread 'x' at src/secret.rs").error_response();
+        let info = response.extensions().get::<ErrorInfo>().cloned().unwrap();
+        assert_eq!(info.message, "thread 'x' at src/secret.rs");
+        let body = to_bytes(response.into_body()).await.unwrap();
         assert!(!String::from_utf8_lossy(&body).contains("secret"));
     }
 }

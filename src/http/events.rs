@@ -8,16 +8,16 @@ use actix_web::http::{ConnectionType, Method, Version};
 use actix_web::web::{Bytes, Data};
 use actix_web::{HttpMessage, HttpRequest, HttpResponse, HttpResponseBuilder};
 use futures_util::{Stream, stream};
-use rsc_actors::Refusal;
-use rsc_protocol::monitoring::RecordId;
+use rsc_actors::CoordinatorError;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde::Serialize;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::ServerState;
+use super::AppState;
 use super::error::ApiError;
-use super::query::{Query, refused};
-use crate::events::{Event, Listening, Past};
+use super::query::{Query, invalid_parameter};
+use crate::events::{Event, Replay, Subscription};
 use crate::security::Caller;
 
 /// Query parameters.
@@ -27,12 +27,12 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// How often something is sent, so that proxies keep the connection and we notice who has gone.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// How often it is looked whether this process ends.
-const LOOK: Duration = Duration::from_millis(250);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What an event says.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Happened<'a> {
+struct EventData<'a> {
     stream_prefix: &'a str,
     consumer_group: &'a str,
     #[serde(flatten)]
@@ -46,7 +46,7 @@ struct Filter {
 }
 
 impl Filter {
-    fn takes(&self, key: &GroupKey) -> bool {
+    fn matches(&self, key: &GroupKey) -> bool {
         self.stream.as_deref().is_none_or(|name| name == key.stream_prefix())
             && self.group.as_deref().is_none_or(|name| name == key.consumer_group())
     }
@@ -54,97 +54,101 @@ impl Filter {
 
 /// The answer. It goes on until the client hangs up, falls too far behind, this process ends, or the token
 /// is over with which it came.
-pub(super) async fn events(request: HttpRequest, state: Data<ServerState>) -> Result<HttpResponse, ApiError> {
+pub(super) async fn events(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
-    let given = |name: &str| query.get(name).map(str::to_owned);
+    let parameter = |name: &str| query.get(name).map(str::to_owned);
     let last = match request.headers().get(LAST_EVENT_ID) {
         Some(value) => Some(value.to_str().unwrap_or_default().to_owned()),
-        None => given("lastEventId"),
+        None => parameter("lastEventId"),
     };
     let after = match last.as_deref() {
         None | Some("") => None,
-        Some(text) => Some(text.parse::<RecordId>().map_err(|_| {
-            refused("Last-Event-ID", text, "the id of an event: milliseconds-sequence, e.g. 1700000000000-0")
+        Some(text) => Some(text.parse::<EntryId>().map_err(|_| {
+            invalid_parameter(
+                "Last-Event-ID",
+                text,
+                "the id of an event: milliseconds-sequence, e.g. 1700000000000-0",
+            )
         })?),
     };
-    let filter = Filter { stream: given("stream"), group: given("group") };
+    let filter = Filter { stream: parameter("stream"), group: parameter("group") };
     if state.coordinator.is_terminating() {
-        return Err(Refusal::terminating().into());
+        return Err(CoordinatorError::terminating().into());
     }
     if request.method() == Method::HEAD {
         // There is no end of it to wait for, and nobody who would notice that the client has gone.
         return Ok(head().finish());
     }
     // First the place among the listeners: what happens while the past is read is heard afterwards.
-    let listening = state.events.listen().ok_or_else(|| {
+    let subscription = state.events.subscribe().ok_or_else(|| {
         ApiError::new(
             ErrorCode::CoordinatorOverloaded,
             "too many listen to events already: try another instance",
         )
     })?;
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_else(Caller::anonymous);
-    let feed = Feed::new(state, caller, filter, listening, after);
-    let mut answer = head().streaming(feed.into_stream());
+    let feed = Feed::new(state, caller, filter, subscription, after);
+    let mut response = head().streaming(feed.into_stream());
     if request.version() < Version::HTTP_11 {
         // It knows no chunks: the end of the connection is the end of the answer.
-        answer.head_mut().no_chunking(true);
-        answer.head_mut().set_connection_type(ConnectionType::Close);
+        response.head_mut().no_chunking(true);
+        response.head_mut().set_connection_type(ConnectionType::Close);
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// The answer without its body.
 fn head() -> HttpResponseBuilder {
-    let mut answer = HttpResponse::Ok();
-    answer
+    let mut response = HttpResponse::Ok();
+    response
         .insert_header((CONTENT_TYPE, "text/event-stream; charset=utf-8"))
         .insert_header((CACHE_CONTROL, "no-store"))
         .insert_header(("x-accel-buffering", "no"));
-    answer
+    response
 }
 
 /// What is still to be read of the past.
-enum Before {
+enum ReplayState {
     /// After this event; nothing is read yet.
-    Since(RecordId),
-    Rest(Past),
-    Nothing,
+    Pending(EntryId),
+    Running(Replay),
+    Done,
 }
 
 /// What is sent to one client.
 struct Feed {
-    state: Data<ServerState>,
+    state: Data<AppState>,
     caller: Caller,
     filter: Filter,
-    listening: Listening,
-    before: Before,
+    subscription: Subscription,
+    replay: ReplayState,
     /// What was read of the past and not told yet.
-    past: VecDeque<Event>,
+    backlog: VecDeque<Event>,
     /// The last event of each group that was told from the past: it may come again.
-    told: HashMap<GroupKey, RecordId>,
-    begun: bool,
-    silent_since: tokio::time::Instant,
+    replayed: HashMap<GroupKey, EntryId>,
+    preamble_sent: bool,
+    last_sent: tokio::time::Instant,
 }
 
 impl Feed {
     fn new(
-        state: Data<ServerState>,
+        state: Data<AppState>,
         caller: Caller,
         filter: Filter,
-        listening: Listening,
-        after: Option<RecordId>,
+        subscription: Subscription,
+        after: Option<EntryId>,
     ) -> Self {
-        let before = after.map_or(Before::Nothing, Before::Since);
+        let replay = after.map_or(ReplayState::Done, ReplayState::Pending);
         Feed {
             state,
             caller,
             filter,
-            listening,
-            before,
-            past: VecDeque::new(),
-            told: HashMap::new(),
-            begun: false,
-            silent_since: tokio::time::Instant::now(),
+            subscription,
+            replay,
+            backlog: VecDeque::new(),
+            replayed: HashMap::new(),
+            preamble_sent: false,
+            last_sent: tokio::time::Instant::now(),
         }
     }
 
@@ -153,25 +157,25 @@ impl Feed {
     }
 
     async fn next(&mut self) -> Option<Bytes> {
-        if !self.begun {
-            self.begun = true;
+        if !self.preamble_sent {
+            self.preamble_sent = true;
             // Come back after two seconds.
             return Some(Bytes::from_static(b"retry: 2000\n: connected\n\n"));
         }
         loop {
-            if let Some(event) = self.past.pop_front() {
-                self.told.insert(event.group.clone(), event.entry.id);
-                return Some(self.told(&event));
+            if let Some(event) = self.backlog.pop_front() {
+                self.replayed.insert(event.group.clone(), event.entry.id);
+                return Some(self.encode(&event));
             }
-            if matches!(self.before, Before::Nothing) || self.is_over() {
+            if matches!(self.replay, ReplayState::Done) || self.should_close() {
                 break;
             }
-            match self.read_on().await {
-                Ok(events) => self.past = events.into(),
+            match self.next_replay_batch().await {
+                Ok(events) => self.backlog = events.into(),
                 // It comes back with the last event it has.
-                Err(refusal) => {
+                Err(error) => {
                     tracing::debug!(
-                        reason = refusal.message,
+                        reason = error.message,
                         "a client of events is let go: the past cannot be read"
                     );
                     return None;
@@ -179,24 +183,24 @@ impl Feed {
             }
         }
         loop {
-            if self.is_over() {
+            if self.should_close() {
                 return None;
             }
-            match tokio::time::timeout(LOOK, self.listening.news.recv()).await {
+            match tokio::time::timeout(SHUTDOWN_POLL_INTERVAL, self.subscription.receiver.recv()).await {
                 Ok(Ok(event)) => {
-                    let is_new = self.told.get(&event.group).is_none_or(|told| event.entry.id > *told);
-                    if is_new && self.filter.takes(&event.group) {
-                        return Some(self.told(&event));
+                    let is_new = self.replayed.get(&event.group).is_none_or(|last| event.entry.id > *last);
+                    if is_new && self.filter.matches(&event.group) {
+                        return Some(self.encode(&event));
                     }
                 }
                 Ok(Err(RecvError::Lagged(missed))) => {
                     tracing::info!(missed, "a client of events does not keep up and is let go");
-                    self.listening.missed = true;
+                    self.subscription.lagged = true;
                     return None;
                 }
                 Ok(Err(RecvError::Closed)) => return None,
-                Err(_) if self.silent_since.elapsed() >= KEEP_ALIVE => {
-                    self.silent_since = tokio::time::Instant::now();
+                Err(_) if self.last_sent.elapsed() >= KEEP_ALIVE => {
+                    self.last_sent = tokio::time::Instant::now();
                     return Some(Bytes::from_static(b": still here\n\n"));
                 }
                 Err(_) => {}
@@ -205,30 +209,30 @@ impl Feed {
     }
 
     /// Some more of the past.
-    async fn read_on(&mut self) -> Result<Vec<Event>, Refusal> {
+    async fn next_replay_batch(&mut self) -> Result<Vec<Event>, CoordinatorError> {
         let (events, coordinator) = (&self.state.events, &self.state.coordinator);
-        let mut past = match std::mem::replace(&mut self.before, Before::Nothing) {
-            Before::Nothing => return Ok(Vec::new()),
-            Before::Rest(past) => past,
-            Before::Since(after) => {
-                Past::new(events, coordinator, after, |group| self.filter.takes(group)).await?
+        let mut replay = match std::mem::replace(&mut self.replay, ReplayState::Done) {
+            ReplayState::Done => return Ok(Vec::new()),
+            ReplayState::Running(replay) => replay,
+            ReplayState::Pending(after) => {
+                Replay::new(events, coordinator, after, |group| self.filter.matches(group)).await?
             }
         };
-        let read = past.next(events, coordinator).await?;
+        let read = replay.next(events, coordinator).await?;
         if !read.is_empty() {
-            self.before = Before::Rest(past);
+            self.replay = ReplayState::Running(replay);
         }
         Ok(read)
     }
 
     /// This process ends, or the token is over.
-    fn is_over(&self) -> bool {
+    fn should_close(&self) -> bool {
         self.state.coordinator.is_terminating() || self.caller.is_expired()
     }
 
-    fn told(&mut self, event: &Event) -> Bytes {
-        self.silent_since = tokio::time::Instant::now();
-        let data = Happened {
+    fn encode(&mut self, event: &Event) -> Bytes {
+        self.last_sent = tokio::time::Instant::now();
+        let data = EventData {
             stream_prefix: event.group.stream_prefix(),
             consumer_group: event.group.consumer_group(),
             entry: &event.entry.entry,

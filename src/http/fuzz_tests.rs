@@ -21,17 +21,17 @@ use rsc_protocol::keys::Keys;
 use rsc_store::MemoryStore;
 use serde_json::{Value, json};
 
-use super::ServerState;
-use crate::audit::Audit;
+use super::AppState;
+use crate::audit::AuditLog;
 use crate::config::Config;
-use crate::security::Security;
+use crate::security::Authenticator;
 use crate::wiring;
-use dice::Dice;
+use dice::FuzzInput;
 
 /// How long each of the two runs where no fuzzer drives it.
-const TIME: Duration = Duration::from_secs(10);
+const TEST_TIME: Duration = Duration::from_secs(10);
 /// Inputs after which everything begins anew: groups that were created stay, and are not what memory is watched for.
-const A_LIFE: usize = 2_000;
+const INPUTS_PER_SERVER: usize = 2_000;
 
 const METHODS: &[&str] = &["GET", "POST", "DELETE", "HEAD", "PUT", "OPTIONS", "PATCH", "BREW"];
 const NAMES: &[&str] = &["orders", "billing", "m1", "a b", "a%2Fb", "%00", "%ff", "x:y", "..", "{g}", ""];
@@ -113,16 +113,16 @@ fn bodies() -> Vec<Value> {
     ]
 }
 
-type Answer = Pin<Box<dyn Future<Output = Result<ServiceResponse<BoxBody>, actix_web::Error>>>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<ServiceResponse<BoxBody>, actix_web::Error>>>>;
 
 /// A server with nothing in it.
-struct World {
+struct TestServer {
     coordinator: Coordinator,
-    call: Box<dyn Fn(actix_http::Request) -> Answer>,
+    call: Box<dyn Fn(actix_http::Request) -> ResponseFuture>,
     inputs: usize,
 }
 
-impl World {
+impl TestServer {
     async fn new(insecure: bool) -> Self {
         let mut config = Config::default();
         if !insecure {
@@ -133,71 +133,71 @@ impl World {
         }
         let store = Arc::new(MemoryStore::new(Keys::default(), config.coordination.mutex_ttl));
         let coordinator = Coordinator::start(wiring::coordinator_settings(&config, "i"), store);
-        let state = Data::new(ServerState {
+        let state = Data::new(AppState {
             coordinator: coordinator.clone(),
             instance_id: "i".to_owned(),
             max_body: 1 << 14,
             started: Instant::now(),
-            security: Security::new(&config.security, insecure).unwrap().0,
-            audit: Audit::new(None),
+            auth: Authenticator::new(&config.security, insecure).unwrap().0,
+            audit: AuditLog::new(None),
             events: Arc::default(),
             is_https: false,
             group_metrics: crate::group_metrics::GroupMetrics::new(true),
             metrics: PrometheusBuilder::new().build_recorder().handle(),
         });
         let app = init_service(super::application(state)).await;
-        World { coordinator, call: Box::new(move |request| Box::pin(app.call(request))), inputs: 0 }
+        TestServer { coordinator, call: Box::new(move |request| Box::pin(app.call(request))), inputs: 0 }
     }
 
-    async fn end(self) {
+    async fn shutdown(self) {
         self.coordinator.begin_termination();
         let _late = self.coordinator.stopped(Duration::from_secs(5)).await;
     }
 }
 
 /// A request that a client could put on the wire; `None`: its target is none.
-fn request(dice: &mut Dice<'_>) -> Option<actix_http::Request> {
+fn request(input: &mut FuzzInput<'_>) -> Option<actix_http::Request> {
     let mut path = String::new();
-    for part in dice.pick(PATHS).split_inclusive('@') {
+    for part in input.pick(PATHS).split_inclusive('@') {
         path.push_str(part.trim_end_matches('@'));
         if part.ends_with('@') {
-            match dice.below(4) {
-                0 => path.extend(dice.text().bytes().map(|byte| format!("%{byte:02x}"))),
-                _ => path.push_str(dice.pick(NAMES)),
+            match input.below(4) {
+                0 => path.extend(input.text().bytes().map(|byte| format!("%{byte:02x}"))),
+                _ => path.push_str(input.pick(NAMES)),
             }
         }
     }
-    for at in 0..dice.below(3) {
+    for at in 0..input.below(3) {
         path.push(if at == 0 { '?' } else { '&' });
-        path.push_str(dice.pick(PARAMETERS));
+        path.push_str(input.pick(PARAMETERS));
         path.push('=');
-        match dice.below(3) {
-            0 => path.push_str(&dice.number().to_string()),
-            1 => path.push_str(dice.pick(NAMES)),
-            _ => path.extend(dice.bytes(16).iter().map(|byte| format!("%{byte:02x}"))),
+        match input.below(3) {
+            0 => path.push_str(&input.number().to_string()),
+            1 => path.push_str(input.pick(NAMES)),
+            _ => path.extend(input.bytes(16).iter().map(|byte| format!("%{byte:02x}"))),
         }
     }
     let uri: Uri = path.parse().ok()?;
-    let method = Method::from_bytes(dice.pick(METHODS).as_bytes()).ok()?;
+    let method = Method::from_bytes(input.pick(METHODS).as_bytes()).ok()?;
     let mut request =
         TestRequest::default().method(method).uri(&uri.to_string()).peer_addr(([127, 0, 0, 1], 1).into());
-    for _ in 0..dice.below(3) {
-        let name = HeaderName::from_static(dice.pick(HEADERS));
-        let value = match dice.below(2) {
-            0 => HeaderValue::from_bytes(dice.bytes(200)),
-            _ => HeaderValue::from_str(dice.pick(VALUES)),
+    for _ in 0..input.below(3) {
+        let name = HeaderName::from_static(input.pick(HEADERS));
+        let value = match input.below(2) {
+            0 => HeaderValue::from_bytes(input.bytes(200)),
+            _ => HeaderValue::from_str(input.pick(VALUES)),
         };
         request = request.append_header((name, value.ok()?));
     }
-    let body = match dice.below(8) {
-        0 => dice.bytes(1_000).to_vec(),
-        1 => "[".repeat(dice.below(256) * 100).into_bytes(),
+    let body = match input.below(8) {
+        0 => input.bytes(1_000).to_vec(),
+        1 => "[".repeat(input.below(256) * 100).into_bytes(),
         2 => Vec::new(),
         _ => {
             let bodies = bodies();
-            let mut body = bodies[dice.below(bodies.len())].clone();
-            for _ in 0..dice.below(3) {
-                dice.edit(&mut body);
+            let mut body = bodies[input.below(bodies.len())].clone();
+            for _ in 0..input.below(3) {
+                input.mutate(&mut body);
             }
             request = request.insert_header(("content-type", "application/json"));
             body.to_string().into_bytes()
@@ -206,30 +206,30 @@ fn request(dice: &mut Dice<'_>) -> Option<actix_http::Request> {
     Some(request.set_payload(body).to_request())
 }
 
-async fn try_requests(world: &World, bytes: &[u8]) {
-    let mut dice = Dice(bytes);
+async fn try_requests(server: &TestServer, bytes: &[u8]) {
+    let mut input = FuzzInput(bytes);
     for _ in 0..4 {
-        let Some(request) = request(&mut dice) else { continue };
-        let what = format!("{} {}", request.method(), request.uri());
+        let Some(request) = request(&mut input) else { continue };
+        let label = format!("{} {}", request.method(), request.uri());
         let is_head = request.method() == Method::HEAD;
-        let answer = match (world.call)(request).await {
-            Ok(answer) => answer.into_parts().1,
-            Err(error) => panic!("{what}: {error}"),
+        let response = match (server.call)(request).await {
+            Ok(response) => response.into_parts().1,
+            Err(error) => panic!("{label}: {error}"),
         };
-        let status = answer.status();
-        assert!(status.as_u16() < 500 || status == StatusCode::SERVICE_UNAVAILABLE, "{what}: {status}");
+        let status = response.status();
+        assert!(status.as_u16() < 500 || status == StatusCode::SERVICE_UNAVAILABLE, "{label}: {status}");
         let is = |kind: &str| {
-            let value = answer.headers().get("content-type").and_then(|value| value.to_str().ok());
+            let value = response.headers().get("content-type").and_then(|value| value.to_str().ok());
             value.is_some_and(|value| value.starts_with(kind))
         };
         if (status.is_client_error() || status.is_server_error()) && !is_head {
-            assert!(is("application/json"), "{what}: {status} {:?}", answer.headers());
-            let body = to_bytes(answer.into_body()).await.unwrap();
+            assert!(is("application/json"), "{label}: {status} {:?}", response.headers());
+            let body = to_bytes(response.into_body()).await.unwrap();
             let refusal: ErrorBody = serde_json::from_slice(&body)
-                .unwrap_or_else(|error| panic!("{what}: {error}: {}", String::from_utf8_lossy(&body)));
-            assert!(!refusal.message.is_empty(), "{what}");
+                .unwrap_or_else(|error| panic!("{label}: {error}: {}", String::from_utf8_lossy(&body)));
+            assert!(!refusal.message.is_empty(), "{label}");
         }
-        if dice.is_empty() {
+        if input.is_empty() {
             break;
         }
     }
@@ -237,22 +237,22 @@ async fn try_requests(world: &World, bytes: &[u8]) {
 
 fn run(insecure: bool) {
     let system = actix_rt::System::new();
-    let world = std::cell::RefCell::new(Some(system.block_on(World::new(insecure))));
+    let server = std::cell::RefCell::new(Some(system.block_on(TestServer::new(insecure))));
     let system = std::panic::AssertUnwindSafe(system);
-    let world = std::panic::AssertUnwindSafe(world);
-    bolero::check!().with_test_time(TIME).with_max_len(1_024).for_each(move |bytes: &[u8]| {
-        let (system, world) = (&system, &world);
-        let mut current = world.borrow_mut().take();
-        if current.as_ref().is_none_or(|world| world.inputs >= A_LIFE) {
+    let server = std::panic::AssertUnwindSafe(server);
+    bolero::check!().with_test_time(TEST_TIME).with_max_len(1_024).for_each(move |bytes: &[u8]| {
+        let (system, server) = (&system, &server);
+        let mut current = server.borrow_mut().take();
+        if current.as_ref().is_none_or(|server| server.inputs >= INPUTS_PER_SERVER) {
             if let Some(old) = current.take() {
-                system.block_on(old.end());
+                system.block_on(old.shutdown());
             }
-            current = Some(system.block_on(World::new(insecure)));
+            current = Some(system.block_on(TestServer::new(insecure)));
         }
         if let Some(mut current) = current {
             current.inputs += 1;
             system.block_on(try_requests(&current, bytes));
-            *world.borrow_mut() = Some(current);
+            *server.borrow_mut() = Some(current);
         }
     });
 }

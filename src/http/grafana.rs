@@ -6,7 +6,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use rsc_actors::MessagesQuery;
 use rsc_core::member::Termination;
 use rsc_protocol::admin::{GroupResponse, GroupState, MemberState};
-use rsc_protocol::monitoring::{RecordId, RecordOrder, ShardOffsets};
+use rsc_protocol::monitoring::{EntryId, RecordOrder, ShardOffsets};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -14,16 +14,16 @@ use utoipa::ToSchema;
 use super::assignments::{AssignmentRow, rows};
 use super::error::ApiError;
 use super::members::{lease_remaining, readable};
-use super::query::{Query, refused, whole_number};
-use super::{ServerState, answer};
+use super::query::{Query, invalid_parameter, parse_unsigned};
+use super::{AppState, json_response};
 
 /// Groups whose records one request looks into at most.
-const MOST_GROUPS: usize = 100;
+const MAX_GROUPS: usize = 100;
 
 /// Query parameters of the routes about groups.
-pub(super) const OF_GROUPS: &[&str] = &["stream", "group"];
+pub(super) const GROUP_PARAMETERS: &[&str] = &["stream", "group"];
 /// Query parameters of the messages.
-pub(super) const OF_MESSAGES: &[&str] = &["stream", "group", "shard", "limit"];
+pub(super) const MESSAGE_PARAMETERS: &[&str] = &["stream", "group", "shard", "limit"];
 
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
@@ -76,8 +76,8 @@ pub(super) struct FlatShardRow {
     consumed: bool,
     exists: bool,
     length: Option<u64>,
-    cursor: Option<RecordId>,
-    last_id: Option<RecordId>,
+    cursor: Option<EntryId>,
+    last_id: Option<EntryId>,
     pending: Option<u64>,
     lag: Option<u64>,
     undelivered: Option<u64>,
@@ -90,7 +90,7 @@ pub(super) struct FlatShardRow {
 pub(super) struct FlatMessageRow {
     stream_prefix: String,
     shard_index: u32,
-    id: RecordId,
+    id: EntryId,
     /// The first half of the id, which is mostly the time of the record.
     at: Timestamp,
     /// Names and values as a JSON text.
@@ -111,18 +111,18 @@ impl FlatChoice {
 }
 
 /// `…/groups`.
-pub(super) async fn groups(request: HttpRequest, state: Data<ServerState>) -> Result<HttpResponse, ApiError> {
-    let found: Vec<_> = chosen(&request, &state).await?.into_iter().map(group_row).collect();
-    Ok(answer(HttpResponse::Ok(), &found))
+pub(super) async fn groups(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+    let found: Vec<_> = selected_groups(&request, &state).await?.into_iter().map(group_row).collect();
+    Ok(json_response(HttpResponse::Ok(), &found))
 }
 
 /// `…/options/streams`.
 pub(super) async fn stream_options(
     request: HttpRequest,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let mut names: Vec<_> =
-        chosen(&request, &state).await?.into_iter().map(|group| group.stream_prefix).collect();
+        selected_groups(&request, &state).await?.into_iter().map(|group| group.stream_prefix).collect();
     names.dedup();
     Ok(choices(names))
 }
@@ -130,10 +130,10 @@ pub(super) async fn stream_options(
 /// `…/options/consumer-groups`.
 pub(super) async fn group_options(
     request: HttpRequest,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let mut names: Vec<_> =
-        chosen(&request, &state).await?.into_iter().map(|group| group.consumer_group).collect();
+        selected_groups(&request, &state).await?.into_iter().map(|group| group.consumer_group).collect();
     names.sort_unstable();
     names.dedup();
     Ok(choices(names))
@@ -142,28 +142,26 @@ pub(super) async fn group_options(
 /// `…/options/shards`: every shard that producers are told of.
 pub(super) async fn shard_options(
     request: HttpRequest,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let most = chosen(&request, &state).await?.into_iter().map(|group| group.shard_count).max();
-    Ok(choices(0..most.unwrap_or(0)))
+    let shard_count =
+        selected_groups(&request, &state).await?.into_iter().map(|group| group.shard_count).max();
+    Ok(choices(0..shard_count.unwrap_or(0)))
 }
 
 fn choices(names: impl IntoIterator<Item = impl ToString>) -> HttpResponse {
     let choices: Vec<_> = names.into_iter().map(FlatChoice::of).collect();
-    answer(HttpResponse::Ok(), &choices)
+    json_response(HttpResponse::Ok(), &choices)
 }
 
 /// `…/members`.
-pub(super) async fn members(
-    request: HttpRequest,
-    state: Data<ServerState>,
-) -> Result<HttpResponse, ApiError> {
+pub(super) async fn members(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let mut found = Vec::new();
-    for key in keys(&request, &state).await? {
-        let Some(look) = present(state.coordinator.look(&key).await)? else { continue };
-        let group = &look.group;
+    for key in selected_keys(&request, &state).await? {
+        let Some(snapshot) = skip_unavailable(state.coordinator.snapshot(&key).await)? else { continue };
+        let group = &snapshot.group;
         for (id, member) in &group.members {
-            let (target, live) = (group.target(id), &member.live);
+            let (target, live) = (group.target(id), &member.lease);
             let assigned = readable(&target, member);
             found.push(FlatMemberRow {
                 stream_prefix: key.stream_prefix().to_owned(),
@@ -175,53 +173,51 @@ pub(super) async fn members(
                 member_epoch: live.member_epoch,
                 assigned_shards: assigned.len(),
                 pending_shards: target.minus(&assigned).len(),
-                draining_shards: member.holding().minus(&target).len(),
+                draining_shards: member.ownership().minus(&target).len(),
                 last_heartbeat_at: live.last_heartbeat_at,
-                lease_remaining_ms: lease_remaining(member, look.read_at),
+                lease_remaining_ms: lease_remaining(member, snapshot.read_at),
             });
         }
     }
-    Ok(answer(HttpResponse::Ok(), &found))
+    Ok(json_response(HttpResponse::Ok(), &found))
 }
 
 /// `…/shards`.
-pub(super) async fn shards(request: HttpRequest, state: Data<ServerState>) -> Result<HttpResponse, ApiError> {
+pub(super) async fn shards(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let mut found = Vec::new();
-    for key in keys(&request, &state).await? {
-        let Some(offsets) = present(state.coordinator.offsets(&key).await)? else { continue };
+    for key in selected_keys(&request, &state).await? {
+        let Some(offsets) = skip_unavailable(state.coordinator.offsets(&key).await)? else { continue };
         found.extend(offsets.shards.into_iter().map(|shard| shard_row(&key, shard)));
     }
-    Ok(answer(HttpResponse::Ok(), &found))
+    Ok(json_response(HttpResponse::Ok(), &found))
 }
 
 /// `…/assignments`.
 pub(super) async fn assignments(
     request: HttpRequest,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let mut found: Vec<AssignmentRow> = Vec::new();
-    for key in keys(&request, &state).await? {
-        let Some(look) = present(state.coordinator.look(&key).await)? else { continue };
-        found.extend(rows(&look));
+    for key in selected_keys(&request, &state).await? {
+        let Some(snapshot) = skip_unavailable(state.coordinator.snapshot(&key).await)? else { continue };
+        found.extend(rows(&snapshot));
     }
-    Ok(answer(HttpResponse::Ok(), &found))
+    Ok(json_response(HttpResponse::Ok(), &found))
 }
 
 /// `…/messages`: the newest records of one shard.
-pub(super) async fn messages(
-    request: HttpRequest,
-    state: Data<ServerState>,
-) -> Result<HttpResponse, ApiError> {
+pub(super) async fn messages(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
-    let needed = |name: &str| {
+    let required = |name: &str| {
         query
             .get(name)
             .ok_or_else(|| ApiError::invalid(format!("{name} is missing: send stream, group and shard")))
     };
-    let key = GroupKey::new(needed("stream")?, needed("group")?)?;
-    let text = needed("shard")?;
-    let shard_index = whole_number(text).ok_or_else(|| refused("shard", text, "the index of a shard"))?;
-    let (lowest, highest) = (RecordId::MIN, RecordId::MAX);
+    let key = GroupKey::new(required("stream")?, required("group")?)?;
+    let text = required("shard")?;
+    let shard_index =
+        parse_unsigned(text).ok_or_else(|| invalid_parameter("shard", text, "the index of a shard"))?;
+    let (lowest, highest) = (EntryId::MIN, EntryId::MAX);
     let page =
         MessagesQuery { shard_index, lowest, highest, order: RecordOrder::Desc, limit: query.limit()? };
     let page = state.coordinator.messages(&key, &page).await?;
@@ -233,42 +229,40 @@ pub(super) async fn messages(
         fields: serde_json::to_string(&message.fields).unwrap_or_default(),
     };
     let found: Vec<_> = page.messages.into_iter().map(row).collect();
-    Ok(answer(HttpResponse::Ok(), &found))
+    Ok(json_response(HttpResponse::Ok(), &found))
 }
 
 /// The groups that a request is about, by name.
-async fn chosen(request: &HttpRequest, state: &ServerState) -> Result<Vec<GroupResponse>, ApiError> {
+async fn selected_groups(request: &HttpRequest, state: &AppState) -> Result<Vec<GroupResponse>, ApiError> {
     let query = Query::of(request)?;
-    let is_chosen = |name: &str, value: &str| query.get(name).is_none_or(|asked| asked == value);
+    let matches = |name: &str, value: &str| query.get(name).is_none_or(|filter| filter == value);
     let mut groups = state.coordinator.groups().await?.groups;
-    groups.retain(|group| {
-        is_chosen("stream", &group.stream_prefix) && is_chosen("group", &group.consumer_group)
-    });
+    groups.retain(|group| matches("stream", &group.stream_prefix) && matches("group", &group.consumer_group));
     Ok(groups)
 }
 
 /// The same, for what looks into each record.
-async fn keys(request: &HttpRequest, state: &ServerState) -> Result<Vec<GroupKey>, ApiError> {
-    let chosen = chosen(request, state).await?;
-    if chosen.len() > MOST_GROUPS {
-        let count = chosen.len();
+async fn selected_keys(request: &HttpRequest, state: &AppState) -> Result<Vec<GroupKey>, ApiError> {
+    let groups = selected_groups(request, state).await?;
+    if groups.len() > MAX_GROUPS {
+        let count = groups.len();
         return Err(ApiError::invalid(format!(
-            "{count} groups are meant, and at most {MOST_GROUPS} are looked into at once: send stream and group"
+            "{count} groups are meant, and at most {MAX_GROUPS} are looked into at once: send stream and group"
         )));
     }
     let key = |group: GroupResponse| GroupKey::new(group.stream_prefix, group.consumer_group).ok();
-    Ok(chosen.into_iter().filter_map(key).collect())
+    Ok(groups.into_iter().filter_map(key).collect())
 }
 
 /// `None` for a group that has gone, or whose record cannot be read: `…/groups` shows it as unhealthy.
-fn present<T>(found: Result<T, rsc_actors::Refusal>) -> Result<Option<T>, ApiError> {
+fn skip_unavailable<T>(found: Result<T, rsc_actors::CoordinatorError>) -> Result<Option<T>, ApiError> {
     match found {
         Ok(found) => Ok(Some(found)),
-        Err(refusal) => match refusal.code {
+        Err(error) => match error.code {
             ErrorCode::GroupNotFound | ErrorCode::GroupMetadataMissing | ErrorCode::GroupMetadataCorrupt => {
                 Ok(None)
             }
-            _ => Err(refusal.into()),
+            _ => Err(error.into()),
         },
     }
 }

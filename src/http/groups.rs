@@ -6,69 +6,69 @@ use actix_web::{HttpRequest, HttpResponse};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest, EvictRequest};
 use serde_json::json;
 
-use super::audited::changed;
+use super::audited::record_change;
 use super::body::JsonBody;
 use super::error::ApiError;
 use super::names::{GroupPath, MemberPath, StreamPath};
-use super::{ServerState, answer};
+use super::{AppState, json_response};
 
 /// `POST /streams/{p}`.
 pub(super) async fn create_stream(
     http: HttpRequest,
     StreamPath(stream_prefix): StreamPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
     JsonBody(request): JsonBody<CreateStreamRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.create_stream(&stream_prefix, request).await?;
-    changed(&http, (), &response);
-    Ok(answer(HttpResponse::Created(), &response))
+    record_change(&http, (), &response);
+    Ok(json_response(HttpResponse::Created(), &response))
 }
 
 /// `POST /streams/{p}/groups/{g}`.
 pub(super) async fn create(
     http: HttpRequest,
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
     JsonBody(request): JsonBody<CreateGroupRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.create_group(&group, request).await?;
-    changed(&http, (), &response);
-    Ok(answer(HttpResponse::Created(), &response))
+    record_change(&http, (), &response);
+    Ok(json_response(HttpResponse::Created(), &response))
 }
 
 /// `GET /streams/{p}/groups/{g}`.
 pub(super) async fn read(
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.group_summary(&group).await?;
-    Ok(answer(HttpResponse::Ok(), &response))
+    Ok(json_response(HttpResponse::Ok(), &response))
 }
 
 /// `DELETE …/members/{m}`.
 pub(super) async fn evict(
     http: HttpRequest,
     MemberPath { group, member_id }: MemberPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
     JsonBody(request): JsonBody<EvictRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.evict(&group, &member_id, request).await?;
-    changed(
+    record_change(
         &http,
         json!({"state": response.previous_state, "holding": response.held_shards}),
         json!({"state": response.state}),
     );
-    Ok(answer(HttpResponse::Ok(), &response))
+    Ok(json_response(HttpResponse::Ok(), &response))
 }
 
 /// `DELETE /streams/{p}/groups/{g}`.
 pub(super) async fn delete(
     http: HttpRequest,
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
     JsonBody(request): JsonBody<DeleteGroupRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.delete_group(&group, request).await?;
-    changed(&http, &response, ());
-    Ok(answer(HttpResponse::Ok(), &response))
+    record_change(&http, &response, ());
+    Ok(json_response(HttpResponse::Ok(), &response))
 }

@@ -16,24 +16,24 @@ use super::access::{self, Access};
 use super::body::{self, JsonBody};
 use super::error::ApiError;
 use super::names::{self, MemberPath};
-use super::{ServerState, answer};
+use super::{AppState, json_response};
 
 /// The answer was allowed to wait (protocol 4.5): how long it took says nothing about the coordinator.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct MayHaveWaited;
+pub(super) struct LongPoll;
 
 /// Hands a heartbeat to its group. The coordinator refuses what breaks the schema (400); what else can be wrong
 /// with it is for the state machine to say, with HTTP 200 (protocol 4.1.2).
 pub(super) async fn heartbeat(
     path: MemberPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
     JsonBody(request): JsonBody<HeartbeatRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let may_wait = may_wait(&request);
     let response = state.coordinator.heartbeat(&path.group, &path.member_id, request).await?;
-    let mut answer = answer(HttpResponse::Ok(), &response);
+    let mut answer = json_response(HttpResponse::Ok(), &response);
     if may_wait {
-        answer.extensions_mut().insert(MayHaveWaited);
+        answer.extensions_mut().insert(LongPoll);
     }
     Ok(answer)
 }
@@ -58,12 +58,9 @@ fn segments(path: &str) -> Option<[&str; 3]> {
 }
 
 /// What its route does with a heartbeat, without the route.
-pub(super) async fn answer_directly(
-    mut request: ServiceRequest,
-    state: Data<ServerState>,
-) -> ServiceResponse {
+pub(super) async fn answer_directly(mut request: ServiceRequest, state: Data<AppState>) -> ServiceResponse {
     // On the heap, and gone when the waiting begins.
-    let answer = match Box::pin(read(&mut request, &state)).await {
+    let response = match Box::pin(read(&mut request, &state)).await {
         Err(error) => Err(error),
         Ok((path, body)) => {
             if may_wait(&body) {
@@ -73,15 +70,15 @@ pub(super) async fn answer_directly(
             heartbeat(path, state, JsonBody(body)).await
         }
     };
-    request.into_response(answer.unwrap_or_else(|error| error.error_response()))
+    request.into_response(response.unwrap_or_else(|error| error.error_response()))
 }
 
 /// Lets a heartbeat in and reads it.
 async fn read(
     request: &mut ServiceRequest,
-    state: &Data<ServerState>,
+    state: &Data<AppState>,
 ) -> Result<(MemberPath, HeartbeatRequest), ApiError> {
-    access::admit(Access::Member, request, state).await.map_err(|refused| refused.error)?;
+    access::authorize(Access::Member, request, state).await.map_err(|refused| refused.error)?;
     let path = names::member_of(segments(request.uri().path()).unwrap_or_default())?;
     let payload = request.take_payload();
     Ok((path, body::read(request.request(), payload, state).await?))

@@ -6,7 +6,7 @@ use serde_json::error::Category;
 use super::strict::ObjectsOnly;
 
 /// The longest refusal in characters: what a client sent is not sent back whole.
-const LONGEST_MESSAGE: usize = 400;
+const MAX_MESSAGE_CHARS: usize = 400;
 
 /// Reads exactly one JSON value. The error is a sentence that names field and place, and nothing of how
 /// this program is built.
@@ -29,32 +29,34 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     match T::deserialize(ObjectsOnly(tracked)) {
         Ok(value) => match input.end() {
             Ok(()) => Ok(value),
-            Err(error) => Err(format!("the body goes on after its JSON value ({})", place(&error))),
+            Err(error) => Err(format!("the body goes on after its JSON value ({})", position(&error))),
         },
-        Err(error) => Err(shorten(describe(&error, &track.path().to_string()))),
+        Err(error) => Err(truncate(describe(&error, &track.path().to_string()))),
     }
 }
 
 fn describe(error: &serde_json::Error, path: &str) -> String {
     let text = error.to_string();
-    let what = text.rsplit_once(" at line ").map_or(text.as_str(), |(what, _)| what);
-    let place = place(error);
+    let message = text.rsplit_once(" at line ").map_or(text.as_str(), |(message, _)| message);
+    let position = position(error);
     match error.classify() {
-        Category::Data if path == "." => format!("{} ({place})", in_json_words(what)),
-        Category::Data => format!("{path}: {} ({place})", in_json_words(what)),
-        _ if what.starts_with("recursion limit") => format!("the body is nested too deeply ({place})"),
-        _ => format!("the body is not valid JSON: {what} ({place})"),
+        Category::Data if path == "." => format!("{} ({position})", use_json_type_names(message)),
+        Category::Data => format!("{path}: {} ({position})", use_json_type_names(message)),
+        _ if message.starts_with("recursion limit") => format!("the body is nested too deeply ({position})"),
+        _ => format!("the body is not valid JSON: {message} ({position})"),
     }
 }
 
-fn place(error: &serde_json::Error) -> String {
+fn position(error: &serde_json::Error) -> String {
     format!("line {}, column {}", error.line(), error.column())
 }
 
 /// serde speaks of its own and Rust's types; a client knows JSON's.
-fn in_json_words(what: &str) -> String {
-    let Some((before, expected)) = what.rsplit_once(", expected ") else { return found_in_json_words(what) };
-    let before = found_in_json_words(before);
+fn use_json_type_names(message: &str) -> String {
+    let Some((before, expected)) = message.rsplit_once(", expected ") else {
+        return use_json_name_for_actual(message);
+    };
+    let before = use_json_name_for_actual(before);
     let expected = match expected {
         "u8" | "u16" | "u32" | "u64" | "usize" => "a whole number, 0 or more and within range",
         "i8" | "i16" | "i32" | "i64" | "isize" => "a whole number within range",
@@ -67,19 +69,19 @@ fn in_json_words(what: &str) -> String {
     format!("{before}, expected {expected}")
 }
 
-fn found_in_json_words(what: &str) -> String {
+fn use_json_name_for_actual(message: &str) -> String {
     for (rust, json) in
         [("invalid type: map", "invalid type: object"), ("invalid type: sequence", "invalid type: array")]
     {
-        if what == rust {
+        if message == rust {
             return json.to_owned();
         }
     }
-    what.to_owned()
+    message.to_owned()
 }
 
-fn shorten(message: String) -> String {
-    match message.char_indices().nth(LONGEST_MESSAGE) {
+fn truncate(message: String) -> String {
+    match message.char_indices().nth(MAX_MESSAGE_CHARS) {
         Some((at, _)) => format!("{}…", &message[..at]),
         None => message,
     }
@@ -102,8 +104,8 @@ mod tests {
         })
     }
 
-    fn refusal(text: &str) -> String {
-        let refusal = parse::<HeartbeatRequest>(text.as_bytes()).unwrap_err();
+    fn parse_error(text: &str) -> String {
+        let error = parse::<HeartbeatRequest>(text.as_bytes()).unwrap_err();
         for leak in [
             "struct",
             "::",
@@ -116,16 +118,16 @@ mod tests {
             ".rs",
             "enum",
         ] {
-            assert!(!refusal.contains(leak), "{text}: {refusal}");
+            assert!(!error.contains(leak), "{text}: {error}");
         }
-        refusal
+        error
     }
 
     /// The refusal of a good heartbeat with one value exchanged.
-    fn refusal_with(pointer: &str, value: Value) -> String {
+    fn parse_error_with(pointer: &str, value: Value) -> String {
         let mut body = heartbeat();
         *body.pointer_mut(pointer).unwrap() = value;
-        refusal(&body.to_string())
+        parse_error(&body.to_string())
     }
 
     #[test]
@@ -171,12 +173,12 @@ mod tests {
             ),
             ("/revokingShards/0/inFlight", json!(true), "revokingShards[0].inFlight: ", "0 or more"),
         ] {
-            let refusal = refusal_with(pointer, value.clone());
-            assert!(refusal.starts_with(field), "{pointer} = {value}: {refusal}");
-            assert!(refusal.contains(expected), "{pointer} = {value}: {refusal}");
+            let error = parse_error_with(pointer, value.clone());
+            assert!(error.starts_with(field), "{pointer} = {value}: {error}");
+            assert!(error.contains(expected), "{pointer} = {value}: {error}");
             assert!(
-                refusal.contains("(line 1, column ") && !refusal.contains("column 0"),
-                "{pointer} = {value}: {refusal}"
+                error.contains("(line 1, column ") && !error.contains("column 0"),
+                "{pointer} = {value}: {error}"
             );
         }
     }
@@ -185,9 +187,9 @@ mod tests {
     fn names_missing_and_repeated_fields() {
         let mut body = heartbeat();
         body.as_object_mut().unwrap().remove("requestId");
-        assert!(refusal(&body.to_string()).contains("missing field `requestId`"));
-        let refusal = refusal(r#"{"requestId": "a", "requestId": "b"}"#);
-        assert!(refusal.contains("duplicate field `requestId`"), "{refusal}");
+        assert!(parse_error(&body.to_string()).contains("missing field `requestId`"));
+        let error = parse_error(r#"{"requestId": "a", "requestId": "b"}"#);
+        assert!(error.contains("duplicate field `requestId`"), "{error}");
     }
 
     #[test]
@@ -212,15 +214,15 @@ mod tests {
             ("\"text\"", "expected an object"),
             ("\u{feff}{}", "not valid JSON"),
         ] {
-            let refusal = refusal(text);
-            assert!(refusal.contains(expected), "{text}: {refusal}");
+            let error = parse_error(text);
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 
     #[test]
     fn refuses_a_second_value_and_what_is_not_utf8() {
         let twice = format!("{} {{}}", heartbeat());
-        assert!(refusal(&twice).contains("goes on after its JSON value (line 1"));
+        assert!(parse_error(&twice).contains("goes on after its JSON value (line 1"));
         let error = parse::<HeartbeatRequest>(b"{\"requestId\": \"\xff\"}").unwrap_err();
         assert_eq!(error, "the body is not UTF-8 from byte 15 on");
     }
@@ -233,17 +235,17 @@ mod tests {
             body.to_string().replace("\"HERE\"", &format!("{}0{}", open.repeat(depth), close.repeat(depth)))
         };
         for (open, close) in [("[", "]"), ("{\"a\":", "}")] {
-            let refusal = refusal(&nested(open, close, 100_000));
-            assert!(refusal.contains("nested too deeply"), "{refusal}");
+            let error = parse_error(&nested(open, close, 100_000));
+            assert!(error.contains("nested too deeply"), "{error}");
             assert!(parse::<HeartbeatRequest>(nested(open, close, 100).as_bytes()).is_ok());
         }
-        assert!(refusal(&"[".repeat(100_000)).contains("expected an object"));
+        assert!(parse_error(&"[".repeat(100_000)).contains("expected an object"));
     }
 
     #[test]
     fn a_refusal_does_not_repeat_a_long_body() {
-        let refusal = refusal_with("/memberEpoch", json!("x".repeat(100_000)));
-        assert_eq!(refusal.chars().count(), LONGEST_MESSAGE + 1);
+        let error = parse_error_with("/memberEpoch", json!("x".repeat(100_000)));
+        assert_eq!(error.chars().count(), MAX_MESSAGE_CHARS + 1);
     }
 
     #[test]

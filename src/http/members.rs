@@ -1,6 +1,6 @@
 //! `GET …/members`: every remembered member of a group, as recorded.
 
-use rsc_actors::Look;
+use rsc_actors::GroupSnapshot;
 use rsc_core::member::{Grant, Revoking, Termination};
 use rsc_core::{Member, ShardSet};
 use rsc_protocol::admin::MemberState;
@@ -96,29 +96,29 @@ struct RevokingRow {
 
 impl<'a> Members<'a> {
     /// Every member of a group, by id.
-    pub(super) fn of(look: &'a Look) -> Self {
-        let group = &look.group;
+    pub(super) fn of(snapshot: &'a GroupSnapshot) -> Self {
+        let group = &snapshot.group;
         Members {
             stream_prefix: group.key.stream_prefix(),
             consumer_group: group.key.consumer_group(),
             metadata_version: group.metadata_version,
             updated_at: group.updated_at,
-            read_at: look.read_at,
-            expires_nobody_before: look.expires_nobody_before,
-            blocked: why_blocked(look),
-            served_elsewhere: look.is_served_elsewhere,
+            read_at: snapshot.read_at,
+            expires_nobody_before: snapshot.expiry_suspended_until,
+            blocked: why_blocked(snapshot),
+            served_elsewhere: snapshot.is_served_elsewhere,
             warnings: group.warnings.iter().map(|warning| warning.message(group)).collect(),
-            members: group.members.iter().map(|(id, member)| MemberRow::of(look, id, member)).collect(),
+            members: group.members.iter().map(|(id, member)| MemberRow::of(snapshot, id, member)).collect(),
         }
     }
 }
 
 impl<'a> MemberRow<'a> {
-    fn of(look: &Look, id: &'a str, member: &'a Member) -> Self {
-        let live = &member.live;
-        let target = look.group.target(id);
+    fn of(snapshot: &GroupSnapshot, id: &'a str, member: &'a Member) -> Self {
+        let live = &member.lease;
+        let target = snapshot.group.target(id);
         let assigned = readable(&target, member);
-        let unread = member.granted_unread(&target);
+        let unread = member.unconfirmed_grants(&target);
         MemberRow {
             member_id: id,
             member_name: member.member_name.as_deref(),
@@ -133,13 +133,13 @@ impl<'a> MemberRow<'a> {
             assigned_shards: assigned,
             target_shards: target,
             current_shards: &member.current,
-            unread_since: member.unread.filter(|_| !unread.is_empty()).map(|unread| unread.since),
+            unread_since: member.unconfirmed.filter(|_| !unread.is_empty()).map(|unread| unread.since),
             unread_shards: unread,
             granted_shards: member.granted.iter().map(grant_row).collect(),
             revoking_shards: member.revoking.iter().map(revoking_row).collect(),
             last_heartbeat_at: live.last_heartbeat_at,
             member_lease_expires_at: live.member_lease_expires_at,
-            lease_remaining_ms: lease_remaining(member, look.read_at),
+            lease_remaining_ms: lease_remaining(member, snapshot.read_at),
             rebalance_timeout_ms: member.rebalance_timeout_ms,
             rebalance_deadline_at: member.rebalance_deadline_at,
             terminated_at: member.terminated_at,
@@ -151,7 +151,7 @@ impl<'a> MemberRow<'a> {
 
 /// What is left of a member's lease, in milliseconds; 0 of one that is not live.
 pub(super) fn lease_remaining(member: &Member, now: Timestamp) -> i64 {
-    if member.is_live() { member.live.member_lease_expires_at.since(now).max(0) } else { 0 }
+    if member.is_live() { member.lease.member_lease_expires_at.since(now).max(0) } else { 0 }
 }
 
 /// What a member may read as recorded: of its target, what it holds and has not been told to drain.
@@ -159,14 +159,14 @@ pub(crate) fn readable(target: &ShardSet, member: &Member) -> ShardSet {
     target
         .iter()
         .filter(|shard| match member.granted.get(shard) {
-            Some(grant) => !grant.left_out,
+            Some(grant) => !grant.revoked,
             None => member.current.contains(*shard),
         })
         .collect()
 }
 
 fn grant_row((&shard_index, grant): (&u32, &Grant)) -> GrantRow {
-    GrantRow { shard_index, metadata_version: grant.metadata_version, left_out: grant.left_out }
+    GrantRow { shard_index, metadata_version: grant.metadata_version, left_out: grant.revoked }
 }
 
 fn revoking_row((&shard_index, revoking): (&u32, &Revoking)) -> RevokingRow {

@@ -2,22 +2,22 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::Scaled;
+use rsc_actors::ScaleOutcome;
 use rsc_protocol::GroupKey;
 use rsc_protocol::resharding::{RollbackRequest, ScaleRequest};
 use serde_json::json;
 
-use super::audited::changed;
+use super::audited::record_change;
 use super::body::JsonBody;
 use super::error::ApiError;
 use super::names::{GroupPath, MigrationPath, StreamPath};
-use super::{ServerState, answer};
+use super::{AppState, json_response};
 
 /// `POST /streams/{p}/scale`.
 pub(super) async fn scale_stream(
     http: HttpRequest,
     StreamPath(stream_prefix): StreamPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
     JsonBody(request): JsonBody<ScaleRequest>,
 ) -> Result<HttpResponse, ApiError> {
     scale(&http, &state, &stream_prefix, None, request).await
@@ -27,7 +27,7 @@ pub(super) async fn scale_stream(
 pub(super) async fn scale_group(
     http: HttpRequest,
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
     JsonBody(request): JsonBody<ScaleRequest>,
 ) -> Result<HttpResponse, ApiError> {
     scale(&http, &state, group.stream_prefix(), Some(&group), request).await
@@ -35,21 +35,21 @@ pub(super) async fn scale_group(
 
 async fn scale(
     http: &HttpRequest,
-    state: &ServerState,
+    state: &AppState,
     stream_prefix: &str,
     group: Option<&GroupKey>,
     request: ScaleRequest,
 ) -> Result<HttpResponse, ApiError> {
     Ok(match state.coordinator.scale(stream_prefix, group, request).await? {
-        Scaled::Done(response) => {
+        ScaleOutcome::Done(response) => {
             let from = response.migrations.first().map(|migration| migration.from_shard_count);
             let from = from.map(|from| json!({"shardCount": from}));
             let after =
                 json!({"shardCount": response.target_shard_count, "reshardingId": response.resharding_id});
-            changed(http, from, after);
-            answer(HttpResponse::Accepted(), &response)
+            record_change(http, from, after);
+            json_response(HttpResponse::Accepted(), &response)
         }
-        Scaled::Planned(plan) => answer(HttpResponse::Ok(), &plan),
+        ScaleOutcome::Planned(plan) => json_response(HttpResponse::Ok(), &plan),
     })
 }
 
@@ -57,32 +57,32 @@ async fn scale(
 pub(super) async fn roll_back(
     http: HttpRequest,
     MigrationPath { group, resharding_id }: MigrationPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
     JsonBody(request): JsonBody<RollbackRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.roll_back(&group, &resharding_id, request).await?;
-    changed(
+    record_change(
         &http,
         json!({"shardCount": response.to_shard_count, "reshardingId": response.resharding_id}),
         json!({"shardCount": response.from_shard_count, "state": response.state}),
     );
-    Ok(answer(HttpResponse::Accepted(), &response))
+    Ok(json_response(HttpResponse::Accepted(), &response))
 }
 
 /// `GET …/migrations/{id}`.
 pub(super) async fn read(
     MigrationPath { group, resharding_id }: MigrationPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.migration(&group, &resharding_id).await?;
-    Ok(answer(HttpResponse::Ok(), &response))
+    Ok(json_response(HttpResponse::Ok(), &response))
 }
 
 /// `GET …/migrations`.
 pub(super) async fn list(
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.migrations(&group).await?;
-    Ok(answer(HttpResponse::Ok(), &response))
+    Ok(json_response(HttpResponse::Ok(), &response))
 }

@@ -63,13 +63,13 @@ use serde::Serialize;
 
 pub(crate) use self::assignments::{ShardState, shard_states};
 pub(crate) use self::members::readable;
-use crate::audit::Audit;
-use crate::events::Events;
+use crate::audit::AuditLog;
+use crate::events::EventHub;
 use crate::group_metrics::GroupMetrics;
-use crate::security::Security;
+use crate::security::Authenticator;
 
 /// What every handler works with; one for all threads.
-pub(crate) struct ServerState {
+pub(crate) struct AppState {
     /// Decides everything.
     pub(crate) coordinator: Coordinator,
     /// This process, as the coordinator names itself in mutex tokens.
@@ -79,11 +79,11 @@ pub(crate) struct ServerState {
     /// When the process began to serve.
     pub(crate) started: Instant,
     /// Who may do what.
-    pub(crate) security: Security,
+    pub(crate) auth: Authenticator,
     /// Who did what.
-    pub(crate) audit: Audit,
+    pub(crate) audit: AuditLog,
     /// What happens to groups.
-    pub(crate) events: Arc<Events>,
+    pub(crate) events: Arc<EventHub>,
     /// Whether answers leave through TLS.
     pub(crate) is_https: bool,
     /// Metrics of groups and members.
@@ -94,7 +94,7 @@ pub(crate) struct ServerState {
 
 /// The whole surface as one application.
 pub(crate) fn application(
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> App<
     impl ServiceFactory<
         ServiceRequest,
@@ -108,7 +108,7 @@ pub(crate) fn application(
 }
 
 /// A JSON answer that no cache keeps.
-fn answer(mut builder: actix_web::HttpResponseBuilder, body: &impl Serialize) -> HttpResponse {
+fn json_response(mut builder: actix_web::HttpResponseBuilder, body: &impl Serialize) -> HttpResponse {
     // Room for the answer to a heartbeat.
     let mut json = Vec::with_capacity(640);
     if let Err(error) = serde_json::to_writer(&mut json, body) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use actix_web::HttpResponse;
 use actix_web::web::Data;
-use rsc_actors::Lacking;
+use rsc_actors::AccessProblem;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::StoreError;
@@ -18,12 +18,12 @@ use super::error::ApiError;
 use super::members::Members;
 use super::names::GroupPath;
 use super::probes::check_ready;
-use super::{ServerState, answer};
+use super::{AppState, json_response};
 
 /// How long `/health` waits for the list of groups at most.
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long for what the store has just said.
-const SAID_TIMEOUT: Duration = Duration::from_millis(500);
+const STORE_ERROR_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `/monitoring/health`.
 #[derive(Serialize, ToSchema)]
@@ -80,76 +80,76 @@ struct UnhealthyGroup {
 }
 
 /// `GET /monitoring/health`: always 200; whether work can be taken is what `/readyz` says.
-pub(super) async fn health(state: Data<ServerState>) -> HttpResponse {
-    answer(HttpResponse::Ok(), &look(&state).await)
+pub(super) async fn health(state: Data<AppState>) -> HttpResponse {
+    json_response(HttpResponse::Ok(), &check_health(&state).await)
 }
 
 /// Whether something is wrong, for metrics.
-pub(super) async fn is_degraded(state: &ServerState) -> bool {
-    look(state).await.status == HealthStatus::Degraded
+pub(super) async fn is_degraded(state: &AppState) -> bool {
+    check_health(state).await.status == HealthStatus::Degraded
 }
 
-async fn look(state: &ServerState) -> Health {
+async fn check_health(state: &AppState) -> Health {
     let coordinator = &state.coordinator;
     let (groups, ready) =
         tokio::join!(tokio::time::timeout(GROUPS_TIMEOUT, coordinator.groups()), check_ready(state));
     let groups = match groups {
-        Ok(groups) => groups.map_err(|refusal| refusal.message),
+        Ok(groups) => groups.map_err(|error| error.message),
         Err(_) => Err(format!("the store did not list the groups within {} s", GROUPS_TIMEOUT.as_secs())),
     };
-    let store_answers = groups.is_ok() || ready.is_ok();
+    let reachable = groups.is_ok() || ready.is_ok();
     let known: BTreeSet<GroupKey> = groups
         .iter()
         .flat_map(|list| &list.groups)
         .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
         .collect();
     // Nobody is asked who does not answer.
-    let said = coordinator.store_trouble();
-    let said = tokio::time::timeout(SAID_TIMEOUT, said).await.unwrap_or_default();
-    let may_be_asked = ready.is_ok() || matches!(said, Some(StoreError::Refused(_)));
-    let lacking = if may_be_asked { coordinator.lacking_rights(&known, groups.is_err()).await } else { None };
+    let said = coordinator.store_error();
+    let said = tokio::time::timeout(STORE_ERROR_TIMEOUT, said).await.unwrap_or_default();
+    let can_probe = ready.is_ok() || matches!(said, Some(StoreError::Rejected(_)));
+    let lacking = if can_probe { coordinator.check_access(&known, groups.is_err()).await } else { None };
     let (lacking_now, lacking_before) = match lacking {
-        Some(Lacking { said, is_of_now: true }) => (Some(said), None),
-        before => (None, before.map(|lacking| lacking.said)),
+        Some(AccessProblem { message: said, is_current: true }) => (Some(said), None),
+        before => (None, before.map(|lacking| lacking.message)),
     };
     // What is there instead of the configured Redis explains why nothing comes of it, in the words of the start.
     let said = said.map(|error| error.to_string());
-    let (group_count, unhealthy_groups, missing, trouble) = match groups {
+    let (group_count, unhealthy_groups, missing, problem) = match groups {
         Ok(list) => {
             let count = list.groups.len();
             let unhealthy: Vec<_> =
                 list.groups.into_iter().filter(|group| !group.healthy).map(unhealthy).collect();
-            let trouble = match (unhealthy.len(), list.missing.len()) {
+            let problem = match (unhealthy.len(), list.missing.len()) {
                 (0, 0) => None,
                 (unhealthy, missing) => {
                     Some(format!("unhealthy groups: {unhealthy}; in the index without a record: {missing}"))
                 }
             };
-            (Some(count), unhealthy, list.missing, trouble)
+            (Some(count), unhealthy, list.missing, problem)
         }
         Err(message) => {
-            let trouble = said.clone().or_else(|| coordinator.write_trouble()).or(Some(message));
-            (None, Vec::new(), Vec::new(), trouble)
+            let problem = said.clone().or_else(|| coordinator.recent_write_error()).or(Some(message));
+            (None, Vec::new(), Vec::new(), problem)
         }
     };
     let unreplicated_groups = coordinator.unreplicated_groups();
-    let trouble = trouble.or_else(|| {
+    let problem = problem.or_else(|| {
         (unreplicated_groups > 0).then(|| {
             format!(
                 "the last commits of {} are on fewer than redis.wait-replicas replicas: nobody \
                  starts a shard there until they are; bring the replicas back",
-                rsc_protocol::counted(u64::try_from(unreplicated_groups).unwrap_or(u64::MAX), "group")
+                rsc_protocol::pluralize(u64::try_from(unreplicated_groups).unwrap_or(u64::MAX), "group")
             )
         })
     });
     // Groups that are not healthy for want of writes do not say why.
-    let trouble = lacking_now.or_else(|| coordinator.write_trouble()).or(trouble);
+    let problem = lacking_now.or_else(|| coordinator.recent_write_error()).or(problem);
     let (status, reason) = if coordinator.is_terminating() {
         (HealthStatus::Terminating, Some("this instance is shutting down".to_owned()))
-    } else if let Some(trouble) =
-        trouble.or(ready.err().map(|error| said.unwrap_or(error.message().to_owned()))).or(lacking_before)
+    } else if let Some(problem) =
+        problem.or(ready.err().map(|error| said.unwrap_or(error.message().to_owned()))).or(lacking_before)
     {
-        (HealthStatus::Degraded, Some(trouble))
+        (HealthStatus::Degraded, Some(problem))
     } else {
         (HealthStatus::Up, None)
     };
@@ -161,8 +161,8 @@ async fn look(state: &ServerState) -> Health {
         uptime_ms: u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         store: StoreHealth {
             kind: coordinator.store_kind(),
-            reachable: store_answers,
-            no_writes: coordinator.no_writes(),
+            reachable,
+            no_writes: coordinator.global_write_error(),
         },
         group_count,
         unhealthy_groups,
@@ -202,7 +202,7 @@ pub(super) struct Compatibility {
 }
 
 /// `GET /monitoring/compatibility`.
-pub(super) async fn compatibility(state: Data<ServerState>) -> HttpResponse {
+pub(super) async fn compatibility(state: Data<AppState>) -> HttpResponse {
     let (default_shard_count, max_shard_count) = state.coordinator.shard_counts();
     let body = Compatibility {
         version: env!("CARGO_PKG_VERSION"),
@@ -214,44 +214,44 @@ pub(super) async fn compatibility(state: Data<ServerState>) -> HttpResponse {
         default_shard_count,
         max_shard_count,
     };
-    answer(HttpResponse::Ok(), &body)
+    json_response(HttpResponse::Ok(), &body)
 }
 
 /// `GET /monitoring/groups`.
-pub(super) async fn groups(state: Data<ServerState>) -> Result<HttpResponse, ApiError> {
-    Ok(answer(HttpResponse::Ok(), &state.coordinator.groups().await?))
+pub(super) async fn groups(state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.groups().await?))
 }
 
 /// `GET /monitoring/streams/{p}/groups/{g}`.
 pub(super) async fn summary(
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(answer(HttpResponse::Ok(), &state.coordinator.group_summary(&group).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.group_summary(&group).await?))
 }
 
 /// `GET …/members`.
 pub(super) async fn members(
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let look = state.coordinator.look(&group).await?;
-    Ok(answer(HttpResponse::Ok(), &Members::of(&look)))
+    let snapshot = state.coordinator.snapshot(&group).await?;
+    Ok(json_response(HttpResponse::Ok(), &Members::of(&snapshot)))
 }
 
 /// `GET …/assignments`.
 pub(super) async fn assignments(
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let look = state.coordinator.look(&group).await?;
-    Ok(answer(HttpResponse::Ok(), &Assignments::of(&look)))
+    let snapshot = state.coordinator.snapshot(&group).await?;
+    Ok(json_response(HttpResponse::Ok(), &Assignments::of(&snapshot)))
 }
 
 /// `GET …/actor`.
 pub(super) async fn actor(
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(answer(HttpResponse::Ok(), &state.coordinator.actor(&group).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.actor(&group).await?))
 }

@@ -14,7 +14,7 @@ use rsc_protocol::heartbeat::MAX_SHARD_INDEX;
 use rsc_protocol::names::{check_member_id, check_stream_prefix};
 
 use super::error::ApiError;
-use super::query::{refused, whole_number};
+use super::query::{invalid_parameter, parse_unsigned};
 
 /// The `{p}` of `/coord/v1/streams/{p}`, checked.
 pub(super) struct StreamPath(pub(super) String);
@@ -92,20 +92,20 @@ impl FromRequest for MemberPath {
 }
 
 fn stream_prefix(path: &str) -> Result<String, ApiError> {
-    let name = decode("streamPrefix", below_streams(path, 0))?;
+    let name = decode("streamPrefix", raw_segment(path, 0))?;
     check_stream_prefix(&name)?;
     Ok(name)
 }
 
 fn group(path: &str) -> Result<GroupKey, ApiError> {
-    let stream_prefix = decode("streamPrefix", below_streams(path, 0))?;
-    let consumer_group = decode("consumerGroup", below_streams(path, 2))?;
+    let stream_prefix = decode("streamPrefix", raw_segment(path, 0))?;
+    let consumer_group = decode("consumerGroup", raw_segment(path, 2))?;
     Ok(GroupKey::new(stream_prefix, consumer_group)?)
 }
 
 /// The names in the path of a heartbeat.
 fn member(path: &str) -> Result<MemberPath, ApiError> {
-    member_of([0, 2, 4].map(|index| below_streams(path, index)))
+    member_of([0, 2, 4].map(|index| raw_segment(path, index)))
 }
 
 /// The same of the three segments as they were sent.
@@ -118,7 +118,7 @@ pub(super) fn member_of([stream, group, member]: [&str; 3]) -> Result<MemberPath
 
 fn migration(path: &str) -> Result<MigrationPath, ApiError> {
     let group = group(path)?;
-    let resharding_id = decode("reshardingId", below_streams(path, 4))?;
+    let resharding_id = decode("reshardingId", raw_segment(path, 4))?;
     check_member_id(&resharding_id).map_err(|_| {
         ApiError::invalid("reshardingId in the path is blank, too long, or has control characters".to_owned())
     })?;
@@ -127,17 +127,17 @@ fn migration(path: &str) -> Result<MigrationPath, ApiError> {
 
 fn shard(path: &str) -> Result<ShardPath, ApiError> {
     let group = group(path)?;
-    let text = decode("shardIndex", below_streams(path, 4))?;
-    let shard_index = whole_number(&text).filter(|index| *index <= MAX_SHARD_INDEX);
+    let text = decode("shardIndex", raw_segment(path, 4))?;
+    let shard_index = parse_unsigned(&text).filter(|index| *index <= MAX_SHARD_INDEX);
     let shard_index = shard_index.ok_or_else(|| {
         let expected = format!("a whole number from 0 to {MAX_SHARD_INDEX}");
-        refused("shardIndex in the path", &text, &expected)
+        invalid_parameter("shardIndex in the path", &text, &expected)
     })?;
     Ok(ShardPath { group, shard_index })
 }
 
 /// The segment at `index` behind `/coord/v1/streams/` or `/coord/v1/monitoring/streams/`, as it was sent.
-fn below_streams(path: &str, index: usize) -> &str {
+fn raw_segment(path: &str, index: usize) -> &str {
     let mut segments = path.split('/').skip("/coord/v1".split('/').count());
     let first = segments.next().unwrap_or_default();
     let skipped = usize::from(percent_decode_str(first).eq("monitoring".bytes()));
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn broken_encoding_is_refused_with_field_and_place() {
-        for (segment, place) in [
+        for (segment, position) in [
             ("%", "byte 0"),
             ("a%", "byte 1"),
             ("a%2", "byte 1"),
@@ -209,7 +209,7 @@ mod tests {
             ("%ED%A0%80", "not UTF-8 from byte 0"),
         ] {
             let error = decode("memberId", segment).unwrap_err().to_string();
-            assert!(error.contains(place) && error.contains("memberId"), "{segment}: {error}");
+            assert!(error.contains(position) && error.contains("memberId"), "{segment}: {error}");
         }
     }
 

@@ -17,15 +17,15 @@ use metrics::{Counter, Gauge, Histogram};
 use rsc_protocol::{ErrorBody, ErrorCode};
 use tracing::{Instrument, Level, Span};
 
-use super::ServerState;
-use super::error::{AnsweredError, ApiError};
-use super::heartbeat::{self, MayHaveWaited};
+use super::AppState;
+use super::error::{ApiError, ErrorInfo};
+use super::heartbeat::{self, LongPoll};
 use super::request_id::{RequestId, X_REQUEST_ID, header_value, request_id};
 use super::{routes, security_headers};
 use crate::{panics, traces};
 
 /// The longest path in a log line, in characters.
-const LONGEST_LOGGED_PATH: usize = 1024;
+const MAX_LOGGED_PATH_CHARS: usize = 1024;
 
 /// The middleware. Runs outermost, so that nothing is answered without a request id.
 pub(super) async fn observe(
@@ -33,47 +33,47 @@ pub(super) async fn observe(
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<BoxBody>, Error> {
     let request_id = request_id(request.headers());
-    let observed = Observed {
-        span: traces::request_span(known_method(request.method()), &request_id, request.headers()),
+    let observer = RequestObserver {
+        span: traces::request_span(method_label(request.method()), &request_id, request.headers()),
         request_id,
         method: request.method().clone(),
         uri: request.uri().clone(),
         started: Instant::now(),
     };
-    let _in_flight = InFlight::begin();
+    let _in_flight = InFlight::start();
     // The call is made inside the guarded future: a handler may panic before it first waits.
     let call = async {
-        let state = heartbeat::is_one(&request).then(|| request.app_data::<Data<ServerState>>().cloned());
+        let state = heartbeat::is_one(&request).then(|| request.app_data::<Data<AppState>>().cloned());
         if let Some(Some(state)) = state {
             // On the heap: thousands may wait, and what is around this is moved on its way, and kept twice.
-            let answer = Box::pin(heartbeat::answer_directly(request, state)).await;
-            return Ok((answer, routes::HEARTBEAT));
+            let response = Box::pin(heartbeat::answer_directly(request, state)).await;
+            return Ok((response, routes::HEARTBEAT));
         }
-        request.extensions_mut().insert(RequestId(observed.request_id.clone()));
-        let answer = next.call(request).await?.map_into_boxed_body();
-        let route = routes::name_of(answer.request());
-        Ok((answer, route))
+        request.extensions_mut().insert(RequestId(observer.request_id.clone()));
+        let response = next.call(request).await?.map_into_boxed_body();
+        let route = routes::name_of(response.request());
+        Ok((response, route))
     };
-    match AssertUnwindSafe(call.instrument(observed.span.clone())).catch_unwind().await {
-        Ok(Ok((answer, route))) => Ok(observed.answered(answer, route)),
+    match AssertUnwindSafe(call.instrument(observer.span.clone())).catch_unwind().await {
+        Ok(Ok((response, route))) => Ok(observer.finish(response, route)),
         Ok(Err(error)) => Err(error),
-        Err(panic) => Err(observed.panicked(panic.as_ref()).into()),
+        Err(panic) => Err(observer.panicked(panic.as_ref()).into()),
     }
 }
 
 /// What every heartbeat counts, looked up once.
-struct Hot {
+struct HeartbeatMetrics {
     in_flight: Gauge,
     heartbeats: Counter,
     heartbeat_seconds: Histogram,
-    waiting_heartbeat_seconds: Histogram,
+    long_poll_seconds: Histogram,
 }
 
-static HOT: LazyLock<Hot> = LazyLock::new(|| Hot {
+static HEARTBEAT_METRICS: LazyLock<HeartbeatMetrics> = LazyLock::new(|| HeartbeatMetrics {
     in_flight: metrics::gauge!("rsc_http_requests_in_flight"),
     heartbeats: requests(routes::HEARTBEAT, "POST", StatusCode::OK, ""),
     heartbeat_seconds: seconds(routes::HEARTBEAT),
-    waiting_heartbeat_seconds: seconds(routes::WAITING_HEARTBEAT),
+    long_poll_seconds: seconds(routes::LONG_POLL),
 });
 
 fn requests(route: &'static str, method: &'static str, status: StatusCode, code: &'static str) -> Counter {
@@ -89,19 +89,19 @@ fn seconds(route: &'static str) -> Histogram {
 struct InFlight;
 
 impl InFlight {
-    fn begin() -> Self {
-        HOT.in_flight.increment(1.0);
+    fn start() -> Self {
+        HEARTBEAT_METRICS.in_flight.increment(1.0);
         InFlight
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        HOT.in_flight.decrement(1.0);
+        HEARTBEAT_METRICS.in_flight.decrement(1.0);
     }
 }
 
-struct Observed {
+struct RequestObserver {
     span: Span,
     request_id: String,
     method: Method,
@@ -109,35 +109,35 @@ struct Observed {
     started: Instant,
 }
 
-impl Observed {
-    fn answered(&self, mut answer: ServiceResponse, route: &'static str) -> ServiceResponse {
-        let error = answer.response().extensions().get::<AnsweredError>().cloned();
-        let may_have_waited = answer.response().extensions().get::<MayHaveWaited>().is_some();
-        if answer.status() == StatusCode::INTERNAL_SERVER_ERROR {
-            answer = answer.map_body(|_, _| internal_error_body(&self.request_id));
+impl RequestObserver {
+    fn finish(&self, mut response: ServiceResponse, route: &'static str) -> ServiceResponse {
+        let error = response.response().extensions().get::<ErrorInfo>().cloned();
+        let is_long_poll = response.response().extensions().get::<LongPoll>().is_some();
+        if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
+            response = response.map_body(|_, _| internal_error_body(&self.request_id));
         }
         if let Some(value) = header_value(&self.request_id) {
-            answer.headers_mut().insert(X_REQUEST_ID, value);
+            response.headers_mut().insert(X_REQUEST_ID, value);
         }
-        let state = answer.request().app_data::<Data<ServerState>>();
+        let state = response.request().app_data::<Data<AppState>>();
         let (is_https, is_terminating) =
             state.map_or((false, false), |state| (state.is_https, state.coordinator.is_terminating()));
-        let may_be_shown = route != routes::HEARTBEAT || answer.status() != StatusCode::OK;
-        security_headers::add(answer.headers_mut(), is_https, may_be_shown);
+        let renderable = route != routes::HEARTBEAT || response.status() != StatusCode::OK;
+        security_headers::add(response.headers_mut(), is_https, renderable);
         if is_terminating {
             // Sends clients that keep their connection to another instance.
-            answer.response_mut().head_mut().set_connection_type(ConnectionType::Close);
+            response.response_mut().head_mut().set_connection_type(ConnectionType::Close);
         }
-        self.record(route, answer.status(), error.as_ref());
-        let timed = if may_have_waited { routes::WAITING_HEARTBEAT } else { route };
+        self.record(route, response.status(), error.as_ref());
+        let timed = if is_long_poll { routes::LONG_POLL } else { route };
         self.time(timed);
-        answer
+        response
     }
 
     fn panicked(&self, panic: &(dyn Any + Send)) -> Panicked {
-        let error = AnsweredError {
+        let error = ErrorInfo {
             code: ErrorCode::InternalError,
-            message: panics::text(panic).to_owned(),
+            message: panics::message(panic).to_owned(),
             is_in_doubt: false,
         };
         self.record(routes::UNKNOWN, StatusCode::INTERNAL_SERVER_ERROR, Some(&error));
@@ -146,34 +146,34 @@ impl Observed {
         Panicked { request_id: self.request_id.clone() }
     }
 
-    fn record(&self, route: &'static str, status: StatusCode, error: Option<&AnsweredError>) {
-        let took = self.started.elapsed();
-        self.log(route, status, took, error);
+    fn record(&self, route: &'static str, status: StatusCode, error: Option<&ErrorInfo>) {
+        let elapsed = self.started.elapsed();
+        self.log(route, status, elapsed, error);
         let code = error.map_or("", |error| error.code.as_str());
-        traces::answered(
+        traces::record_response(
             &self.span,
-            known_method(&self.method),
+            method_label(&self.method),
             route,
             status.as_u16(),
             error.map(|error| error.code.as_str()),
         );
         if route == routes::HEARTBEAT && status == StatusCode::OK {
-            HOT.heartbeats.increment(1);
+            HEARTBEAT_METRICS.heartbeats.increment(1);
         } else {
-            requests(route, known_method(&self.method), status, code).increment(1);
+            requests(route, method_label(&self.method), status, code).increment(1);
         }
     }
 
     fn time(&self, route: &'static str) {
-        let took = self.started.elapsed().as_secs_f64();
+        let elapsed = self.started.elapsed().as_secs_f64();
         match route {
-            routes::HEARTBEAT => HOT.heartbeat_seconds.record(took),
-            routes::WAITING_HEARTBEAT => HOT.waiting_heartbeat_seconds.record(took),
-            _ => seconds(route).record(took),
+            routes::HEARTBEAT => HEARTBEAT_METRICS.heartbeat_seconds.record(elapsed),
+            routes::LONG_POLL => HEARTBEAT_METRICS.long_poll_seconds.record(elapsed),
+            _ => seconds(route).record(elapsed),
         }
     }
 
-    fn log(&self, route: &'static str, status: StatusCode, took: Duration, error: Option<&AnsweredError>) {
+    fn log(&self, route: &'static str, status: StatusCode, elapsed: Duration, error: Option<&ErrorInfo>) {
         let level = if status == StatusCode::INTERNAL_SERVER_ERROR {
             Level::ERROR
         } else if route != routes::HEARTBEAT && is_mutation(&self.method) {
@@ -183,7 +183,7 @@ impl Observed {
         };
         let error_code = error.map(|error| error.code.as_str());
         let reason = error.map(|error| error.message.as_str());
-        let duration_ms = u64::try_from(took.as_micros()).unwrap_or(u64::MAX) as f64 / 1000.0;
+        let duration_ms = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX) as f64 / 1000.0;
         // The level of an event must be known when the program is built.
         macro_rules! line {
             ($level:expr) => {
@@ -191,7 +191,7 @@ impl Observed {
                     $level,
                     request_id = self.request_id,
                     method = self.method.as_str(),
-                    path = shortened(self.uri.path()),
+                    path = truncate(self.uri.path()),
                     status = status.as_u16(),
                     duration_ms,
                     error_code,
@@ -208,8 +208,8 @@ impl Observed {
     }
 }
 
-fn shortened(path: &str) -> &str {
-    path.char_indices().nth(LONGEST_LOGGED_PATH).map_or(path, |(end, _)| &path[..end])
+fn truncate(path: &str) -> &str {
+    path.char_indices().nth(MAX_LOGGED_PATH_CHARS).map_or(path, |(end, _)| &path[..end])
 }
 
 fn is_mutation(method: &Method) -> bool {
@@ -217,7 +217,7 @@ fn is_mutation(method: &Method) -> bool {
 }
 
 /// The method as a label: a client can make up methods without end.
-fn known_method(method: &Method) -> &'static str {
+fn method_label(method: &Method) -> &'static str {
     match *method {
         Method::GET => "GET",
         Method::HEAD => "HEAD",
@@ -249,10 +249,10 @@ impl std::error::Error for Panicked {}
 
 impl ResponseError for Panicked {
     fn error_response(&self) -> HttpResponse {
-        let mut answer = ApiError::new(ErrorCode::InternalError, "").error_response();
+        let mut response = ApiError::new(ErrorCode::InternalError, "").error_response();
         if let Some(value) = header_value(&self.request_id) {
-            answer.headers_mut().insert(X_REQUEST_ID, value);
+            response.headers_mut().insert(X_REQUEST_ID, value);
         }
-        answer.set_body(internal_error_body(&self.request_id))
+        response.set_body(internal_error_body(&self.request_id))
     }
 }

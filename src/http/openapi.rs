@@ -36,26 +36,26 @@ type SchemaOf = fn(&mut Schemas) -> Value;
 type Schemas = BTreeMap<String, Value>;
 
 /// What the table does not say about an operation.
-pub(super) struct Described {
+pub(super) struct OperationDoc {
     summary: &'static str,
     request: Option<SchemaOf>,
     /// Every answer that is no error.
-    answers: Vec<(u16, Carries)>,
+    responses: Vec<(u16, Content)>,
     headers: &'static [Header],
 }
 
 /// What an answer carries.
-enum Carries {
+enum Content {
     Json(SchemaOf),
     /// Text of one of these media types.
     Text(&'static [&'static str]),
-    Nothing,
+    Empty,
 }
 
 /// A header of a request that decides about the answer.
 struct Header {
     name: &'static str,
-    about: &'static str,
+    description: &'static str,
     schema: fn() -> Value,
 }
 
@@ -72,33 +72,33 @@ fn array<T: ToSchema>(schemas: &mut Schemas) -> Value {
     json!({"type": "array", "items": schema::<T>(schemas)})
 }
 
-fn read(summary: &'static str, response: SchemaOf) -> Described {
-    Described { summary, request: None, answers: vec![(200, Carries::Json(response))], headers: &[] }
+fn read(summary: &'static str, response: SchemaOf) -> OperationDoc {
+    OperationDoc { summary, request: None, responses: vec![(200, Content::Json(response))], headers: &[] }
 }
 
-fn change(summary: &'static str, request: SchemaOf, status: u16, response: SchemaOf) -> Described {
-    Described {
+fn mutation(summary: &'static str, request: SchemaOf, status: u16, response: SchemaOf) -> OperationDoc {
+    OperationDoc {
         summary,
         request: Some(request),
-        answers: vec![(status, Carries::Json(response))],
+        responses: vec![(status, Content::Json(response))],
         headers: &[],
     }
 }
 
 /// An answer that is a text of another kind.
-fn other(summary: &'static str, media_types: &'static [&'static str]) -> Described {
-    Described { summary, request: None, answers: vec![(200, Carries::Text(media_types))], headers: &[] }
+fn text_response(summary: &'static str, media_types: &'static [&'static str]) -> OperationDoc {
+    OperationDoc { summary, request: None, responses: vec![(200, Content::Text(media_types))], headers: &[] }
 }
 
-impl Described {
+impl OperationDoc {
     /// It may be answered so as well.
-    fn or(mut self, status: u16, carries: Carries) -> Self {
-        self.answers.push((status, carries));
+    fn or(mut self, status: u16, content: Content) -> Self {
+        self.responses.push((status, content));
         self
     }
 
     /// It heeds these headers.
-    fn heeds(mut self, headers: &'static [Header]) -> Self {
+    fn with_headers(mut self, headers: &'static [Header]) -> Self {
         self.headers = headers;
         self
     }
@@ -106,16 +106,16 @@ impl Described {
 
 const LAST_EVENT_ID: Header = Header {
     name: "Last-Event-ID",
-    about: "the id of the last event that was heard; what came after it is sent first. Goes before `lastEventId`",
-    schema: record_id,
+    description: "the id of the last event that was heard; what came after it is sent first. Goes before `lastEventId`",
+    schema: message_id,
 };
 const IF_NONE_MATCH: Header = Header {
     name: "If-None-Match",
-    about: "the `ETag` of an answer that the caller has; 304 where it is still so",
+    description: "the `ETag` of an answer that the caller has; 304 where it is still so",
     schema: || json!({"type": "string"}),
 };
 
-fn record_id() -> Value {
+fn message_id() -> Value {
     json!({"type": "string", "pattern": "^[0-9]+-[0-9]+$"})
 }
 
@@ -125,62 +125,64 @@ fn object(_: &mut Schemas) -> Value {
 }
 
 /// What there is to say about an operation, by its id; a test keeps this and the table together.
-pub(super) fn described(id: &str) -> Option<Described> {
+pub(super) fn operation_doc(id: &str) -> Option<OperationDoc> {
     Some(match id {
         "livez" => read("The process is alive", schema::<Up>),
         "readyz" => read("Work can be taken: not terminating, and the store answers", schema::<Up>),
-        "metrics" => other("Everything counted in this process, as Prometheus reads it", &["text/plain"]),
-        "openapi" => read("This document", object),
-        "docs" => other("The reference page of this API", &["text/html"]),
-        "console" => {
-            other("The operators' console", &["text/html"]).or(304, Carries::Nothing).heeds(&[IF_NONE_MATCH])
+        "metrics" => {
+            text_response("Everything counted in this process, as Prometheus reads it", &["text/plain"])
         }
-        "console_asset" => other("What the console's page consists of", console::MEDIA_TYPES)
-            .or(304, Carries::Nothing)
-            .heeds(&[IF_NONE_MATCH]),
-        "login" => change(
+        "openapi" => read("This document", object),
+        "docs" => text_response("The reference page of this API", &["text/html"]),
+        "console" => text_response("The operators' console", &["text/html"])
+            .or(304, Content::Empty)
+            .with_headers(&[IF_NONE_MATCH]),
+        "console_asset" => text_response("What the console's page consists of", console::MEDIA_TYPES)
+            .or(304, Content::Empty)
+            .with_headers(&[IF_NONE_MATCH]),
+        "login" => mutation(
             "A bearer token for a username and password",
             schema::<LoginRequest>,
             200,
             schema::<LoginResponse>,
         ),
-        "create_stream" => change(
+        "create_stream" => mutation(
             "Create a stream with its first groups",
             schema::<CreateStreamRequest>,
             201,
             schema::<CreateStreamResponse>,
         ),
-        "scale_stream" => change(
+        "scale_stream" => mutation(
             "Change a stream's shard count in all of its groups; 200 with a plan where `dryRun` is true",
             schema::<ScaleRequest>,
             202,
             schema::<ScaleResponse>,
         )
-        .or(200, Carries::Json(schema::<ScalePlan>)),
-        "scale_group" => change(
+        .or(200, Content::Json(schema::<ScalePlan>)),
+        "scale_group" => mutation(
             "As scale_stream, where the group is the stream's only one",
             schema::<ScaleRequest>,
             202,
             schema::<ScaleResponse>,
         )
-        .or(200, Carries::Json(schema::<ScalePlan>)),
+        .or(200, Content::Json(schema::<ScalePlan>)),
         "migration" | "monitored_migration" => {
             read("One migration, and what it waits for", schema::<MigrationResponse>)
         }
-        "roll_back" => change(
+        "roll_back" => mutation(
             "Take a migration back in all groups of the stream",
             schema::<RollbackRequest>,
             202,
             schema::<MigrationResponse>,
         ),
         "group" | "group_summary" => read("A group at a glance", schema::<GroupResponse>),
-        "create_group" => change(
+        "create_group" => mutation(
             "Create one group; the first of a prefix makes the stream",
             schema::<CreateGroupRequest>,
             201,
             schema::<GroupResponse>,
         ),
-        "delete_group" => change(
+        "delete_group" => mutation(
             "Delete a group; returns it as it was",
             schema::<DeleteGroupRequest>,
             200,
@@ -190,12 +192,12 @@ pub(super) fn described(id: &str) -> Option<Described> {
             "What producers are told: how many shards there are, and for how long that is good",
             schema::<ProducerRouting>,
         )
-        .or(304, Carries::Nothing)
-        .heeds(&[IF_NONE_MATCH]),
+        .or(304, Content::Empty)
+        .with_headers(&[IF_NONE_MATCH]),
         "heartbeat" => {
-            change("A member's heartbeat", schema::<HeartbeatRequest>, 200, schema::<HeartbeatResponse>)
+            mutation("A member's heartbeat", schema::<HeartbeatRequest>, 200, schema::<HeartbeatResponse>)
         }
-        "evict_member" => change(
+        "evict_member" => mutation(
             "End a membership: the member is fenced at once, its shards are held until its lease would have run out",
             schema::<EvictRequest>,
             200,
@@ -205,11 +207,11 @@ pub(super) fn described(id: &str) -> Option<Described> {
         "session" => read("Who the caller is", schema::<SessionResponse>),
         "compatibility" => read("What this coordinator speaks and stores", schema::<Compatibility>),
         "audit" => read("Who changed what, newest first", schema::<AuditResponse>),
-        "events" => other(
+        "events" => text_response(
             "Changes of groups as server-sent events, resumable by Last-Event-ID",
             &["text/event-stream"],
         )
-        .heeds(&[LAST_EVENT_ID]),
+        .with_headers(&[LAST_EVENT_ID]),
         "groups" => read("Every group at a glance", schema::<GroupList>),
         "members" => read("Every remembered member of a group", schema::<Members<'static>>),
         "assignments" => read(
@@ -252,10 +254,10 @@ fn in_query(name: &str) -> (&'static str, Value) {
     match name {
         "limit" => (
             "rows of a page",
-            json!({"type": "integer", "minimum": 1, "maximum": query::LARGEST_LIMIT, "default": query::DEFAULT_LIMIT}),
+            json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT, "default": query::DEFAULT_LIMIT}),
         ),
-        "before" => ("only what is older: `next` of the page before", record_id()),
-        "id" => ("one record alone; not together with the others", record_id()),
+        "before" => ("only what is older: `next` of the page before", message_id()),
+        "id" => ("one record alone; not together with the others", message_id()),
         "order" => {
             ("oldest or newest first", json!({"type": "string", "enum": ["asc", "desc"], "default": "asc"}))
         }
@@ -266,7 +268,7 @@ fn in_query(name: &str) -> (&'static str, Value) {
         "shard" => ("the shard's index", json!({"type": "integer", "minimum": 0})),
         "stream" => ("only this stream prefix", text),
         "group" => ("only this consumer group", text),
-        "lastEventId" => ("as the header Last-Event-ID, for clients that cannot send it", record_id()),
+        "lastEventId" => ("as the header Last-Event-ID, for clients that cannot send it", message_id()),
         _ => ("", text),
     }
 }
@@ -280,8 +282,8 @@ pub(super) fn document() -> Value {
     let error = schema::<ErrorBody>(&mut schemas);
     let mut paths: BTreeMap<String, serde_json::Map<String, Value>> = BTreeMap::new();
     for operation in routes::operations() {
-        let Some(said) = described(operation.id) else { continue };
-        let entry = one(&operation, &said, &error, &mut schemas);
+        let Some(doc) = operation_doc(operation.id) else { continue };
+        let entry = operation_object(&operation, &doc, &error, &mut schemas);
         paths.entry(operation.path.clone()).or_default().insert(operation.method.to_ascii_lowercase(), entry);
     }
     json!({
@@ -303,57 +305,65 @@ pub(super) fn document() -> Value {
     })
 }
 
-fn one(operation: &Operation, said: &Described, error: &Value, schemas: &mut Schemas) -> Value {
+fn operation_object(
+    operation: &Operation,
+    doc: &OperationDoc,
+    error: &Value,
+    schemas: &mut Schemas,
+) -> Value {
     let in_path = operation.path.split(['{', '}']).skip(1).step_by(2);
     let in_path = in_path.map(|name| {
-        let about = PATH_PARAMETERS.iter().find(|(known, _)| *known == name).map_or("", |(_, about)| about);
+        let description = PATH_PARAMETERS
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map_or("", |(_, description)| description);
         let schema =
             if name == "i" { json!({"type": "integer", "minimum": 0}) } else { json!({"type": "string"}) };
-        json!({"name": name, "in": "path", "required": true, "description": about, "schema": schema})
+        json!({"name": name, "in": "path", "required": true, "description": description, "schema": schema})
     });
     let in_query = operation.parameters.iter().map(|name| {
-        let (about, schema) = in_query(name);
+        let (description, schema) = in_query(name);
         let required = operation.id == "grafana_messages" && *name != "limit";
-        json!({"name": name, "in": "query", "required": required, "description": about, "schema": schema})
+        json!({"name": name, "in": "query", "required": required, "description": description, "schema": schema})
     });
-    let in_header = said.headers.iter().map(|header| {
-        json!({"name": header.name, "in": "header", "required": false, "description": header.about, "schema": (header.schema)()})
+    let in_header = doc.headers.iter().map(|header| {
+        json!({"name": header.name, "in": "header", "required": false, "description": header.description, "schema": (header.schema)()})
     });
     let parameters: Vec<_> = in_path.chain(in_query).chain(in_header).collect();
-    let refused = json!({"description": "refused or failed: errorCode says why, and what to do", "content": {"application/json": {"schema": error}}});
-    let mut found = json!({
+    let error_response = json!({"description": "refused or failed: errorCode says why, and what to do", "content": {"application/json": {"schema": error}}});
+    let mut object = json!({
         "operationId": operation.id,
-        "summary": said.summary,
+        "summary": doc.summary,
         "tags": [operation.tag()],
         "parameters": parameters,
-        "responses": {"default": refused},
+        "responses": {"default": error_response},
         "x-roles": operation.roles(),
     });
-    for (status, carries) in &said.answers {
-        let mut answer = json!({"description": "done"});
-        match carries {
-            Carries::Json(schema) => {
-                answer["content"] = json!({"application/json": {"schema": schema(schemas)}});
+    for (status, content) in &doc.responses {
+        let mut response = json!({"description": "done"});
+        match content {
+            Content::Json(schema) => {
+                response["content"] = json!({"application/json": {"schema": schema(schemas)}});
             }
-            Carries::Text(media_types) => {
+            Content::Text(media_types) => {
                 let text = json!({"schema": {"type": "string"}});
-                answer["content"] = media_types.iter().map(|name| (*name, text.clone())).collect();
+                response["content"] = media_types.iter().map(|name| (*name, text.clone())).collect();
             }
-            Carries::Nothing => answer["description"] = "not modified".into(),
+            Content::Empty => response["description"] = "not modified".into(),
         }
-        found["responses"][status.to_string()] = answer;
+        object["responses"][status.to_string()] = response;
     }
-    if let Some(request) = said.request {
-        found["requestBody"] =
+    if let Some(request) = doc.request {
+        object["requestBody"] =
             json!({"required": true, "content": {"application/json": {"schema": request(schemas)}}});
     }
-    found["security"] = match operation.access {
-        Access::Open => json!([]),
+    object["security"] = match operation.access {
+        Access::Public => json!([]),
         // Nobody, unless the configuration asks for somebody.
         Access::Scrape | Access::Member | Access::Routing => json!([{}, {"bearer": []}, {"basic": []}]),
         Access::Data => json!([{"bearer": []}, {"basic": []}]),
     };
-    found
+    object
 }
 
 /// `GET /openapi.json`.
@@ -375,7 +385,7 @@ mod tests {
         let document = document();
         let mut ids = BTreeSet::new();
         for operation in routes::operations() {
-            assert!(described(operation.id).is_some(), "{} is not described", operation.id);
+            assert!(operation_doc(operation.id).is_some(), "{} is not described", operation.id);
             assert!(ids.insert(operation.id), "{} is there twice", operation.id);
             let entry = &document["paths"][&operation.path][operation.method.to_ascii_lowercase()];
             assert_eq!(entry["operationId"], operation.id);

@@ -10,7 +10,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::error::ApiError;
-use super::{ServerState, answer};
+use super::{AppState, json_response};
 
 /// How long `/readyz` waits for the store at most.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,19 +31,19 @@ const UP: Up = Up { status: Word::Up };
 
 /// The process is alive. Asks nobody: a store that hangs is no reason to be killed.
 pub(super) async fn livez() -> HttpResponse {
-    answer(HttpResponse::Ok(), &UP)
+    json_response(HttpResponse::Ok(), &UP)
 }
 
 /// Work can be taken: not terminating, and the store answers (protocol 8). A Redis that answers and refuses writes leaves it
 /// so: it refuses them of every instance, other masters may not, and a load balancer without instances would hide the reason
 /// that refused requests and `/monitoring/health` give (ADR 0016).
-pub(super) async fn readyz(state: Data<ServerState>) -> Result<HttpResponse, ApiError> {
+pub(super) async fn readyz(state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     check_ready(&state).await?;
-    Ok(answer(HttpResponse::Ok(), &UP))
+    Ok(json_response(HttpResponse::Ok(), &UP))
 }
 
 /// Why no work can be taken, within [`READY_TIMEOUT`].
-pub(super) async fn check_ready(state: &ServerState) -> Result<(), ApiError> {
+pub(super) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
     match tokio::time::timeout(READY_TIMEOUT, state.coordinator.ready()).await {
         Ok(ready) => Ok(ready?),
         Err(_) => Err(ApiError::new(
@@ -54,7 +54,7 @@ pub(super) async fn check_ready(state: &ServerState) -> Result<(), ApiError> {
 }
 
 /// Everything counted in this process, and what all groups are like, as Prometheus reads it.
-pub(super) async fn metrics(state: Data<ServerState>) -> HttpResponse {
+pub(super) async fn metrics(state: Data<AppState>) -> HttpResponse {
     let degraded = async {
         let is_degraded = state.group_metrics.is_degraded(super::monitoring::is_degraded(&state)).await;
         metrics::gauge!("rsc_degraded").set(if is_degraded { 1.0 } else { 0.0 });

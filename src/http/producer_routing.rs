@@ -6,7 +6,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rsc_protocol::routing::ProducerRouting;
 
-use super::ServerState;
+use super::AppState;
 use super::error::ApiError;
 use super::names::GroupPath;
 
@@ -15,15 +15,16 @@ use super::names::GroupPath;
 pub(super) async fn read(
     request: HttpRequest,
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let routing = state.coordinator.routing(&group).await?;
     let tag = entity_tag(&routing);
-    let mut answer = if has(&request, &tag) { HttpResponse::NotModified() } else { HttpResponse::Ok() };
-    answer.insert_header((ETAG, tag.to_string()));
+    let mut response =
+        if matches_if_none_match(&request, &tag) { HttpResponse::NotModified() } else { HttpResponse::Ok() };
+    response.insert_header((ETAG, tag.to_string()));
     // A cache in between may keep it, but has to ask each time.
-    answer.insert_header((CACHE_CONTROL, HeaderValue::from_static("no-cache")));
-    Ok(if has(&request, &tag) { answer.finish() } else { answer.json(&routing) })
+    response.insert_header((CACHE_CONTROL, HeaderValue::from_static("no-cache")));
+    Ok(if matches_if_none_match(&request, &tag) { response.finish() } else { response.json(&routing) })
 }
 
 /// Changes exactly when the body does: everything else in it follows from the path and these four.
@@ -36,7 +37,7 @@ fn entity_tag(routing: &ProducerRouting) -> EntityTag {
 }
 
 /// Whether the caller names this tag, or any. What it names and we cannot read is not ours.
-fn has(request: &HttpRequest, tag: &EntityTag) -> bool {
+fn matches_if_none_match(request: &HttpRequest, tag: &EntityTag) -> bool {
     match IfNoneMatch::parse(request) {
         Ok(IfNoneMatch::Any) => true,
         Ok(IfNoneMatch::Items(named)) => named.iter().any(|named| named.weak_eq(tag)),
@@ -77,7 +78,7 @@ mod tests {
             let tag = entity_tag(&routing(3, 7, token, 1));
             let request =
                 TestRequest::default().insert_header((IF_NONE_MATCH, tag.to_string())).to_http_request();
-            assert!(has(&request, &tag), "{tag}");
+            assert!(matches_if_none_match(&request, &tag), "{tag}");
         }
     }
 
@@ -89,7 +90,7 @@ mod tests {
             for value in values {
                 request = request.append_header((IF_NONE_MATCH, value.as_str()));
             }
-            has(&request.to_http_request(), &tag)
+            matches_if_none_match(&request.to_http_request(), &tag)
         };
         assert!(!named(&[]));
         for value in [

@@ -10,11 +10,11 @@ use super::routes;
 use crate::config::MASK;
 
 /// The longest piece of a query that a refusal repeats, in characters.
-const LONGEST_REPEATED: usize = 50;
+const MAX_ECHOED_CHARS: usize = 50;
 /// Rows of a page unless the query says otherwise.
 pub(super) const DEFAULT_LIMIT: usize = 100;
 /// Rows of a page at most.
-pub(super) const LARGEST_LIMIT: usize = 1000;
+pub(super) const MAX_LIMIT: usize = 1000;
 
 /// The parameters of one request.
 #[derive(Debug)]
@@ -37,13 +37,13 @@ impl Query {
         let mut parameters = BTreeMap::new();
         for (name, value) in form_urlencoded::parse(text.as_bytes()) {
             let Some(name) = known.iter().copied().find(|known| *known == name) else {
-                let takes = match known {
+                let accepted = match known {
                     [] => "none".to_owned(),
                     known => known.join(", "),
                 };
-                let name = if is_secret { MASK.to_owned() } else { shortened(&name) };
+                let name = if is_secret { MASK.to_owned() } else { truncate(&name) };
                 return Err(ApiError::invalid(format!(
-                    "unknown query parameter {name:?}: this route takes {takes}"
+                    "unknown query parameter {name:?}: this route takes {accepted}"
                 )));
             };
             if parameters.insert(name, value.into_owned()).is_some() {
@@ -63,24 +63,25 @@ impl Query {
     /// `limit`: 1 to 1000, 100 when it was not sent.
     pub(super) fn limit(&self) -> Result<usize, ApiError> {
         let Some(text) = self.get("limit") else { return Ok(DEFAULT_LIMIT) };
-        let limit = whole_number(text).filter(|limit| (1..=LARGEST_LIMIT).contains(limit));
-        limit.ok_or_else(|| refused("limit", text, &format!("a whole number from 1 to {LARGEST_LIMIT}")))
+        let limit = parse_unsigned(text).filter(|limit| (1..=MAX_LIMIT).contains(limit));
+        limit
+            .ok_or_else(|| invalid_parameter("limit", text, &format!("a whole number from 1 to {MAX_LIMIT}")))
     }
 }
 
 /// A number as digits alone; no sign, no space, no leading zero.
-pub(super) fn whole_number<T: std::str::FromStr>(text: &str) -> Option<T> {
+pub(super) fn parse_unsigned<T: std::str::FromStr>(text: &str) -> Option<T> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     if is_plain { text.parse().ok() } else { None }
 }
 
 /// `INVALID_REQUEST` that names the parameter and says what belongs there.
-pub(super) fn refused(name: &str, text: &str, expected: &str) -> ApiError {
-    ApiError::invalid(format!("{name} is {:?}: it has to be {expected}", shortened(text)))
+pub(super) fn invalid_parameter(name: &str, text: &str, expected: &str) -> ApiError {
+    ApiError::invalid(format!("{name} is {:?}: it has to be {expected}", truncate(text)))
 }
 
-fn shortened(text: &str) -> String {
-    text.chars().take(LONGEST_REPEATED).collect()
+fn truncate(text: &str) -> String {
+    text.chars().take(MAX_ECHOED_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_actors::Look;
+use rsc_actors::GroupSnapshot;
 use rsc_core::warnings::WarningKind;
 use rsc_core::{Group, HoldCause, Member, ShardSet};
-use rsc_protocol::{Timestamp, counted};
+use rsc_protocol::{Timestamp, pluralize};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -73,7 +73,7 @@ pub(super) enum Reason {
 }
 
 /// Everything that a group waits for. A group with live members that is not stable has at least one.
-pub(super) fn of<'a>(look: &'a Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
+pub(super) fn of<'a>(look: &'a GroupSnapshot, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     let group = &look.group;
     if let Some(why) = why_blocked(look) {
         return vec![blocked(why)];
@@ -149,7 +149,7 @@ fn correction(group: &Group) -> Option<ReasonRow<'_>> {
     })
 }
 
-fn grants_wait(look: &Look) -> Option<ReasonRow<'_>> {
+fn grants_wait(look: &GroupSnapshot) -> Option<ReasonRow<'_>> {
     let until = look.group.grants_from.filter(|until| *until > look.read_at)?;
     Some(ReasonRow {
         in_flight: None,
@@ -165,7 +165,7 @@ fn grants_wait(look: &Look) -> Option<ReasonRow<'_>> {
     })
 }
 
-fn draining<'a>(look: &Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
+fn draining<'a>(look: &GroupSnapshot, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     let read_set = look.group.read_set();
     let mut of_members: BTreeMap<(&str, Then), (ShardSet, Option<u64>)> = BTreeMap::new();
     for row in &view.revoke_progress {
@@ -179,7 +179,7 @@ fn draining<'a>(look: &Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     let row = |((member_id, then), (shards, in_flight)): ((&'a str, Then), (ShardSet, Option<u64>))| {
         let end = wait_end(&look.group, member_id, looked_at(look));
         let records = match in_flight {
-            Some(records) => format!("{} in flight", counted(records, "record")),
+            Some(records) => format!("{} in flight", pluralize(records, "record")),
             None => "in flight: unknown".to_owned(),
         };
         ReasonRow {
@@ -188,7 +188,7 @@ fn draining<'a>(look: &Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
             member_id: Some(member_id),
             message: format!(
                 "member {member_id:?} has not given back {} ({records}){}",
-                shards.named(),
+                shards.describe(),
                 end.sentence(then)
             ),
             shard_indexes: shards.iter().collect(),
@@ -200,7 +200,7 @@ fn draining<'a>(look: &Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     of_members.into_iter().map(row).collect()
 }
 
-fn holds<'a>(look: &'a Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
+fn holds<'a>(look: &'a GroupSnapshot, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     let group = &look.group;
     // Of the shards that wait for nothing else.
     let pending = view.pending_shards.iter().map(|row| (row.shard_index, row.waits_for));
@@ -226,7 +226,7 @@ fn holds<'a>(look: &'a Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
             message: format!(
                 "{member_id:?} {} and may still be reading {}: on hold until {end}",
                 what_happened(cause),
-                shards.named()
+                shards.describe()
             ),
             shard_indexes: shards.iter().collect(),
             until: Some(end),
@@ -247,7 +247,7 @@ fn what_happened(cause: HoldCause) -> &'static str {
     }
 }
 
-fn heartbeats<'a>(look: &Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
+fn heartbeats<'a>(look: &GroupSnapshot, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     let mut of_members: BTreeMap<&str, ShardSet> = BTreeMap::new();
     for row in view.pending_shards.iter().filter(|row| row.waits_for == WaitsFor::Heartbeat) {
         of_members.entry(row.member_id).or_default().insert(row.shard_index);
@@ -260,7 +260,7 @@ fn heartbeats<'a>(look: &Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
             member_id: Some(member_id),
             message: format!(
                 "{} will be granted to member {member_id:?} with its next heartbeat{}",
-                shards.named(),
+                shards.describe(),
                 end.silence()
             ),
             shard_indexes: shards.iter().collect(),
@@ -272,22 +272,22 @@ fn heartbeats<'a>(look: &Look, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     of_members.into_iter().map(row).collect()
 }
 
-fn not_confirmed(look: &Look) -> Vec<ReasonRow<'_>> {
+fn not_confirmed(look: &GroupSnapshot) -> Vec<ReasonRow<'_>> {
     let group = &look.group;
     let mut rows = Vec::new();
     for (member_id, member) in group.live_members() {
-        let shards = member.granted_unread(&group.target(member_id));
+        let shards = member.unconfirmed_grants(&group.target(member_id));
         if !shards.is_empty() {
             let end = wait_end(&look.group, member_id, looked_at(look));
-            let since = member.unread.map(|unread| unread.since);
-            let lease = member.live.member_lease_expires_at.since(member.live.last_heartbeat_at).max(0);
+            let since = member.unconfirmed.map(|unread| unread.since);
+            let lease = member.lease.member_lease_expires_at.since(member.lease.last_heartbeat_at).max(0);
             rows.push(ReasonRow {
                 in_flight: None,
                 reason: Reason::NotConfirmed,
                 member_id: Some(member_id),
                 message: format!(
                     "member {member_id:?} was granted {} and has not reported yet that it reads{}",
-                    shards.named(),
+                    shards.describe(),
                     end.unread(since, lease, look.read_at)
                 ),
                 shard_indexes: shards.iter().collect(),
@@ -308,10 +308,10 @@ fn no_member<'a>(group: &Group, view: &Assignments<'a>) -> Option<ReasonRow<'a>>
         reason: Reason::NoMember,
         member_id: None,
         message: match group.live_members().next() {
-            None => format!("there is no live member to own {}: start a consumer", shards.named()),
+            None => format!("there is no live member to own {}: start a consumer", shards.describe()),
             Some(_) => format!(
                 "every live member is leaving, and nobody stays to own {}: start a consumer",
-                shards.named()
+                shards.describe()
             ),
         },
         shard_indexes: shards.iter().collect(),
@@ -322,7 +322,7 @@ fn no_member<'a>(group: &Group, view: &Assignments<'a>) -> Option<ReasonRow<'a>>
 }
 
 /// Who has fallen silent, but for those of whom it is `told` already.
-fn silent<'a>(look: &'a Look, told: &BTreeSet<&str>) -> Vec<ReasonRow<'a>> {
+fn silent<'a>(look: &'a GroupSnapshot, told: &BTreeSet<&str>) -> Vec<ReasonRow<'a>> {
     let row = |(member_id, member): (&'a String, &Member)| {
         let end = wait_end(&look.group, member_id, looked_at(look));
         Some(ReasonRow {
@@ -330,7 +330,7 @@ fn silent<'a>(look: &'a Look, told: &BTreeSet<&str>) -> Vec<ReasonRow<'a>> {
             reason: Reason::Silent,
             member_id: Some(member_id),
             message: end.silence_of(&format!("member {member_id:?}"), Then::Read)?,
-            shard_indexes: member.holding().iter().collect(),
+            shard_indexes: member.ownership().iter().collect(),
             until: end.gone_at(),
             silent_since: end.silent_since,
             since: None,

@@ -25,7 +25,7 @@ static PAGE: LazyLock<(String, String)> = LazyLock::new(|| {
     let policy = format!(
         "default-src 'none'; style-src 'sha256-{hash}'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
     );
-    (rendered(&openapi::document()), policy)
+    (render(&openapi::document()), policy)
 });
 
 /// `GET /docs`.
@@ -39,7 +39,7 @@ pub(super) async fn page() -> HttpResponse {
 }
 
 /// Text as it may stand between tags.
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -47,7 +47,7 @@ fn text<'a>(value: &'a Value, name: &str) -> &'a str {
     value[name].as_str().unwrap_or_default()
 }
 
-fn rendered(document: &Value) -> String {
+fn render(document: &Value) -> String {
     let mut operations: Vec<(&str, &str, &str, &Value)> = Vec::new();
     for (path, methods) in document["paths"].as_object().into_iter().flatten() {
         for (method, operation) in methods.as_object().into_iter().flatten() {
@@ -59,15 +59,15 @@ fn rendered(document: &Value) -> String {
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
          <title>{title}</title><style>{STYLE}</style></head><body><h1>{title} {version}</h1>\
          <p>{about} As data: <a href=\"/openapi.json\">/openapi.json</a>.</p>",
-        title = escaped(text(&document["info"], "title")),
-        version = escaped(text(&document["info"], "version")),
-        about = escaped(text(&document["info"], "description")),
+        title = escape_html(text(&document["info"], "title")),
+        version = escape_html(text(&document["info"], "version")),
+        about = escape_html(text(&document["info"], "description")),
     );
-    let mut chapter = "";
+    let mut section = "";
     for (tag, path, method, operation) in operations {
-        if tag != chapter {
-            chapter = tag;
-            append(&mut page, format_args!("<h2>{}</h2>", escaped(tag)));
+        if tag != section {
+            section = tag;
+            append(&mut page, format_args!("<h2>{}</h2>", escape_html(tag)));
         }
         append_operation(&mut page, path, method, operation);
     }
@@ -81,13 +81,13 @@ fn rendered(document: &Value) -> String {
 
 fn append(page: &mut String, text: std::fmt::Arguments<'_>) {
     // A String takes everything.
-    let _always = page.write_fmt(text);
+    let _infallible = page.write_fmt(text);
 }
 
 fn append_operation(page: &mut String, path: &str, method: &str, operation: &Value) {
     let roles: Vec<_> =
         operation["x-roles"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    let who =
+    let access =
         match (roles.is_empty(), operation["security"][0].as_object().is_some_and(serde_json::Map::is_empty))
         {
             (true, _) => "everybody".to_owned(),
@@ -97,11 +97,11 @@ fn append_operation(page: &mut String, path: &str, method: &str, operation: &Val
     append(
         page,
         format_args!(
-            "<h3 id=\"{id}\"><code>{method} {path}</code></h3><p>{summary}. <small>{id}; {who}</small></p>",
-            id = escaped(text(operation, "operationId")),
+            "<h3 id=\"{id}\"><code>{method} {path}</code></h3><p>{summary}. <small>{id}; {access}</small></p>",
+            id = escape_html(text(operation, "operationId")),
             method = method.to_uppercase(),
-            path = escaped(path),
-            summary = escaped(text(operation, "summary")),
+            path = escape_html(path),
+            summary = escape_html(text(operation, "summary")),
         ),
     );
     let in_query: Vec<_> = operation["parameters"]
@@ -110,11 +110,11 @@ fn append_operation(page: &mut String, path: &str, method: &str, operation: &Val
         .flatten()
         .filter(|parameter| parameter["in"] != "path")
         .map(|parameter| {
-            let name = escaped(text(parameter, "name"));
+            let name = escape_html(text(parameter, "name"));
             format!(
                 "<li>{} <code>{name}</code>: {}</li>",
                 text(parameter, "in"),
-                escaped(text(parameter, "description"))
+                escape_html(text(parameter, "description"))
             )
         })
         .collect();
@@ -123,25 +123,28 @@ fn append_operation(page: &mut String, path: &str, method: &str, operation: &Val
     }
     let request = &operation["requestBody"]["content"]["application/json"]["schema"];
     if !request.is_null() {
-        append(page, format_args!("<p>Takes {}</p>", kind(request)));
+        append(page, format_args!("<p>Takes {}</p>", describe_type(request)));
     }
-    for (status, answer) in operation["responses"].as_object().into_iter().flatten() {
+    for (status, response) in operation["responses"].as_object().into_iter().flatten() {
         let Some((media_type, content)) =
-            answer["content"].as_object().and_then(|content| content.iter().next())
+            response["content"].as_object().and_then(|content| content.iter().next())
         else {
             append(
                 page,
                 format_args!(
                     "<p><code>{}</code> {}</p>",
-                    escaped(status),
-                    escaped(text(answer, "description"))
+                    escape_html(status),
+                    escape_html(text(response, "description"))
                 ),
             );
             continue;
         };
-        let what =
-            if media_type == "application/json" { kind(&content["schema"]) } else { escaped(media_type) };
-        append(page, format_args!("<p><code>{}</code> {what}</p>", escaped(status)));
+        let content_type = if media_type == "application/json" {
+            describe_type(&content["schema"])
+        } else {
+            escape_html(media_type)
+        };
+        append(page, format_args!("<p><code>{}</code> {content_type}</p>", escape_html(status)));
     }
 }
 
@@ -150,12 +153,12 @@ fn append_type(page: &mut String, name: &str, schema: &Value) {
         page,
         format_args!(
             "<h3 id=\"type-{name}\"><code>{name}</code></h3><p>{}</p>",
-            escaped(text(schema, "description")),
-            name = escaped(name),
+            escape_html(text(schema, "description")),
+            name = escape_html(name),
         ),
     );
     let Some(fields) = schema["properties"].as_object() else {
-        append(page, format_args!("<p>{}</p>", kind(schema)));
+        append(page, format_args!("<p>{}</p>", describe_type(schema)));
         return;
     };
     append(page, format_args!("<table>"));
@@ -164,9 +167,9 @@ fn append_type(page: &mut String, name: &str, schema: &Value) {
             page,
             format_args!(
                 "<tr><td><code>{}</code></td><td>{}</td><td>{}</td></tr>",
-                escaped(field),
-                kind(schema),
-                escaped(text(schema, "description")),
+                escape_html(field),
+                describe_type(schema),
+                escape_html(text(schema, "description")),
             ),
         );
     }
@@ -174,28 +177,28 @@ fn append_type(page: &mut String, name: &str, schema: &Value) {
 }
 
 /// What kind of value a schema describes, with links to named ones.
-fn kind(schema: &Value) -> String {
+fn describe_type(schema: &Value) -> String {
     if let Some(name) = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
-        let name = escaped(name);
+        let name = escape_html(name);
         return format!("<a href=\"#type-{name}\">{name}</a>");
     }
     if let Some(values) = schema["enum"].as_array() {
         let values: Vec<_> = values
             .iter()
-            .map(|value| format!("<code>{}</code>", escaped(value.as_str().unwrap_or_default())))
+            .map(|value| format!("<code>{}</code>", escape_html(value.as_str().unwrap_or_default())))
             .collect();
         return values.join(" ");
     }
     for choice in ["oneOf", "anyOf", "allOf"] {
         if let Some(choices) = schema[choice].as_array() {
-            return choices.iter().map(kind).collect::<Vec<_>>().join(" or ");
+            return choices.iter().map(describe_type).collect::<Vec<_>>().join(" or ");
         }
     }
     match &schema["type"] {
-        Value::String(name) if name == "array" => format!("array of {}", kind(&schema["items"])),
-        Value::String(name) => escaped(name),
+        Value::String(name) if name == "array" => format!("array of {}", describe_type(&schema["items"])),
+        Value::String(name) => escape_html(name),
         Value::Array(names) => {
-            let names: Vec<_> = names.iter().filter_map(Value::as_str).map(escaped).collect();
+            let names: Vec<_> = names.iter().filter_map(Value::as_str).map(escape_html).collect();
             names.join(" or ")
         }
         _ => "any value".to_owned(),

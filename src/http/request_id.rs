@@ -9,14 +9,16 @@ pub(super) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-i
 pub(super) struct RequestId(pub(super) String);
 
 /// The longest id that is taken over, in characters.
-const LONGEST: usize = 128;
+const MAX_LENGTH: usize = 128;
 
 /// The id of the request with these headers: the one it carries if that is 1 to 128 visible ASCII
 /// characters, which are safe in a header and in a log line; else a random one.
 pub(super) fn request_id(headers: &HeaderMap) -> String {
     let given = headers.get(&X_REQUEST_ID).and_then(|value| value.to_str().ok());
     match given {
-        Some(id) if (1..=LONGEST).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic()) => {
+        Some(id)
+            if (1..=MAX_LENGTH).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic()) =>
+        {
             id.to_owned()
         }
         _ => uuid::Uuid::new_v4().to_string(),
@@ -45,8 +47,8 @@ mod tests {
             assert_eq!(id_for(id.as_bytes()), id);
         }
         for id in [&b""[..], b"a b", b"a\tb", "é".as_bytes(), "x".repeat(129).as_bytes()] {
-            let made_up = id_for(id);
-            assert!(uuid::Uuid::parse_str(&made_up).is_ok(), "{id:?}: {made_up}");
+            let generated = id_for(id);
+            assert!(uuid::Uuid::parse_str(&generated).is_ok(), "{id:?}: {generated}");
         }
         assert_ne!(request_id(&HeaderMap::new()), request_id(&HeaderMap::new()));
         assert!(header_value(&longest).is_some());

@@ -11,14 +11,14 @@ use actix_web::{Error, FromRequest, Handler, HttpMessage, HttpRequest, Resource,
 use tracing::Instrument;
 
 use super::access::{self, Access};
-use super::audited::{self, Auditing};
+use super::audited::{self, AuditGuard};
 use super::error::ApiError;
 use super::query::Query;
 use super::{
-    ServerState, body, console, events, grafana, groups, heartbeat, login, migrations, monitoring, openapi,
+    AppState, body, console, events, grafana, groups, heartbeat, login, migrations, monitoring, openapi,
     probes, producer_routing, reference, stream_reads,
 };
-use crate::security::{Caller, Need, Role};
+use crate::security::{Caller, Permission, Role};
 
 /// The label of requests that no route takes.
 pub(super) const UNKNOWN: &str = "unknown";
@@ -27,7 +27,7 @@ pub(super) const LOGIN: &str = "login";
 /// The route that is called all the time.
 pub(super) const HEARTBEAT: &str = "heartbeat";
 /// What the time of heartbeats is counted under whose answers may be held back (protocol 4.5).
-pub(super) const WAITING_HEARTBEAT: &str = "waiting_heartbeat";
+pub(super) const LONG_POLL: &str = "waiting_heartbeat";
 
 /// Names as segments: empty ones too, so that they are refused as names and not as routes.
 const STREAM: &str = "/coord/v1/streams/{p:[^/]*}";
@@ -43,17 +43,18 @@ pub(super) fn configure(config: &mut ServiceConfig) {
 }
 
 /// The table.
-pub(super) fn rows() -> Vec<Row> {
+pub(super) fn rows() -> Vec<Route> {
     let group = |rest: &str| format!("{GROUP}{rest}");
     let monitored = |rest: &str| format!("{MONITORED}{rest}");
-    let open = |name, pattern: &str| Row::new(name, pattern, Access::Open);
-    let data = |name, pattern: &str| Row::new(name, pattern, Access::Data);
+    let open = |name, pattern: &str| Route::new(name, pattern, Access::Public);
+    let data = |name, pattern: &str| Route::new(name, pattern, Access::Data);
     let monitoring = |name, rest: &str| data(name, &format!("/coord/v1/monitoring{rest}"));
-    let flat = |name, rest: &str| monitoring(name, &format!("/grafana/{rest}")).takes(grafana::OF_GROUPS);
+    let flat =
+        |name, rest: &str| monitoring(name, &format!("/grafana/{rest}")).query(grafana::GROUP_PARAMETERS);
     vec![
-        open("livez", "/livez").takes_anything().get(probes::livez),
-        open("readyz", "/readyz").takes_anything().get(probes::readyz),
-        Row::new("metrics", "/metrics", Access::Scrape).takes_anything().get(probes::metrics),
+        open("livez", "/livez").any_query().get(probes::livez),
+        open("readyz", "/readyz").any_query().get(probes::readyz),
+        Route::new("metrics", "/metrics", Access::Scrape).any_query().get(probes::metrics),
         open("openapi", "/openapi.json").get(openapi::openapi),
         open("docs", "/docs").get(reference::page),
         open("console", "/console").get(console::page),
@@ -65,16 +66,16 @@ pub(super) fn rows() -> Vec<Row> {
         data("migration", &group("/migrations/{id:[^/]*}")).get(migrations::read),
         data("roll_back", &group("/migrations/{id:[^/]*}/rollback")).post(migrations::roll_back),
         data("group", GROUP).get(groups::read).post(groups::create).delete(groups::delete),
-        Row::new("producer_routing", &group("/producer-routing"), Access::Routing)
+        Route::new("producer_routing", &group("/producer-routing"), Access::Routing)
             .get(producer_routing::read),
-        Row::new(HEARTBEAT, &group("/members/{m:[^/]*}/heartbeat"), Access::Member)
+        Route::new(HEARTBEAT, &group("/members/{m:[^/]*}/heartbeat"), Access::Member)
             .post(heartbeat::heartbeat),
         data("evict_member", &group("/members/{m:[^/]*}")).delete(groups::evict),
         monitoring("health", "/health").get(monitoring::health),
         monitoring("session", "/session").get(login::session),
         monitoring("compatibility", "/compatibility").get(monitoring::compatibility),
-        monitoring("audit", "/audit").takes(&["limit", "before"]).get(audited::read),
-        monitoring("events", "/events").takes(events::PARAMETERS).get(events::events),
+        monitoring("audit", "/audit").query(&["limit", "before"]).get(audited::read),
+        monitoring("events", "/events").query(events::PARAMETERS).get(events::events),
         monitoring("groups", "/groups").get(monitoring::groups),
         data("group_summary", MONITORED).get(monitoring::summary),
         data("members", &monitored("/members")).get(monitoring::members),
@@ -84,9 +85,9 @@ pub(super) fn rows() -> Vec<Row> {
         data("offsets", &monitored("/offsets")).get(stream_reads::offsets),
         data("consumption", &monitored("/consumption")).get(stream_reads::consumption),
         data("messages", &monitored("/shards/{i:[^/]*}/messages"))
-            .takes(&["from", "to", "limit", "order", "id"])
+            .query(&["from", "to", "limit", "order", "id"])
             .get(stream_reads::messages),
-        data("history", &monitored("/history")).takes(&["limit", "before"]).get(stream_reads::history),
+        data("history", &monitored("/history")).query(&["limit", "before"]).get(stream_reads::history),
         data("actor", &monitored("/actor")).get(monitoring::actor),
         flat("grafana_groups", "groups").get(grafana::groups),
         flat("grafana_stream_options", "options/streams").get(grafana::stream_options),
@@ -95,7 +96,7 @@ pub(super) fn rows() -> Vec<Row> {
         flat("grafana_members", "members").get(grafana::members),
         flat("grafana_shards", "shards").get(grafana::shards),
         flat("grafana_assignments", "assignments").get(grafana::assignments),
-        flat("grafana_messages", "messages").takes(grafana::OF_MESSAGES).get(grafana::messages),
+        flat("grafana_messages", "messages").query(grafana::MESSAGE_PARAMETERS).get(grafana::messages),
     ]
 }
 
@@ -126,13 +127,13 @@ impl Operation {
     /// The roles that are enough; none: nobody is asked.
     pub(super) fn roles(&self) -> Vec<&'static str> {
         let need = match self.access {
-            Access::Open => return Vec::new(),
-            Access::Member => Need::Member,
-            Access::Routing => Need::Routing,
-            Access::Data if self.method != "GET" => Need::Write,
-            Access::Data | Access::Scrape => Need::Read,
+            Access::Public => return Vec::new(),
+            Access::Member => Permission::Member,
+            Access::Routing => Permission::Routing,
+            Access::Data if self.method != "GET" => Permission::Write,
+            Access::Data | Access::Scrape => Permission::Read,
         };
-        Role::ALL.into_iter().filter(|role| need.is_met_by(*role)).map(Role::name).collect()
+        Role::ALL.into_iter().filter(|role| need.is_granted_to(*role)).map(Role::name).collect()
     }
 }
 
@@ -162,8 +163,8 @@ pub(super) fn operations() -> Vec<Operation> {
 }
 
 /// One route: a path, what can be done there, and who may.
-pub(super) struct Row {
-    route: Route,
+pub(super) struct Route {
+    route: RouteSpec,
     /// Query parameters that are not known are refused.
     is_strict: bool,
     pattern: String,
@@ -172,7 +173,7 @@ pub(super) struct Row {
 
 /// What requests can find out about their route.
 #[derive(Clone, Copy)]
-struct Route {
+struct RouteSpec {
     name: &'static str,
     access: Access,
     /// The query parameters that it knows.
@@ -182,7 +183,7 @@ struct Route {
     deletes: bool,
 }
 
-impl Route {
+impl RouteSpec {
     /// As the header `Allow` has them.
     fn methods(&self) -> &'static str {
         match (self.gets, self.posts, self.deletes) {
@@ -202,20 +203,20 @@ impl Route {
     }
 }
 
-impl Row {
+impl Route {
     fn new(name: &'static str, pattern: &str, access: Access) -> Self {
-        let route = Route { name, access, parameters: &[], gets: false, posts: false, deletes: false };
-        Row { route, is_strict: true, pattern: pattern.to_owned(), resource: web::resource(pattern) }
+        let route = RouteSpec { name, access, parameters: &[], gets: false, posts: false, deletes: false };
+        Route { route, is_strict: true, pattern: pattern.to_owned(), resource: web::resource(pattern) }
     }
 
     /// It knows these query parameters.
-    fn takes(mut self, parameters: &'static [&'static str]) -> Self {
+    fn query(mut self, parameters: &'static [&'static str]) -> Self {
         self.route.parameters = parameters;
         self
     }
 
     /// For probes and scrapers, which are configured with parameters of their own and change nothing: none is refused.
-    fn takes_anything(mut self) -> Self {
+    fn any_query(mut self) -> Self {
         self.is_strict = false;
         self
     }
@@ -268,12 +269,12 @@ impl Row {
 
 /// The name of the route that took the request, for metrics: never a path, which clients make up.
 pub(super) fn name_of(request: &HttpRequest) -> &'static str {
-    request.app_data::<Route>().map_or(UNKNOWN, |route| route.name)
+    request.app_data::<RouteSpec>().map_or(UNKNOWN, |route| route.name)
 }
 
 /// The query parameters that the route of this request knows.
 pub(super) fn parameters_of(request: &HttpRequest) -> &'static [&'static str] {
-    request.app_data::<Route>().map_or(&[], |route| route.parameters)
+    request.app_data::<RouteSpec>().map_or(&[], |route| route.parameters)
 }
 
 /// Asks who calls, refuses before the handler runs what the route does not know, and keeps the audit trail. Heartbeats have a way of their own
@@ -282,26 +283,26 @@ async fn guard<const STRICT: bool, B: MessageBody + 'static>(
     mut request: ServiceRequest,
     next: Next<B>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
-    let route = request.request().app_data::<Route>().copied();
+    let route = request.request().app_data::<RouteSpec>().copied();
     // Another method is refused as that, whoever sends it and whatever its query.
-    let Some(Route { name, access, .. }) = route.filter(|route| route.has(request.method())) else {
+    let Some(RouteSpec { name, access, .. }) = route.filter(|route| route.has(request.method())) else {
         return Ok(next.call(request).await?.map_into_left_body());
     };
-    let Some(state) = request.app_data::<Data<ServerState>>().cloned() else {
+    let Some(state) = request.app_data::<Data<AppState>>().cloned() else {
         let error = ApiError::internal("there is nobody who could say who may do what");
         return Ok(request.error_response(error).map_into_right_body());
     };
     let is_audited = access.is_mutation(request.method());
     let begin = |request: &ServiceRequest, caller: &Caller| {
-        is_audited.then(|| Auditing::begin(operation(name, request.method()), request, caller, &state))
+        is_audited.then(|| AuditGuard::start(operation(name, request.method()), request, caller, &state))
     };
-    let caller = match access::admit(access, &request, &state).await {
+    let caller = match access::authorize(access, &request, &state).await {
         Ok(caller) => caller,
         Err(refused) => {
-            if refused.is_told
+            if refused.should_audit
                 && let Some(auditing) = begin(&request, &refused.caller)
             {
-                Box::pin(auditing.refused(&refused.error)).await;
+                Box::pin(auditing.finish_with_error(&refused.error)).await;
             }
             return Ok(request.error_response(refused.error).map_into_right_body());
         }
@@ -309,18 +310,18 @@ async fn guard<const STRICT: bool, B: MessageBody + 'static>(
     let auditing = begin(&request, &caller);
     if STRICT && let Err(error) = Query::of(request.request()) {
         if let Some(auditing) = auditing {
-            Box::pin(auditing.refused(&error)).await;
+            Box::pin(auditing.finish_with_error(&error)).await;
         }
         return Ok(request.error_response(error).map_into_right_body());
     }
     request.extensions_mut().insert(caller);
     let Some(auditing) = auditing else { return Ok(next.call(request).await?.map_into_left_body()) };
     if let Err(error) = Box::pin(body::buffer(&mut request)).await {
-        Box::pin(auditing.refused(&error)).await;
+        Box::pin(auditing.finish_with_error(&error)).await;
         return Ok(request.error_response(error).map_into_right_body());
     }
     match change(request, next, auditing).await {
-        Ok(answer) => Ok(answer?.map_into_left_body()),
+        Ok(response) => Ok(response?.map_into_left_body()),
         Err(ended) if ended.is_panic() => std::panic::resume_unwind(ended.into_panic()),
         Err(_) => Err(ApiError::internal("the process ends").into()),
     }
@@ -330,12 +331,12 @@ async fn guard<const STRICT: bool, B: MessageBody + 'static>(
 fn change<B: MessageBody + 'static>(
     request: ServiceRequest,
     next: Next<B>,
-    auditing: Auditing,
+    auditing: AuditGuard,
 ) -> JoinHandle<Result<ServiceResponse<B>, Error>> {
     let change = async move {
-        let answer = next.call(request).await?;
-        auditing.answered(&answer).await;
-        Ok(answer)
+        let response = next.call(request).await?;
+        auditing.finish_with_response(&response).await;
+        Ok(response)
     };
     actix_rt::spawn(change.in_current_span())
 }

@@ -7,12 +7,12 @@ use actix_web::http::header::{
 
 /// Adds them. What an answer says itself (a page with scripts of its own) stays. `may_be_shown`: a browser can be made to show it as a page;
 /// not so the answer to a JSON `POST` that was accepted, which no form and no link can send.
-pub(super) fn add(headers: &mut HeaderMap, is_https: bool, may_be_shown: bool) {
+pub(super) fn add(headers: &mut HeaderMap, is_https: bool, renderable: bool) {
     headers.insert(X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
     if is_https {
         headers.insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000"));
     }
-    if !may_be_shown {
+    if !renderable {
         return;
     }
     for (name, value) in [

@@ -3,54 +3,54 @@
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_actors::MessagesQuery;
-use rsc_protocol::monitoring::{RecordId, RecordOrder};
+use rsc_protocol::monitoring::{EntryId, RecordOrder};
 
 use super::error::ApiError;
 use super::names::{GroupPath, ShardPath};
-use super::query::{Query, refused, whole_number};
-use super::{ServerState, answer};
+use super::query::{Query, invalid_parameter, parse_unsigned};
+use super::{AppState, json_response};
 
 /// `GET …/offsets`.
 pub(super) async fn offsets(
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(answer(HttpResponse::Ok(), &state.coordinator.offsets(&group).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.offsets(&group).await?))
 }
 
 /// `GET …/consumption`.
 pub(super) async fn consumption(
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(answer(HttpResponse::Ok(), &state.coordinator.consumption(&group).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.consumption(&group).await?))
 }
 
 /// `GET …/shards/{i}/messages`: a page of records, or the one with `id`.
 pub(super) async fn messages(
     request: HttpRequest,
     ShardPath { group, shard_index }: ShardPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
     let query = messages_query(shard_index, &query)?;
-    Ok(answer(HttpResponse::Ok(), &state.coordinator.messages(&group, &query).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.messages(&group, &query).await?))
 }
 
 /// `GET …/history`.
 pub(super) async fn history(
     request: HttpRequest,
     GroupPath(group): GroupPath,
-    state: Data<ServerState>,
+    state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
-    let before = query.get("before").map(|text| whole_id("before", text)).transpose()?;
-    Ok(answer(HttpResponse::Ok(), &state.coordinator.history(&group, before, query.limit()?).await?))
+    let before = query.get("before").map(|text| parse_id("before", text)).transpose()?;
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.history(&group, before, query.limit()?).await?))
 }
 
 fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiError> {
     if let Some(text) = query.get("id") {
-        let id = whole_id("id", text)?;
+        let id = parse_id("id", text)?;
         if let Some(other) =
             ["from", "to", "limit", "order"].into_iter().find(|name| query.get(name).is_some())
         {
@@ -64,21 +64,23 @@ fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiE
     let order = match query.get("order") {
         None | Some("asc") => RecordOrder::Asc,
         Some("desc") => RecordOrder::Desc,
-        Some(other) => return Err(refused("order", other, "asc or desc")),
+        Some(other) => return Err(invalid_parameter("order", other, "asc or desc")),
     };
     let lowest = query.get("from").map(|text| bound("from", text, Side::Lowest)).transpose()?;
     let highest = query.get("to").map(|text| bound("to", text, Side::Highest)).transpose()?;
     let (lowest, highest) =
-        match (lowest.unwrap_or(Some(RecordId::MIN)), highest.unwrap_or(Some(RecordId::MAX))) {
+        match (lowest.unwrap_or(Some(EntryId::MIN)), highest.unwrap_or(Some(EntryId::MAX))) {
             (Some(lowest), Some(highest)) => (lowest, highest),
             // Behind the last id, or before the first one, there is nothing.
-            _ => (RecordId::MAX, RecordId::MIN),
+            _ => (EntryId::MAX, EntryId::MIN),
         };
     Ok(MessagesQuery { shard_index, lowest, highest, order, limit: query.limit()? })
 }
 
-fn whole_id(name: &str, text: &str) -> Result<RecordId, ApiError> {
-    text.parse().map_err(|_| refused(name, text, "a record id: milliseconds-sequence, e.g. 1700000000000-0"))
+fn parse_id(name: &str, text: &str) -> Result<EntryId, ApiError> {
+    text.parse().map_err(|_| {
+        invalid_parameter(name, text, "a record id: milliseconds-sequence, e.g. 1700000000000-0")
+    })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,27 +91,27 @@ enum Side {
 
 /// One end of a range: an id, `(` and an id without that one, or milliseconds alone, which stand for all their
 /// records. `None`: nothing can be on this side of it.
-fn bound(name: &str, text: &str, side: Side) -> Result<Option<RecordId>, ApiError> {
-    if let Some(id) = text.strip_prefix('(').and_then(|text| text.parse::<RecordId>().ok()) {
+fn bound(name: &str, text: &str, side: Side) -> Result<Option<EntryId>, ApiError> {
+    if let Some(id) = text.strip_prefix('(').and_then(|text| text.parse::<EntryId>().ok()) {
         return Ok(match side {
             Side::Lowest => id.next(),
             Side::Highest => id.previous(),
         });
     }
-    if let Some(milliseconds) = whole_number(text) {
+    if let Some(milliseconds) = parse_unsigned(text) {
         let sequence = if side == Side::Lowest { 0 } else { u64::MAX };
-        return Ok(Some(RecordId { milliseconds, sequence }));
+        return Ok(Some(EntryId { milliseconds, sequence }));
     }
     let expected =
         "a record id (milliseconds-sequence), with ( before it to leave that one out, or milliseconds";
-    text.parse().map(Some).map_err(|_| refused(name, text, expected))
+    text.parse().map(Some).map_err(|_| invalid_parameter(name, text, expected))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn id(text: &str) -> RecordId {
+    fn id(text: &str) -> EntryId {
         text.parse().unwrap()
     }
 

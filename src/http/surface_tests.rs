@@ -16,27 +16,27 @@ use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorBody, ErrorCode};
 use rsc_store::MemoryStore;
 
-use super::ServerState;
+use super::AppState;
 use super::error::ApiError;
 use super::observe::observe;
 use super::request_id::X_REQUEST_ID;
 use super::routes;
-use crate::audit::Audit;
+use crate::audit::AuditLog;
 use crate::config::Config;
-use crate::security::Security;
+use crate::security::Authenticator;
 use crate::wiring;
 
 /// Nobody has to say who they are, and everything is kept in memory.
-fn state() -> Data<ServerState> {
+fn state() -> Data<AppState> {
     let config = Config::default();
     let store = Arc::new(MemoryStore::new(Keys::default(), config.coordination.mutex_ttl));
-    Data::new(ServerState {
+    Data::new(AppState {
         coordinator: Coordinator::start(wiring::coordinator_settings(&config, "i"), store),
         instance_id: "i".to_owned(),
         max_body: 1 << 20,
         started: Instant::now(),
-        security: Security::new(&config.security, true).unwrap().0,
-        audit: Audit::new(None),
+        auth: Authenticator::new(&config.security, true).unwrap().0,
+        audit: AuditLog::new(None),
         events: Arc::default(),
         is_https: false,
         group_metrics: crate::group_metrics::GroupMetrics::new(true),
@@ -44,7 +44,7 @@ fn state() -> Data<ServerState> {
     })
 }
 
-async fn panics_at_once() -> HttpResponse {
+async fn panics_immediately() -> HttpResponse {
     panic!("secret of src/somewhere.rs")
 }
 
@@ -54,7 +54,7 @@ async fn panics_later() -> HttpResponse {
     panic!("{text}")
 }
 
-async fn panics_oddly() -> HttpResponse {
+async fn panics_with_non_string() -> HttpResponse {
     std::panic::panic_any(17_u8)
 }
 
@@ -62,29 +62,29 @@ async fn fails() -> Result<String, ApiError> {
     Err(ApiError::new(ErrorCode::InternalError, "secret cause"))
 }
 
-async fn body_of(answer: HttpResponse) -> ErrorBody {
-    serde_json::from_slice(&to_bytes(answer.into_body()).await.unwrap()).unwrap()
+async fn body_of(response: HttpResponse) -> ErrorBody {
+    serde_json::from_slice(&to_bytes(response.into_body()).await.unwrap()).unwrap()
 }
 
 #[actix_web::test]
 async fn a_panic_is_a_500_with_the_request_id_and_harms_nobody_else() {
     let app = App::new()
         .wrap(from_fn(observe))
-        .route("/at-once", web::get().to(panics_at_once))
+        .route("/at-once", web::get().to(panics_immediately))
         .route("/later", web::get().to(panics_later))
-        .route("/oddly", web::get().to(panics_oddly))
+        .route("/oddly", web::get().to(panics_with_non_string))
         .route("/fails", web::get().to(fails))
         .route("/fine", web::get().to(|| async { "fine" }));
     let app = init_service(app).await;
     for path in ["/at-once", "/later", "/oddly", "/fails"] {
         let request = TestRequest::get().uri(path).insert_header((X_REQUEST_ID, "req-17")).to_request();
-        let answer = match app.call(request).await {
-            Ok(answer) => answer.into_parts().1,
+        let response = match app.call(request).await {
+            Ok(response) => response.into_parts().1,
             Err(error) => error.error_response(),
         };
-        assert_eq!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR, "{path}");
-        assert_eq!(answer.headers().get(X_REQUEST_ID).unwrap(), "req-17", "{path}");
-        let body = body_of(answer).await;
+        assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR, "{path}");
+        assert_eq!(response.headers().get(X_REQUEST_ID).unwrap(), "req-17", "{path}");
+        let body = body_of(response).await;
         assert_eq!(body.error_code, ErrorCode::InternalError, "{path}");
         assert!(
             body.message.contains("req-17") && !body.message.contains("secret"),
@@ -151,10 +151,10 @@ async fn every_route_knows_its_methods() {
         for other in others.into_iter().filter(|other| !methods.split(", ").any(|method| method == *other)) {
             let method = Method::from_bytes(other.as_bytes()).unwrap();
             let request = TestRequest::with_uri(&path).method(method.clone()).to_request();
-            let answer = app.call(request).await.unwrap();
-            assert_eq!(answer.status(), StatusCode::METHOD_NOT_ALLOWED, "{method} {path}");
-            assert_eq!(answer.headers().get("allow").unwrap(), methods, "{method} {path}");
-            assert_ne!(routes::name_of(answer.request()), routes::UNKNOWN, "{path}");
+            let response = app.call(request).await.unwrap();
+            assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED, "{method} {path}");
+            assert_eq!(response.headers().get("allow").unwrap(), methods, "{method} {path}");
+            assert_ne!(routes::name_of(response.request()), routes::UNKNOWN, "{path}");
         }
     }
 }
@@ -212,11 +212,11 @@ async fn every_route_refuses_query_parameters_that_it_does_not_know() {
             let request = TestRequest::with_uri(&format!("{path}?dryRun=true"))
                 .method(Method::from_bytes(method.as_bytes()).unwrap())
                 .to_request();
-            let answer = app.call(request).await.unwrap();
-            assert_eq!(answer.status(), StatusCode::BAD_REQUEST, "{method} {path}");
-            assert!(answer.headers().contains_key(X_REQUEST_ID), "{method} {path}");
-            assert_ne!(routes::name_of(answer.request()), routes::UNKNOWN, "{method} {path}");
-            let body = body_of(answer.into_parts().1).await;
+            let response = app.call(request).await.unwrap();
+            assert_eq!(response.status(), StatusCode::BAD_REQUEST, "{method} {path}");
+            assert!(response.headers().contains_key(X_REQUEST_ID), "{method} {path}");
+            assert_ne!(routes::name_of(response.request()), routes::UNKNOWN, "{method} {path}");
+            let body = body_of(response.into_parts().1).await;
             assert_eq!(body.error_code, ErrorCode::InvalidRequest, "{method} {path}");
             // Of a login nothing is repeated.
             let named = if path.ends_with("/login") { "\"***\"" } else { "\"dryRun\"" };
@@ -251,10 +251,10 @@ async fn what_is_no_route_is_not_found() {
     ] {
         for method in [Method::GET, Method::POST, Method::DELETE] {
             let request = TestRequest::with_uri(path).method(method.clone()).to_request();
-            let answer = app.call(request).await.unwrap();
-            assert_eq!(answer.status(), StatusCode::NOT_FOUND, "{method} {path}");
-            assert_eq!(routes::name_of(answer.request()), routes::UNKNOWN, "{path}");
-            let body = body_of(answer.into_parts().1).await;
+            let response = app.call(request).await.unwrap();
+            assert_eq!(response.status(), StatusCode::NOT_FOUND, "{method} {path}");
+            assert_eq!(routes::name_of(response.request()), routes::UNKNOWN, "{path}");
+            let body = body_of(response.into_parts().1).await;
             assert_eq!((body.status.as_str(), body.error_code), ("NOT_FOUND", ErrorCode::NotFound), "{path}");
         }
     }
@@ -288,21 +288,21 @@ async fn a_heartbeat_is_answered_the_same_with_and_without_its_route() {
         (format!("{members}/a%2Fb/"), vec![], &good),
         ("/coord/v1/streams//groups/g/members/m/".to_owned(), vec![], &good),
     ] {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for last in ["heartbeat", "%68eartbeat"] {
             let mut request =
                 TestRequest::post().uri(&format!("{path_to}{last}")).insert_header((X_REQUEST_ID, "req-1"));
             for header in &headers {
                 request = request.insert_header(*header);
             }
-            let answer = app.call(request.set_payload(body.to_owned()).to_request()).await.unwrap();
+            let response = app.call(request.set_payload(body.to_owned()).to_request()).await.unwrap();
             let mut headers: Vec<_> =
-                answer.headers().iter().map(|(name, value)| format!("{name}: {value:?}")).collect();
+                response.headers().iter().map(|(name, value)| format!("{name}: {value:?}")).collect();
             headers.sort();
-            answers.push((answer.status(), headers, to_bytes(answer.into_body()).await.unwrap()));
+            responses.push((response.status(), headers, to_bytes(response.into_body()).await.unwrap()));
         }
-        assert_eq!(answers[0], answers[1], "{path_to} {headers:?}");
-        seen.insert(answers[0].0);
+        assert_eq!(responses[0], responses[1], "{path_to} {headers:?}");
+        seen.insert(responses[0].0);
     }
     let expected = [
         StatusCode::OK,

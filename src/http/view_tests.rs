@@ -1,7 +1,7 @@
 //! What `/members` and `/assignments` make of states that are hard to reach over the network.
 
-use rsc_actors::Look;
-use rsc_core::member::{Grant, Live, Revoking, Unread};
+use rsc_actors::GroupSnapshot;
+use rsc_core::member::{Grant, LeaseState, Revoking, UnconfirmedGrants};
 use rsc_core::warnings::{Warning, WarningKind};
 use rsc_core::{Group, Hold, HoldCause, Member, Settings, ShardSet, lifecycle};
 use rsc_protocol::admin::{GroupState, MemberState};
@@ -28,18 +28,18 @@ fn join(group: &mut Group, id: &str, target: &[u32]) {
         superseded: Vec::new(),
         join_request_id: "join".to_owned(),
         join_metadata_version: 1,
-        heard: true,
+        has_heartbeat: true,
         reported_ownership: true,
         current: ShardSet::new(),
         granted: Default::default(),
         revoking: Default::default(),
         rebalance_timeout_ms: 60_000,
         rebalance_deadline_at: None,
-        unread: None,
+        unconfirmed: None,
         terminated_at: None,
         termination: None,
         former_target: ShardSet::new(),
-        live: Live { member_lease_expires_at: NOW.plus(1_500), ..Live::default() },
+        lease: LeaseState { member_lease_expires_at: NOW.plus(1_500), ..LeaseState::default() },
         unknown: serde_json::Map::new(),
     };
     group.members.insert(id.to_owned(), member);
@@ -64,22 +64,22 @@ fn hold(shard_index: u32, until: Timestamp) -> Hold {
 }
 
 /// As it is read right after its last write, by a coordinator that is in service.
-fn look(group: &Group) -> Look {
-    Look {
+fn snapshot(group: &Group) -> GroupSnapshot {
+    GroupSnapshot {
         group: group.clone(),
         read_at: group.updated_at,
-        expires_nobody_before: None,
+        expiry_suspended_until: None,
         is_served_elsewhere: false,
         blocked: None,
     }
 }
 
 fn assignments(group: &Group) -> Value {
-    serde_json::to_value(Assignments::of(&look(group))).unwrap()
+    serde_json::to_value(Assignments::of(&snapshot(group))).unwrap()
 }
 
 fn first_member(group: &Group) -> Value {
-    serde_json::to_value(Members::of(&look(group))).unwrap()["members"][0].clone()
+    serde_json::to_value(Members::of(&snapshot(group))).unwrap()["members"][0].clone()
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn a_shard_that_comes_back_to_who_drains_it_waits_for_its_next_heartbeat() {
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
     a.current.insert(0);
-    a.granted.insert(0, Grant { metadata_version: 1, left_out: false });
-    a.granted.insert(1, Grant { metadata_version: 1, left_out: true });
+    a.granted.insert(0, Grant { metadata_version: 1, revoked: false });
+    a.granted.insert(1, Grant { metadata_version: 1, revoked: true });
     a.revoking.insert(1, Revoking { state: RevokingState::Draining, in_flight: 3 });
 
     let row = first_member(&group);
@@ -158,7 +158,7 @@ fn a_shard_that_another_holds_waits_for_its_deadline_and_the_hold_behind_it() {
     let drains = json!({"memberId": "a", "shardIndex": 1, "state": null, "inFlight": null, "deadline": NOW.plus(60_000), "until": until});
     assert_eq!(view["revokeProgress"], json!([drains]));
     assert_eq!(view["reasons"][0]["until"], json!(until));
-    assert_eq!(serde_json::to_value(&rows(&look(&group))[1]).unwrap()["until"], json!(until));
+    assert_eq!(serde_json::to_value(&rows(&snapshot(&group))[1]).unwrap()["until"], json!(until));
 
     // Its heartbeats have stopped: it is gone when its lease is over.
     group.updated_at = NOW.plus(751);
@@ -175,8 +175,8 @@ fn leases_count_from_the_reading_and_only_for_live_members() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let left = |group: &Group, after| {
-        let look = Look { read_at: NOW.plus(after), ..look(group) };
-        serde_json::to_value(Members::of(&look)).unwrap()["members"][0]["leaseRemainingMs"].clone()
+        let snapshot = GroupSnapshot { read_at: NOW.plus(after), ..snapshot(group) };
+        serde_json::to_value(Members::of(&snapshot)).unwrap()["members"][0]["leaseRemainingMs"].clone()
     };
     // Nobody has written since.
     assert_eq!([0, 1_000, 2_000].map(|after| left(&group, after)), [1_500, 500, 0]);
@@ -193,13 +193,13 @@ fn who_is_out_of_service_announces_no_end_before_it_is_back() {
     a.current.extend([0, 1]);
     a.rebalance_deadline_at = Some(NOW.plus(5_000));
     let seen = |read_at, before: i64| {
-        let look = Look {
+        let snapshot = GroupSnapshot {
             read_at: NOW.plus(read_at),
-            expires_nobody_before: Some(NOW.plus(before)),
-            ..look(&group)
+            expiry_suspended_until: Some(NOW.plus(before)),
+            ..snapshot(&group)
         };
-        let flat = serde_json::to_value(&rows(&look)[1]).unwrap()["until"].clone();
-        let view = serde_json::to_value(Assignments::of(&look)).unwrap();
+        let flat = serde_json::to_value(&rows(&snapshot)[1]).unwrap()["until"].clone();
+        let view = serde_json::to_value(Assignments::of(&snapshot)).unwrap();
         let of_shard = view["revokeProgress"][0]["until"].clone();
         assert_eq!([&flat, &view["pendingShards"][0]["until"], &view["reasons"][0]["until"]], [&of_shard; 3]);
         (of_shard, view["reasons"][0]["message"].as_str().unwrap().contains("later than usual"))
@@ -217,17 +217,17 @@ fn who_has_fallen_silent_alone_is_named_though_the_group_is_stable() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     member(&mut group, "a").current.extend([0, 1]);
-    let told = |after| {
-        let look = Look { read_at: NOW.plus(after), ..look(&group) };
-        serde_json::to_value(Assignments::of(&look)).unwrap()["reasons"].clone()
+    let reported = |after| {
+        let snapshot = GroupSnapshot { read_at: NOW.plus(after), ..snapshot(&group) };
+        serde_json::to_value(Assignments::of(&snapshot)).unwrap()["reasons"].clone()
     };
-    assert_eq!(told(750), json!([]));
+    assert_eq!(reported(750), json!([]));
     let gone = NOW.plus(1_500);
     let message = format!(
         "no heartbeat has come from member \"a\" since {NOW}: if none does, it is gone at {gone}, and its shards go to others"
     );
     assert_eq!(
-        told(751),
+        reported(751),
         json!([{"reason": "SILENT", "memberId": "a", "shardIndexes": [0, 1], "until": gone, "silentSince": NOW, "message": message}])
     );
 }
@@ -240,9 +240,9 @@ fn shards_of_nobody_that_are_on_hold_wait_for_both() {
     let until = NOW.plus(9);
     let waits = json!([{"shardIndex": 0, "waitsFor": "HOLD", "until": until}, {"shardIndex": 1, "waitsFor": "MEMBER"}]);
     assert_eq!(view["unownedShards"], waits);
-    let told = reasons(&group);
-    let told: Vec<_> = told.iter().map(|row| (row.0.as_str(), &row.2[..])).collect();
-    assert_eq!(told, [("HOLD", &[0][..]), ("NO_MEMBER", &[0, 1][..])]);
+    let reported = reasons(&group);
+    let reported: Vec<_> = reported.iter().map(|row| (row.0.as_str(), &row.2[..])).collect();
+    assert_eq!(reported, [("HOLD", &[0][..]), ("NO_MEMBER", &[0, 1][..])]);
 }
 
 /// What the group waits for: which kind, whom, which shards, and the words.
@@ -265,17 +265,17 @@ fn a_member_that_does_not_give_back_is_named_with_its_records_and_its_deadline()
     a.current.extend([0, 1]);
     a.rebalance_deadline_at = Some(NOW.plus(60_000));
     let deadline = NOW.plus(60_000);
-    let told = |records: &str| {
-        let words = format!(
+    let reported = |records: &str| {
+        let message = format!(
             "member \"a\" has not given back shard 1 ({records}); it is fenced if it has not by {deadline}, and others may read \
              when its lease has run out, too, at {} at the latest",
             NOW.plus(61_500)
         );
-        vec![("DRAINING".to_owned(), "a".to_owned(), vec![1], words)]
+        vec![("DRAINING".to_owned(), "a".to_owned(), vec![1], message)]
     };
-    assert_eq!(reasons(&group), told("in flight: unknown"));
+    assert_eq!(reasons(&group), reported("in flight: unknown"));
     member(&mut group, "a").revoking.insert(1, Revoking { state: RevokingState::Draining, in_flight: 1 });
-    assert_eq!(reasons(&group), told("1 record in flight"));
+    assert_eq!(reasons(&group), reported("1 record in flight"));
 }
 
 #[test]
@@ -285,10 +285,10 @@ fn nobody_is_said_to_read_what_was_removed() {
     let a = member(&mut group, "a");
     a.current.extend([0, 1, 5]);
     a.rebalance_deadline_at = Some(NOW.plus(60_000));
-    let told = reasons(&group);
-    assert_eq!((told.len(), &told[0].2[..]), (1, &[5][..]), "{told:?}");
-    assert!(told[0].3.ends_with("; what was removed is read by nobody then"), "{told:?}");
-    assert!(!told[0].3.contains("others may read"), "{told:?}");
+    let reported = reasons(&group);
+    assert_eq!((reported.len(), &reported[0].2[..]), (1, &[5][..]), "{reported:?}");
+    assert!(reported[0].3.ends_with("; what was removed is read by nobody then"), "{reported:?}");
+    assert!(!reported[0].3.contains("others may read"), "{reported:?}");
 }
 
 #[test]
@@ -296,11 +296,11 @@ fn who_sends_heartbeats_and_never_reads_is_told_from_one_that_has_just_been_gran
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
-    a.granted.extend([0, 1].map(|shard| (shard, Grant { metadata_version: 1, left_out: false })));
-    a.unread = Some(Unread { since: NOW, told: true });
-    let told = |group: &mut Group, after| {
+    a.granted.extend([0, 1].map(|shard| (shard, Grant { metadata_version: 1, revoked: false })));
+    a.unconfirmed = Some(UnconfirmedGrants { since: NOW, told: true });
+    let reported = |group: &mut Group, after| {
         let at = NOW.plus(after);
-        let live = &mut member(group, "a").live;
+        let live = &mut member(group, "a").lease;
         (live.last_heartbeat_at, live.member_lease_expires_at) = (at, at.plus(1_500));
         group.updated_at = at;
         assert_eq!(first_member(group)["unreadSince"], json!(NOW));
@@ -308,8 +308,8 @@ fn who_sends_heartbeats_and_never_reads_is_told_from_one_that_has_just_been_gran
     };
     let granted =
         format!("member \"a\" was granted shards 0-1 and has not reported yet that it reads, since {NOW}");
-    assert_eq!(told(&mut group, 1_499), granted);
-    let idle = told(&mut group, 1_500);
+    assert_eq!(reported(&mut group, 1_499), granted);
+    let idle = reported(&mut group, 1_500);
     assert!(idle.starts_with(&granted) && idle.contains("look at that consumer, or evict it"), "{idle}");
 }
 
@@ -319,7 +319,7 @@ fn of_who_is_fenced_again_and_again_no_end_is_told_but_who_else_reads_its_shards
     join(&mut group, "a", &[0]);
     join(&mut group, "b", &[1]);
     member(&mut group, "b").current.insert(1);
-    member(&mut group, "a").granted.insert(0, Grant { metadata_version: 1, left_out: false });
+    member(&mut group, "a").granted.insert(0, Grant { metadata_version: 1, revoked: false });
     let warning = Warning {
         kind: WarningKind::FencedAgain,
         has_other_ids: false,
@@ -349,15 +349,15 @@ fn who_is_waited_for_and_silent_is_said_to_be() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
-    a.granted.insert(1, Grant { metadata_version: 1, left_out: false });
+    a.granted.insert(1, Grant { metadata_version: 1, revoked: false });
     group.updated_at = NOW.plus(800);
     let silence = format!(
         "; no heartbeat has come from it since {NOW}: if none does, it is gone at {}, and its shards go to others",
         NOW.plus(1_500)
     );
-    let told = reasons(&group);
-    assert_eq!(told.iter().map(|row| row.0.as_str()).collect::<Vec<_>>(), ["HEARTBEAT", "NOT_CONFIRMED"]);
-    assert!(told.iter().all(|row| row.3.ends_with(&silence)), "{told:?}");
+    let reported = reasons(&group);
+    assert_eq!(reported.iter().map(|row| row.0.as_str()).collect::<Vec<_>>(), ["HEARTBEAT", "NOT_CONFIRMED"]);
+    assert!(reported.iter().all(|row| row.3.ends_with(&silence)), "{reported:?}");
 }
 
 #[test]
@@ -365,28 +365,32 @@ fn holds_heartbeats_and_grants_that_are_waited_for_are_named() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     group.holds = vec![hold(0, NOW.plus(9))];
-    let told = reasons(&group);
-    assert_eq!(told.iter().map(|row| row.0.as_str()).collect::<Vec<_>>(), ["HOLD", "HEARTBEAT"], "{told:?}");
-    assert_eq!((told[0].1.as_str(), &told[0].2[..]), ("gone", &[0][..]));
-    assert!(told[0].3.contains("did not give shards back in time"), "{told:?}");
-    assert_eq!((told[1].1.as_str(), &told[1].2[..]), ("a", &[1][..]));
+    let reported = reasons(&group);
+    assert_eq!(
+        reported.iter().map(|row| row.0.as_str()).collect::<Vec<_>>(),
+        ["HOLD", "HEARTBEAT"],
+        "{reported:?}"
+    );
+    assert_eq!((reported[0].1.as_str(), &reported[0].2[..]), ("gone", &[0][..]));
+    assert!(reported[0].3.contains("did not give shards back in time"), "{reported:?}");
+    assert_eq!((reported[1].1.as_str(), &reported[1].2[..]), ("a", &[1][..]));
 
     group.holds.clear();
     let a = member(&mut group, "a");
-    a.granted.insert(0, Grant { metadata_version: 1, left_out: false });
-    a.granted.insert(1, Grant { metadata_version: 1, left_out: false });
+    a.granted.insert(0, Grant { metadata_version: 1, revoked: false });
+    a.granted.insert(1, Grant { metadata_version: 1, revoked: false });
     a.current.insert(0);
-    let told = reasons(&group);
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert_eq!((told[0].0.as_str(), &told[0].2[..]), ("NOT_CONFIRMED", &[1][..]));
+    let reported = reasons(&group);
+    assert_eq!(reported.len(), 1, "{reported:?}");
+    assert_eq!((reported[0].0.as_str(), &reported[0].2[..]), ("NOT_CONFIRMED", &[1][..]));
 }
 
 #[test]
 fn a_group_waits_for_nothing_when_everybody_reads_its_target_and_for_members_when_there_are_none() {
     let mut group = group();
-    let told = reasons(&group);
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert_eq!((told[0].0.as_str(), &told[0].2[..]), ("NO_MEMBER", &[0, 1][..]));
+    let reported = reasons(&group);
+    assert_eq!(reported.len(), 1, "{reported:?}");
+    assert_eq!((reported[0].0.as_str(), &reported[0].2[..]), ("NO_MEMBER", &[0, 1][..]));
 
     join(&mut group, "a", &[0, 1]);
     member(&mut group, "a").current.extend([0, 1]);
@@ -398,7 +402,7 @@ fn a_group_waits_for_nothing_when_everybody_reads_its_target_and_for_members_whe
 #[test]
 fn a_group_with_members_that_is_not_stable_says_why() {
     // Ways two members may stand to two shards: every seventh of all.
-    let (mut looked_at, mut unstable) = (0, 0);
+    let (mut checked, mut unstable) = (0, 0);
     for bits in (0..1_u32 << 16).step_by(7) {
         let mut group = group();
         let has = |bit: u32| bits & 1 << bit != 0;
@@ -413,7 +417,7 @@ fn a_group_with_members_that_is_not_stable_says_why() {
                 }
                 if has(of_member + 4 + shard) {
                     let left_out = shard == 1 && has(of_member);
-                    member.granted.insert(shard, Grant { metadata_version: 1, left_out });
+                    member.granted.insert(shard, Grant { metadata_version: 1, revoked: left_out });
                 }
                 if has(of_member + 6 + shard) {
                     member.revoking.insert(shard, Revoking { state: RevokingState::Draining, in_flight: 0 });
@@ -425,13 +429,13 @@ fn a_group_with_members_that_is_not_stable_says_why() {
         if of("a").iter().any(|shard| of("b").contains(shard)) {
             continue;
         }
-        looked_at += 1;
+        checked += 1;
         if group.derived_state() == GroupState::Reconciling {
             unstable += 1;
             assert_ne!(reasons(&group), [], "{:?} {:?}", group.targets, group.members);
         }
     }
-    assert!(looked_at > 5_000 && unstable > 4_000, "{looked_at} {unstable}");
+    assert!(checked > 5_000 && unstable > 4_000, "{checked} {unstable}");
 }
 
 #[test]
@@ -440,8 +444,8 @@ fn who_leaves_is_live_and_no_owner() {
     join(&mut group, "a", &[]);
     member(&mut group, "a").state = rsc_protocol::admin::MemberState::Leaving;
     group.targets = Default::default();
-    let said = assignments(&group)["reasons"].to_string();
-    assert!(said.contains("every live member is leaving") && !said.contains("no live member"), "{said}");
+    let text = assignments(&group)["reasons"].to_string();
+    assert!(text.contains("every live member is leaving") && !text.contains("no live member"), "{text}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 
 use super::client::Client;
-use super::failure::Failure;
+use super::failure::CommandError;
 use crate::clients::connection::CoordinatorArguments;
 use crate::tools::Output;
 
@@ -21,7 +21,7 @@ pub(crate) struct ServerArguments {
 
 /// What every command takes.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Common {
+pub(crate) struct CommonArguments {
     #[command(flatten)]
     pub(super) server: ServerArguments,
     /// Text for people, or the API's own answer (/openapi.json describes it)
@@ -75,16 +75,16 @@ pub(crate) struct ChangeArguments {
 
 impl ChangeArguments {
     /// Whether somebody is there who is asked whether it is meant.
-    pub(super) fn is_asked(&self) -> bool {
+    pub(super) fn needs_confirmation(&self) -> bool {
         !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
     }
 
-    pub(super) fn requested_by(&self, client: &Client) -> Result<String, Failure> {
+    pub(super) fn requested_by(&self, client: &Client) -> Result<String, CommandError> {
         let named = self.requested_by.clone().or_else(|| client.user().map(str::to_owned));
         match named {
             Some(name) => Ok(name),
             None => whoami::username().ok().filter(|name| !name.trim().is_empty()).ok_or_else(|| {
-                Failure::usage("the operating system does not say who you are: give --requested-by NAME")
+                CommandError::usage("the operating system does not say who you are: give --requested-by NAME")
             }),
         }
     }

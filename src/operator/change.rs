@@ -7,15 +7,15 @@ use reqwest::Method;
 use rsc_core::ShardSet;
 use rsc_protocol::admin::{CreateStreamResponse, EvictResponse, GroupResponse};
 use rsc_protocol::resharding::MigrationResponse;
-use rsc_protocol::{ErrorCode, counted};
+use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::json;
 
-use super::arguments::{ChangeArguments, Common, GroupArguments};
+use super::arguments::{ChangeArguments, CommonArguments, GroupArguments};
 use super::client::Client;
-use super::command::command;
-use super::failure::{Exit, Failure};
-use super::plans::{self, Creation, Plan, REJOINING, Wish};
-use super::reads::{monitored, word};
+use super::command::shell_command;
+use super::failure::{CommandError, Exit};
+use super::plans::{self, Creation, Plan, REJOIN_NOTE, Requester};
+use super::reads::{monitoring_path, wire_name};
 use super::screen::{Screen, escaped};
 use super::views::{Assignments, Members};
 
@@ -40,7 +40,7 @@ pub(crate) struct CreateArguments {
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 /// Delete a group: its record, not its stream and not its records.
@@ -57,7 +57,7 @@ pub(crate) struct DeleteArguments {
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 /// Take a change of the shard count back.
@@ -74,7 +74,7 @@ pub(crate) struct RollbackArguments {
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 /// End a membership at once; its shards are held until its lease would have run out, or it joins again.
@@ -93,61 +93,62 @@ pub(crate) struct EvictArguments {
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 /// Asks on a terminal whether it is meant.
-pub(super) fn confirm(what: &str) -> Result<(), Failure> {
-    let unreadable = |error: io::Error| Failure::failed(format!("the terminal cannot be asked: {error}"));
-    write!(io::stderr(), "{}\ndo it? [y/N] ", escaped(what)).map_err(unreadable)?;
-    let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer).map_err(unreadable)?;
-    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+pub(super) fn confirm(summary: &str) -> Result<(), CommandError> {
+    let io_error = |error: io::Error| CommandError::failed(format!("the terminal cannot be asked: {error}"));
+    write!(io::stderr(), "{}\ndo it? [y/N] ", escaped(summary)).map_err(io_error)?;
+    let mut response = String::new();
+    io::stdin().lock().read_line(&mut response).map_err(io_error)?;
+    if matches!(response.trim().to_lowercase().as_str(), "y" | "yes") {
         return Ok(());
     }
-    Err(Failure::failed("nothing was changed: it was not confirmed"))
+    Err(CommandError::failed("nothing was changed: it was not confirmed"))
 }
 
 /// Ends a dry run, or asks whether it is meant. `true`: the change is to be sent, whoever asks: the coordinator refuses it, and keeps the
 /// attempt on its audit trail.
-async fn is_meant(
+async fn should_proceed(
     client: &Client,
     screen: &Screen,
     change: &ChangeArguments,
-    wish: &Wish<'_>,
-    plan: impl Future<Output = Result<Plan, Failure>>,
-) -> Result<bool, Failure> {
+    requester: &Requester<'_>,
+    plan: impl Future<Output = Result<Plan, CommandError>>,
+) -> Result<bool, CommandError> {
     if change.dry_run {
-        plans::show(screen, plans::of_wish(client, wish, plan).await)?;
+        plans::show(screen, plans::preflight(client, requester, plan).await)?;
         return Ok(false);
     }
-    if !change.is_asked() {
+    if !change.needs_confirmation() {
         return Ok(true);
     }
-    let what = match plans::of_wish(client, wish, plan).await {
-        Ok(Plan::Done(what)) => what,
+    let summary = match plans::preflight(client, requester, plan).await {
+        Ok(Plan::Accepted(summary)) => summary,
         // What would be refused now may be done a moment later, when the change is sent: it is asked about all the same.
-        Ok(Plan::Refused(why)) => format!("{}: {why}", plans::REFUSED),
-        Err(why) if why.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
-            format!("{}: {why}", plans::REFUSED)
+        Ok(Plan::Rejected(reason)) => format!("{}: {reason}", plans::WOULD_BE_REJECTED),
+        Err(reason) if reason.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
+            format!("{}: {reason}", plans::WOULD_BE_REJECTED)
         }
-        Err(failure) => return Err(failure),
+        Err(error) => return Err(error),
     };
-    confirm(&what).map(|()| true)
+    confirm(&summary).map(|()| true)
 }
 
 pub(super) async fn create(
     client: &Client,
     screen: &Screen,
     arguments: &CreateArguments,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let stream = arguments.stream.as_str();
     let requested_by = arguments.change.requested_by(client)?;
     if arguments.change.dry_run {
         let (group, groups) = (arguments.group.as_deref(), arguments.groups.as_slice());
-        let asked = Creation { stream, group, groups, shards: arguments.shards };
-        let wish = Wish { requested_by: &requested_by, reason: arguments.reason.as_deref(), what: None };
-        let plan = plans::of_wish(client, &wish, plans::of_creation(client, &asked));
+        let creation = Creation { stream, group, groups, shards: arguments.shards };
+        let requester =
+            Requester { requested_by: &requested_by, reason: arguments.reason.as_deref(), action: None };
+        let plan = plans::preflight(client, &requester, plans::plan_creation(client, &creation));
         return plans::show(screen, plan.await);
     }
     let mut body = json!({"requestedBy": requested_by});
@@ -164,31 +165,35 @@ pub(super) async fn create(
     if let Some(group) = &arguments.group {
         path.extend(["groups", group]);
     }
-    let answer = client.change(Method::POST, &path, &body).await?;
+    let response = client.mutate(Method::POST, &path, &body).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
     let text = if arguments.group.is_some() {
-        let group: GroupResponse = answer.read()?;
-        format!("group {stream}/{} is created, {}", group.consumer_group, counted(group.shard_count, "shard"))
+        let group: GroupResponse = response.parse()?;
+        format!(
+            "group {stream}/{} is created, {}",
+            group.consumer_group,
+            pluralize(group.shard_count, "shard")
+        )
     } else {
-        let created: CreateStreamResponse = answer.read()?;
+        let created: CreateStreamResponse = response.parse()?;
         let groups = created.consumer_groups.join(", ");
-        format!("stream {stream} is created, {}, groups: {groups}", counted(created.shard_count, "shard"))
+        format!("stream {stream} is created, {}, groups: {groups}", pluralize(created.shard_count, "shard"))
     };
-    screen.say(&escaped(&text))
+    screen.print(&escaped(&text))
 }
 
 pub(super) async fn delete(
     client: &Client,
     screen: &Screen,
     arguments: &DeleteArguments,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let GroupArguments { stream, group } = &arguments.group;
     let requested_by = arguments.change.requested_by(client)?;
-    let wish = Wish::new(&requested_by, &arguments.reason, "the group is deleted");
-    let plan = plans::of_deletion(client, stream, group, arguments.force);
-    if !is_meant(client, screen, &arguments.change, &wish, plan).await? {
+    let requester = Requester::new(&requested_by, &arguments.reason, "the group is deleted");
+    let plan = plans::plan_deletion(client, stream, group, arguments.force);
+    if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
         return Ok(());
     }
     let body = json!({
@@ -196,13 +201,13 @@ pub(super) async fn delete(
         "reason": arguments.reason,
         "force": arguments.force,
     });
-    let answer = client.change(Method::DELETE, &["streams", stream, "groups", group], &body).await?;
+    let response = client.mutate(Method::DELETE, &["streams", stream, "groups", group], &body).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
-    screen.say(&escaped(&format!(
+    screen.print(&escaped(&format!(
         "group {stream}/{group} is deleted; its streams and their records are not. {}",
-        plans::LEFT_IN_REDIS
+        plans::CONSUMER_GROUP_KEPT_NOTE
     )))
 }
 
@@ -210,28 +215,28 @@ pub(super) async fn roll_back(
     client: &Client,
     screen: &Screen,
     arguments: &RollbackArguments,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let GroupArguments { stream, group } = &arguments.group;
     let id = arguments.migration.as_str();
     let path = ["streams", stream, "groups", group, "migrations", id];
     let requested_by = arguments.change.requested_by(client)?;
-    let wish = Wish::new(&requested_by, &arguments.reason, "the migration is rolled back");
-    let plan = plans::of_rollback(client, &path, stream);
-    if !is_meant(client, screen, &arguments.change, &wish, plan).await? {
+    let requester = Requester::new(&requested_by, &arguments.reason, "the migration is rolled back");
+    let plan = plans::plan_rollback(client, &path, stream);
+    if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
         return Ok(());
     }
     let body = json!({"requestedBy": requested_by, "reason": arguments.reason});
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
-    let answer = client.change(Method::POST, &path, &body).await?;
+    let response = client.mutate(Method::POST, &path, &body).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
-    let row: MigrationResponse = answer.read()?;
-    screen.say(&escaped(&format!(
+    let row: MigrationResponse = response.parse()?;
+    screen.print(&escaped(&format!(
         "migration {id} is {}: producers are back at {}; {} shows what follows",
         row.state.as_str(),
-        counted(row.from_shard_count, "shard"),
-        command("migrations", &[stream], "")
+        pluralize(row.from_shard_count, "shard"),
+        shell_command("migrations", &[stream], "")
     )))
 }
 
@@ -239,62 +244,62 @@ pub(super) async fn evict(
     client: &Client,
     screen: &Screen,
     arguments: &EvictArguments,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let GroupArguments { stream, group } = &arguments.group;
     let id = arguments.member.as_str();
     let requested_by = arguments.change.requested_by(client)?;
-    let wish = Wish::new(&requested_by, &arguments.reason, "the member is evicted");
+    let requester = Requester::new(&requested_by, &arguments.reason, "the member is evicted");
     let plan = plan_eviction(client, stream, group, id);
-    if !is_meant(client, screen, &arguments.change, &wish, plan).await? {
+    if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
         return Ok(());
     }
     let body = json!({"requestedBy": requested_by, "reason": arguments.reason});
     let path = ["streams", stream, "groups", group, "members", id];
-    let answer = client.change(Method::DELETE, &path, &body).await?;
+    let response = client.mutate(Method::DELETE, &path, &body).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
-    let evicted: EvictResponse = answer.read()?;
+    let evicted: EvictResponse = response.parse()?;
     let held: ShardSet = evicted.held_shards.iter().map(|shard| shard.shard_index).collect();
     let text = if evicted.previous_state.is_live() {
         let held = match held.is_empty() {
             true => "it held no shard".to_owned(),
             false => format!(
                 "{} held until its lease would have run out{}",
-                held.named_are(),
+                held.describe_with_verb(),
                 match evicted.readers_left {
                     Some(0) => ", and nobody reads them then until a consumer joins: no other is live",
                     _ => "",
                 }
             ),
         };
-        format!("member {id:?} is {}: {held}; it may join again{REJOINING}", word(evicted.state))
+        format!("member {id:?} is {}: {held}; it may join again{REJOIN_NOTE}", wire_name(evicted.state))
     } else {
-        format!("member {id:?} was {} already: nothing was changed", word(evicted.state))
+        format!("member {id:?} was {} already: nothing was changed", wire_name(evicted.state))
     };
-    screen.say(&escaped(&text))
+    screen.print(&escaped(&text))
 }
 
-async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> Result<Plan, Failure> {
-    let known: GroupResponse = client.fetch(&monitored(stream, group, &[])).await?;
-    let members: Members = client.fetch(&monitored(stream, group, &["members"])).await?;
+async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> Result<Plan, CommandError> {
+    let summary: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
+    let members: Members = client.fetch(&monitoring_path(stream, group, &["members"])).await?;
     let member = members.members.iter().find(|member| member.member_id == id);
-    let assignments: Assignments = client.fetch(&monitored(stream, group, &["assignments"])).await?;
+    let assignments: Assignments = client.fetch(&monitoring_path(stream, group, &["assignments"])).await?;
     let member = member.ok_or_else(|| unknown_member(stream, group, id, &assignments))?;
-    Ok(match (plans::of_eviction(&known, &members, member), assignments.fenced_again(id)) {
+    Ok(match (plans::describe_eviction(&summary, &members, member), assignments.fenced_again(id)) {
         // What it is when the eviction comes nobody knows.
-        (Plan::Done(_), Some(why)) => Plan::Done(format!(
-            "member {id:?} would be fenced once more, or is FENCED already, and nothing would be changed: {why}"
+        (Plan::Accepted(_), Some(reason)) => Plan::Accepted(format!(
+            "member {id:?} would be fenced once more, or is FENCED already, and nothing would be changed: {reason}"
         )),
-        (Plan::Done(what), None) => Plan::Done(what + &assignments.warnings_of(id)),
+        (Plan::Accepted(summary), None) => Plan::Accepted(summary + &assignments.warnings_of(id)),
         (plan, _) => plan,
     })
 }
 
-pub(super) fn unknown_member(stream: &str, group: &str, id: &str, assignments: &Assignments) -> Failure {
+pub(super) fn unknown_member(stream: &str, group: &str, id: &str, assignments: &Assignments) -> CommandError {
     // A process may go on for longer than its member is remembered.
     let warnings = escaped(&assignments.warnings_of(id));
-    let see = command("members", &[stream, group], "");
+    let see = shell_command("members", &[stream, group], "");
     let message = format!("NOT_FOUND: group {stream}/{group} has no member {id:?}: see {see}{warnings}");
-    Failure { code: Some(ErrorCode::NotFound), ..Failure::new(Exit::NotFound, message) }
+    CommandError { code: Some(ErrorCode::NotFound), ..CommandError::new(Exit::NotFound, message) }
 }

@@ -14,8 +14,8 @@ use serde_json::Value;
 use url::Url;
 
 use super::arguments::ServerArguments;
-use super::command::word;
-use super::failure::{Exit, Failure, is_for_another};
+use super::command::shell_quote;
+use super::failure::{CommandError, Exit, should_try_next};
 use super::session::{self, Session, address};
 
 /// How long a connection may take.
@@ -23,14 +23,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a read may take before the next coordinator is asked.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a mutation may take: many shards are created one after the other, and nobody is asked twice.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+const MUTATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a probe may take: `/readyz` itself waits 2 s for the store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How we prove who we are.
 #[derive(Clone)]
 enum Credentials {
-    Nobody,
+    Anonymous,
     Token(String),
     Stored(Box<Session>),
     Basic { user: String, password: String },
@@ -48,14 +48,14 @@ pub(super) struct Client {
 }
 
 /// A success, read to its end.
-pub(super) struct Answer {
+pub(super) struct ResponseBody {
     pub(super) text: String,
 }
 
-impl Answer {
-    pub(super) fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+impl ResponseBody {
+    pub(super) fn parse<T: DeserializeOwned>(&self) -> Result<T, CommandError> {
         serde_json::from_str(&self.text).map_err(|error| {
-            Failure::failed(format!(
+            CommandError::failed(format!(
                 "the answer is not understood ({error}): is the coordinator newer than this rsc {}?",
                 env!("CARGO_PKG_VERSION")
             ))
@@ -64,28 +64,28 @@ impl Answer {
 }
 
 /// What came of asking one coordinator.
-enum Asked {
-    Answered(Response),
+enum Attempt {
+    Succeeded(Response),
     /// Nothing was done there: somebody else may be asked.
-    Away(String),
-    Failed(Failure),
+    Unavailable(String),
+    Failed(CommandError),
 }
 
 impl Client {
     /// Nothing is connected yet; a password may be asked for.
-    pub(super) fn new(arguments: &ServerArguments) -> Result<Self, Failure> {
-        let urls = urls(&arguments.coordinator.coordinators)?;
-        let http = http(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
-        let given = given_credentials(arguments)?;
+    pub(super) fn new(arguments: &ServerArguments) -> Result<Self, CommandError> {
+        let urls = parse_urls(&arguments.coordinator.coordinators)?;
+        let http = http_client(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
+        let explicit = explicit_credentials(arguments)?;
         let mut coordinators = Vec::new();
         for mut url in urls {
-            let in_url = in_url(&url);
+            let in_url = url_credentials(&url);
             let _ = (url.set_username(""), url.set_password(None));
-            let credentials = match (&given, in_url) {
-                (Some(given), _) => given.clone(),
+            let credentials = match (&explicit, in_url) {
+                (Some(explicit), _) => explicit.clone(),
                 (None, Some(in_url)) => in_url,
                 (None, None) => session::load(&address(&url))?
-                    .map_or(Credentials::Nobody, |session| Credentials::Stored(Box::new(session))),
+                    .map_or(Credentials::Anonymous, |session| Credentials::Stored(Box::new(session))),
             };
             coordinators.push(Coordinator { url, credentials });
         }
@@ -97,86 +97,92 @@ impl Client {
         self.coordinators.iter().find_map(|coordinator| match &coordinator.credentials {
             Credentials::Basic { user, .. } => Some(user.as_str()),
             Credentials::Stored(session) => Some(session.user.as_str()),
-            Credentials::Nobody | Credentials::Token(_) => None,
+            Credentials::Anonymous | Credentials::Token(_) => None,
         })
     }
 
-    pub(super) async fn get(&self, path: &[&str], query: &[(&str, String)]) -> Result<Answer, Failure> {
+    pub(super) async fn get(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> Result<ResponseBody, CommandError> {
         self.read(path, query).await
     }
 
     /// Reads and understands.
-    pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> Result<T, Failure> {
-        self.read(path, &[]).await?.read()
+    pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> Result<T, CommandError> {
+        self.read(path, &[]).await?.parse()
     }
 
-    async fn read(&self, path: &[&str], query: &[(&str, String)]) -> Result<Answer, Failure> {
-        let mut away = Vec::new();
+    async fn read(&self, path: &[&str], query: &[(&str, String)]) -> Result<ResponseBody, CommandError> {
+        let mut unavailable = Vec::new();
         for coordinator in &self.coordinators {
-            let url = url_of(&coordinator.url, path, query)?;
+            let url = api_url(&coordinator.url, path, query)?;
             let request = self.http.get(url).timeout(READ_TIMEOUT);
-            let response = match self.ask(coordinator, request, true).await {
-                Asked::Answered(response) => response,
-                Asked::Away(why) => {
-                    away.push(why);
+            let response = match self.send(coordinator, request, true).await {
+                Attempt::Succeeded(response) => response,
+                Attempt::Unavailable(reason) => {
+                    unavailable.push(reason);
                     continue;
                 }
-                Asked::Failed(failure) => return Err(failure),
+                Attempt::Failed(error) => return Err(error),
             };
             match response.text().await {
-                Ok(text) => return Ok(Answer { text }),
-                Err(error) => away.push(unanswered(coordinator, &error)),
+                Ok(text) => return Ok(ResponseBody { text }),
+                Err(error) => unavailable.push(transport_error(coordinator, &error)),
             }
         }
-        Err(nobody(&away))
+        Err(all_unavailable(&unavailable))
     }
 
     /// Changes something. Where it may have been done and nobody answered, nobody else is asked.
-    pub(super) async fn change(
+    pub(super) async fn mutate(
         &self,
         method: Method,
         path: &[&str],
         body: &Value,
-    ) -> Result<Answer, Failure> {
-        let mut away = Vec::new();
+    ) -> Result<ResponseBody, CommandError> {
+        let mut unavailable = Vec::new();
         for coordinator in &self.coordinators {
-            let url = url_of(&coordinator.url, path, &[])?;
-            let request = self.http.request(method.clone(), url).json(body).timeout(CHANGE_TIMEOUT);
-            match self.ask(coordinator, request, false).await {
-                Asked::Answered(response) => {
-                    let text =
-                        response.text().await.map_err(|error| in_doubt(&unanswered(coordinator, &error)))?;
-                    return Ok(Answer { text });
+            let url = api_url(&coordinator.url, path, &[])?;
+            let request = self.http.request(method.clone(), url).json(body).timeout(MUTATION_TIMEOUT);
+            match self.send(coordinator, request, false).await {
+                Attempt::Succeeded(response) => {
+                    let text = response
+                        .text()
+                        .await
+                        .map_err(|error| outcome_unknown(&transport_error(coordinator, &error)))?;
+                    return Ok(ResponseBody { text });
                 }
-                Asked::Away(why) => away.push(why),
-                Asked::Failed(failure) => return Err(failure),
+                Attempt::Unavailable(reason) => unavailable.push(reason),
+                Attempt::Failed(error) => return Err(error),
             }
         }
-        Err(nobody(&away))
+        Err(all_unavailable(&unavailable))
     }
 
     /// What each coordinator says to a probe, such as `readyz`; nobody is asked in place of another. Failures name the
     /// coordinator.
-    pub(super) async fn probe(&self, name: &str) -> Vec<(String, Result<(), Failure>)> {
-        let ask = async |coordinator: &Coordinator| {
+    pub(super) async fn probe(&self, name: &str) -> Vec<(String, Result<(), CommandError>)> {
+        let probe_one = async |coordinator: &Coordinator| {
             let at = address(&coordinator.url);
             let mut url = coordinator.url.clone();
             url.set_query(None);
             if let Ok(mut segments) = url.path_segments_mut() {
                 segments.pop_if_empty().push(name);
             }
-            let said = match self.ask(coordinator, self.http.get(url).timeout(PROBE_TIMEOUT), true).await {
+            let result = match self.send(coordinator, self.http.get(url).timeout(PROBE_TIMEOUT), true).await {
                 // Something else may listen there, and say 200 to everything.
-                Asked::Answered(response) => match response.json::<Value>().await {
-                    Ok(answer) if answer["status"] == "UP" => Ok(()),
-                    _ => Err(Failure::failed(format!("{at}: the answer is not a coordinator's"))),
+                Attempt::Succeeded(response) => match response.json::<Value>().await {
+                    Ok(response) if response["status"] == "UP" => Ok(()),
+                    _ => Err(CommandError::failed(format!("{at}: the answer is not a coordinator's"))),
                 },
-                Asked::Away(why) => Err(Failure::new(Exit::Unreachable, why)),
-                Asked::Failed(failure) => Err(Failure::new(failure.exit, format!("{at}: {failure}"))),
+                Attempt::Unavailable(reason) => Err(CommandError::new(Exit::Unreachable, reason)),
+                Attempt::Failed(error) => Err(CommandError::new(error.exit, format!("{at}: {error}"))),
             };
-            (at, said)
+            (at, result)
         };
-        join_all(self.coordinators.iter().map(ask)).await
+        join_all(self.coordinators.iter().map(probe_one)).await
     }
 
     /// How many coordinators there are.
@@ -185,68 +191,72 @@ impl Client {
     }
 
     /// Opens a stream of events at one of the coordinators, counted over all of them; `Ok(Err(_))`: it is away, and why.
-    pub(super) async fn listen(
+    pub(super) async fn subscribe(
         &self,
         at: usize,
         query: &[(&str, String)],
         last: Option<&str>,
-    ) -> Result<Result<Listening, String>, Failure> {
+    ) -> Result<Result<EventStream, String>, CommandError> {
         let coordinator = &self.coordinators[at % self.coordinators.len()];
-        let url = url_of(&coordinator.url, &["monitoring", "events"], query)?;
+        let url = api_url(&coordinator.url, &["monitoring", "events"], query)?;
         let mut request = self.http.get(url).header(ACCEPT, "text/event-stream");
         if let Some(last) = last {
             request = request.header("last-event-id", last);
         }
-        let asked = tokio::time::timeout(READ_TIMEOUT, self.ask(coordinator, request, true)).await;
-        Ok(match asked {
-            Ok(Asked::Answered(response)) => {
-                Ok(Listening { address: address(&coordinator.url), date: date(&response), response })
+        let attempt = tokio::time::timeout(READ_TIMEOUT, self.send(coordinator, request, true)).await;
+        Ok(match attempt {
+            Ok(Attempt::Succeeded(response)) => {
+                Ok(EventStream { address: address(&coordinator.url), date: date(&response), response })
             }
-            Ok(Asked::Away(why)) => Err(why),
-            Ok(Asked::Failed(failure)) if failure.exit == Exit::Unreachable => Err(failure.message),
-            Ok(Asked::Failed(failure)) => return Err(failure),
+            Ok(Attempt::Unavailable(reason)) => Err(reason),
+            Ok(Attempt::Failed(error)) if error.exit == Exit::Unreachable => Err(error.message),
+            Ok(Attempt::Failed(error)) => return Err(error),
             Err(_) => Err(format!("{}: no answer in time", address(&coordinator.url))),
         })
     }
 
-    async fn ask(&self, coordinator: &Coordinator, request: RequestBuilder, is_read: bool) -> Asked {
+    async fn send(&self, coordinator: &Coordinator, request: RequestBuilder, is_read: bool) -> Attempt {
         let request = match &coordinator.credentials {
-            Credentials::Nobody => request,
+            Credentials::Anonymous => request,
             Credentials::Token(token) => request.bearer_auth(token),
             Credentials::Stored(session) => request.bearer_auth(&session.access_token),
             Credentials::Basic { user, password } => request.basic_auth(user, Some(password)),
         };
         let response = match request.send().await {
-            Ok(response) if response.status().is_success() => return Asked::Answered(response),
+            Ok(response) if response.status().is_success() => return Attempt::Succeeded(response),
             Ok(response) => response,
             // What never left us was not done.
             Err(error) if is_read || error.is_connect() => {
-                return Asked::Away(unanswered(coordinator, &error));
+                return Attempt::Unavailable(transport_error(coordinator, &error));
             }
             Err(error) if error.is_builder() => {
-                return Asked::Failed(Failure::usage(format!(
+                return Attempt::Failed(CommandError::usage(format!(
                     "the request cannot be made: {}",
-                    cause(&error)
+                    root_cause(&error)
                 )));
             }
-            Err(error) => return Asked::Failed(in_doubt(&unanswered(coordinator, &error))),
+            Err(error) => return Attempt::Failed(outcome_unknown(&transport_error(coordinator, &error))),
         };
         let status = response.status().as_u16();
         let body: Option<ErrorBody> =
             response.text().await.ok().and_then(|text| serde_json::from_str(&text).ok());
-        if is_for_another(status, body.as_ref()) {
+        if should_try_next(status, body.as_ref()) {
             let what = body.map_or_else(|| format!("HTTP status {status}"), |body| body.message);
-            let away = format!("{}: {what}", address(&coordinator.url));
+            let unavailable = format!("{}: {what}", address(&coordinator.url));
             // A proxy that gives up may have handed on what we sent.
-            return if is_read || status == 503 { Asked::Away(away) } else { Asked::Failed(in_doubt(&away)) };
+            return if is_read || status == 503 {
+                Attempt::Unavailable(unavailable)
+            } else {
+                Attempt::Failed(outcome_unknown(&unavailable))
+            };
         }
-        let failure = Failure::refused(status, body.as_ref());
-        Asked::Failed(if status == 401 { failure.with(&log_in(coordinator)) } else { failure })
+        let error = CommandError::from_response(status, body.as_ref());
+        Attempt::Failed(if status == 401 { error.with_hint(&login_hint(coordinator)) } else { error })
     }
 }
 
 /// A stream of events that has begun.
-pub(super) struct Listening {
+pub(super) struct EventStream {
     pub(super) address: String,
     pub(super) response: Response,
     /// When it began, by the coordinator's clock.
@@ -254,15 +264,15 @@ pub(super) struct Listening {
 }
 
 /// The HTTP client for these addresses.
-pub(super) fn http(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwest::Client, Failure> {
+pub(super) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwest::Client, CommandError> {
     let needs_tls = urls.iter().any(|url| url.scheme() == "https");
     let trust = match ca_file {
-        _ if !needs_tls => Trust::Nobody,
+        _ if !needs_tls => Trust::None,
         None => Trust::System,
         Some(path) => Trust::File(path),
     };
     let tls = rsc_link::client_config(trust)
-        .map_err(|why| Failure::usage(format!("--coordinator-ca-file: {why}")))?;
+        .map_err(|reason| CommandError::usage(format!("--coordinator-ca-file: {reason}")))?;
     reqwest::Client::builder()
         .tls_backend_preconfigured(tls)
         .no_proxy()
@@ -272,20 +282,20 @@ pub(super) fn http(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwest::Clie
         .pool_max_idle_per_host(0)
         .user_agent(concat!("rsc/", env!("CARGO_PKG_VERSION")))
         .build()
-        .map_err(|error| Failure::failed(format!("no HTTP client: {}", cause(&error))))
+        .map_err(|error| CommandError::failed(format!("no HTTP client: {}", root_cause(&error))))
 }
 
 /// The coordinators' addresses, checked.
-pub(super) fn urls(texts: &[String]) -> Result<Vec<Url>, Failure> {
+pub(super) fn parse_urls(texts: &[String]) -> Result<Vec<Url>, CommandError> {
     let read = |text: &String| {
-        let wrong = |why: &str| Failure::usage(format!("--coordinator {text:?} {why}"));
+        let invalid = |reason: &str| CommandError::usage(format!("--coordinator {text:?} {reason}"));
         let url = Url::parse(text.trim())
-            .map_err(|error| wrong(&format!("is no URL ({error}): write http://host:8080")))?;
+            .map_err(|error| invalid(&format!("is no URL ({error}): write http://host:8080")))?;
         if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
-            return Err(wrong("is neither http:// nor https://"));
+            return Err(invalid("is neither http:// nor https://"));
         }
         if url.path().contains("/coord/v1") {
-            return Err(wrong("is inside the API: leave out /coord/v1 and what follows"));
+            return Err(invalid("is inside the API: leave out /coord/v1 and what follows"));
         }
         Ok(url)
     };
@@ -293,10 +303,10 @@ pub(super) fn urls(texts: &[String]) -> Result<Vec<Url>, Failure> {
 }
 
 /// Below `/coord/v1`, each piece percent-encoded.
-pub(super) fn url_of(base: &Url, path: &[&str], query: &[(&str, String)]) -> Result<Url, Failure> {
+pub(super) fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> Result<Url, CommandError> {
     let mut url = base.clone();
     if let Some(name) = path.iter().find(|name| matches!(**name, "." | ".." | "")) {
-        return Err(Failure::usage(format!("{name:?} cannot stand in a URL: give another name")));
+        return Err(CommandError::usage(format!("{name:?} cannot stand in a URL: give another name")));
     }
     url.set_query(None);
     if let Ok(mut segments) = url.path_segments_mut() {
@@ -309,36 +319,36 @@ pub(super) fn url_of(base: &Url, path: &[&str], query: &[(&str, String)]) -> Res
 }
 
 /// A user in the URL, as `consume` and `produce` take it.
-fn in_url(url: &Url) -> Option<Credentials> {
+fn url_credentials(url: &Url) -> Option<Credentials> {
     let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let user = decoded(url.username());
     (!user.is_empty())
         .then(|| Credentials::Basic { user, password: url.password().map(decoded).unwrap_or_default() })
 }
 
-fn given_credentials(arguments: &ServerArguments) -> Result<Option<Credentials>, Failure> {
+fn explicit_credentials(arguments: &ServerArguments) -> Result<Option<Credentials>, CommandError> {
     let token = arguments.coordinator.token.as_deref().filter(|token| !token.is_empty());
     if let Some(user) = &arguments.user {
         // The environment may keep a token that this start does not need.
         if token.is_some() && std::env::var_os("RSC_TOKEN").is_none() {
-            return Err(Failure::usage("--user and --token both say who asks: give one of them"));
+            return Err(CommandError::usage("--user and --token both say who asks: give one of them"));
         }
         let password = super::login::password(user)?;
         return Ok(Some(Credentials::Basic { user: user.clone(), password }));
     }
     let Some(token) = token else { return Ok(None) };
     if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let why = "--token has blanks, line ends or other characters that cannot stand in a request";
-        return Err(Failure::usage(format!("{why}: copy it again")));
+        let reason = "--token has blanks, line ends or other characters that cannot stand in a request";
+        return Err(CommandError::usage(format!("{reason}: copy it again")));
     }
     Ok(Some(Credentials::Token(token.to_owned())))
 }
 
-fn log_in(coordinator: &Coordinator) -> String {
+fn login_hint(coordinator: &Coordinator) -> String {
     let at = address(&coordinator.url);
-    let run = format!("run rsc login --coordinator {}", word(&at));
+    let run = format!("run rsc login --coordinator {}", shell_quote(&at));
     match &coordinator.credentials {
-        Credentials::Nobody => run,
+        Credentials::Anonymous => run,
         Credentials::Token(_) => format!("the token of --token or RSC_TOKEN is refused: {run}"),
         Credentials::Stored(session) => {
             format!(
@@ -356,21 +366,21 @@ fn date(response: &Response) -> Option<Timestamp> {
     Some(Timestamp::from_millis(date.timestamp().as_millisecond()))
 }
 
-fn unanswered(coordinator: &Coordinator, error: &reqwest::Error) -> String {
-    let why = if error.is_timeout() { "no answer in time".to_owned() } else { cause(error) };
+fn transport_error(coordinator: &Coordinator, error: &reqwest::Error) -> String {
+    let reason = if error.is_timeout() { "no answer in time".to_owned() } else { root_cause(error) };
     let hint = match coordinator.url.scheme() {
-        "http" if why.contains("HTTP") => ": if it speaks TLS there, write https://",
-        "https" if why.contains("InvalidContentType") => ": it does not speak TLS there; write http://",
-        "https" if why.contains("UnknownIssuer") => {
+        "http" if reason.contains("HTTP") => ": if it speaks TLS there, write https://",
+        "https" if reason.contains("InvalidContentType") => ": it does not speak TLS there; write http://",
+        "https" if reason.contains("UnknownIssuer") => {
             ": name the authority that signed its certificate, --coordinator-ca-file"
         }
         _ => "",
     };
-    format!("{}: {why}{hint}", address(&coordinator.url))
+    format!("{}: {reason}{hint}", address(&coordinator.url))
 }
 
 /// What is behind an error, which reqwest leaves out of its own text.
-pub(super) fn cause(error: &reqwest::Error) -> String {
+pub(super) fn root_cause(error: &reqwest::Error) -> String {
     let mut innermost: &dyn std::error::Error = error;
     while let Some(source) = innermost.source() {
         innermost = source;
@@ -378,16 +388,16 @@ pub(super) fn cause(error: &reqwest::Error) -> String {
     innermost.to_string()
 }
 
-fn nobody(away: &[String]) -> Failure {
-    let message = format!("no coordinator answers: {}; check --coordinator", away.join("; "));
-    Failure::new(Exit::Unreachable, message)
+fn all_unavailable(unavailable: &[String]) -> CommandError {
+    let message = format!("no coordinator answers: {}; check --coordinator", unavailable.join("; "));
+    CommandError::new(Exit::Unreachable, message)
 }
 
-fn in_doubt(what: &str) -> Failure {
+fn outcome_unknown(what: &str) -> CommandError {
     let message = format!(
         "{what}; it may have been done all the same: look before you try again (rsc audit, rsc history)"
     );
-    Failure::new(Exit::Unreachable, message)
+    CommandError::new(Exit::Unreachable, message)
 }
 
 #[cfg(test)]
@@ -398,22 +408,22 @@ mod tests {
     fn names_stay_one_piece_of_the_path() {
         let base = Url::parse("http://host:1/rsc/").unwrap();
         let url =
-            url_of(&base, &["streams", "a/b?c", "groups", "ü %"], &[("before", "1-0".to_owned())]).unwrap();
+            api_url(&base, &["streams", "a/b?c", "groups", "ü %"], &[("before", "1-0".to_owned())]).unwrap();
         assert_eq!(
             url.as_str(),
             "http://host:1/rsc/coord/v1/streams/a%2Fb%3Fc/groups/%C3%BC%20%25?before=1-0"
         );
         for name in ["", ".", ".."] {
-            assert_eq!(url_of(&base, &["streams", name], &[]).unwrap_err().exit, Exit::Usage);
+            assert_eq!(api_url(&base, &["streams", name], &[]).unwrap_err().exit, Exit::Usage);
         }
     }
 
     #[test]
     fn addresses_are_checked() {
         for text in ["host:8080", "ftp://host", "", "http://host/coord/v1/streams"] {
-            let refused = urls(&[text.to_owned()]).unwrap_err();
-            assert_eq!(refused.exit, Exit::Usage, "{refused}");
+            let rejected = parse_urls(&[text.to_owned()]).unwrap_err();
+            assert_eq!(rejected.exit, Exit::Usage, "{rejected}");
         }
-        assert!(urls(&["https://host/behind/a/proxy".to_owned()]).is_ok());
+        assert!(parse_urls(&["https://host/behind/a/proxy".to_owned()]).is_ok());
     }
 }

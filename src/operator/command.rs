@@ -4,18 +4,18 @@ use super::screen::escaped;
 
 /// `rsc evict orders billing m1 --reason TEXT`: what is run, the names, and the flags behind them. Names that look like flags come last,
 /// behind `--`.
-pub(super) fn command(what: &str, names: &[&str], flags: &str) -> String {
-    let words: Vec<String> = names.iter().map(|name| word(name)).collect();
+pub(super) fn shell_command(subcommand: &str, names: &[&str], flags: &str) -> String {
+    let words: Vec<String> = names.iter().map(|name| shell_quote(name)).collect();
     let flags = if flags.is_empty() { String::new() } else { format!(" {flags}") };
     if names.iter().any(|name| name.starts_with('-')) {
-        format!("rsc {what}{flags} -- {}", words.join(" "))
+        format!("rsc {subcommand}{flags} -- {}", words.join(" "))
     } else {
-        format!("rsc {what} {}{flags}", words.join(" "))
+        format!("rsc {subcommand} {}{flags}", words.join(" "))
     }
 }
 
 /// One word for bash, of characters that a terminal shows: what it would not is written byte by byte, which is the same in every locale.
-pub(super) fn word(name: &str) -> String {
+pub(super) fn shell_quote(name: &str) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "_-./:+@%".contains(character);
     if !name.is_empty() && name.chars().all(is_plain) {
         return name.to_owned();
@@ -63,7 +63,7 @@ mod tests {
             "\u{1b}[31m!\n",
             "주문",
         ] {
-            let shown = command("evict", &["orders", name], "--reason TEXT");
+            let shown = shell_command("evict", &["orders", name], "--reason TEXT");
             assert_eq!(escaped(&shown), shown, "a terminal would show something else");
             let script = format!("rsc() {{ printf '%s\\0' \"$@\"; }}\n{shown}");
             for locale in ["C", "C.UTF-8"] {

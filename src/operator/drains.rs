@@ -9,9 +9,9 @@ use rsc_protocol::resharding::{DrainRow, DrainWait};
 
 /// Shards of one stream with their keys.
 #[derive(Default)]
-pub(super) struct Keys<'r>(BTreeMap<u32, &'r str>);
+pub(super) struct ShardKeys<'r>(BTreeMap<u32, &'r str>);
 
-impl<'r> Keys<'r> {
+impl<'r> ShardKeys<'r> {
     pub(super) fn insert(&mut self, shard: &'r DrainRow) {
         self.0.insert(shard.shard_index, &shard.stream_key);
     }
@@ -31,12 +31,12 @@ impl<'r> Keys<'r> {
         let first = self.0.values().next().copied().unwrap_or_default();
         let last = self.0.values().next_back().filter(|_| self.0.len() > 1);
         let last = last.map(|last| format!(" to {last}")).unwrap_or_default();
-        format!("{} ({first}{last})", shards.named())
+        format!("{} ({first}{last})", shards.describe())
     }
 }
 
 /// `orders:2`, `shards 2-9 (orders:2 to orders:9)`.
-impl fmt::Display for Keys<'_> {
+impl fmt::Display for ShardKeys<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.values().next() {
             Some(key) if self.0.len() == 1 => formatter.write_str(key),
@@ -47,22 +47,21 @@ impl fmt::Display for Keys<'_> {
 
 /// Lines about what consumer groups have left in shards, in the order in which they were first told of.
 #[derive(Default)]
-pub(super) struct Drains<'r> {
-    lines: Vec<(Keys<'r>, DrainWait)>,
+pub(super) struct DrainSummary<'r> {
+    lines: Vec<(ShardKeys<'r>, DrainWait)>,
     /// Where the line is that says the same.
-    known: BTreeMap<Alike<'r>, usize>,
+    positions: BTreeMap<LineKey<'r>, usize>,
 }
 
 /// What has to be the same for one line: who reads, since when it drains, who has something left, why, and since when nothing has moved.
-type Alike<'r> = (String, Option<Timestamp>, &'r str, &'r str, Option<Timestamp>);
+type LineKey<'r> = (String, Option<Timestamp>, &'r str, &'r str, Option<Timestamp>);
 
-impl<'r> Drains<'r> {
+impl<'r> DrainSummary<'r> {
     /// `reader`: a part of the sentence.
     pub(super) fn add(&mut self, shard: &'r DrainRow, wait: &'r DrainWait, reader: String) {
-        let alike =
-            (reader, shard.since, wait.consumer_group.as_str(), wait.reason.as_str(), wait.still_since);
+        let key = (reader, shard.since, wait.consumer_group.as_str(), wait.reason.as_str(), wait.still_since);
         let next = self.lines.len();
-        let at = *self.known.entry(alike).or_insert(next);
+        let at = *self.positions.entry(key).or_insert(next);
         match self.lines.get_mut(at) {
             Some((keys, sum)) => {
                 keys.insert(shard);
@@ -72,7 +71,7 @@ impl<'r> Drains<'r> {
                 sum.pending_is_at_most |= wait.pending_is_at_most;
             }
             None => {
-                let mut keys = Keys::default();
+                let mut keys = ShardKeys::default();
                 keys.insert(shard);
                 self.lines.push((keys, wait.clone()));
             }
@@ -80,26 +79,27 @@ impl<'r> Drains<'r> {
     }
 
     pub(super) fn lines(&self) -> Vec<String> {
-        let mut known: Vec<(&Alike<'_>, usize)> = self.known.iter().map(|(alike, at)| (alike, *at)).collect();
-        known.sort_by_key(|(_, at)| *at);
-        let lines = known.into_iter().zip(&self.lines);
+        let mut positions: Vec<(&LineKey<'_>, usize)> =
+            self.positions.iter().map(|(key, at)| (key, *at)).collect();
+        positions.sort_by_key(|(_, at)| *at);
+        let lines = positions.into_iter().zip(&self.lines);
         lines.map(|(((reader, since, ..), _), (keys, wait))| line(keys, wait, reader, *since)).collect()
     }
 }
 
-fn line(keys: &Keys<'_>, wait: &DrainWait, reader: &str, since: Option<Timestamp>) -> String {
+fn line(keys: &ShardKeys<'_>, wait: &DrainWait, reader: &str, since: Option<Timestamp>) -> String {
     // Before, producers may still write into it.
     let drains = match since {
         Some(since) => format!("{} since {since}", keys.verb("drains", "drain")),
         None => format!("{} to be drained", keys.verb("is", "are")),
     };
-    let still =
+    let stalled =
         wait.still_since.map(|since| format!("; nothing has moved since {since}")).unwrap_or_default();
-    format!("  {}{reader} {drains}: {}{still}", keys.named(), why_not_empty(wait, keys))
+    format!("  {}{reader} {drains}: {}{stalled}", keys.named(), describe_backlog(wait, keys))
 }
 
 /// Who holds a shard, and who is next.
-pub(super) fn reader(shard: &DrainRow) -> String {
+pub(super) fn describe_reader(shard: &DrainRow) -> String {
     match (&shard.owner, &shard.next_owner) {
         (Some(owner), None) => format!("read by {owner:?}"),
         (Some(owner), Some(next)) => {
@@ -110,9 +110,9 @@ pub(super) fn reader(shard: &DrainRow) -> String {
     }
 }
 
-fn why_not_empty(wait: &DrainWait, keys: &Keys<'_>) -> String {
-    let whose = if wait.coordinated { "" } else { ", which no coordinator knows," };
-    let group = format!("consumer group {:?}{whose}", wait.consumer_group);
+fn describe_backlog(wait: &DrainWait, keys: &ShardKeys<'_>) -> String {
+    let unmanaged = if wait.coordinated { "" } else { ", which no coordinator knows," };
+    let group = format!("consumer group {:?}{unmanaged}", wait.consumer_group);
     let at_least = if wait.undelivered_is_at_least { "at least " } else { "" };
     let at_most = if wait.pending_is_at_most { "at most " } else { "" };
     match wait.reason.as_str() {
@@ -141,15 +141,15 @@ mod tests {
             serde_json::from_value(row).unwrap()
         };
         let rows: Vec<DrainRow> = (10..200).filter(|shard| *shard != 21).map(|shard| row(shard, 2)).collect();
-        let told = |rows: &[DrainRow]| {
-            let mut drains = Drains::default();
+        let render = |rows: &[DrainRow]| {
+            let mut drains = DrainSummary::default();
             for row in rows {
-                drains.add(row, &row.waits_for[0], format!(", {},", reader(row)));
+                drains.add(row, &row.waits_for[0], format!(", {},", describe_reader(row)));
             }
             drains.lines()
         };
         assert_eq!(
-            told(&rows),
+            render(&rows),
             [
                 "  shards 10-20, 22-199 (sc:10 to sc:199), read by \"stuck\", drain since 2026-12-01T12:00:00.000Z: consumer group \"g\" has \
                  0 undelivered and 378 pending records (PENDING)"
@@ -157,8 +157,8 @@ mod tests {
         );
         let [first, .., mut last] = [row(2, 1), row(3, 1), row(10, 1)];
         last.owner = Some("other".to_owned());
-        let told = told(&[first, last]);
-        assert!(told[0].starts_with("  shard 2 (sc:2), read by \"stuck\", drains since"), "{told:?}");
-        assert!(told[1].starts_with("  shard 10 (sc:10), read by \"other\", drains since"), "{told:?}");
+        let render = render(&[first, last]);
+        assert!(render[0].starts_with("  shard 2 (sc:2), read by \"stuck\", drains since"), "{render:?}");
+        assert!(render[1].starts_with("  shard 10 (sc:10), read by \"other\", drains since"), "{render:?}");
     }
 }

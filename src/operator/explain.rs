@@ -7,22 +7,22 @@ use clap::Args;
 use rsc_core::ShardSet;
 use rsc_protocol::monitoring::HistoryEntry;
 use rsc_protocol::resharding::MigrationResponse;
-use rsc_protocol::{Timestamp, counted};
+use rsc_protocol::{Timestamp, pluralize};
 use serde_json::{Value, json};
 
-use super::arguments::{Common, GroupArguments};
+use super::arguments::{CommonArguments, GroupArguments};
 use super::change::unknown_member;
 use super::client::Client;
-use super::command::command;
-use super::facts::Facts;
-use super::failure::{Exit, Failure};
-use super::migrations::why_not_over;
-use super::reads::left_unread;
-use super::screen::{Screen, escaped, span};
+use super::command::shell_command;
+use super::facts::GroupDetails;
+use super::failure::{CommandError, Exit};
+use super::migrations::describe_blockers;
+use super::reads::describe_backlog;
+use super::screen::{Screen, duration, escaped};
 use super::trails::transitions;
-use super::transitions::{gone, is_about_shard, sentences};
+use super::transitions::{describe_entry, describe_termination, is_about_shard};
 use super::views::{Member, Shard};
-use super::why::{alike, why};
+use super::why::{alike, reason};
 use crate::wait_end::Then;
 
 /// How many entries of it are shown.
@@ -48,88 +48,91 @@ pub(crate) struct ExplainArguments {
     #[arg(long, value_name = "ID")]
     member: Option<String>,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 pub(super) async fn explain(
     client: &Client,
     screen: &Screen,
     arguments: &ExplainArguments,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let (shard, member) = (arguments.shard, arguments.member.as_deref());
-    let facts = Facts::read(client, &arguments.group, shard.is_some() || member.is_some()).await?;
-    let shards = facts.assignments.shards();
+    let details = GroupDetails::fetch(client, &arguments.group, shard.is_some() || member.is_some()).await?;
+    let shards = details.assignments.shards();
     let row = match shard {
-        Some(index) => Some(shards.get(&index).ok_or_else(|| unknown_shard(&facts, index))?),
+        Some(index) => Some(shards.get(&index).ok_or_else(|| unknown_shard(&details, index))?),
         None => None,
     };
-    let known = match member {
-        Some(id) => {
-            let known = facts.member(id);
-            Some(known.ok_or_else(|| unknown_member(&facts.stream, &facts.group, id, &facts.assignments))?)
-        }
-        None => None,
-    };
+    let known =
+        match member {
+            Some(id) => {
+                let known = details.member(id);
+                Some(known.ok_or_else(|| {
+                    unknown_member(&details.stream, &details.group, id, &details.assignments)
+                })?)
+            }
+            None => None,
+        };
     let lines = match (shard.zip(row), known) {
         (None, None) => {
-            let mut lines = of_group(&facts);
-            if !facts.members.members.iter().any(Member::is_live) {
+            let mut lines = of_group(&details);
+            if !details.members.members.iter().any(Member::is_live) {
                 // Behind the title.
-                let left = left_unread(client, &facts.stream, &facts.group).await;
+                let left = describe_backlog(client, &details.stream, &details.group).await;
                 left.into_iter().for_each(|line| lines.insert(1, line));
             }
             lines
         }
-        (Some((index, row)), None) => of_shard(&facts, index, row),
-        (None, Some(member)) => of_member(&facts, member),
+        (Some((index, row)), None) => of_shard(&details, index, row),
+        (None, Some(member)) => of_member(&details, member),
         (Some((index, row)), Some(member)) => {
-            let mut lines = of_both(&facts, index, row, member);
-            lines.extend(of_shard(&facts, index, row));
+            let mut lines = of_both(&details, index, row, member);
+            lines.extend(of_shard(&details, index, row));
             lines
         }
     };
     let mut lines = lines;
-    if let Some(why) = facts.blocked().filter(|_| shard.is_some() || member.is_some()) {
-        lines.insert(1, format!("- nothing of this changes now: {why}"));
+    if let Some(reason) = details.blocked().filter(|_| shard.is_some() || member.is_some()) {
+        lines.insert(1, format!("- nothing of this changes now: {reason}"));
     }
-    let epoch = facts.assignments.assignment_epoch;
+    let epoch = details.assignments.assignment_epoch;
     let is_told = |entry: &&HistoryEntry| is_about(entry, shard, member) || made_target(entry, epoch);
-    let happened: Vec<&HistoryEntry> = facts.history.iter().filter(is_told).take(SHOWN).collect();
+    let happened: Vec<&HistoryEntry> = details.history.iter().filter(is_told).take(SHOWN).collect();
     if screen.is_json() {
         let document = json!({
-            "streamPrefix": facts.stream,
-            "consumerGroup": facts.group,
-            "state": facts.assignments.state,
-            "stable": facts.is_stable(),
+            "streamPrefix": details.stream,
+            "consumerGroup": details.group,
+            "state": details.assignments.state,
+            "stable": details.is_stable(),
             "shardIndex": shard,
             "memberId": member,
             "explanation": lines,
-            "reasons": facts.reasons,
+            "reasons": details.reasons,
             "history": happened,
         });
         return screen.json(&document.to_string());
     }
     for line in &lines {
-        screen.say(&escaped(line))?;
+        screen.print(&escaped(line))?;
     }
     if !happened.is_empty() {
-        screen.say("what happened last:")?;
+        screen.print("what happened last:")?;
     }
     for entry in happened {
-        screen.say(&told(entry, shard, member))?;
+        screen.print(&reported(entry, shard, member))?;
     }
     Ok(())
 }
 
 /// The group as a whole, a line for each thing that is waited for.
-fn of_group(facts: &Facts) -> Vec<String> {
-    let name = format!("{}/{}", facts.stream, facts.group);
-    let assignments = &facts.assignments;
-    let live = facts.members.members.iter().filter(|member| member.is_live()).count() as u64;
-    if let Some(why) = facts.blocked() {
-        let (state, live) = (&assignments.state, counted(live, "live member"));
+fn of_group(details: &GroupDetails) -> Vec<String> {
+    let name = format!("{}/{}", details.stream, details.group);
+    let assignments = &details.assignments;
+    let live = details.members.members.iter().filter(|member| member.is_live()).count() as u64;
+    if let Some(reason) = details.blocked() {
+        let (state, live) = (&assignments.state, pluralize(live, "live member"));
         return vec![
-            format!("{name} cannot work: {why}"),
+            format!("{name} cannot work: {reason}"),
             format!("- what was recorded last stands: it is {state}, with {live}"),
         ];
     }
@@ -141,19 +144,22 @@ fn of_group(facts: &Facts) -> Vec<String> {
             let waiting = assignments.shards();
             let waiting = waiting.iter().filter(|(_, row)| row.state() != "OWNED");
             let waiting = alike(waiting.map(|(index, row)| (*index, row)));
-            waiting.iter().map(|alike| format!("- {}: {}", alike.shards.named(), alike.why(facts))).collect()
+            waiting
+                .iter()
+                .map(|alike| format!("- {}: {}", alike.shards.describe(), alike.reason(details)))
+                .collect()
         }
     };
-    if facts.is_stable() {
-        let shards = counted(u64::try_from(assignments.shards().len()).unwrap_or(u64::MAX), "shard");
+    if details.is_stable() {
+        let shards = pluralize(u64::try_from(assignments.shards().len()).unwrap_or(u64::MAX), "shard");
         let read = if live == 1 { "reads" } else { "read" };
         let but = if assignments.warnings().next().is_some() { ", but needs a person" } else { "" };
-        lines.push(format!("{name} is stable{but}: {} {read} {shards}", counted(live, "member")));
+        lines.push(format!("{name} is stable{but}: {} {read} {shards}", pluralize(live, "member")));
     } else {
         lines.push(format!(
             "{name} is not stable: it is {}, with {}",
             assignments.state,
-            counted(live, "live member")
+            pluralize(live, "live member")
         ));
         if reasons.is_empty() {
             lines.push("- nothing is waited for any more: ask again".to_owned());
@@ -162,31 +168,31 @@ fn of_group(facts: &Facts) -> Vec<String> {
     lines.extend(reasons);
     // Putting out who comes back each time is no use.
     let members = || {
-        let members = facts.members.members.iter();
+        let members = details.members.members.iter();
         members.filter(|member| {
             !assignments.warnings().any(|row| row.reason != "ZOMBIE" && row.is_about(&member.member_id))
         })
     };
-    let late: Vec<&Member> = members().filter(|member| is_late(facts, member)).collect();
-    let idle = members().filter(|member| member.idle_since(facts.members.now()).is_some());
+    let late: Vec<&Member> = members().filter(|member| is_late(details, member)).collect();
+    let idle = members().filter(|member| member.idle_since(details.members.now()).is_some());
     for (before, members) in [(LATE, late), (IDLE, idle.collect())] {
         if !members.is_empty() {
             lines.push(before.to_owned());
         }
         for member in members {
-            let names = [&*facts.stream, &facts.group, &member.member_id];
-            lines.push(format!("  {}", command("evict", &names, "--reason TEXT")));
+            let names = [&*details.stream, &details.group, &member.member_id];
+            lines.push(format!("  {}", shell_command("evict", &names, "--reason TEXT")));
         }
     }
-    if let Some(migration) = &facts.migration {
+    if let Some(migration) = &details.migration {
         lines.push(format!(
             "migration {} from {} to {} is {}",
             migration.resharding_id,
             migration.from_shard_count,
-            counted(migration.to_shard_count, "shard"),
+            pluralize(migration.to_shard_count, "shard"),
             migration.state.as_str()
         ));
-        lines.extend(why_not_over(std::slice::from_ref(migration), &facts.elsewhere));
+        lines.extend(describe_blockers(std::slice::from_ref(migration), &details.elsewhere));
     }
     let violations = assignments.invariant_violations.iter();
     lines.extend(violations.map(|it| format!("violated: {}: {} (run rsc doctor)", it.invariant, it.detail)));
@@ -195,17 +201,17 @@ fn of_group(facts: &Facts) -> Vec<String> {
 
 /// Whether a member that sends heartbeats still has to give back what it holds, and less than a third of its time for that is left, as with the alert
 /// `RscDrainNotProgressing`. Before, there is nothing to do about it.
-fn is_late(facts: &Facts, member: &Member) -> bool {
-    let has_to = facts.assignments.revoke_progress.iter().any(|it| it.member_id == member.member_id);
+fn is_late(details: &GroupDetails, member: &Member) -> bool {
+    let has_to = details.assignments.revoke_progress.iter().any(|it| it.member_id == member.member_id);
     // Who is silent is gone when its lease is over; nothing makes that sooner.
     has_to
-        && facts.end_of_wait(&member.member_id).silent_since.is_none()
+        && details.end_of_wait(&member.member_id).silent_since.is_none()
         && member.rebalance_deadline_at.zip(member.rebalance_timeout_ms).is_some_and(|(deadline, timeout)| {
-            deadline.since(facts.assignments.now().max(facts.members.now())) < timeout / 3
+            deadline.since(details.assignments.now().max(details.members.now())) < timeout / 3
         })
 }
 
-fn of_shard(facts: &Facts, index: u32, row: &Shard<'_>) -> Vec<String> {
+fn of_shard(details: &GroupDetails, index: u32, row: &Shard<'_>) -> Vec<String> {
     let whose = match (row.target, row.holder) {
         (Some(target), Some(holder)) if target == holder => format!("member {target:?} owns it"),
         (Some(target), Some(holder)) => {
@@ -216,10 +222,10 @@ fn of_shard(facts: &Facts, index: u32, row: &Shard<'_>) -> Vec<String> {
         (None, None) => "no member has it, and nobody should own it".to_owned(),
     };
     let mut lines =
-        vec![format!("shard {index} of {}/{} is {}: {whose}", facts.stream, facts.group, row.state())];
-    lines.push(format!("- {}", why(facts, index, row)));
-    let holds = || facts.assignments.holds.iter().filter(|hold| hold.shard_index == index);
-    for warning in facts.assignments.warnings() {
+        vec![format!("shard {index} of {}/{} is {}: {whose}", details.stream, details.group, row.state())];
+    lines.push(format!("- {}", reason(details, index, row)));
+    let holds = || details.assignments.holds.iter().filter(|hold| hold.shard_index == index);
+    for warning in details.assignments.warnings() {
         let mut parties = holds().map(|hold| hold.member_id.as_str()).chain(row.target);
         if warning.shard_indexes.contains(&index) || parties.any(|id| warning.is_about(id)) {
             lines.push(format!("- {}", warning.message));
@@ -231,68 +237,73 @@ fn of_shard(facts: &Facts, index: u32, row: &Shard<'_>) -> Vec<String> {
             hold.member_id, hold.cause, hold.until
         ));
     }
-    if index >= facts.assignments.shard_count {
+    if index >= details.assignments.shard_count {
         lines.push(
             "- producers are not told of it: it is being removed, and read until it is empty".to_owned(),
         );
     }
-    if let (Some(migration), Some(_)) = (&facts.migration, facts.drain(index)) {
+    if let (Some(migration), Some(_)) = (&details.migration, details.drain(index)) {
         let of_shard = |migration: &MigrationResponse| {
             let mut of_shard = migration.clone();
             of_shard.drain.retain(|row| row.shard_index == index);
             of_shard
         };
-        let elsewhere: Vec<MigrationResponse> = facts.elsewhere.iter().map(of_shard).collect();
-        lines.extend(why_not_over(&[of_shard(migration)], &elsewhere));
+        let elsewhere: Vec<MigrationResponse> = details.elsewhere.iter().map(of_shard).collect();
+        lines.extend(describe_blockers(&[of_shard(migration)], &elsewhere));
     }
     lines
 }
 
-fn of_member(facts: &Facts, member: &Member) -> Vec<String> {
+fn of_member(details: &GroupDetails, member: &Member) -> Vec<String> {
     let id = &member.member_id;
-    let mut lines = vec![format!("member {id:?} of {}/{} is {}", facts.stream, facts.group, member.state)];
-    for warning in facts.assignments.warnings() {
+    let mut lines =
+        vec![format!("member {id:?} of {}/{} is {}", details.stream, details.group, member.state)];
+    for warning in details.assignments.warnings() {
         if warning.is_about(id) || warning.shard_indexes.iter().any(|it| member.target_shards.contains(*it)) {
             lines.push(format!("- {}", warning.message));
         }
     }
     if !member.is_live() {
-        let cause = member.termination.as_deref().map_or("is gone", gone);
+        let cause = member.termination.as_deref().map_or("is gone", describe_termination);
         let at = member.terminated_at.map(|at| format!(", at {at}")).unwrap_or_default();
         lines.push(format!("- it {cause}{at}: it owns nothing, and may join again"));
         let mut held: BTreeMap<Timestamp, ShardSet> = BTreeMap::new();
-        for hold in facts.assignments.holds.iter().filter(|hold| hold.member_id == *id && !hold.renewed) {
+        for hold in details.assignments.holds.iter().filter(|hold| hold.member_id == *id && !hold.renewed) {
             held.entry(hold.until).or_default().insert(hold.shard_index);
         }
         for (until, shards) in held {
-            let shards = shards.named_are();
+            let shards = shards.describe_with_verb();
             lines.push(format!("- {shards} on hold for it until {until}: it may still be reading"));
         }
         return lines;
     }
-    let live = facts.members.members.iter().filter(|member| member.is_live()).count();
+    let live = details.members.members.iter().filter(|member| member.is_live()).count();
     let target = &member.target_shards;
     lines.push(format!(
         "- it should own {} ({}), of {} over {}",
         ranges_or_nothing(target),
-        counted(u64::try_from(target.len()).unwrap_or(u64::MAX), "shard"),
-        counted(u64::try_from(facts.assignments.shards().len()).unwrap_or(u64::MAX), "shard"),
-        counted(u64::try_from(live).unwrap_or(u64::MAX), "live member")
+        pluralize(u64::try_from(target.len()).unwrap_or(u64::MAX), "shard"),
+        pluralize(u64::try_from(details.assignments.shards().len()).unwrap_or(u64::MAX), "shard"),
+        pluralize(u64::try_from(live).unwrap_or(u64::MAX), "live member")
     ));
     lines.push(format!("- it may read {}", ranges_or_nothing(&member.assigned_shards)));
     if target.is_empty() && member.state == "LEAVING" {
         lines.push("- it is leaving: nothing is assigned to it any more".to_owned());
-    } else if target.is_empty() && live > facts.assignments.shards().len() {
+    } else if target.is_empty() && live > details.assignments.shards().len() {
         lines.push("- there are more members than shards: some own none".to_owned());
     }
     if !member.unread_shards.is_empty() {
-        let (unread, since) = (member.unread_shards.named(), facts.unread(id));
+        let (unread, since) = (member.unread_shards.describe(), details.unread(id));
         lines.push(format!("- it was granted {unread} and has not reported yet that it reads{since}"));
     }
-    let shards = facts.assignments.shards();
+    let shards = details.assignments.shards();
     let pending = shards.iter().filter(|(index, _)| member.pending_shards.contains(**index));
     for alike in alike(pending.map(|(index, row)| (*index, row))) {
-        lines.push(format!("- {} not its own yet: {}", alike.shards.named_are(), alike.why(facts)));
+        lines.push(format!(
+            "- {} not its own yet: {}",
+            alike.shards.describe_with_verb(),
+            alike.reason(details)
+        ));
     }
     let given_back =
         shards.iter().filter(|(_, row)| row.revoke.is_some_and(|revoke| revoke.member_id == *id));
@@ -310,7 +321,7 @@ fn of_member(facts: &Facts, member: &Member) -> Vec<String> {
             (None, 1) => "is no longer its own",
             (None, _) => "are no longer its own",
         };
-        lines.push(format!("- {} {goes}: {}", alike.shards.named(), alike.why(facts)));
+        lines.push(format!("- {} {goes}: {}", alike.shards.describe(), alike.reason(details)));
     }
     let mut unknown: BTreeMap<&str, (ShardSet, u64)> = BTreeMap::new();
     for revoking in member.revoking_shards.iter().filter(|it| !shards.contains_key(&it.shard_index)) {
@@ -319,23 +330,23 @@ fn of_member(facts: &Facts, member: &Member) -> Vec<String> {
         *in_flight = in_flight.saturating_add(revoking.in_flight);
     }
     for (state, (shards, in_flight)) in unknown {
-        let (shards, in_flight) = (shards.named_are(), counted(in_flight, "record"));
+        let (shards, in_flight) = (shards.describe_with_verb(), pluralize(in_flight, "record"));
         lines.push(format!("- {shards} given back ({state}, {in_flight} in flight)"));
     }
     let deadline = member
         .rebalance_deadline_at
         .map(|at| format!("; it is fenced at {at} if it still drains"))
         .unwrap_or_default();
-    lines.push(match facts.end_of_wait(id).silence_of("it", Then::Read) {
+    lines.push(match details.end_of_wait(id).silence_of("it", Then::Read) {
         Some(silence) => format!("- {silence}"),
-        None if facts.blocked().is_some() => {
+        None if details.blocked().is_some() => {
             format!("- the last heartbeat on record came {}", member.last_heartbeat_at)
         }
         None => format!(
             "- its last heartbeat came {}; its lease had {} left at {}{deadline}",
             member.last_heartbeat_at,
-            span(member.lease_remaining_ms),
-            facts.members.now()
+            duration(member.lease_remaining_ms),
+            details.members.now()
         ),
     });
     lines
@@ -345,36 +356,39 @@ fn ranges_or_nothing(shards: &ShardSet) -> String {
     if shards.is_empty() { "nothing".to_owned() } else { shards.to_string() }
 }
 
-fn of_both(facts: &Facts, index: u32, row: &Shard<'_>, member: &Member) -> Vec<String> {
+fn of_both(details: &GroupDetails, index: u32, row: &Shard<'_>, member: &Member) -> Vec<String> {
     let id = member.member_id.as_str();
     let (is_target, is_holder) = (row.target == Some(id), row.holder == Some(id));
-    let sentence = match (is_target, is_holder) {
+    let message = match (is_target, is_holder) {
         (true, true) if row.state() == "OWNED" => format!("member {id:?} owns shard {index}"),
         (true, _) => {
-            format!("member {id:?} should own shard {index} and does not yet: {}", why(facts, index, row))
+            format!(
+                "member {id:?} should own shard {index} and does not yet: {}",
+                reason(details, index, row)
+            )
         }
         (false, true) => {
-            format!("member {id:?} still holds shard {index} and should not: {}", why(facts, index, row))
+            format!("member {id:?} still holds shard {index} and should not: {}", reason(details, index, row))
         }
         (false, false) if !member.is_live() => {
-            let cause = member.termination.as_deref().map_or("is gone", gone);
+            let cause = member.termination.as_deref().map_or("is gone", describe_termination);
             format!("member {id:?} does not own shard {index}: it {cause}")
         }
         (false, false) => format!(
             "member {id:?} does not own shard {index} and should not: the target of epoch {} gives it to {}",
-            facts.assignments.assignment_epoch,
+            details.assignments.assignment_epoch,
             row.target.map_or_else(|| "nobody".to_owned(), |target| format!("member {target:?}"))
         ),
     };
-    vec![sentence]
+    vec![message]
 }
 
-fn unknown_shard(facts: &Facts, index: u32) -> Failure {
-    let (stream, group) = (&facts.stream, &facts.group);
-    let count = counted(facts.assignments.shard_count, "shard");
+fn unknown_shard(details: &GroupDetails, index: u32) -> CommandError {
+    let (stream, group) = (&details.stream, &details.group);
+    let count = pluralize(details.assignments.shard_count, "shard");
     let message =
         format!("NOT_FOUND: nobody reads shard {index} of {stream}/{group}: it has {count}, from 0 on");
-    Failure::new(Exit::NotFound, message)
+    CommandError::new(Exit::NotFound, message)
 }
 
 /// Whether an entry tells of this shard or member; with both, of both in one transition.
@@ -394,7 +408,7 @@ fn made_target(entry: &HistoryEntry, epoch: u64) -> bool {
 }
 
 /// One line about an entry: what fits, and where the target was computed anew with it, that and who came or went.
-fn told(entry: &HistoryEntry, shard: Option<u32>, member: Option<&str>) -> String {
+fn reported(entry: &HistoryEntry, shard: Option<u32>, member: Option<&str>) -> String {
     let of_target = |transition: &Value| {
         transition["type"].as_str().is_some_and(|it| it == "TARGET_CHANGED" || it.starts_with("MEMBER_"))
     };
@@ -403,7 +417,7 @@ fn told(entry: &HistoryEntry, shard: Option<u32>, member: Option<&str>) -> Strin
         |transition: &&Value| fits(transition, shard, member) || (has_target && of_target(transition));
     let shown: Vec<&Value> = transitions(&entry.entry).iter().filter(is_shown).collect();
     let at = entry.entry["at"].as_str().unwrap_or("unknown");
-    format!("  {} {}", escaped(at), sentences(&json!({"transitions": shown})).join("; "))
+    format!("  {} {}", escaped(at), describe_entry(&json!({"transitions": shown})).join("; "))
 }
 
 #[cfg(test)]
@@ -411,12 +425,12 @@ mod tests {
     use super::*;
 
     /// A group whose members "a" and "b" have been draining for so many seconds of a minute; "b" has said nothing of it.
-    fn draining(seconds: u32) -> Facts {
+    fn draining(seconds: u32) -> GroupDetails {
         silent(seconds, 0)
     }
 
     /// The same; the last heartbeats came so many seconds ago.
-    fn silent(seconds: u32, ago: u32) -> Facts {
+    fn silent(seconds: u32, ago: u32) -> GroupDetails {
         let heard = format!("2026-12-01T12:00:{:02}.000Z", seconds - ago);
         let lease = format!("2026-12-01T12:00:{:02}.000Z", seconds - ago + 15);
         let now = format!("2026-12-01T12:00:{seconds:02}.000Z");
@@ -431,7 +445,7 @@ mod tests {
                 {"memberId": "a", "shardIndex": 0, "state": "DRAINING", "inFlight": 1, "deadline": deadline},
                 {"memberId": "b", "shardIndex": 1, "state": null, "inFlight": null, "deadline": deadline}]});
         let members = json!({"updatedAt": now, "members": [member("a"), member("b"), member("c")]});
-        Facts {
+        GroupDetails {
             stream: "orders".to_owned(),
             group: "g".to_owned(),
             assignments: serde_json::from_value(assignments).unwrap(),
@@ -457,24 +471,25 @@ mod tests {
 
     #[test]
     fn who_has_stopped_sending_heartbeats_is_gone_with_its_lease_and_not_to_be_put_out() {
-        let facts = silent(43, 8);
-        assert!(!of_group(&facts).iter().any(|line| line.contains("rsc evict")));
+        let details = silent(43, 8);
+        assert!(!of_group(&details).iter().any(|line| line.contains("rsc evict")));
         let expected = "member \"a\" has to give it back (DRAINING, 1 record in flight); no heartbeat has come from it since \
             2026-12-01T12:00:35.000Z: if none does, it is gone at 2026-12-01T12:00:50.000Z, and its shards go to others";
-        assert_eq!(why(&facts, 0, &facts.assignments.shards()[&0]), expected);
+        assert_eq!(reason(&details, 0, &details.assignments.shards()[&0]), expected);
         // Half a lease is no silence yet.
         assert!(
-            why(&silent(43, 7), 0, &facts.assignments.shards()[&0]).contains("it is fenced if it has not by")
+            reason(&silent(43, 7), 0, &details.assignments.shards()[&0])
+                .contains("it is fenced if it has not by")
         );
     }
 
     #[test]
     fn a_member_that_answers_and_does_not_give_back_is_not_called_silent() {
-        let facts = draining(5);
-        let shards = facts.assignments.shards();
+        let details = draining(5);
+        let shards = details.assignments.shards();
         let expected = "member \"b\" has to give it back (it has not reported that it is doing so; its last heartbeat came \
             2026-12-01T12:00:05.000Z, how much is in flight is unknown); it is fenced if it has not by 2026-12-01T12:01:00.000Z, \
             and others may read when its lease has run out, too, at 2026-12-01T12:01:15.000Z at the latest";
-        assert_eq!(why(&facts, 1, &shards[&1]), expected);
+        assert_eq!(reason(&details, 1, &shards[&1]), expected);
     }
 }

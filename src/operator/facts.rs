@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use super::arguments::GroupArguments;
 use super::client::Client;
-use super::failure::Failure;
-use super::migrations::in_other_groups;
-use super::reads::monitored;
+use super::failure::CommandError;
+use super::migrations::fetch_related;
+use super::reads::monitoring_path;
 use super::views::{Assignments, Member, Members};
 use crate::wait_end::{LookedAt, WaitEnd};
 
@@ -17,7 +17,7 @@ use crate::wait_end::{LookedAt, WaitEnd};
 const LOOKED_THROUGH: &str = "1000";
 
 /// Everything that is known.
-pub(super) struct Facts {
+pub(super) struct GroupDetails {
     pub(super) stream: String,
     pub(super) group: String,
     pub(super) assignments: Assignments,
@@ -31,32 +31,32 @@ pub(super) struct Facts {
     pub(super) history: Vec<HistoryEntry>,
 }
 
-impl Facts {
-    pub(super) async fn read(
+impl GroupDetails {
+    pub(super) async fn fetch(
         client: &Client,
         group: &GroupArguments,
         with_history: bool,
-    ) -> Result<Self, Failure> {
-        let path = |rest: &'static str| monitored(&group.stream, &group.group, &[rest]);
-        let answer = client.get(&path("assignments"), &[]).await?;
-        let document: Value = answer.read()?;
+    ) -> Result<Self, CommandError> {
+        let path = |rest: &'static str| monitoring_path(&group.stream, &group.group, &[rest]);
+        let response = client.get(&path("assignments"), &[]).await?;
+        let document: Value = response.parse()?;
         let migrations: MigrationsResponse = client.fetch(&path("migrations")).await?;
         let active = migrations.active_resharding_id;
         let history = if with_history {
             let query = [("limit", LOOKED_THROUGH.to_owned())];
-            client.get(&path("history"), &query).await?.read::<HistoryResponse>()?.entries
+            client.get(&path("history"), &query).await?.parse::<HistoryResponse>()?.entries
         } else {
             Vec::new()
         };
         let running =
             migrations.migrations.into_iter().find(|row| Some(&row.resharding_id) == active.as_ref());
-        Ok(Facts {
+        Ok(GroupDetails {
             stream: group.stream.clone(),
             group: group.group.clone(),
-            assignments: answer.read()?,
+            assignments: response.parse()?,
             reasons: document["reasons"].clone(),
             members: client.fetch(&path("members")).await?,
-            elsewhere: in_other_groups(client, running.as_slice()).await,
+            elsewhere: fetch_related(client, running.as_slice()).await,
             migration: running,
             history,
         })

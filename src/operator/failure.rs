@@ -18,7 +18,7 @@ pub(crate) const EXIT_CODES: &str = "Exit codes:
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Exit {
     /// Nobody reads standard output any more: `rsc groups | head -1`.
-    Unread = 0,
+    BrokenPipe = 0,
     Failed = 1,
     Usage = 2,
     NotFound = 3,
@@ -29,28 +29,28 @@ pub(super) enum Exit {
 /// One sentence, and its exit code.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{message}")]
-pub(super) struct Failure {
+pub(super) struct CommandError {
     pub(super) exit: Exit,
     pub(super) message: String,
     /// What the coordinator answered, if it is that.
     pub(super) code: Option<ErrorCode>,
 }
 
-impl Failure {
+impl CommandError {
     pub(super) fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Failure { exit, message: message.into(), code: None }
+        CommandError { exit, message: message.into(), code: None }
     }
 
     pub(super) fn failed(message: impl Into<String>) -> Self {
-        Failure::new(Exit::Failed, message)
+        CommandError::new(Exit::Failed, message)
     }
 
     pub(super) fn usage(message: impl Into<String>) -> Self {
-        Failure::new(Exit::Usage, message)
+        CommandError::new(Exit::Usage, message)
     }
 
     /// What a refusal with this status means; `body` is empty where the answer is not the API's.
-    pub(super) fn refused(status: u16, body: Option<&ErrorBody>) -> Self {
+    pub(super) fn from_response(status: u16, body: Option<&ErrorBody>) -> Self {
         let message = match body {
             Some(body) if body.in_doubt => {
                 let said = in_flags(&body.message);
@@ -59,17 +59,20 @@ impl Failure {
             Some(body) => format!("{}: {}", body.error_code.as_str(), in_flags(&body.message)),
             None => format!("HTTP status {status}, and no answer of a coordinator: is --coordinator right?"),
         };
-        Failure { code: body.map(|body| body.error_code), ..Failure::new(exit_of(status), message) }
+        CommandError {
+            code: body.map(|body| body.error_code),
+            ..CommandError::new(exit_for_status(status), message)
+        }
     }
 
     /// The same with what to do about it.
-    pub(super) fn with(mut self, remedy: &str) -> Self {
+    pub(super) fn with_hint(mut self, hint: &str) -> Self {
         self.message.push_str("; ");
-        self.message.push_str(remedy);
+        self.message.push_str(hint);
         self
     }
 
-    pub(super) fn code(&self) -> ExitCode {
+    pub(super) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.exit as u8)
     }
 }
@@ -85,10 +88,10 @@ const IN_FLAGS: [(&str, &str); 5] = [
 ];
 
 fn in_flags(message: &str) -> String {
-    IN_FLAGS.iter().fold(message.to_owned(), |said, (http, flag)| said.replace(http, flag))
+    IN_FLAGS.iter().fold(message.to_owned(), |message, (http, flag)| message.replace(http, flag))
 }
 
-fn exit_of(status: u16) -> Exit {
+fn exit_for_status(status: u16) -> Exit {
     match status {
         400 | 405 | 413 | 415 => Exit::Usage,
         404 => Exit::NotFound,
@@ -99,7 +102,7 @@ fn exit_of(status: u16) -> Exit {
 }
 
 /// Whether another instance may answer what this one did not.
-pub(super) fn is_for_another(status: u16, body: Option<&ErrorBody>) -> bool {
+pub(super) fn should_try_next(status: u16, body: Option<&ErrorBody>) -> bool {
     match body {
         Some(body) => body.error_code == ErrorCode::CoordinatorTerminating,
         // A proxy before an instance that is away.
@@ -115,7 +118,7 @@ mod tests {
     fn every_code_of_the_api_has_its_exit_code() {
         for code in ErrorCode::ALL {
             let body = ErrorBody::new(*code, "why");
-            let failure = Failure::refused(code.http_status(), Some(&body));
+            let error = CommandError::from_response(code.http_status(), Some(&body));
             let expected = match code.http_status() {
                 400 | 405 | 413 | 415 => 2,
                 404 => 3,
@@ -123,8 +126,8 @@ mod tests {
                 429 | 503 => 5,
                 _ => 1,
             };
-            assert_eq!(failure.exit as u8, expected, "{code:?}");
-            assert!(failure.message.starts_with(code.as_str()), "{failure}");
+            assert_eq!(error.exit as u8, expected, "{code:?}");
+            assert!(error.message.starts_with(code.as_str()), "{error}");
         }
     }
 
@@ -142,22 +145,22 @@ mod tests {
             ),
         ] {
             let body = ErrorBody::new(ErrorCode::GroupMetadataCorrupt, message);
-            let failure = Failure::refused(503, Some(&body));
-            assert_eq!(failure.message, format!("GROUP_METADATA_CORRUPT: {said}"));
+            let error = CommandError::from_response(503, Some(&body));
+            assert_eq!(error.message, format!("GROUP_METADATA_CORRUPT: {said}"));
         }
     }
 
     #[test]
     fn doubt_is_told() {
         let body = ErrorBody { in_doubt: true, ..ErrorBody::new(ErrorCode::RedisUnavailable, "lost") };
-        assert!(Failure::refused(503, Some(&body)).message.contains("may have been done"));
+        assert!(CommandError::from_response(503, Some(&body)).message.contains("may have been done"));
     }
 
     #[test]
     fn only_who_ends_is_left_for_another() {
         let body = |code| ErrorBody::new(code, "why");
-        assert!(is_for_another(503, Some(&body(ErrorCode::CoordinatorTerminating))));
-        assert!(!is_for_another(503, Some(&body(ErrorCode::RedisUnavailable))));
-        assert!(is_for_another(502, None) && !is_for_another(404, None));
+        assert!(should_try_next(503, Some(&body(ErrorCode::CoordinatorTerminating))));
+        assert!(!should_try_next(503, Some(&body(ErrorCode::RedisUnavailable))));
+        assert!(should_try_next(502, None) && !should_try_next(404, None));
     }
 }

@@ -3,9 +3,9 @@
 use clap::Args;
 use serde_json::json;
 
-use super::arguments::Common;
+use super::arguments::CommonArguments;
 use super::client::Client;
-use super::failure::Failure;
+use super::failure::CommandError;
 use super::screen::{Screen, escaped};
 
 /// Ask each coordinator whether it can take work.
@@ -18,29 +18,29 @@ pub(crate) struct HealthArguments {
     #[arg(long)]
     live: bool,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 pub(super) async fn health(
     client: &Client,
     screen: &Screen,
     arguments: &HealthArguments,
-) -> Result<(), Failure> {
-    let (probe, word) = if arguments.live { ("livez", "alive") } else { ("readyz", "ready") };
-    let told = client.probe(probe).await;
+) -> Result<(), CommandError> {
+    let (probe, status) = if arguments.live { ("livez", "alive") } else { ("readyz", "ready") };
+    let results = client.probe(probe).await;
     if screen.is_json() {
-        let rows = told.iter().map(|(coordinator, said)| {
-            let why = said.as_ref().err().map(ToString::to_string);
-            json!({"coordinator": coordinator, "healthy": said.is_ok(), "message": why})
+        let rows = results.iter().map(|(coordinator, result)| {
+            let reason = result.as_ref().err().map(ToString::to_string);
+            json!({"coordinator": coordinator, "healthy": result.is_ok(), "message": reason})
         });
         screen.json(&json!({"coordinators": rows.collect::<Vec<_>>()}).to_string())?;
     } else {
-        for (coordinator, _) in told.iter().filter(|(_, said)| said.is_ok()) {
-            screen.say(&escaped(&format!("{coordinator} is {word}")))?;
+        for (coordinator, _) in results.iter().filter(|(_, result)| result.is_ok()) {
+            screen.print(&escaped(&format!("{coordinator} is {status}")))?;
         }
     }
-    let failures: Vec<Failure> = told.into_iter().filter_map(|(_, said)| said.err()).collect();
-    let Some(first) = failures.first() else { return Ok(()) };
-    let lines: Vec<String> = failures.iter().map(|why| format!("not {word}: {why}")).collect();
-    Err(Failure::new(first.exit, lines.join("\n")))
+    let errors: Vec<CommandError> = results.into_iter().filter_map(|(_, result)| result.err()).collect();
+    let Some(first) = errors.first() else { return Ok(()) };
+    let lines: Vec<String> = errors.iter().map(|reason| format!("not {status}: {reason}")).collect();
+    Err(CommandError::new(first.exit, lines.join("\n")))
 }

@@ -8,18 +8,18 @@ use rsc_protocol::ErrorBody;
 use rsc_protocol::auth::{LoginRequest, LoginResponse};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
-use super::client::{cause, http, url_of, urls};
-use super::command::word;
-use super::failure::{Exit, Failure, is_for_another};
+use super::client::{api_url, http_client, parse_urls, root_cause};
+use super::command::shell_quote;
+use super::failure::{CommandError, Exit, should_try_next};
 use super::screen::{Screen, escaped};
 use super::session::{self, Session, address};
 use crate::clients::connection::CoordinatorArguments;
 use crate::tools::Output;
 
 /// The environment variable that holds a password.
-const PASSWORD: &str = "RSC_PASSWORD";
+const PASSWORD_ENV: &str = "RSC_PASSWORD";
 /// Longest input, bytes.
-const LONGEST: u64 = 8_192;
+const MAX_INPUT_BYTES: u64 = 8_192;
 /// How long a coordinator may take to check a password.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -49,45 +49,48 @@ pub(crate) struct LogoutArguments {
     coordinator: CoordinatorArguments,
 }
 
-pub(super) async fn log_in(arguments: &LoginArguments) -> Result<(), Failure> {
+pub(super) async fn log_in(arguments: &LoginArguments) -> Result<(), CommandError> {
     arguments.coordinator.check();
-    let urls = urls(&arguments.coordinator.coordinators)?;
-    let http = http(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
-    let (username, password) = name_and_password(arguments.user.as_deref())?;
+    let urls = parse_urls(&arguments.coordinator.coordinators)?;
+    let http = http_client(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
+    let (username, password) = read_credentials(arguments.user.as_deref())?;
     let request = LoginRequest { username, password };
-    let mut away = Vec::new();
+    let mut unavailable = Vec::new();
     let mut response: Option<LoginResponse> = None;
     for url in &urls {
-        let target = url_of(url, &["auth", "login"], &[])?;
+        let target = api_url(url, &["auth", "login"], &[])?;
         let sent = http.post(target).json(&request).timeout(TIMEOUT).send().await;
-        let answer = match sent {
-            Ok(answer) => answer,
+        let http_response = match sent {
+            Ok(http_response) => http_response,
             Err(error) => {
-                away.push(format!("{}: {}", address(url), cause(&error)));
+                unavailable.push(format!("{}: {}", address(url), root_cause(&error)));
                 continue;
             }
         };
-        let status = answer.status();
-        let text = answer.text().await.unwrap_or_default();
+        let status = http_response.status();
+        let text = http_response.text().await.unwrap_or_default();
         if status.is_success() {
             response = Some(serde_json::from_str(&text).map_err(|error| {
-                Failure::failed(format!("{} answers with something that is no token: {error}", address(url)))
+                CommandError::failed(format!(
+                    "{} answers with something that is no token: {error}",
+                    address(url)
+                ))
             })?);
             break;
         }
         let body: Option<ErrorBody> = serde_json::from_str(&text).ok();
-        if !is_for_another(status.as_u16(), body.as_ref()) {
-            return Err(Failure::refused(status.as_u16(), body.as_ref()));
+        if !should_try_next(status.as_u16(), body.as_ref()) {
+            return Err(CommandError::from_response(status.as_u16(), body.as_ref()));
         }
-        away.push(format!("{}: HTTP status {status}", address(url)));
+        unavailable.push(format!("{}: HTTP status {status}", address(url)));
     }
     let Some(response) = response else {
-        let message = format!("no coordinator answers: {}; check --coordinator", away.join("; "));
-        return Err(Failure::new(Exit::Unreachable, message));
+        let message = format!("no coordinator answers: {}; check --coordinator", unavailable.join("; "));
+        return Err(CommandError::new(Exit::Unreachable, message));
     };
     let screen = Screen::new(Output::Text);
     if arguments.print {
-        return screen.say(&escaped(&response.access_token));
+        return screen.print(&escaped(&response.access_token));
     }
     for url in &urls {
         let session = Session {
@@ -99,7 +102,7 @@ pub(super) async fn log_in(arguments: &LoginArguments) -> Result<(), Failure> {
         };
         let path = session::store(&session)?;
         let (user, roles, at) = (escaped(&session.user), session.roles.join(", "), &session.coordinator);
-        screen.say(&format!(
+        screen.print(&format!(
             "logged in to {at} as {user} ({}); the token expires at {} and is kept in {}",
             escaped(&roles),
             session.expires_at,
@@ -109,91 +112,91 @@ pub(super) async fn log_in(arguments: &LoginArguments) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn log_out(arguments: &LogoutArguments) -> Result<(), Failure> {
+pub(super) fn log_out(arguments: &LogoutArguments) -> Result<(), CommandError> {
     let screen = Screen::new(Output::Text);
-    for url in urls(&arguments.coordinator.coordinators)? {
+    for url in parse_urls(&arguments.coordinator.coordinators)? {
         let at = address(&url);
         let text = if session::remove(&at)? {
             format!("the token for {at} is removed")
         } else {
             format!("there is no token for {at}")
         };
-        screen.say(&text)?;
+        screen.print(&text)?;
     }
     Ok(())
 }
 
 /// The password of `--user`: from the environment, or asked for.
-pub(super) fn password(user: &str) -> Result<String, Failure> {
-    match std::env::var(PASSWORD) {
+pub(super) fn password(user: &str) -> Result<String, CommandError> {
+    match std::env::var(PASSWORD_ENV) {
         Ok(password) if !password.is_empty() => Ok(password),
-        _ if io::stdin().is_terminal() => ask_password(user),
-        _ => Err(Failure::usage(format!(
-            "--user {} needs a password: set {PASSWORD}, or run rsc login",
-            word(user)
+        _ if io::stdin().is_terminal() => prompt_password(user),
+        _ => Err(CommandError::usage(format!(
+            "--user {} needs a password: set {PASSWORD_ENV}, or run rsc login",
+            shell_quote(user)
         ))),
     }
 }
 
-fn ask_password(user: &str) -> Result<String, Failure> {
-    let unreadable = |error: io::Error| Failure::failed(format!("the password cannot be read: {error}"));
+fn prompt_password(user: &str) -> Result<String, CommandError> {
+    let io_error = |error: io::Error| CommandError::failed(format!("the password cannot be read: {error}"));
     // Whoever types, or pastes, as soon as they are asked is not shown either.
-    let _silent = Silent::begin().map_err(unreadable)?;
-    write!(io::stderr(), "password of {}: ", escaped(user)).map_err(unreadable)?;
-    rpassword::read_password().map_err(unreadable)
+    let _no_echo = NoEchoGuard::new().map_err(io_error)?;
+    write!(io::stderr(), "password of {}: ", escaped(user)).map_err(io_error)?;
+    rpassword::read_password().map_err(io_error)
 }
 
 /// A terminal that does not show what is typed, until this is dropped.
-struct Silent(Termios);
+struct NoEchoGuard(Termios);
 
-impl Silent {
-    fn begin() -> io::Result<Self> {
+impl NoEchoGuard {
+    fn new() -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
-        let mut silent = before.clone();
-        silent.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(io::stdin(), OptionalActions::Now, &silent)?;
-        Ok(Silent(before))
+        let mut no_echo = before.clone();
+        no_echo.local_modes.remove(LocalModes::ECHO);
+        tcsetattr(io::stdin(), OptionalActions::Now, &no_echo)?;
+        Ok(NoEchoGuard(before))
     }
 }
 
-impl Drop for Silent {
+impl Drop for NoEchoGuard {
     fn drop(&mut self) {
         // A terminal that has gone away shows nothing.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }
 
-fn name_and_password(user: Option<&str>) -> Result<(String, String), Failure> {
-    let given = std::env::var(PASSWORD).ok().filter(|password| !password.is_empty());
-    let unreadable = |error: io::Error| Failure::failed(format!("standard input cannot be read: {error}"));
+fn read_credentials(user: Option<&str>) -> Result<(String, String), CommandError> {
+    let from_env = std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty());
+    let io_error = |error: io::Error| CommandError::failed(format!("standard input cannot be read: {error}"));
     let (name, password) = if io::stdin().is_terminal() {
         let name = match user {
             Some(user) => user.to_owned(),
             None => {
-                write!(io::stderr(), "user: ").map_err(unreadable)?;
+                write!(io::stderr(), "user: ").map_err(io_error)?;
                 let mut name = String::new();
-                io::stdin().lock().read_line(&mut name).map_err(unreadable)?;
+                io::stdin().lock().read_line(&mut name).map_err(io_error)?;
                 name.trim().to_owned()
             }
         };
-        let password = match given {
+        let password = match from_env {
             Some(password) => password,
-            None => ask_password(&name)?,
+            None => prompt_password(&name)?,
         };
         (name, password)
     } else {
         let mut text = String::new();
-        if user.is_none() || given.is_none() {
-            io::stdin().lock().take(LONGEST).read_to_string(&mut text).map_err(unreadable)?;
+        if user.is_none() || from_env.is_none() {
+            io::stdin().lock().take(MAX_INPUT_BYTES).read_to_string(&mut text).map_err(io_error)?;
         }
         let mut lines = text.lines();
         let name = user.map_or_else(|| lines.next().unwrap_or_default().trim().to_owned(), str::to_owned);
-        let password = given.unwrap_or_else(|| lines.next().unwrap_or_default().to_owned());
+        let password = from_env.unwrap_or_else(|| lines.next().unwrap_or_default().to_owned());
         (name, password)
     };
     if name.is_empty() || password.is_empty() {
-        return Err(Failure::usage(format!(
-            "name or password is missing: give --user and {PASSWORD}, or two lines on standard input"
+        return Err(CommandError::usage(format!(
+            "name or password is missing: give --user and {PASSWORD_ENV}, or two lines on standard input"
         )));
     }
     Ok((name, password))

@@ -6,15 +6,15 @@ use clap::Args;
 use rsc_core::ShardSet;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationResponse, MigrationsResponse, UnreadGroup};
-use rsc_protocol::{Timestamp, counted};
+use rsc_protocol::{Timestamp, pluralize};
 use serde_json::{Value, json};
 
-use super::arguments::Common;
+use super::arguments::CommonArguments;
 use super::client::Client;
-use super::command::command;
-use super::drains::{Drains, Keys, reader};
-use super::failure::Failure;
-use super::reads::{groups_of, monitored};
+use super::command::shell_command;
+use super::drains::{DrainSummary, ShardKeys, describe_reader};
+use super::failure::CommandError;
+use super::reads::{groups_of, monitoring_path};
 use super::screen::{Screen, escaped, field, plain, ranges, state};
 
 /// Migrations of a stream.
@@ -27,31 +27,31 @@ pub(crate) struct MigrationsArguments {
     #[arg(value_name = "GROUP")]
     group: Option<String>,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 pub(super) async fn migrations(
     client: &Client,
     screen: &Screen,
     arguments: &MigrationsArguments,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let stream = arguments.stream.as_str();
     let groups = match &arguments.group {
         Some(group) => vec![group.clone()],
         None => groups_of(client, stream).await?,
     };
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for group in &groups {
-        let answer = client.get(&monitored(stream, group, &["migrations"]), &[]).await?;
+        let response = client.get(&monitoring_path(stream, group, &["migrations"]), &[]).await?;
         if screen.is_json() && arguments.group.is_some() {
-            return screen.json(&answer.text);
+            return screen.json(&response.text);
         }
-        answers.push((group, answer));
+        responses.push((group, response));
     }
     if screen.is_json() {
         let mut rows = Vec::new();
-        for (group, answer) in &answers {
-            let mut row: Value = answer.read()?;
+        for (group, response) in &responses {
+            let mut row: Value = response.parse()?;
             row["consumerGroup"] = json!(group);
             rows.push(row);
         }
@@ -59,18 +59,18 @@ pub(super) async fn migrations(
     }
     let names =
         ["GROUP", "MIGRATION", "SHARDS", "STATE", "DRAINING", "RETIRED", "ASKED AT", "ASKED BY", "REASON"];
-    let mut sheet = screen
+    let mut table = screen
         .table(&names)
-        .texts(&[("DRAINING", 12), ("RETIRED", 12), ("REASON", 20)])
-        .names_of(&["MIGRATION"])
-        .extras(&["DRAINING", "REASON", "ASKED BY", "RETIRED", "ASKED AT"])
-        .needed(&["DRAINING"]);
+        .wrappable(&[("DRAINING", 12), ("RETIRED", 12), ("REASON", 20)])
+        .abbreviated(&["MIGRATION"])
+        .optional(&["DRAINING", "REASON", "ASKED BY", "RETIRED", "ASKED AT"])
+        .required_if_filled(&["DRAINING"]);
     let mut all = Vec::new();
-    let mut elsewhere = Vec::new();
-    for (group, answer) in &answers {
-        let list: MigrationsResponse = answer.read()?;
+    let mut related = Vec::new();
+    for (group, response) in &responses {
+        let list: MigrationsResponse = response.parse()?;
         for row in &list.migrations {
-            sheet.row([
+            table.row([
                 field(group),
                 field(&row.resharding_id),
                 plain(format!("{} -> {}", row.from_shard_count, row.to_shard_count)),
@@ -83,16 +83,16 @@ pub(super) async fn migrations(
             ]);
         }
         if arguments.group.is_some() {
-            elsewhere = in_other_groups(client, &list.migrations).await;
+            related = fetch_related(client, &list.migrations).await;
         }
         all.extend(list.migrations);
     }
-    if sheet.is_empty() {
-        return screen.say("there was no migration");
+    if table.is_empty() {
+        return screen.print("there was no migration");
     }
-    sheet.print()?;
-    let warnings = warnings(client, all.iter().chain(&elsewhere)).await;
-    warnings.iter().chain(&why_not_over(&all, &elsewhere)).try_for_each(|note| screen.say(note))
+    table.print()?;
+    let warnings = warnings(client, all.iter().chain(&related)).await;
+    warnings.iter().chain(&describe_blockers(&all, &related)).try_for_each(|note| screen.print(note))
 }
 
 /// Consumers that may hold running migrations up, a line each. Escaped. What cannot be read is left out.
@@ -101,9 +101,9 @@ pub(super) async fn warnings(
     rows: impl IntoIterator<Item = &MigrationResponse>,
 ) -> Vec<String> {
     let mut lines = Vec::new();
-    for row in rows.into_iter().filter(|row| !row.state.is_over() && !row.drain.is_empty()) {
+    for row in rows.into_iter().filter(|row| !row.state.is_terminal() && !row.drain.is_empty()) {
         let (stream, name) = (&row.stream_prefix, &row.consumer_group);
-        if let Ok(group) = client.fetch::<GroupResponse>(&monitored(stream, name, &[])).await {
+        if let Ok(group) = client.fetch::<GroupResponse>(&monitoring_path(stream, name, &[])).await {
             lines.extend(group.warnings.iter().map(|it| escaped(&format!("warning: {stream}/{name}: {it}"))));
         }
     }
@@ -112,14 +112,14 @@ pub(super) async fn warnings(
 
 /// The running ones of one group's migrations, as the other groups record them that they wait for: who reads for those is told
 /// nowhere else. What cannot be read is left out.
-pub(super) async fn in_other_groups(client: &Client, rows: &[MigrationResponse]) -> Vec<MigrationResponse> {
+pub(super) async fn fetch_related(client: &Client, rows: &[MigrationResponse]) -> Vec<MigrationResponse> {
     let mut found = Vec::new();
-    for row in rows.iter().filter(|row| !row.state.is_over()) {
+    for row in rows.iter().filter(|row| !row.state.is_terminal()) {
         let others =
             waits(row).filter(|(_, wait)| wait.coordinated && wait.consumer_group != row.consumer_group);
         let others: BTreeSet<&str> = others.map(|(_, wait)| wait.consumer_group.as_str()).collect();
         for group in others {
-            let path = monitored(&row.stream_prefix, group, &["migrations"]);
+            let path = monitoring_path(&row.stream_prefix, group, &["migrations"]);
             let list: Option<MigrationsResponse> = client.fetch(&path).await.ok();
             let same = list.into_iter().flat_map(|list| list.migrations);
             found.extend(same.filter(|other| other.resharding_id == row.resharding_id));
@@ -131,28 +131,28 @@ pub(super) async fn in_other_groups(client: &Client, rows: &[MigrationResponse])
 /// What migrations wait for, a line each: what they as a whole wait for, what has to be done about it, also `elsewhere`, in groups
 /// that are not asked about, and for which shard, which consumer group, and why. Escaped. Every group's record tells of all consumer groups on a shard, and of its own reader alone: each
 /// consumer group is told once, below its own group where that is there, and who reads for it is told there.
-pub(super) fn why_not_over(rows: &[MigrationResponse], elsewhere: &[MigrationResponse]) -> Vec<String> {
-    let running = || rows.iter().filter(|row| !row.state.is_over());
+pub(super) fn describe_blockers(rows: &[MigrationResponse], related: &[MigrationResponse]) -> Vec<String> {
+    let running = || rows.iter().filter(|row| !row.state.is_terminal());
     let mut lines = Vec::new();
     for row in running().filter(|row| !row.waits_for.is_empty()) {
         let (id, group) = (&row.resharding_id, &row.consumer_group);
         lines.push(format!("{id} of group {group} waits: {}", row.waits_for));
     }
-    lines.extend(ToDo::of(rows.iter().chain(elsewhere)).lines());
-    let (mut told, mut held) = (BTreeSet::new(), BTreeMap::<&str, Keys<'_>>::new());
-    let mut drains = Drains::default();
+    lines.extend(Blockers::of(rows.iter().chain(related)).lines());
+    let (mut reported, mut held) = (BTreeSet::new(), BTreeMap::<&str, ShardKeys<'_>>::new());
+    let mut drains = DrainSummary::default();
     for row in running() {
-        for shard in row.drain.iter().filter(|shard| has_yet_to_be_given_back(row, shard)) {
+        for shard in row.drain.iter().filter(|shard| awaits_release(row, shard)) {
             held.entry(shard.owner.as_deref().unwrap_or_default()).or_default().insert(shard);
         }
         for (shard, wait) in waits(row).filter(|(_, wait)| wait.consumer_group == row.consumer_group) {
-            if told.insert((shard.shard_index, &wait.consumer_group)) {
-                drains.add(shard, wait, format!(", {},", reader(shard)));
+            if reported.insert((shard.shard_index, &wait.consumer_group)) {
+                drains.add(shard, wait, format!(", {},", describe_reader(shard)));
             }
         }
     }
     for (shard, wait) in running().flat_map(waits) {
-        if told.insert((shard.shard_index, &wait.consumer_group)) {
+        if reported.insert((shard.shard_index, &wait.consumer_group)) {
             drains.add(shard, wait, String::new());
         }
     }
@@ -166,69 +166,74 @@ pub(super) fn why_not_over(rows: &[MigrationResponse], elsewhere: &[MigrationRes
 
 /// What running migrations wait for that no coordinator brings about.
 #[derive(Default)]
-pub(super) struct ToDo<'r> {
+pub(super) struct Blockers<'r> {
     /// Consumer groups that nobody reads for, each with a migration that waits for it, and the keys on which it has something left.
-    unread: BTreeMap<&'r str, (&'r MigrationResponse, Keys<'r>)>,
+    without_consumers: BTreeMap<&'r str, (&'r MigrationResponse, ShardKeys<'r>)>,
     /// Members that read nothing of what is left, by consumer group, with their stream, the keys, and since when.
     stalled: BTreeMap<(&'r str, &'r str), Stalled<'r>>,
     /// Somebody has to read, and does as far as is known.
-    is_read: bool,
+    has_active_readers: bool,
     /// Consumer groups that no coordinator knows, with the keys on which they have something left.
-    foreign: BTreeMap<&'r str, Keys<'r>>,
+    unmanaged: BTreeMap<&'r str, ShardKeys<'r>>,
     /// Keys that hold no stream.
-    others: Keys<'r>,
+    wrong_type: ShardKeys<'r>,
 }
 
 /// What a member gets no further with.
 struct Stalled<'r> {
     stream: &'r str,
-    keys: Keys<'r>,
+    keys: ShardKeys<'r>,
     since: Timestamp,
 }
 
-impl<'r> ToDo<'r> {
+impl<'r> Blockers<'r> {
     pub(super) fn of(rows: impl IntoIterator<Item = &'r MigrationResponse>) -> Self {
-        let mut todo = ToDo::default();
-        for row in rows.into_iter().filter(|row| !row.state.is_over()) {
+        let mut blockers = Blockers::default();
+        for row in rows.into_iter().filter(|row| !row.state.is_terminal()) {
             for (shard, wait) in waits(row) {
                 let group = wait.consumer_group.as_str();
-                let is_unread = shard.owner.is_none() && shard.next_owner.is_none();
+                let has_no_consumer = shard.owner.is_none() && shard.next_owner.is_none();
                 if wait.reason == "WRONG_TYPE" {
-                    todo.others.insert(shard);
+                    blockers.wrong_type.insert(shard);
                 } else if wait.reason == "GROUP_MISSING" {
                     // It is created again.
                 } else if !wait.coordinated {
-                    todo.foreign.entry(group).or_default().insert(shard);
-                } else if is_unread && group == row.consumer_group {
-                    todo.unread.entry(group).or_insert((row, Keys::default())).1.insert(shard);
-                } else if let Some((owner, since)) = stands_still(row, shard, wait) {
+                    blockers.unmanaged.entry(group).or_default().insert(shard);
+                } else if has_no_consumer && group == row.consumer_group {
+                    blockers
+                        .without_consumers
+                        .entry(group)
+                        .or_insert((row, ShardKeys::default()))
+                        .1
+                        .insert(shard);
+                } else if let Some((owner, since)) = stalled_reader(row, shard, wait) {
                     let stream = row.stream_prefix.as_str();
-                    let stalled = todo.stalled.entry((group, owner)).or_insert_with(|| Stalled {
+                    let stalled = blockers.stalled.entry((group, owner)).or_insert_with(|| Stalled {
                         stream,
-                        keys: Keys::default(),
+                        keys: ShardKeys::default(),
                         since,
                     });
                     stalled.keys.insert(shard);
                     stalled.since = stalled.since.max(since);
                 } else {
-                    todo.is_read = true;
+                    blockers.has_active_readers = true;
                 }
             }
         }
-        todo
+        blockers
     }
 
     /// Whether the migrations come to their end, as far as that can be known.
     pub(super) fn outlook(&self, has_warnings: bool) -> &'static str {
-        if !(self.unread.is_empty() && self.others.is_empty()) {
+        if !(self.without_consumers.is_empty() && self.wrong_type.is_empty()) {
             "it does not go on by itself"
         } else if !self.stalled.is_empty() {
             "nothing has moved for long: look at who has to read what is left"
         } else if has_warnings {
             "it may not go on by itself: a consumer does not do as it is told"
-        } else if !self.foreign.is_empty() {
+        } else if !self.unmanaged.is_empty() {
             "it goes on if readers that no coordinator knows do"
-        } else if self.is_read {
+        } else if self.has_active_readers {
             "it goes on as its consumers read what is left"
         } else {
             "it goes on by itself"
@@ -238,19 +243,19 @@ impl<'r> ToDo<'r> {
     /// Who has to do what, a line each.
     fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (group, (row, keys)) in &self.unread {
-            let has_way_back = row.can_be_rolled_back && !row.state.is_back();
-            let way_back = if has_way_back { ", or take the change back:" } else { "" };
-            lines.push(format!("  nobody reads for consumer group {group:?}: start a consumer{way_back}"));
-            if has_way_back {
+        for (group, (row, keys)) in &self.without_consumers {
+            let can_roll_back = row.can_be_rolled_back && !row.state.is_rollback();
+            let rollback = if can_roll_back { ", or take the change back:" } else { "" };
+            lines.push(format!("  nobody reads for consumer group {group:?}: start a consumer{rollback}"));
+            if can_roll_back {
                 let names = [row.stream_prefix.as_str(), group, &row.resharding_id];
-                lines.push(format!("  {}", command("rollback", &names, "--reason TEXT")));
+                lines.push(format!("  {}", shell_command("rollback", &names, "--reason TEXT")));
             }
             lines.push(format!(
                 "  if nobody needs {group:?} any more, delete it, and then remove it with XGROUP DESTROY from {keys}:"
             ));
             let names = [row.stream_prefix.as_str(), group];
-            lines.push(format!("  {}", command("delete", &names, "--force --reason TEXT")));
+            lines.push(format!("  {}", shell_command("delete", &names, "--force --reason TEXT")));
         }
         for ((group, member), Stalled { stream, keys, since }) in &self.stalled {
             lines.push(format!(
@@ -259,16 +264,16 @@ impl<'r> ToDo<'r> {
                  process and evict it:"
             ));
             let names = [*stream, *group, *member];
-            lines.push(format!("  {}", command("evict", &names, "--reason TEXT")));
+            lines.push(format!("  {}", shell_command("evict", &names, "--reason TEXT")));
         }
-        for (group, keys) in &self.foreign {
+        for (group, keys) in &self.unmanaged {
             lines.push(format!(
                 "  consumer group {group:?} may have readers of its own, which have to go on; if it has none, remove it with \
                  XGROUP DESTROY from {keys}"
             ));
         }
-        if !self.others.is_empty() {
-            let (keys, hold) = (&self.others, self.others.verb("holds", "hold"));
+        if !self.wrong_type.is_empty() {
+            let (keys, hold) = (&self.wrong_type, self.wrong_type.verb("holds", "hold"));
             lines.push(format!("  {keys} {hold} no stream: move what is there away"));
         }
         lines
@@ -276,12 +281,12 @@ impl<'r> ToDo<'r> {
 }
 
 /// Why a change that is only planned would not come to its end, a sentence for each consumer group.
-pub(super) fn would_be_held_up(rows: &[UnreadGroup]) -> Vec<String> {
-    let sentence = |row: &UnreadGroup| {
+pub(super) fn predicted_blockers(rows: &[UnreadGroup]) -> Vec<String> {
+    let message = |row: &UnreadGroup| {
         let shards: ShardSet = row.shards.iter().map(|shard| shard.shard_index).collect();
         let at_least = if row.records_is_at_least { "at least " } else { "" };
-        let (group, records) = (&row.consumer_group, counted(row.records, "record"));
-        let left = format!("{at_least}{records} left in {}", shards.named());
+        let (group, records) = (&row.consumer_group, pluralize(row.records, "record"));
+        let left = format!("{at_least}{records} left in {}", shards.describe());
         match row.coordinated {
             true => format!(
                 "it would not end by itself: nobody reads for consumer group {group:?}, which has {left}: start a consumer, or \
@@ -293,16 +298,16 @@ pub(super) fn would_be_held_up(rows: &[UnreadGroup]) -> Vec<String> {
             ),
         }
     };
-    rows.iter().map(sentence).collect()
+    rows.iter().map(message).collect()
 }
 
 /// Whether a shard is proven empty and assigned to nobody, and still held.
-pub(super) fn has_yet_to_be_given_back(row: &MigrationResponse, shard: &DrainRow) -> bool {
+pub(super) fn awaits_release(row: &MigrationResponse, shard: &DrainRow) -> bool {
     shard.owner.is_some() && row.retired_shards.iter().any(|retired| retired.shard_index == shard.shard_index)
 }
 
 /// The member that has to read something for its group and gets no further, and since when.
-fn stands_still<'r>(
+fn stalled_reader<'r>(
     row: &MigrationResponse,
     shard: &'r DrainRow,
     wait: &DrainWait,

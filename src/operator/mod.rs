@@ -28,26 +28,26 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 
-use arguments::Common;
+use arguments::CommonArguments;
 use client::Client;
-use failure::{EXIT_CODES, Exit, Failure};
+use failure::{CommandError, EXIT_CODES, Exit};
 use screen::{Screen, escaped};
 
 /// What operators look at and change.
 #[derive(Debug, Subcommand)]
-pub(crate) enum OperatorCommand {
+pub(crate) enum AdminCommand {
     /// Show all groups at a glance
     #[command(after_long_help = EXIT_CODES)]
     Groups(reads::GroupsArguments),
     /// Show everything about one group at a glance
     #[command(after_long_help = EXIT_CODES)]
-    Group(reads::OfGroup),
+    Group(reads::ShowGroupArguments),
     /// Show the members of a group
     #[command(after_long_help = EXIT_CODES)]
-    Members(reads::OfGroup),
+    Members(reads::ShowGroupArguments),
     /// Show who should own each shard, who holds it, and what it waits for
     #[command(after_long_help = EXIT_CODES)]
-    Assignments(reads::OfGroup),
+    Assignments(reads::ShowGroupArguments),
     /// Show the changes of a stream's shard count
     #[command(after_long_help = EXIT_CODES)]
     Migrations(migrations::MigrationsArguments),
@@ -80,53 +80,53 @@ pub(crate) enum OperatorCommand {
     Logout(login::LogoutArguments),
 }
 
-impl OperatorCommand {
-    fn common(&self) -> Option<&Common> {
+impl AdminCommand {
+    fn common(&self) -> Option<&CommonArguments> {
         Some(match self {
-            OperatorCommand::Groups(arguments) => &arguments.common,
-            OperatorCommand::Group(arguments)
-            | OperatorCommand::Members(arguments)
-            | OperatorCommand::Assignments(arguments) => &arguments.common,
-            OperatorCommand::Migrations(arguments) => &arguments.common,
-            OperatorCommand::History(arguments) => &arguments.common,
-            OperatorCommand::Audit(arguments) => &arguments.common,
-            OperatorCommand::Watch(arguments) => &arguments.common,
-            OperatorCommand::Explain(arguments) => &arguments.common,
-            OperatorCommand::Create(arguments) => &arguments.common,
-            OperatorCommand::Delete(arguments) => &arguments.common,
-            OperatorCommand::Scale(arguments) => &arguments.common,
-            OperatorCommand::Rollback(arguments) => &arguments.common,
-            OperatorCommand::Evict(arguments) => &arguments.common,
-            OperatorCommand::Health(arguments) => &arguments.common,
-            OperatorCommand::Login(_) | OperatorCommand::Logout(_) => return None,
+            AdminCommand::Groups(arguments) => &arguments.common,
+            AdminCommand::Group(arguments)
+            | AdminCommand::Members(arguments)
+            | AdminCommand::Assignments(arguments) => &arguments.common,
+            AdminCommand::Migrations(arguments) => &arguments.common,
+            AdminCommand::History(arguments) => &arguments.common,
+            AdminCommand::Audit(arguments) => &arguments.common,
+            AdminCommand::Watch(arguments) => &arguments.common,
+            AdminCommand::Explain(arguments) => &arguments.common,
+            AdminCommand::Create(arguments) => &arguments.common,
+            AdminCommand::Delete(arguments) => &arguments.common,
+            AdminCommand::Scale(arguments) => &arguments.common,
+            AdminCommand::Rollback(arguments) => &arguments.common,
+            AdminCommand::Evict(arguments) => &arguments.common,
+            AdminCommand::Health(arguments) => &arguments.common,
+            AdminCommand::Login(_) | AdminCommand::Logout(_) => return None,
         })
     }
 }
 
 /// Runs a command to its end.
-pub(crate) fn run(command: &OperatorCommand) -> ExitCode {
+pub(crate) fn run(command: &AdminCommand) -> ExitCode {
     let done = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::failed(format!("no runtime: {error}")))
-        .and_then(|runtime| runtime.block_on(carry_out(command)));
+        .map_err(|error| CommandError::failed(format!("no runtime: {error}")))
+        .and_then(|runtime| runtime.block_on(execute(command)));
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            if failure.exit != Exit::Unread {
-                let lines: Vec<String> = failure.message.lines().map(escaped).collect();
-                crate::complain(&lines.join("\n"));
+        Err(error) => {
+            if error.exit != Exit::BrokenPipe {
+                let lines: Vec<String> = error.message.lines().map(escaped).collect();
+                crate::print_error(&lines.join("\n"));
             }
-            failure.code()
+            error.exit_code()
         }
     }
 }
 
-async fn carry_out(command: &OperatorCommand) -> Result<(), Failure> {
+async fn execute(command: &AdminCommand) -> Result<(), CommandError> {
     let Some(common) = command.common() else {
         return match command {
-            OperatorCommand::Login(arguments) => login::log_in(arguments).await,
-            OperatorCommand::Logout(arguments) => login::log_out(arguments),
+            AdminCommand::Login(arguments) => login::log_in(arguments).await,
+            AdminCommand::Logout(arguments) => login::log_out(arguments),
             _ => Ok(()),
         };
     };
@@ -135,21 +135,21 @@ async fn carry_out(command: &OperatorCommand) -> Result<(), Failure> {
     let client = Client::new(&common.server)?;
     let (client, screen) = (&client, &screen);
     match command {
-        OperatorCommand::Groups(_) => reads::groups(client, screen).await,
-        OperatorCommand::Group(arguments) => reads::group(client, screen, &arguments.group).await,
-        OperatorCommand::Members(arguments) => reads::members(client, screen, &arguments.group).await,
-        OperatorCommand::Assignments(arguments) => reads::assignments(client, screen, &arguments.group).await,
-        OperatorCommand::Migrations(arguments) => migrations::migrations(client, screen, arguments).await,
-        OperatorCommand::History(arguments) => trails::history(client, screen, arguments).await,
-        OperatorCommand::Audit(arguments) => trails::audit(client, screen, arguments).await,
-        OperatorCommand::Watch(arguments) => watch::watch(client, screen, arguments).await,
-        OperatorCommand::Explain(arguments) => explain::explain(client, screen, arguments).await,
-        OperatorCommand::Create(arguments) => change::create(client, screen, arguments).await,
-        OperatorCommand::Delete(arguments) => change::delete(client, screen, arguments).await,
-        OperatorCommand::Scale(arguments) => scale::scale(client, screen, arguments).await,
-        OperatorCommand::Rollback(arguments) => change::roll_back(client, screen, arguments).await,
-        OperatorCommand::Evict(arguments) => change::evict(client, screen, arguments).await,
-        OperatorCommand::Health(arguments) => health::health(client, screen, arguments).await,
-        OperatorCommand::Login(_) | OperatorCommand::Logout(_) => Ok(()),
+        AdminCommand::Groups(_) => reads::groups(client, screen).await,
+        AdminCommand::Group(arguments) => reads::group(client, screen, &arguments.group).await,
+        AdminCommand::Members(arguments) => reads::members(client, screen, &arguments.group).await,
+        AdminCommand::Assignments(arguments) => reads::assignments(client, screen, &arguments.group).await,
+        AdminCommand::Migrations(arguments) => migrations::migrations(client, screen, arguments).await,
+        AdminCommand::History(arguments) => trails::history(client, screen, arguments).await,
+        AdminCommand::Audit(arguments) => trails::audit(client, screen, arguments).await,
+        AdminCommand::Watch(arguments) => watch::watch(client, screen, arguments).await,
+        AdminCommand::Explain(arguments) => explain::explain(client, screen, arguments).await,
+        AdminCommand::Create(arguments) => change::create(client, screen, arguments).await,
+        AdminCommand::Delete(arguments) => change::delete(client, screen, arguments).await,
+        AdminCommand::Scale(arguments) => scale::scale(client, screen, arguments).await,
+        AdminCommand::Rollback(arguments) => change::roll_back(client, screen, arguments).await,
+        AdminCommand::Evict(arguments) => change::evict(client, screen, arguments).await,
+        AdminCommand::Health(arguments) => health::health(client, screen, arguments).await,
+        AdminCommand::Login(_) | AdminCommand::Logout(_) => Ok(()),
     }
 }

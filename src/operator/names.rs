@@ -19,32 +19,34 @@ impl ShortNames {
         if long.is_empty() {
             return ShortNames::default();
         }
-        let ways = [width / 3, width / 2, 0, width.saturating_sub(1)].map(|head| Way { head, skipped: 0 });
+        let elisions =
+            [width / 3, width / 2, 0, width.saturating_sub(1)].map(|head| Elision { head, skipped: 0 });
         // Where neither beginning nor end tells them apart it is what comes right behind what two of them share.
         let shared: BTreeSet<usize> =
-            long.iter().zip(long.iter().skip(1)).map(|(one, next)| shared_beginning(one, next)).collect();
-        let inner = shared.into_iter().map(|shared| Way { head: width / 4, skipped: shared });
-        let short = |way: Way| long.iter().map(move |name| (*name, way.shortened(name, width)));
-        let tells_apart = |way: &Way| {
+            long.iter().zip(long.iter().skip(1)).map(|(one, next)| common_prefix_len(one, next)).collect();
+        let inner = shared.into_iter().map(|shared| Elision { head: width / 4, skipped: shared });
+        let short = |elision: Elision| long.iter().map(move |name| (*name, elision.shortened(name, width)));
+        let keeps_distinct = |elision: &Elision| {
             let fitting = names.iter().filter(|name| !long.contains(*name)).map(|name| (*name).to_owned());
-            fitting.chain(short(*way).map(|(_, short)| short)).collect::<BTreeSet<_>>().len() == names.len()
+            fitting.chain(short(*elision).map(|(_, short)| short)).collect::<BTreeSet<_>>().len()
+                == names.len()
         };
-        let way = ways.into_iter().chain(inner).find(tells_apart);
-        let mut found: BTreeMap<&str, String> = match way {
-            Some(way) => short(way).collect(),
+        let elision = elisions.into_iter().chain(inner).find(keeps_distinct);
+        let mut found: BTreeMap<&str, String> = match elision {
+            Some(elision) => short(elision).collect(),
             None => BTreeMap::new(),
         };
-        if way.is_none() {
+        if elision.is_none() {
             for (number, name) in long.iter().enumerate() {
                 let number = format!("…{}", number + 1);
-                let head = fitting(name.chars(), width.saturating_sub(number.width()));
+                let head = take_width(name.chars(), width.saturating_sub(number.width()));
                 found.insert(name, String::from_iter(head) + &number);
             }
         }
         let mut short: Vec<(String, String)> =
             found.into_iter().map(|(name, short)| (name.to_owned(), short)).collect();
         short.sort_by_key(|(name, _)| std::cmp::Reverse(name.len()));
-        ShortNames { short, are_numbered: way.is_none() }
+        ShortNames { short, are_numbered: elision.is_none() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -57,7 +59,7 @@ impl ShortNames {
     }
 
     /// A text with the short forms of all names in it.
-    pub(super) fn within(&self, text: &str) -> String {
+    pub(super) fn apply(&self, text: &str) -> String {
         let replace = |text: String, (name, short): &(String, String)| {
             if text.contains(name.as_str()) { text.replace(name.as_str(), short) } else { text }
         };
@@ -67,37 +69,37 @@ impl ShortNames {
 
 /// How a name is shortened.
 #[derive(Clone, Copy)]
-struct Way {
+struct Elision {
     /// How much of its beginning is kept.
     head: usize,
     /// With what character it goes on; 0: with its end.
     skipped: usize,
 }
 
-impl Way {
+impl Elision {
     /// A name that is wider than that, in so many columns.
     fn shortened(self, name: &str, width: usize) -> String {
-        let first = String::from_iter(fitting(name.chars(), self.head));
+        let first = String::from_iter(take_width(name.chars(), self.head));
         if self.skipped <= first.chars().count() {
             // One column is the sign's own.
-            let last = fitting(name.chars().rev(), width.saturating_sub(self.head + 1));
+            let last = take_width(name.chars().rev(), width.saturating_sub(self.head + 1));
             return format!("{first}…{}", String::from_iter(last.into_iter().rev()));
         }
-        let middle = fitting(name.chars().skip(self.skipped), width.saturating_sub(self.head + 2));
+        let middle = take_width(name.chars().skip(self.skipped), width.saturating_sub(self.head + 2));
         format!("{first}…{}…", String::from_iter(middle))
     }
 }
 
-fn shared_beginning(one: &str, other: &str) -> usize {
+fn common_prefix_len(one: &str, other: &str) -> usize {
     one.chars().zip(other.chars()).take_while(|(one, other)| one == other).count()
 }
 
 /// The first of these characters that fit into so many columns.
-fn fitting(characters: impl Iterator<Item = char>, room: usize) -> Vec<char> {
+fn take_width(characters: impl Iterator<Item = char>, width: usize) -> Vec<char> {
     let mut used = 0;
     let fits = |character: &char| {
         used += character.width().unwrap_or(0);
-        used <= room
+        used <= width
     };
     characters.take_while(fits).collect()
 }
@@ -108,7 +110,7 @@ mod tests {
 
     fn short(names: &[&str], width: usize) -> Vec<String> {
         let found = ShortNames::new(&names.iter().copied().collect(), width);
-        let short: Vec<String> = names.iter().map(|name| found.within(name)).collect();
+        let short: Vec<String> = names.iter().map(|name| found.apply(name)).collect();
         assert!(short.iter().all(|name| name.width() <= width), "{short:?}");
         short
     }

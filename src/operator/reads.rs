@@ -9,26 +9,28 @@ use rsc_protocol::resharding::MigrationsResponse;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::arguments::{Common, GroupArguments};
+use super::arguments::{CommonArguments, GroupArguments};
 use super::client::Client;
-use super::failure::{Exit, Failure};
-use super::screen::{NOTHING, Screen, UNKNOWN, escaped, field, known, plain, present, ranges, span, state};
+use super::failure::{CommandError, Exit};
+use super::screen::{
+    NONE, Screen, UNKNOWN, duration, escaped, field, or_none, or_unknown, plain, ranges, state,
+};
 use super::views::{Assignments, Members, Reason, Shard, out_of_service};
 
 /// All groups at a glance
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GroupsArguments {
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 /// What is read of one group.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct OfGroup {
+pub(crate) struct ShowGroupArguments {
     #[command(flatten)]
     pub(super) group: GroupArguments,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 /// `GET /monitoring/groups`.
@@ -40,14 +42,14 @@ pub(super) struct Groups {
 }
 
 /// `/monitoring/streams/{stream}/groups/{group}/…`
-pub(super) fn monitored<'a>(stream: &'a str, group: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
+pub(super) fn monitoring_path<'a>(stream: &'a str, group: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
     let mut path = vec!["monitoring", "streams", stream, "groups", group];
     path.extend(rest);
     path
 }
 
 /// Whether state and counts of a group were read, now or before. If not, their zeros mean nothing.
-pub(super) fn is_read(group: &GroupResponse) -> bool {
+pub(super) fn has_metadata(group: &GroupResponse) -> bool {
     group.healthy || group.metadata_version > 0
 }
 
@@ -60,85 +62,87 @@ fn health(group: &GroupResponse) -> &'static str {
 }
 
 /// The state as it stands on the wire.
-pub(super) fn word(value: impl serde::Serialize) -> String {
+pub(super) fn wire_name(value: impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(Value::String(word)) => word,
         _ => UNKNOWN.to_owned(),
     }
 }
 
-pub(super) async fn groups(client: &Client, screen: &Screen) -> Result<(), Failure> {
-    let answer = client.get(&["monitoring", "groups"], &[]).await?;
+pub(super) async fn groups(client: &Client, screen: &Screen) -> Result<(), CommandError> {
+    let response = client.get(&["monitoring", "groups"], &[]).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
-    let list: Groups = answer.read()?;
+    let list: Groups = response.parse()?;
     // Those that are not healthy are named below the table.
-    let mut sheet = screen
+    let mut table = screen
         .table(&["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "MIGRATION", "HEALTHY"])
-        .extras(&["HEALTHY", "MIGRATION"])
-        .needed(&["MIGRATION"]);
+        .optional(&["HEALTHY", "MIGRATION"])
+        .required_if_filled(&["MIGRATION"]);
     for group in &list.groups {
         // Of a record that cannot be read nothing else is known.
-        let is_read = is_read(group);
-        sheet.row([
+        let has_metadata = has_metadata(group);
+        table.row([
             field(&group.stream_prefix),
             field(&group.consumer_group),
-            if is_read { state(&word(group.state)) } else { known(None::<u32>) },
-            known(is_read.then_some(group.shard_count)),
-            known(is_read.then_some(group.live_members)),
-            group.active_migration.as_ref().map_or_else(|| plain(NOTHING), |_| state("running")),
+            if has_metadata { state(&wire_name(group.state)) } else { or_unknown(None::<u32>) },
+            or_unknown(has_metadata.then_some(group.shard_count)),
+            or_unknown(has_metadata.then_some(group.live_members)),
+            group.active_migration.as_ref().map_or_else(|| plain(NONE), |_| state("running")),
             state(health(group)),
         ]);
     }
-    if sheet.is_empty() {
-        screen.say("there are no groups: rsc create STREAM makes one")?;
+    if table.is_empty() {
+        screen.print("there are no groups: rsc create STREAM makes one")?;
     } else {
-        sheet.print()?;
+        table.print()?;
     }
     for group in list.groups.iter().filter(|group| !group.healthy) {
-        let why = group.message.as_deref().unwrap_or("it takes no heartbeats");
-        screen.say(&escaped(&format!("{}/{}: {why}", group.stream_prefix, group.consumer_group)))?;
+        let reason = group.message.as_deref().unwrap_or("it takes no heartbeats");
+        screen.print(&escaped(&format!("{}/{}: {reason}", group.stream_prefix, group.consumer_group)))?;
     }
     for GroupResponse { stream_prefix, consumer_group, warnings, .. } in &list.groups {
-        say_warnings(screen, warnings.iter().map(|it| format!("{stream_prefix}/{consumer_group}: {it}")))?;
+        print_warnings(screen, warnings.iter().map(|it| format!("{stream_prefix}/{consumer_group}: {it}")))?;
     }
     for key in &list.missing {
-        screen.say(&escaped(&format!("{key} is in the index and has no record: run rsc doctor")))?;
+        screen.print(&escaped(&format!("{key} is in the index and has no record: run rsc doctor")))?;
     }
     Ok(())
 }
 
-pub(super) async fn group(client: &Client, screen: &Screen, of: &GroupArguments) -> Result<(), Failure> {
+pub(super) async fn group(client: &Client, screen: &Screen, of: &GroupArguments) -> Result<(), CommandError> {
     let (stream, name) = (of.stream.as_str(), of.group.as_str());
-    let answer = client.get(&monitored(stream, name, &[]), &[]).await?;
+    let response = client.get(&monitoring_path(stream, name, &[]), &[]).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
-    let group: GroupResponse = answer.read()?;
-    let assignments: Assignments = client.fetch(&monitored(stream, name, &["assignments"])).await?;
-    let members: Members = client.fetch(&monitored(stream, name, &["members"])).await?;
+    let group: GroupResponse = response.parse()?;
+    let assignments: Assignments = client.fetch(&monitoring_path(stream, name, &["assignments"])).await?;
+    let members: Members = client.fetch(&monitoring_path(stream, name, &["members"])).await?;
     // Redis may be silent, and may not be there at all.
-    let offsets: Option<OffsetsResponse> = client.fetch(&monitored(stream, name, &["offsets"])).await.ok();
-    let migrations: MigrationsResponse = client.fetch(&monitored(stream, name, &["migrations"])).await?;
+    let offsets: Option<OffsetsResponse> =
+        client.fetch(&monitoring_path(stream, name, &["offsets"])).await.ok();
+    let migrations: MigrationsResponse =
+        client.fetch(&monitoring_path(stream, name, &["migrations"])).await?;
     let live = members.members.iter().filter(|member| member.is_live()).count();
     let owned = assignments.shards().values().filter(|shard| shard.state() == "OWNED").count();
     let title = escaped(&format!("{stream}/{name}"));
-    let mut sheet = screen.table(&["GROUP", &title]).texts(&[(&title, 0)]);
-    sheet.row([plain("state"), state(&assignments.state)]);
-    sheet.row([plain("healthy"), state(health(&group))]);
+    let mut table = screen.table(&["GROUP", &title]).wrappable(&[(&title, 0)]);
+    table.row([plain("state"), state(&assignments.state)]);
+    table.row([plain("healthy"), state(health(&group))]);
     let total = assignments.shards().len();
     let shards = match total == assignments.shard_count as usize {
         true => format!("{total}, {owned} of them owned"),
         false => format!("{}, consumers read {total}, {owned} of them owned", assignments.shard_count),
     };
-    sheet.row([plain("shards"), plain(shards)]);
-    sheet.row([plain("members"), plain(format!("{live} live, {} gone", members.members.len() - live))]);
-    sheet.row([plain("group epoch"), plain(group.group_epoch)]);
-    sheet.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
-    sheet.row([plain("metadata version"), plain(group.metadata_version)]);
-    sheet.row([plain("undelivered"), plain(undelivered(offsets.as_ref()))]);
-    sheet.row([plain("pending"), plain(pending(offsets.as_ref()))]);
+    table.row([plain("shards"), plain(shards)]);
+    table.row([plain("members"), plain(format!("{live} live, {} gone", members.members.len() - live))]);
+    table.row([plain("group epoch"), plain(group.group_epoch)]);
+    table.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
+    table.row([plain("metadata version"), plain(group.metadata_version)]);
+    table.row([plain("undelivered"), plain(undelivered(offsets.as_ref()))]);
+    table.row([plain("pending"), plain(pending(offsets.as_ref()))]);
     let running = migrations
         .migrations
         .iter()
@@ -147,31 +151,32 @@ pub(super) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
         let state = row.state.as_str();
         format!("{}: {} -> {}, {state}", row.resharding_id, row.from_shard_count, row.to_shard_count)
     });
-    sheet.row([plain("migration"), present(migration)]);
-    sheet.row([plain("last write"), plain(group.updated_at)]);
-    sheet.print()?;
+    table.row([plain("migration"), or_none(migration)]);
+    table.row([plain("last write"), plain(group.updated_at)]);
+    table.print()?;
     // What blocks the group is its trouble, below.
-    let is_told = |reason: &&Reason| Some(&reason.message) != group.message.as_ref();
-    for reason in assignments.reasons.iter().flatten().filter(is_told) {
+    let is_distinct = |reason: &&Reason| Some(&reason.message) != group.message.as_ref();
+    for reason in assignments.reasons.iter().flatten().filter(is_distinct) {
         let kind = if reason.is_warning() { "warning" } else { "waits" };
-        screen.say(&escaped(&format!("{kind}: {}", reason.message)))?;
+        screen.print(&escaped(&format!("{kind}: {}", reason.message)))?;
     }
     if let Some(message) = &group.message {
-        screen.say(&escaped(&format!("trouble: {message}")))?;
+        screen.print(&escaped(&format!("trouble: {message}")))?;
     }
     if let Some(running) = running.filter(|row| !row.waits_for.is_empty()) {
-        screen.say(&escaped(&format!("migration waits: {}", running.waits_for)))?;
+        screen.print(&escaped(&format!("migration waits: {}", running.waits_for)))?;
     }
-    screen.say("")?;
+    screen.print("")?;
     member_table(screen, &members)
 }
 
 /// What nobody reads for a group without members; `None`: nothing, as far as is known.
-pub(super) async fn left_unread(client: &Client, stream: &str, group: &str) -> Option<String> {
-    let offsets: Option<OffsetsResponse> = client.fetch(&monitored(stream, group, &["offsets"])).await.ok();
+pub(super) async fn describe_backlog(client: &Client, stream: &str, group: &str) -> Option<String> {
+    let offsets: Option<OffsetsResponse> =
+        client.fetch(&monitoring_path(stream, group, &["offsets"])).await.ok();
     let (undelivered, pending) = (undelivered(offsets.as_ref()), pending(offsets.as_ref()));
-    let is_something = |sum: &str| sum != "0" && sum != UNKNOWN;
-    (is_something(&undelivered) || is_something(&pending))
+    let is_nonzero = |sum: &str| sum != "0" && sum != UNKNOWN;
+    (is_nonzero(&undelivered) || is_nonzero(&pending))
         .then(|| format!("- nobody reads its records: {undelivered} undelivered, {pending} pending"))
 }
 
@@ -198,32 +203,36 @@ fn sum(
     if is_at_least { format!("at least {sum}") } else { sum.to_string() }
 }
 
-pub(super) async fn members(client: &Client, screen: &Screen, of: &GroupArguments) -> Result<(), Failure> {
-    let answer = client.get(&monitored(&of.stream, &of.group, &["members"]), &[]).await?;
+pub(super) async fn members(
+    client: &Client,
+    screen: &Screen,
+    of: &GroupArguments,
+) -> Result<(), CommandError> {
+    let response = client.get(&monitoring_path(&of.stream, &of.group, &["members"]), &[]).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
-    let members: Members = answer.read()?;
+    let members: Members = response.parse()?;
     member_table(screen, &members)?;
-    say_warnings(screen, &members.warnings)?;
-    say_blocked(screen, members.blocked.as_deref())
+    print_warnings(screen, &members.warnings)?;
+    print_blocked(screen, members.blocked.as_deref())
 }
 
-fn say_warnings(
+fn print_warnings(
     screen: &Screen,
     warnings: impl IntoIterator<Item: std::fmt::Display>,
-) -> Result<(), Failure> {
-    warnings.into_iter().try_for_each(|warning| screen.say(&escaped(&format!("warning: {warning}"))))
+) -> Result<(), CommandError> {
+    warnings.into_iter().try_for_each(|warning| screen.print(&escaped(&format!("warning: {warning}"))))
 }
 
 /// Below times that do not go on.
-fn say_blocked(screen: &Screen, why: Option<&str>) -> Result<(), Failure> {
-    why.map_or(Ok(()), |why| screen.say(&escaped(&format!("trouble: {why}"))))
+fn print_blocked(screen: &Screen, reason: Option<&str>) -> Result<(), CommandError> {
+    reason.map_or(Ok(()), |reason| screen.print(&escaped(&format!("trouble: {reason}"))))
 }
 
-fn member_table(screen: &Screen, members: &Members) -> Result<(), Failure> {
+fn member_table(screen: &Screen, members: &Members) -> Result<(), CommandError> {
     if members.members.is_empty() {
-        return screen.say("no member has joined yet");
+        return screen.print("no member has joined yet");
     }
     let names = [
         "MEMBER",
@@ -236,96 +245,96 @@ fn member_table(screen: &Screen, members: &Members) -> Result<(), Failure> {
         "LAST HEARTBEAT",
         "NAME",
     ];
-    let mut sheet = screen
+    let mut table = screen
         .table(&names)
-        .names_of(&["MEMBER"])
-        .texts(&[("READS", 16), ("WAITS FOR", 16), ("GIVES BACK", 16)])
-        .extras(&["WAITS FOR", "NAME", "LAST HEARTBEAT", "EPOCH"]);
+        .abbreviated(&["MEMBER"])
+        .wrappable(&[("READS", 16), ("WAITS FOR", 16), ("GIVES BACK", 16)])
+        .optional(&["WAITS FOR", "NAME", "LAST HEARTBEAT", "EPOCH"]);
     let mut rows: Vec<_> = members.members.iter().collect();
     rows.sort_by_key(|member| !member.is_live());
     for member in rows {
-        let mut gives_back: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
-        gives_back.extend(member.holding().iter().filter(|shard| !member.target_shards.contains(*shard)));
+        let mut revoking: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
+        revoking.extend(member.holding().iter().filter(|shard| !member.target_shards.contains(*shard)));
         // Also what it was told to give back, and still reports as its own.
-        let mut reads = member.assigned_shards.minus(&member.unread_shards);
-        reads.extend(member.current_shards.iter());
+        let mut assigned = member.assigned_shards.minus(&member.unread_shards);
+        assigned.extend(member.current_shards.iter());
         let is_live = member.is_live();
-        sheet.row([
+        table.row([
             field(&member.member_id),
             state(&member.state),
             plain(member.member_epoch),
-            plain(ranges(&reads)),
+            plain(ranges(&assigned)),
             plain(ranges(&member.pending_shards)),
-            plain(if is_live { ranges(&gives_back) } else { NOTHING.to_owned() }),
-            plain(if is_live { span(member.lease_remaining_ms) } else { NOTHING.to_owned() }),
+            plain(if is_live { ranges(&revoking) } else { NONE.to_owned() }),
+            plain(if is_live { duration(member.lease_remaining_ms) } else { NONE.to_owned() }),
             plain(member.last_heartbeat_at),
-            present(member.member_name.as_ref()),
+            or_none(member.member_name.as_ref()),
         ]);
     }
-    sheet.print()?;
+    table.print()?;
     for member in members.members.iter().filter(|member| member.idle_since(members.now()).is_some()) {
-        let (id, shards) = (&member.member_id, member.unread_shards.named());
+        let (id, shards) = (&member.member_id, member.unread_shards.describe());
         let since = member.unread_since.map(|since| format!(" since {since}")).unwrap_or_default();
         let message = format!(
             "member {id:?} does not read {shards}, which it was granted{since}: rsc explain says more"
         );
-        screen.say(&escaped(&message))?;
+        screen.print(&escaped(&message))?;
     }
     // Only where it makes a difference.
     let is_late = |before: &Timestamp| {
         members.members.iter().any(|member| member.is_live() && member.member_lease_expires_at < *before)
     };
     let note = out_of_service(members.expires_nobody_before.filter(is_late), members.served_elsewhere);
-    note.map_or(Ok(()), |note| screen.say(&note))
+    note.map_or(Ok(()), |note| screen.print(&note))
 }
 
 pub(super) async fn assignments(
     client: &Client,
     screen: &Screen,
     of: &GroupArguments,
-) -> Result<(), Failure> {
-    let answer = client.get(&monitored(&of.stream, &of.group, &["assignments"]), &[]).await?;
+) -> Result<(), CommandError> {
+    let response = client.get(&monitoring_path(&of.stream, &of.group, &["assignments"]), &[]).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
-    let assignments: Assignments = answer.read()?;
+    let assignments: Assignments = response.parse()?;
     let (group, epoch) = (assignments.group_epoch, assignments.assignment_epoch);
-    screen.say(&escaped(&format!(
+    screen.print(&escaped(&format!(
         "{} at {}, group epoch {group}, target of epoch {epoch}",
         assignments.state,
         assignments.now()
     )))?;
     let names = ["SHARD", "TARGET", "HOLDER", "STATE", "WAITS FOR", "IN FLIGHT", "TIME LEFT"];
-    let mut sheet = screen
+    let mut table = screen
         .table(&names)
-        .names_of(&["TARGET", "HOLDER"])
-        .texts(&[("WAITS FOR", 14)])
-        .extras(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"])
-        .needed(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"]);
+        .abbreviated(&["TARGET", "HOLDER"])
+        .wrappable(&[("WAITS FOR", 14)])
+        .optional(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"])
+        .required_if_filled(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"]);
     for (index, shard) in assignments.shards() {
-        sheet.row([
+        table.row([
             plain(index),
-            present(shard.target),
-            present(shard.holder),
+            or_none(shard.target),
+            or_none(shard.holder),
             state(shard.state()),
             field(waits_for(&shard)),
-            shard.revoke.map_or_else(|| plain(NOTHING), |revoke| known(revoke.in_flight)),
+            shard.revoke.map_or_else(|| plain(NONE), |revoke| or_unknown(revoke.in_flight)),
             shard
                 .until
-                .map_or_else(|| plain(NOTHING), |until| plain(span(until.since(assignments.now()).max(0)))),
+                .map_or_else(|| plain(NONE), |until| plain(duration(until.since(assignments.now()).max(0)))),
         ]);
     }
-    sheet.print()?;
+    table.print()?;
     // Only where a time depends on it.
     let is_waited_for = |shard: &Shard<'_>| shard.holder.is_some() && shard.until.is_some();
     let note = out_of_service(assignments.expires_nobody_before, assignments.served_elsewhere);
     if let Some(note) = note.filter(|_| assignments.shards().values().any(is_waited_for)) {
-        screen.say(&note)?;
+        screen.print(&note)?;
     }
-    say_blocked(screen, assignments.blocked.as_deref())?;
-    say_warnings(screen, assignments.warnings().map(|row| &row.message))?;
+    print_blocked(screen, assignments.blocked.as_deref())?;
+    print_warnings(screen, assignments.warnings().map(|row| &row.message))?;
     for violation in &assignments.invariant_violations {
-        screen.say(&escaped(&format!("violated: {}: {}", violation.invariant, violation.detail)))?;
+        screen.print(&escaped(&format!("violated: {}: {}", violation.invariant, violation.detail)))?;
     }
     Ok(())
 }
@@ -340,19 +349,19 @@ fn waits_for(shard: &Shard<'_>) -> String {
         Some(other) => other,
         None if shard.revoke.is_some() => "its holder",
         None if shard.holder.is_some() && !shard.is_reported => "a report",
-        None => NOTHING,
+        None => NONE,
     };
     text.to_owned()
 }
 
 /// The groups of a stream.
-pub(super) async fn groups_of(client: &Client, stream: &str) -> Result<Vec<String>, Failure> {
+pub(super) async fn groups_of(client: &Client, stream: &str) -> Result<Vec<String>, CommandError> {
     let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
-    let of_it = list.groups.into_iter().filter(|group| group.stream_prefix == stream);
-    let names: Vec<String> = of_it.map(|group| group.consumer_group).collect();
+    let of_stream = list.groups.into_iter().filter(|group| group.stream_prefix == stream);
+    let names: Vec<String> = of_stream.map(|group| group.consumer_group).collect();
     if names.is_empty() {
         let message = format!("STREAM_NOT_FOUND: no group exists on stream {stream:?}: see rsc groups");
-        return Err(Failure::new(Exit::NotFound, message));
+        return Err(CommandError::new(Exit::NotFound, message));
     }
     Ok(names)
 }

@@ -10,24 +10,24 @@ use rsc_core::ShardSet;
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationState, NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse,
 };
-use rsc_protocol::{Timestamp, counted};
+use rsc_protocol::{Timestamp, pluralize};
 
-use super::arguments::{ChangeArguments, Common};
+use super::arguments::{ChangeArguments, CommonArguments};
 use super::change::confirm;
 use super::client::Client;
-use super::failure::{Exit, Failure};
-use super::migrations::{ToDo, has_yet_to_be_given_back, warnings, why_not_over, would_be_held_up};
+use super::failure::{CommandError, Exit};
+use super::migrations::{Blockers, awaits_release, describe_blockers, predicted_blockers, warnings};
 use super::plans;
-use super::screen::{Screen, escaped, field, plain, present, ranges, span};
+use super::screen::{Screen, duration, escaped, field, or_none, plain, ranges};
 use super::table::wrapped;
-use crate::log_lines::say;
+use crate::log_lines::print_line;
 
 /// How often it is looked.
-const INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Lines below the bar at most.
-const MOST_LINES: usize = 8;
+const MAX_LINES: usize = 8;
 /// How long no coordinator may answer before waiting ends.
-const PATIENCE: Duration = Duration::from_secs(60);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Change a stream's shard count.
 ///
@@ -46,9 +46,9 @@ pub(crate) struct ScaleArguments {
     reason: String,
     /// What becomes of removed shards' keys once they are proven empty
     #[arg(long, value_enum, value_name = "WHAT")]
-    retire: Option<Retiring>,
+    retire: Option<RetireMode>,
     /// Finish at this instant at the earliest, such as 2026-12-01T12:00:00Z; until then it can be rolled back
-    #[arg(long, value_name = "INSTANT", value_parser = instant)]
+    #[arg(long, value_name = "INSTANT", value_parser = parse_timestamp)]
     deprecated_after: Option<Timestamp>,
     /// Wait until the migration is over
     #[arg(long, conflicts_with = "dry_run")]
@@ -59,18 +59,18 @@ pub(crate) struct ScaleArguments {
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Retiring {
+enum RetireMode {
     /// They stay
     Keep,
     /// They are deleted
     Delete,
 }
 
-fn instant(text: &str) -> Result<Timestamp, String> {
+fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
     serde_json::from_value(text.into()).map_err(|error| error.to_string())
 }
 
@@ -78,79 +78,79 @@ pub(super) async fn scale(
     client: &Client,
     screen: &Screen,
     arguments: &ScaleArguments,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let path = ["streams", arguments.stream.as_str(), "scale"];
-    let request = |dry_run| -> Result<serde_json::Value, Failure> {
+    let request = |dry_run| -> Result<serde_json::Value, CommandError> {
         let request = ScaleRequest {
             target_shard_count: arguments.count,
             requested_by: arguments.change.requested_by(client)?,
             reason: arguments.reason.clone(),
             deprecated_after: arguments.deprecated_after,
             retire: arguments.retire.map(|retire| match retire {
-                Retiring::Keep => Retire::Keep,
-                Retiring::Delete => Retire::Delete,
+                RetireMode::Keep => Retire::Keep,
+                RetireMode::Delete => Retire::Delete,
             }),
             dry_run,
         };
-        serde_json::to_value(request).map_err(|error| Failure::failed(error.to_string()))
+        serde_json::to_value(request).map_err(|error| CommandError::failed(error.to_string()))
     };
     if arguments.change.dry_run {
-        let answer = match client.change(Method::POST, &path, &request(true)?).await {
-            Ok(answer) => answer,
-            Err(failure) => return plans::show(screen, Err(failure)),
+        let response = match client.mutate(Method::POST, &path, &request(true)?).await {
+            Ok(response) => response,
+            Err(error) => return plans::show(screen, Err(error)),
         };
-        let plan: ScalePlan = answer.read()?;
+        let plan: ScalePlan = response.parse()?;
         if screen.is_json() {
-            screen.json(&answer.text)?;
+            screen.json(&response.text)?;
         } else {
             print_plan(screen, &plan)?;
         }
         return match plan.refusals.as_slice() {
             [] => Ok(()),
             refusals => {
-                let why = escaped(&refusals.join("; "));
-                Err(Failure::new(Exit::Conflict, format!("{}: {why}", plans::REFUSED)))
+                let reason = escaped(&refusals.join("; "));
+                Err(CommandError::new(Exit::Conflict, format!("{}: {reason}", plans::WOULD_BE_REJECTED)))
             }
         };
     }
-    if arguments.change.is_asked() {
-        let plan: ScalePlan = client.change(Method::POST, &path, &request(true)?).await?.read()?;
+    if arguments.change.needs_confirmation() {
+        let plan: ScalePlan = client.mutate(Method::POST, &path, &request(true)?).await?.parse()?;
         // What would be refused now may be done a moment later, and may then take away what it does not now.
         if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() {
             confirm(&summary(&plan))?;
         }
     }
-    let answer = client.change(Method::POST, &path, &request(false)?).await?;
-    let accepted: ScaleResponse = answer.read()?;
+    let response = client.mutate(Method::POST, &path, &request(false)?).await?;
+    let accepted: ScaleResponse = response.parse()?;
     if screen.is_json() {
-        screen.json(&answer.text)?;
+        screen.json(&response.text)?;
     } else if accepted.resharding_id == NOOP {
-        let (stream, count) = (&arguments.stream, counted(accepted.target_shard_count, "shard"));
-        screen.say(&escaped(&format!("stream {stream} has {count} already: nothing was changed")))?;
+        let (stream, count) = (&arguments.stream, pluralize(accepted.target_shard_count, "shard"));
+        screen.print(&escaped(&format!("stream {stream} has {count} already: nothing was changed")))?;
     } else {
-        screen.say(&escaped(&format!(
+        screen.print(&escaped(&format!(
             "migration {} to {} is under way in the groups {}",
             accepted.resharding_id,
-            counted(accepted.target_shard_count, "shard"),
+            pluralize(accepted.target_shard_count, "shard"),
             accepted.affected_consumer_groups.join(", ")
         )))?;
     }
     if accepted.target_shard_count == 0 && accepted.resharding_id != NOOP {
-        say("warning: publishing fails from now on: the stream has no shard to write to");
+        print_line("warning: publishing fails from now on: the stream has no shard to write to");
     }
     if arguments.wait && accepted.resharding_id != NOOP {
-        let waiting = Waiting { client, arguments, accepted: &accepted };
-        waiting.until_over().await?;
+        let waiter = MigrationWaiter { client, arguments, accepted: &accepted };
+        waiter.wait().await?;
         if !screen.is_json() {
-            let (id, count) = (&accepted.resharding_id, counted(accepted.target_shard_count, "shard"));
-            screen.say(&escaped(&format!("migration {id} is over: {} has {count}", arguments.stream)))?;
+            let (id, count) = (&accepted.resharding_id, pluralize(accepted.target_shard_count, "shard"));
+            screen.print(&escaped(&format!("migration {id} is over: {} has {count}", arguments.stream)))?;
         }
     }
     Ok(())
 }
 
 /// What becomes of producers where no shard is left.
-fn without_shards(from: u32, to: u32) -> Option<&'static str> {
+fn zero_shards_warning(from: u32, to: u32) -> Option<&'static str> {
     (from > 0 && to == 0)
         .then_some("publishing fails from then on: the stream would have no shard to write to")
 }
@@ -163,94 +163,95 @@ fn summary(plan: &ScalePlan) -> String {
     };
     let drained = match drained.is_empty() {
         true => "none is removed".to_owned(),
-        false => format!("{} drained and removed, {retire}", drained.named_are()),
+        false => format!("{} drained and removed, {retire}", drained.describe_with_verb()),
     };
-    let refused = match plan.refusals.as_slice() {
+    let rejected = match plan.refusals.as_slice() {
         [] => String::new(),
-        refusals => format!("{}: {}. Without that ", plans::REFUSED, refusals.join("; ")),
+        refusals => format!("{}: {}. Without that ", plans::WOULD_BE_REJECTED, refusals.join("; ")),
     };
-    let no_shards = without_shards(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
-    let held_up = no_shards.into_iter().chain(would_be_held_up(&plan.held_up_by));
-    let held_up: String = held_up.map(|sentence| format!("; {sentence}")).collect();
+    let no_shards = zero_shards_warning(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
+    let blockers = no_shards.into_iter().chain(predicted_blockers(&plan.held_up_by));
+    let blockers: String = blockers.map(|message| format!("; {message}")).collect();
     format!(
-        "{refused}stream {} goes from {} to {}: {drained}; {:.0} % of all keys change their shard{held_up}",
+        "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of all keys change their shard{blockers}",
         plan.stream_prefix,
         plan.from_shard_count,
-        counted(plan.target_shard_count, "shard"),
+        pluralize(plan.target_shard_count, "shard"),
         plan.keys_changing_shard * 100.0
     )
 }
 
-fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), Failure> {
+fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
     let shards =
         |shards: &[rsc_protocol::ShardRef]| ranges(&shards.iter().map(|it| it.shard_index).collect());
-    screen.say(match plan.refusals.is_empty() {
+    screen.print(match plan.refusals.is_empty() {
         true => "dry run, nothing was changed",
         false => "dry run, nothing was changed, and nothing would be now; without what is in the way it would be this:",
     })?;
     let title = escaped(&plan.stream_prefix);
-    let mut sheet = screen.table(&["STREAM", &title]).texts(&[(&title, 0)]);
-    sheet.row([plain("shards"), plain(format!("{} -> {}", plan.from_shard_count, plan.target_shard_count))]);
-    sheet.row([plain("groups"), field(plan.affected_consumer_groups.join(", "))]);
-    sheet.row([plain("added"), plain(shards(&plan.added_shards))]);
-    sheet.row([plain("to be drained"), plain(shards(&plan.shards_to_drain))]);
+    let mut table = screen.table(&["STREAM", &title]).wrappable(&[(&title, 0)]);
+    table.row([plain("shards"), plain(format!("{} -> {}", plan.from_shard_count, plan.target_shard_count))]);
+    table.row([plain("groups"), field(plan.affected_consumer_groups.join(", "))]);
+    table.row([plain("added"), plain(shards(&plan.added_shards))]);
+    table.row([plain("to be drained"), plain(shards(&plan.shards_to_drain))]);
     let retire = if plan.retire == Retire::Delete { "deleted" } else { "kept" };
-    sheet.row([plain("removed keys"), plain(retire)]);
-    sheet.row([
+    table.row([plain("removed keys"), plain(retire)]);
+    table.row([
         plain("keys that change their shard"),
         plain(format!("{:.1} %", plan.keys_changing_shard * 100.0)),
     ]);
     let wait = i64::try_from(plan.producer_cache_wait_ms).unwrap_or(i64::MAX);
-    sheet.row([plain("producers may be late by"), plain(span(wait))]);
-    sheet.print()?;
-    let mut moves = screen.table(&["GROUP", "SHARD", "FROM", "TO"]).names_of(&["FROM", "TO"]);
+    table.row([plain("producers may be late by"), plain(duration(wait))]);
+    table.print()?;
+    let mut moves = screen.table(&["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
     for group in &plan.groups {
         for one in &group.moves {
             moves.row([
                 field(&group.consumer_group),
                 plain(one.shard_index),
-                present(one.from.as_ref()),
-                present(one.to.as_ref()),
+                or_none(one.from.as_ref()),
+                or_none(one.to.as_ref()),
             ]);
         }
     }
     if !moves.is_empty() {
         moves.print()?;
     }
-    if let Some(sentence) = without_shards(plan.from_shard_count, plan.target_shard_count) {
-        screen.say(sentence)?;
+    if let Some(message) = zero_shards_warning(plan.from_shard_count, plan.target_shard_count) {
+        screen.print(message)?;
     }
-    would_be_held_up(&plan.held_up_by).iter().try_for_each(|sentence| screen.say(&escaped(sentence)))
+    predicted_blockers(&plan.held_up_by).iter().try_for_each(|message| screen.print(&escaped(message)))
 }
 
 /// A migration that is being waited for.
-struct Waiting<'a> {
+struct MigrationWaiter<'a> {
     client: &'a Client,
     arguments: &'a ScaleArguments,
     accepted: &'a ScaleResponse,
 }
 
-impl Waiting<'_> {
-    async fn until_over(&self) -> Result<(), Failure> {
-        let begun = Instant::now();
-        let mut answered = Instant::now();
+impl MigrationWaiter<'_> {
+    async fn wait(&self) -> Result<(), CommandError> {
+        let started = Instant::now();
+        let mut last_response = Instant::now();
         let mut progress = Progress::new();
         let mut rows = self.accepted.migrations.clone();
         let mut warned = Vec::new();
         loop {
-            match self.look().await {
+            match self.poll().await {
                 Ok(found) => {
-                    answered = Instant::now();
+                    last_response = Instant::now();
                     rows = found;
-                    if let Some(row) = rows.iter().find(|row| row.state.is_back()) {
+                    if let Some(row) = rows.iter().find(|row| row.state.is_rollback()) {
                         progress.end();
-                        let why = row
+                        let reason = row
                             .rollback
                             .as_ref()
                             .map(|note| format!("{}: {}", note.requested_by, note.reason));
-                        let why = escaped(&why.unwrap_or_default());
-                        let message = format!("migration {} is being rolled back ({why})", row.resharding_id);
-                        return Err(Failure::new(Exit::Conflict, message));
+                        let reason = escaped(&reason.unwrap_or_default());
+                        let message =
+                            format!("migration {} is being rolled back ({reason})", row.resharding_id);
+                        return Err(CommandError::new(Exit::Conflict, message));
                     }
                     if rows.iter().all(|row| row.state == MigrationState::Deprecated) {
                         progress.end();
@@ -259,24 +260,27 @@ impl Waiting<'_> {
                     warned = warnings(self.client, &rows).await;
                     progress.show(&rows, &warned);
                 }
-                Err(failure) if failure.exit == Exit::Unreachable && answered.elapsed() < PATIENCE => {
-                    progress.note(&failure.message);
+                Err(error)
+                    if error.exit == Exit::Unreachable && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
+                {
+                    progress.show_error(&error.message);
                 }
-                Err(failure) => {
+                Err(error) => {
                     progress.end();
-                    return Err(failure);
+                    return Err(error);
                 }
             }
-            let left = self.arguments.timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
-            if left.is_some_and(|left| left.is_zero()) {
+            let remaining = self.arguments.timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
+            if remaining.is_some_and(|remaining| remaining.is_zero()) {
                 progress.end();
-                return Err(self.stuck(&rows, &warned));
+                return Err(self.timeout_error(&rows, &warned));
             }
-            tokio::time::sleep(left.map_or(INTERVAL, |left| left.min(INTERVAL))).await;
+            tokio::time::sleep(remaining.map_or(POLL_INTERVAL, |remaining| remaining.min(POLL_INTERVAL)))
+                .await;
         }
     }
 
-    async fn look(&self) -> Result<Vec<MigrationResponse>, Failure> {
+    async fn poll(&self) -> Result<Vec<MigrationResponse>, CommandError> {
         let mut rows = Vec::new();
         for group in &self.accepted.affected_consumer_groups {
             let id = self.accepted.resharding_id.as_str();
@@ -286,24 +290,22 @@ impl Waiting<'_> {
         Ok(rows)
     }
 
-    fn stuck(&self, rows: &[MigrationResponse], warnings: &[String]) -> Failure {
+    fn timeout_error(&self, rows: &[MigrationResponse], warnings: &[String]) -> CommandError {
         let mut lines = vec![format!(
             "migration {} is not over after {}; {}",
             self.accepted.resharding_id,
             humantime::format_duration(self.arguments.timeout.unwrap_or_default()),
-            ToDo::of(rows).outlook(!warnings.is_empty())
+            Blockers::of(rows).outlook(!warnings.is_empty())
         )];
         lines.extend_from_slice(warnings);
-        lines.extend(why_not_over(rows, &[]));
-        Failure::failed(lines.join("\n"))
+        lines.extend(describe_blockers(rows, &[]));
+        CommandError::failed(lines.join("\n"))
     }
 }
 
 /// How many of how many removed shards are done with: proven empty, and given back by who held them.
 fn drained(rows: &[MigrationResponse]) -> (u64, u64) {
-    let held = |row: &MigrationResponse| {
-        row.drain.iter().filter(|shard| has_yet_to_be_given_back(row, shard)).count()
-    };
+    let held = |row: &MigrationResponse| row.drain.iter().filter(|shard| awaits_release(row, shard)).count();
     let done = rows.iter().map(|row| row.retired_shards.len().saturating_sub(held(row))).min();
     let all = rows.iter().map(|row| row.retired_shards.len() + row.draining_shards.len()).max();
     (done.unwrap_or(0) as u64, all.unwrap_or(0) as u64)
@@ -314,7 +316,7 @@ struct Progress {
     bar: Option<ProgressBar>,
     /// Of the terminal.
     width: usize,
-    said: Vec<String>,
+    last_printed: Vec<String>,
 }
 
 impl Progress {
@@ -326,22 +328,22 @@ impl Progress {
             bar
         });
         let width = comfy_table::Table::new().use_stderr().width().filter(|width| *width > 0);
-        Progress { bar, width: usize::from(width.unwrap_or(80)), said: Vec::new() }
+        Progress { bar, width: usize::from(width.unwrap_or(80)), last_printed: Vec::new() }
     }
 
     fn show(&mut self, rows: &[MigrationResponse], warnings: &[String]) {
         // Every group's record tells of the same shards.
         let (done, all) = drained(rows);
-        let lines = [warnings, &why_not_over(rows, &[])].concat();
+        let lines = [warnings, &describe_blockers(rows, &[])].concat();
         let Some(bar) = &self.bar else {
-            if self.said != lines {
+            if self.last_printed != lines {
                 let head = if all > 0 {
-                    vec![format!("{done} of {} drained", counted(all, "shard"))]
+                    vec![format!("{done} of {} drained", pluralize(all, "shard"))]
                 } else {
                     Vec::new()
                 };
-                head.iter().chain(&lines).for_each(|line| say(line));
-                self.said = lines;
+                head.iter().chain(&lines).for_each(|line| print_line(line));
+                self.last_printed = lines;
             }
             return;
         };
@@ -358,21 +360,21 @@ impl Progress {
             bar.set_length(all);
         }
         bar.set_position(done);
-        let more = lines.len().saturating_sub(MOST_LINES);
-        let mut shown: Vec<String> = lines.into_iter().take(MOST_LINES).collect();
+        let more = lines.len().saturating_sub(MAX_LINES);
+        let mut shown: Vec<String> = lines.into_iter().take(MAX_LINES).collect();
         if more > 0 {
             shown.push(format!("and {more} more: rsc migrations shows them"));
         }
         bar.set_message(self.wrapped(&shown));
     }
 
-    fn note(&mut self, text: &str) {
+    fn show_error(&mut self, text: &str) {
         let text = escaped(text);
         match &self.bar {
             Some(bar) => bar.set_message(self.wrapped(&[text])),
-            None if self.said != [text.clone()] => {
-                say(&text);
-                self.said = vec![text];
+            None if self.last_printed != [text.clone()] => {
+                print_line(&text);
+                self.last_printed = vec![text];
             }
             None => {}
         }

@@ -6,14 +6,14 @@ use std::io::{self, IsTerminal, Write};
 use comfy_table::Table;
 use rsc_core::ShardSet;
 
-use super::failure::{Exit, Failure};
-use super::table::{Sheet, wrapped};
+use super::failure::{CommandError, Exit};
+use super::table::{TableBuilder, wrapped};
 use crate::tools::Output;
 
 /// What is shown where something is not known: never 0.
 pub(super) const UNKNOWN: &str = "unknown";
 /// What is shown where there is nothing.
-pub(super) const NOTHING: &str = "-";
+pub(super) const NONE: &str = "-";
 
 /// Standard output.
 #[derive(Clone, Copy, Debug)]
@@ -40,35 +40,35 @@ impl Screen {
 
     /// One line, or several; what is not ours in it is escaped already. Lines that are longer than the terminal end with a word, but for
     /// commands: they are there to be copied, and a line break would end them.
-    pub(super) fn say(&self, text: &str) -> Result<(), Failure> {
+    pub(super) fn print(&self, text: &str) -> Result<(), CommandError> {
         match self.width {
-            Some(width) => Self::write(&fitted(text, usize::from(width))),
+            Some(width) => Self::write(&wrap_except_commands(text, usize::from(width))),
             None => Self::write(text),
         }
     }
 
     /// As it is.
-    pub(super) fn write(text: &str) -> Result<(), Failure> {
+    pub(super) fn write(text: &str) -> Result<(), CommandError> {
         let mut out = io::stdout().lock();
         out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()).map_err(
             |error| match error.kind() {
-                io::ErrorKind::BrokenPipe => Failure::new(Exit::Unread, ""),
-                _ => Failure::failed(format!("standard output cannot be written: {error}")),
+                io::ErrorKind::BrokenPipe => CommandError::new(Exit::BrokenPipe, ""),
+                _ => CommandError::failed(format!("standard output cannot be written: {error}")),
             },
         )
     }
 
     /// An answer of the API as it came.
-    pub(super) fn json(&self, document: &str) -> Result<(), Failure> {
+    pub(super) fn json(&self, document: &str) -> Result<(), CommandError> {
         Self::write(&json_escaped(document.trim_end()))
     }
 
-    pub(super) fn table(&self, names: &[&str]) -> Sheet {
-        Sheet::new(*self, names)
+    pub(super) fn table(&self, names: &[&str]) -> TableBuilder {
+        TableBuilder::new(*self, names)
     }
 }
 
-fn fitted(text: &str, width: usize) -> String {
+fn wrap_except_commands(text: &str, width: usize) -> String {
     let is_command = |line: &str| line.trim_start().starts_with("rsc ");
     let shown = |line| if is_command(line) { line.to_owned() } else { wrapped(line, width, "  ") };
     text.split('\n').map(shown).collect::<Vec<_>>().join("\n")
@@ -99,13 +99,13 @@ pub(super) fn plain(value: impl ToString) -> Field {
 }
 
 /// `unknown` where it is not known.
-pub(super) fn known(value: Option<impl ToString>) -> Field {
+pub(super) fn or_unknown(value: Option<impl ToString>) -> Field {
     value.map_or(Field(UNKNOWN.to_owned(), Tone::Dim), plain)
 }
 
 /// `-` where there is none.
-pub(super) fn present(value: Option<impl AsRef<str>>) -> Field {
-    value.map_or(Field(NOTHING.to_owned(), Tone::Dim), field)
+pub(super) fn or_none(value: Option<impl AsRef<str>>) -> Field {
+    value.map_or(Field(NONE.to_owned(), Tone::Dim), field)
 }
 
 /// The state of something, in its colour.
@@ -124,7 +124,7 @@ pub(super) fn state(text: &str) -> Field {
 pub(super) fn escaped(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
-        if character.is_control() || is_unseen(character) {
+        if character.is_control() || is_invisible(character) {
             shown.extend(character.escape_default());
         } else {
             shown.push(character);
@@ -138,7 +138,7 @@ fn json_escaped(document: &str) -> String {
     let mut shown = String::with_capacity(document.len());
     for character in document.chars() {
         let is_layout = matches!(character, '\n' | '\t' | '\r');
-        if !is_layout && (character.is_control() || is_unseen(character)) {
+        if !is_layout && (character.is_control() || is_invisible(character)) {
             let mut units = [0; 2];
             for unit in character.encode_utf16(&mut units) {
                 shown.push_str(&format!("\\u{unit:04x}"));
@@ -150,7 +150,7 @@ fn json_escaped(document: &str) -> String {
     shown
 }
 
-fn is_unseen(character: char) -> bool {
+fn is_invisible(character: char) -> bool {
     matches!(character,
         '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
         | '\u{2060}'..='\u{2069}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
@@ -158,11 +158,11 @@ fn is_unseen(character: char) -> bool {
 
 /// `0-3,7`; `-` for none.
 pub(super) fn ranges(shards: &ShardSet) -> String {
-    if shards.is_empty() { NOTHING.to_owned() } else { shards.to_string() }
+    if shards.is_empty() { NONE.to_owned() } else { shards.to_string() }
 }
 
 /// Milliseconds as people say them: `800ms`, `12.3s`, `4m 5s`, `2h 3m`.
-pub(super) fn span(millis: i64) -> String {
+pub(super) fn duration(millis: i64) -> String {
     match millis {
         i64::MIN..1_000 => format!("{millis}ms"),
         1_000..60_000 => format!("{}.{}s", millis / 1_000, millis % 1_000 / 100),
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn a_command_is_never_broken() {
         let command = "  rsc evict orders billing application-server-7f9c6d5b8-xk2lq --reason TEXT";
-        let shown = fitted(&format!("who is late can be put out:\n{command}"), 20);
+        let shown = wrap_except_commands(&format!("who is late can be put out:\n{command}"), 20);
         assert_eq!(shown, format!("who is late can be\n  put out:\n{command}"));
     }
 
@@ -206,13 +206,13 @@ mod tests {
         for (millis, text) in
             [(0, "0ms"), (999, "999ms"), (12_345, "12.3s"), (245_000, "4m 5s"), (7_380_000, "2h 3m")]
         {
-            assert_eq!(span(millis), text);
+            assert_eq!(duration(millis), text);
         }
     }
 
     #[test]
     fn what_is_not_known_is_not_zero() {
-        assert_eq!(known(None::<u64>).0, "unknown");
-        assert_eq!(known(Some(0)).0, "0");
+        assert_eq!(or_unknown(None::<u64>).0, "unknown");
+        assert_eq!(or_unknown(Some(0)).0, "0");
     }
 }

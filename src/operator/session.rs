@@ -11,10 +11,10 @@ use rsc_protocol::Timestamp;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::failure::Failure;
+use super::failure::CommandError;
 
 /// What a file name may hold besides letters and digits.
-const IN_FILE_NAMES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
+const FILE_NAME_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
 /// A token, and what is known about it.
 #[derive(Clone, Serialize, Deserialize)]
@@ -38,14 +38,15 @@ pub(super) fn address(url: &Url) -> String {
 }
 
 /// The stored session; `None` where there is none.
-pub(super) fn load(coordinator: &str) -> Result<Option<Session>, Failure> {
+pub(super) fn load(coordinator: &str) -> Result<Option<Session>, CommandError> {
     // Without a home directory nothing was stored.
     let Ok(path) = path(coordinator) else { return Ok(None) };
     load_from(&path)
 }
 
-fn load_from(path: &Path) -> Result<Option<Session>, Failure> {
-    let unusable = |why: String| Failure::failed(format!("the stored token {} {why}", path.display()));
+fn load_from(path: &Path) -> Result<Option<Session>, CommandError> {
+    let unusable =
+        |reason: String| CommandError::failed(format!("the stored token {} {reason}", path.display()));
     let metadata = match fs::metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -53,9 +54,9 @@ fn load_from(path: &Path) -> Result<Option<Session>, Failure> {
     };
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        let why =
+        let reason =
             format!("may be used by others (mode {mode:03o}): remove it with rsc logout, then run rsc login");
-        return Err(unusable(why));
+        return Err(unusable(reason));
     }
     let text = fs::read(path).map_err(|error| unusable(format!("cannot be read: {error}")))?;
     serde_json::from_slice(&text)
@@ -64,15 +65,15 @@ fn load_from(path: &Path) -> Result<Option<Session>, Failure> {
 }
 
 /// Keeps a session; returns where.
-pub(super) fn store(session: &Session) -> Result<PathBuf, Failure> {
+pub(super) fn store(session: &Session) -> Result<PathBuf, CommandError> {
     let path = path(&session.coordinator)?;
     store_at(&path, session)?;
     Ok(path)
 }
 
-fn store_at(path: &Path, session: &Session) -> Result<(), Failure> {
+fn store_at(path: &Path, session: &Session) -> Result<(), CommandError> {
     let failed = |error: io::Error| {
-        Failure::failed(format!("the token cannot be kept in {}: {error}", path.display()))
+        CommandError::failed(format!("the token cannot be kept in {}: {error}", path.display()))
     };
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
@@ -86,21 +87,22 @@ fn store_at(path: &Path, session: &Session) -> Result<(), Failure> {
 }
 
 /// Forgets a session; whether there was one.
-pub(super) fn remove(coordinator: &str) -> Result<bool, Failure> {
+pub(super) fn remove(coordinator: &str) -> Result<bool, CommandError> {
     let path = path(coordinator)?;
     match fs::remove_file(&path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => {
-            Err(Failure::failed(format!("the token {} cannot be removed: {error}", path.display())))
+            Err(CommandError::failed(format!("the token {} cannot be removed: {error}", path.display())))
         }
     }
 }
 
-fn path(coordinator: &str) -> Result<PathBuf, Failure> {
-    let base = etcetera::base_strategy::Xdg::new()
-        .map_err(|_| Failure::failed("there is no home directory to keep a token in: set XDG_CONFIG_HOME"))?;
-    let name = utf8_percent_encode(coordinator, IN_FILE_NAMES).to_string();
+fn path(coordinator: &str) -> Result<PathBuf, CommandError> {
+    let base = etcetera::base_strategy::Xdg::new().map_err(|_| {
+        CommandError::failed("there is no home directory to keep a token in: set XDG_CONFIG_HOME")
+    })?;
+    let name = utf8_percent_encode(coordinator, FILE_NAME_ESCAPES).to_string();
     Ok(base.config_dir().join("rsc").join("sessions").join(name + ".json"))
 }
 
@@ -133,8 +135,8 @@ mod tests {
         assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
         assert_eq!(load_from(&path).unwrap().unwrap().user, "ops");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        let refused = load_from(&path).err().unwrap().message;
-        assert!(refused.contains("640") && refused.contains("rsc login"), "{refused}");
+        let rejected = load_from(&path).err().unwrap().message;
+        assert!(rejected.contains("640") && rejected.contains("rsc login"), "{rejected}");
         store_at(&path, &session).unwrap();
         assert_eq!(mode(&path), 0o600);
         fs::write(&path, "{").unwrap();

@@ -8,58 +8,66 @@ use std::collections::BTreeSet;
 use comfy_table::{Cell, Color, ContentArrangement, Table, presets};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-use super::failure::Failure;
+use super::failure::CommandError;
 use super::names::ShortNames;
-use super::screen::{Field, NOTHING, Screen, Tone};
+use super::screen::{Field, NONE, Screen, Tone};
 
 /// Between two columns.
 const GAP: usize = 2;
 /// Texts are not squeezed into less.
-const LEAST: usize = 12;
+const MIN_TEXT_WIDTH: usize = 12;
 /// To what names are shortened, the first at which what matters has room.
 const NAME_WIDTHS: [usize; 9] = [usize::MAX, 40, 32, 26, 22, 18, 15, 12, 10];
 /// Nothing is squeezed into less.
-const LEAST_SQUEEZED: usize = 6;
+const MIN_COLUMN_WIDTH: usize = 6;
 
 /// A table that is being filled.
-pub(super) struct Sheet {
+pub(super) struct TableBuilder {
     screen: Screen,
-    names: Vec<String>,
-    texts: Vec<(String, usize)>,
-    extras: Vec<String>,
-    names_of: Vec<String>,
-    needed: Vec<String>,
+    headers: Vec<String>,
+    wrappable: Vec<(String, usize)>,
+    optional: Vec<String>,
+    abbreviated: Vec<String>,
+    required_if_filled: Vec<String>,
     rows: Vec<Vec<Field>>,
 }
 
-impl Sheet {
+impl TableBuilder {
     pub(super) fn new(screen: Screen, names: &[&str]) -> Self {
         let names = names.iter().map(|&name| name.to_owned()).collect();
-        let (texts, extras, names_of, needed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        Sheet { screen, names, texts, extras, names_of, needed, rows: Vec::new() }
+        let (texts, optional, abbreviated, needed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        TableBuilder {
+            screen,
+            headers: names,
+            wrappable: texts,
+            optional,
+            abbreviated,
+            required_if_filled: needed,
+            rows: Vec::new(),
+        }
     }
 
     /// Columns that may go on in the next line, each with the width that it should have before there is room for extras.
-    pub(super) fn texts(mut self, columns: &[(&str, usize)]) -> Self {
-        self.texts = columns.iter().map(|&(name, wanted)| (name.to_owned(), wanted)).collect();
+    pub(super) fn wrappable(mut self, columns: &[(&str, usize)]) -> Self {
+        self.wrappable = columns.iter().map(|&(name, preferred)| (name.to_owned(), preferred)).collect();
         self
     }
 
     /// Columns that are left out where there is no room, those that matter most first.
-    pub(super) fn extras(mut self, names: &[&str]) -> Self {
-        self.extras = names.iter().map(|&name| name.to_owned()).collect();
+    pub(super) fn optional(mut self, names: &[&str]) -> Self {
+        self.optional = names.iter().map(|&name| name.to_owned()).collect();
         self
     }
 
     /// Extras that are never left out when they say something.
-    pub(super) fn needed(mut self, names: &[&str]) -> Self {
-        self.needed = names.iter().map(|&name| name.to_owned()).collect();
+    pub(super) fn required_if_filled(mut self, names: &[&str]) -> Self {
+        self.required_if_filled = names.iter().map(|&name| name.to_owned()).collect();
         self
     }
 
     /// Columns with names of the same things, which may be shortened: the same way in all of them.
-    pub(super) fn names_of(mut self, names: &[&str]) -> Self {
-        self.names_of = names.iter().map(|&name| name.to_owned()).collect();
+    pub(super) fn abbreviated(mut self, names: &[&str]) -> Self {
+        self.abbreviated = names.iter().map(|&name| name.to_owned()).collect();
         self
     }
 
@@ -71,13 +79,13 @@ impl Sheet {
         self.rows.is_empty()
     }
 
-    pub(super) fn print(mut self) -> Result<(), Failure> {
+    pub(super) fn print(mut self) -> Result<(), CommandError> {
         let mut short = ShortNames::default();
         let widths = match self.screen.width.map(usize::from) {
-            None => self.columns().iter().map(|column| Some(column.whole)).collect(),
-            Some(room) => {
-                short = self.shorten(room);
-                arrange(&self.columns(), room)
+            None => self.columns().iter().map(|column| Some(column.full)).collect(),
+            Some(available) => {
+                short = self.shorten(available);
+                arrange(&self.columns(), available)
             }
         };
         let mut table = Table::new();
@@ -88,9 +96,9 @@ impl Sheet {
         }
         let shown = |at: usize, text: &str, tone| {
             let width = widths.get(at).copied().flatten()?;
-            Some(self.tinted(Cell::new(broken(text, width)), tone))
+            Some(self.colored(Cell::new(hard_wrapped(text, width)), tone))
         };
-        table.set_header(self.names.iter().enumerate().filter_map(|(at, name)| shown(at, name, Tone::Dim)));
+        table.set_header(self.headers.iter().enumerate().filter_map(|(at, name)| shown(at, name, Tone::Dim)));
         for row in &self.rows {
             let cells = row.iter().enumerate();
             table.add_row(cells.filter_map(|(at, Field(text, tone))| shown(at, text, *tone)));
@@ -102,23 +110,22 @@ impl Sheet {
         let lines: Vec<String> = table.trim_fmt().lines().map(unpadded).collect();
         Screen::write(&lines.join("\n"))?;
         if short.are_numbered {
-            short.iter().try_for_each(|(name, short)| self.screen.say(&format!("{short}: {name}")))?;
+            short.iter().try_for_each(|(name, short)| self.screen.print(&format!("{short}: {name}")))?;
         }
-        let is_missed = |at: &usize| {
-            widths[*at].is_none()
-                && self.rows.iter().any(|row| row.get(*at).is_some_and(|it| it.0 != NOTHING))
+        let is_omitted = |at: &usize| {
+            widths[*at].is_none() && self.rows.iter().any(|row| row.get(*at).is_some_and(|it| it.0 != NONE))
         };
-        let missed = (0..self.names.len()).filter(is_missed).map(|at| self.names[at].as_str());
-        let missed: Vec<&str> = missed.chain((!short.is_empty()).then_some("whole names")).collect();
-        match missed.as_slice() {
+        let omitted = (0..self.headers.len()).filter(is_omitted).map(|at| self.headers[at].as_str());
+        let omitted: Vec<&str> = omitted.chain((!short.is_empty()).then_some("whole names")).collect();
+        match omitted.as_slice() {
             [] => Ok(()),
-            missed => self.screen.say(&format!("(too narrow for {})", missed.join(", "))),
+            omitted => self.screen.print(&format!("(too narrow for {})", omitted.join(", "))),
         }
     }
 
     /// Shortens names as far as it takes for what matters to have room.
-    fn shorten(&mut self, room: usize) -> ShortNames {
-        let with_names: Vec<usize> = (0..self.names.len()).filter(|at| self.has_names(*at)).collect();
+    fn shorten(&mut self, available: usize) -> ShortNames {
+        let with_names: Vec<usize> = (0..self.headers.len()).filter(|at| self.has_names(*at)).collect();
         let fields = with_names.iter().flat_map(|at| self.rows.iter().filter_map(|row| row.get(*at)));
         let names: BTreeSet<String> = fields.map(|field| field.0.clone()).collect();
         let names: BTreeSet<&str> = names.iter().map(String::as_str).collect();
@@ -127,14 +134,14 @@ impl Sheet {
         for width in NAME_WIDTHS {
             short = ShortNames::new(&names, width);
             if !short.is_empty() {
-                let is_text = |at: usize| self.texts.iter().any(|(text, _)| *text == self.names[at]);
+                let is_text = |at: usize| self.wrappable.iter().any(|(text, _)| *text == self.headers[at]);
                 let shortened = |(at, Field(text, tone)): (usize, &Field)| {
                     let has_names = with_names.contains(&at) || is_text(at);
-                    Field(if has_names { short.within(text) } else { text.clone() }, *tone)
+                    Field(if has_names { short.apply(text) } else { text.clone() }, *tone)
                 };
                 self.rows = rows.iter().map(|row| row.iter().enumerate().map(shortened).collect()).collect();
             }
-            if needed(&self.columns()) <= room {
+            if min_table_width(&self.columns()) <= available {
                 break;
             }
         }
@@ -142,34 +149,34 @@ impl Sheet {
     }
 
     fn columns(&self) -> Vec<Column> {
-        (0..self.names.len()).map(|at| self.measure(at)).collect()
+        (0..self.headers.len()).map(|at| self.measure(at)).collect()
     }
 
     fn measure(&self, at: usize) -> Column {
-        let name = &self.names[at];
+        let name = &self.headers[at];
         let texts = || self.rows.iter().filter_map(|row| row.get(at)).map(|field| field.0.as_str());
-        let whole = texts().chain([name.as_str()]).map(UnicodeWidthStr::width).max().unwrap_or(0);
-        let rank = self.extras.iter().position(|extra| extra == name);
+        let full = texts().chain([name.as_str()]).map(UnicodeWidthStr::width).max().unwrap_or(0);
+        let rank = self.optional.iter().position(|extra| extra == name);
         // What says nothing comes last.
-        let says_nothing = texts().all(|text| text == NOTHING);
+        let is_blank = texts().all(|text| text == NONE);
         let rank =
-            rank.filter(|_| says_nothing || !self.needed.contains(name)).map(|rank| (says_nothing, rank));
-        let Some((_, wanted)) = self.texts.iter().find(|(text, _)| text == name) else {
-            return Column { whole, wanted: whole, least: whole, rank };
+            rank.filter(|_| is_blank || !self.required_if_filled.contains(name)).map(|rank| (is_blank, rank));
+        let Some((_, preferred)) = self.wrappable.iter().find(|(text, _)| text == name) else {
+            return Column { full, preferred: full, min: full, rank };
         };
         // In the last column a long word does not ask for room: it is broken.
-        let is_last = at + 1 == self.names.len();
+        let is_last = at + 1 == self.headers.len();
         let words = texts().flat_map(pieces).map(|piece| piece.trim_end().width());
         let word = if is_last { 0 } else { words.max().unwrap_or(0) };
-        let least = word.max(name.width()).max(LEAST).min(whole);
-        Column { whole, wanted: whole.min(*wanted).max(least), least, rank }
+        let min = word.max(name.width()).max(MIN_TEXT_WIDTH).min(full);
+        Column { full, preferred: full.min(*preferred).max(min), min, rank }
     }
 
     fn has_names(&self, at: usize) -> bool {
-        self.names_of.contains(&self.names[at])
+        self.abbreviated.contains(&self.headers[at])
     }
 
-    fn tinted(&self, cell: Cell, tone: Tone) -> Cell {
+    fn colored(&self, cell: Cell, tone: Tone) -> Cell {
         let color = match tone {
             _ if !self.screen.has_color => return cell,
             Tone::Plain => return cell,
@@ -186,39 +193,40 @@ impl Sheet {
 #[derive(Clone, Copy)]
 struct Column {
     /// With every row on one line.
-    whole: usize,
+    full: usize,
     /// Before there is room for extras.
-    wanted: usize,
+    preferred: usize,
     /// In any case.
-    least: usize,
+    min: usize,
     /// Its place among the extras.
     rank: Option<(bool, usize)>,
 }
 
 /// How wide a table is at least.
-fn needed(columns: &[Column]) -> usize {
+fn min_table_width(columns: &[Column]) -> usize {
     let shown = columns.iter().filter(|column| column.rank.is_none());
-    shown.map(|column| column.least + GAP).sum::<usize>().saturating_sub(GAP)
+    shown.map(|column| column.min + GAP).sum::<usize>().saturating_sub(GAP)
 }
 
 /// The width of each column; `None`: there is no room for it. What is no extra is always there: where it has no room whole the widest
 /// column is squeezed.
-fn arrange(columns: &[Column], room: usize) -> Vec<Option<usize>> {
+fn arrange(columns: &[Column], available: usize) -> Vec<Option<usize>> {
     let mut columns = columns.to_vec();
-    while needed(&columns) > room {
+    while min_table_width(&columns) > available {
         let widest =
-            columns.iter_mut().filter(|column| column.rank.is_none()).max_by_key(|column| column.least);
-        let Some(widest) = widest.filter(|column| column.least > LEAST_SQUEEZED) else { break };
-        widest.least -= 1;
-        (widest.whole, widest.wanted) = (widest.least, widest.least);
+            columns.iter_mut().filter(|column| column.rank.is_none()).max_by_key(|column| column.min);
+        let Some(widest) = widest.filter(|column| column.min > MIN_COLUMN_WIDTH) else { break };
+        widest.min -= 1;
+        (widest.full, widest.preferred) = (widest.min, widest.min);
     }
-    let is_extra = |at: &usize| columns[*at].rank.is_some();
-    let mut shown: Vec<usize> = (0..columns.len()).filter(|at| !is_extra(at)).collect();
-    let mut extras: Vec<usize> = (0..columns.len()).filter(is_extra).collect();
-    extras.sort_by_key(|&at| columns[at].rank);
-    let mut left = (room + GAP).saturating_sub(shown.iter().map(|&at| columns[at].wanted + GAP).sum());
-    for at in extras {
-        let needed = columns[at].wanted + GAP;
+    let is_optional = |at: &usize| columns[*at].rank.is_some();
+    let mut shown: Vec<usize> = (0..columns.len()).filter(|at| !is_optional(at)).collect();
+    let mut optional: Vec<usize> = (0..columns.len()).filter(is_optional).collect();
+    optional.sort_by_key(|&at| columns[at].rank);
+    let mut left =
+        (available + GAP).saturating_sub(shown.iter().map(|&at| columns[at].preferred + GAP).sum());
+    for at in optional {
+        let needed = columns[at].preferred + GAP;
         if needed <= left {
             left -= needed;
             shown.push(at);
@@ -226,13 +234,13 @@ fn arrange(columns: &[Column], room: usize) -> Vec<Option<usize>> {
     }
     // The rest goes to those that would like more; who wants little is served first.
     let mut widths = vec![None; columns.len()];
-    let mut left = (room + GAP).saturating_sub(shown.iter().map(|&at| columns[at].least + GAP).sum());
-    let wish = |at: usize| columns[at].whole - columns[at].least;
-    shown.sort_by_key(|&at| wish(at));
+    let mut left = (available + GAP).saturating_sub(shown.iter().map(|&at| columns[at].min + GAP).sum());
+    let extra_width = |at: usize| columns[at].full - columns[at].min;
+    shown.sort_by_key(|&at| extra_width(at));
     for (served, &at) in shown.iter().enumerate() {
-        let more = wish(at).min(left / (shown.len() - served));
+        let more = extra_width(at).min(left / (shown.len() - served));
         left -= more;
-        widths[at] = Some(columns[at].least + more);
+        widths[at] = Some(columns[at].min + more);
     }
     widths
 }
@@ -275,7 +283,7 @@ pub(super) fn wrapped(text: &str, width: usize, indent: &str) -> String {
 }
 
 /// The same, and words that are wider go on in the next line, too.
-fn broken(text: &str, width: usize) -> String {
+fn hard_wrapped(text: &str, width: usize) -> String {
     let mut lines = Vec::new();
     for line in wrapped(text, width, "").split('\n') {
         let (mut part, mut used) = (String::new(), 0);
@@ -322,7 +330,7 @@ mod tests {
             ("", 6, ""),
             ("주문처리", 5, "주문\n처리"),
         ] {
-            assert_eq!(broken(text, width), lines);
+            assert_eq!(hard_wrapped(text, width), lines);
         }
     }
 
@@ -340,11 +348,11 @@ mod tests {
 
     #[test]
     fn what_matters_less_makes_room_and_texts_share_what_is_left() {
-        let solid = |width| Column { whole: width, wanted: width, least: width, rank: None };
-        let text = |whole| Column { whole, wanted: 24, least: 12, rank: None };
+        let solid = |width| Column { full: width, preferred: width, min: width, rank: None };
+        let text = |full| Column { full, preferred: 24, min: 12, rank: None };
         let extra = |width, rank| Column { rank: Some((false, rank)), ..solid(width) };
         let columns = [solid(10), extra(8, 1), text(100), extra(30, 0), text(30)];
-        for (room, widths) in [
+        for (available, widths) in [
             // 10, 12, 12 and two gaps are 38.
             (38, [Some(10), None, Some(12), None, Some(12)]),
             (37, [Some(10), None, Some(12), None, Some(11)]),
@@ -357,7 +365,7 @@ mod tests {
             (94, [Some(10), None, Some(24), Some(30), Some(24)]),
             (300, [Some(10), Some(8), Some(100), Some(30), Some(30)]),
         ] {
-            assert_eq!(arrange(&columns, room), widths, "{room}");
+            assert_eq!(arrange(&columns, available), widths, "{available}");
         }
     }
 }

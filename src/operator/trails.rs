@@ -5,12 +5,12 @@ use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::monitoring::HistoryResponse;
 use serde_json::Value;
 
-use super::arguments::{Common, GroupArguments, PageArguments};
+use super::arguments::{CommonArguments, GroupArguments, PageArguments};
 use super::client::Client;
-use super::failure::Failure;
-use super::reads::{monitored, word};
-use super::screen::{Screen, escaped, field, known, plain, present, state};
-use super::transitions::sentences;
+use super::failure::CommandError;
+use super::reads::{monitoring_path, wire_name};
+use super::screen::{Screen, escaped, field, or_none, or_unknown, plain, state};
+use super::transitions::describe_entry;
 
 /// What happened to a group.
 #[derive(Args, Clone, Debug)]
@@ -20,7 +20,7 @@ pub(crate) struct HistoryArguments {
     #[command(flatten)]
     pub(super) page: PageArguments,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 /// Who changed what.
@@ -29,60 +29,61 @@ pub(crate) struct AuditArguments {
     #[command(flatten)]
     pub(super) page: PageArguments,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 pub(super) async fn history(
     client: &Client,
     screen: &Screen,
     arguments: &HistoryArguments,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let GroupArguments { stream, group } = &arguments.group;
-    let answer = client.get(&monitored(stream, group, &["history"]), &arguments.page.query()).await?;
+    let response = client.get(&monitoring_path(stream, group, &["history"]), &arguments.page.query()).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
-    let page: HistoryResponse = answer.read()?;
+    let page: HistoryResponse = response.parse()?;
     if page.entries.is_empty() {
-        return screen.say("there is nothing");
+        return screen.print("there is nothing");
     }
-    let mut sheet = screen
+    let mut table = screen
         .table(&["TIME", "VERSION", "STATE", "ID", "WHAT HAPPENED"])
-        .texts(&[("WHAT HAPPENED", 60)])
-        .extras(&["VERSION", "ID"]);
+        .wrappable(&[("WHAT HAPPENED", 60)])
+        .optional(&["VERSION", "ID"]);
     for entry in &page.entries {
-        let what = sentences(&entry.entry).join("; ");
-        sheet.row([
-            known(entry.entry["at"].as_str().map(escaped)),
-            known(entry.entry["metadataVersion"].as_u64()),
-            entry.entry["state"].as_str().map_or_else(|| known(None::<u32>), state),
+        let events = describe_entry(&entry.entry).join("; ");
+        table.row([
+            or_unknown(entry.entry["at"].as_str().map(escaped)),
+            or_unknown(entry.entry["metadataVersion"].as_u64()),
+            entry.entry["state"].as_str().map_or_else(|| or_unknown(None::<u32>), state),
             plain(entry.id),
-            plain(what),
+            plain(events),
         ]);
     }
-    sheet.print()?;
-    next(screen, page.next)
+    table.print()?;
+    print_next_page(screen, page.next)
 }
 
 pub(super) async fn audit(
     client: &Client,
     screen: &Screen,
     arguments: &AuditArguments,
-) -> Result<(), Failure> {
-    let answer = client.get(&["monitoring", "audit"], &arguments.page.query()).await?;
+) -> Result<(), CommandError> {
+    let response = client.get(&["monitoring", "audit"], &arguments.page.query()).await?;
     if screen.is_json() {
-        return screen.json(&answer.text);
+        return screen.json(&response.text);
     }
-    let page: AuditResponse = answer.read()?;
+    let page: AuditResponse = response.parse()?;
     if page.sink == "log" {
-        screen
-            .say("the newest entries of this instance alone (audit.sink is log); the rest is on the logs")?;
+        screen.print(
+            "the newest entries of this instance alone (audit.sink is log); the rest is on the logs",
+        )?;
     }
     if page.entries.is_empty() {
-        return screen.say("there is nothing");
+        return screen.print("there is nothing");
     }
     let names = ["TIME", "USER", "ACTION", "OUTCOME", "REFUSED WITH", "FOR", "REASON", "ID", "WHAT"];
-    let mut sheet = screen.table(&names).texts(&[("REASON", 20), ("WHAT", 40)]).extras(&[
+    let mut table = screen.table(&names).wrappable(&[("REASON", 20), ("WHAT", 40)]).optional(&[
         "REASON",
         "REFUSED WITH",
         "FOR",
@@ -91,26 +92,26 @@ pub(super) async fn audit(
     for row in &page.entries {
         let Some(entry) = &row.entry else {
             let text = row.unreadable.as_deref().unwrap_or_default();
-            let mut fields = vec![known(None::<u32>); names.len() - 2];
+            let mut fields = vec![or_unknown(None::<u32>); names.len() - 2];
             fields.extend([plain(row.id), field(text)]);
-            sheet.row(fields);
+            table.row(fields);
             continue;
         };
-        let outcome = word(entry.outcome);
-        sheet.row([
+        let outcome = wire_name(entry.outcome);
+        table.row([
             plain(entry.at),
-            present(entry.user.as_ref()),
+            or_none(entry.user.as_ref()),
             field(&entry.action),
             state(&outcome),
-            present(entry.error_code.map(rsc_protocol::ErrorCode::as_str)),
-            present(entry.requested_by.as_ref()),
-            present(entry.reason.as_ref()),
+            or_none(entry.error_code.map(rsc_protocol::ErrorCode::as_str)),
+            or_none(entry.requested_by.as_ref()),
+            or_none(entry.reason.as_ref()),
             plain(row.id),
             field(subject(&entry.path)),
         ]);
     }
-    sheet.print()?;
-    next(screen, page.next)
+    table.print()?;
+    print_next_page(screen, page.next)
 }
 
 /// The names in the path, as the commands take them; what they name is told by the action.
@@ -123,9 +124,12 @@ fn subject(path: &str) -> String {
     percent_encoding::percent_decode_str(&words.join(" ")).decode_utf8_lossy().into_owned()
 }
 
-fn next(screen: &Screen, next: Option<rsc_protocol::monitoring::RecordId>) -> Result<(), Failure> {
-    match next {
-        Some(next) => screen.say(&format!("there is more: --before {next}")),
+fn print_next_page(
+    screen: &Screen,
+    print_next_page: Option<rsc_protocol::monitoring::EntryId>,
+) -> Result<(), CommandError> {
+    match print_next_page {
+        Some(next) => screen.print(&format!("there is more: --before {next}")),
         None => Ok(()),
     }
 }

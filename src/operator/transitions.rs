@@ -1,26 +1,28 @@
 //! The history's entries as sentences. Whoever wrote them may be newer: what is not known is shown as it is.
 
-use rsc_protocol::counted;
+use rsc_protocol::pluralize;
 use serde_json::Value;
 
 use super::screen::escaped;
 
 /// What an entry of the history says happened, a sentence each. The text is escaped.
-pub(super) fn sentences(entry: &Value) -> Vec<String> {
+pub(super) fn describe_entry(entry: &Value) -> Vec<String> {
     if entry["deleted"] == true {
         return vec!["the group was deleted".to_owned()];
     }
     match entry["transitions"].as_array() {
-        Some(transitions) => transitions.iter().map(|transition| escaped(&sentence(transition))).collect(),
+        Some(transitions) => {
+            transitions.iter().map(|transition| escaped(&describe_transition(transition))).collect()
+        }
         None => vec![escaped(&entry.to_string())],
     }
 }
 
-fn sentence(transition: &Value) -> String {
+fn describe_transition(transition: &Value) -> String {
     let text = |name: &str| transition[name].as_str().unwrap_or_default();
     let number = |name: &str| transition[name].as_u64().map_or_else(|| "?".to_owned(), |it| it.to_string());
     let counted_in = |name: &str, what: &str| match transition[name].as_u64() {
-        Some(number) => counted(number, what),
+        Some(number) => pluralize(number, what),
         None => format!("? {what}s"),
     };
     let member = text("memberId");
@@ -35,7 +37,7 @@ fn sentence(transition: &Value) -> String {
         "MEMBER_RESTARTED" => format!("{member} started over"),
         "MEMBER_SUPERSEDED" => format!("{member} was superseded by another process of that id{held}"),
         "MEMBER_LEAVING" => format!("{member} began to leave"),
-        "MEMBER_GONE" => format!("{member} {}{held}", gone(text("cause"))),
+        "MEMBER_GONE" => format!("{member} {}{held}", describe_termination(text("cause"))),
         "TARGET_CHANGED" if transition["members"] == 0 => "nobody is left to own a shard".to_owned(),
         "TARGET_CHANGED" => format!(
             "the target was computed anew: {} changed owner, over {}",
@@ -67,7 +69,7 @@ fn sentence(transition: &Value) -> String {
 }
 
 /// Why a member is gone, as the end of a sentence about it.
-pub(super) fn gone(cause: &str) -> &str {
+pub(super) fn describe_termination(cause: &str) -> &str {
     match cause {
         "LEFT" => "left",
         "LEASE_EXPIRED" => "expired: it sent no heartbeat within its lease",
@@ -114,15 +116,15 @@ mod tests {
             {"type": "NEW_WORD", "x": 1},
         ]});
         assert_eq!(
-            sentences(&entry),
+            describe_entry(&entry),
             [
                 "m\\u{1b} was granted shards 0-3,7",
                 "m expired: it sent no heartbeat within its lease; it held shard 4",
                 "{\"type\":\"NEW_WORD\",\"x\":1}",
             ]
         );
-        assert_eq!(sentences(&json!({"deleted": true})), ["the group was deleted"]);
-        assert_eq!(sentences(&json!("scrawl")), ["\"scrawl\""]);
+        assert_eq!(describe_entry(&json!({"deleted": true})), ["the group was deleted"]);
+        assert_eq!(describe_entry(&json!("scrawl")), ["\"scrawl\""]);
     }
 
     #[test]

@@ -37,7 +37,7 @@ impl Members {
 
 /// Below times that say how long something lasts, where it can last longer than usual.
 pub(super) fn out_of_service(until: Option<Timestamp>, is_served_elsewhere: bool) -> Option<String> {
-    let why = match is_served_elsewhere {
+    let reason = match is_served_elsewhere {
         true => {
             "another coordinator served the group and has recorded nothing for a while; if it has ended, the one that answered takes over, and"
         }
@@ -45,7 +45,7 @@ pub(super) fn out_of_service(until: Option<Timestamp>, is_served_elsewhere: bool
             "the coordinator that answered has begun to serve the group, or was interrupted, less than a lease ago: it"
         }
     };
-    until.map(|until| format!("{why} expires and fences nobody before {until}"))
+    until.map(|until| format!("{reason} expires and fences nobody before {until}"))
 }
 
 #[derive(Deserialize)]

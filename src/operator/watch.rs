@@ -7,21 +7,21 @@ use clap::Args;
 use eventsource_stream::{Event, EventStreamError, Eventsource};
 use futures_util::{Stream, StreamExt, stream};
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::monitoring::RecordId;
+use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
 
-use super::arguments::Common;
-use super::client::{Client, Listening, cause};
-use super::failure::{Exit, Failure};
+use super::arguments::CommonArguments;
+use super::client::{Client, EventStream, root_cause};
+use super::failure::{CommandError, Exit};
 use super::reads::Groups;
 use super::screen::{Screen, escaped};
-use super::transitions::sentences;
-use crate::log_lines::say;
+use super::transitions::describe_entry;
+use crate::log_lines::print_line;
 
 /// The pause before the coordinators are asked once more.
-const PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The stream is dead when nothing comes for so long: every 15 s a comment is sent at least.
-const SILENCE: Duration = Duration::from_secs(45);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// What happens to groups, as it happens; ends with Ctrl-C.
 ///
@@ -42,15 +42,15 @@ pub(crate) struct WatchArguments {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CommonArguments,
 }
 
 /// How far it was heard.
-struct Heard {
+struct Cursor {
     /// Sent when it is listened again.
     last: Option<String>,
     /// What is told again is told once.
-    of_groups: HashMap<(String, String), RecordId>,
+    last_per_group: HashMap<(String, String), EntryId>,
     count: u64,
 }
 
@@ -58,51 +58,52 @@ pub(super) async fn watch(
     client: &Client,
     screen: &Screen,
     arguments: &WatchArguments,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let mut query = Vec::new();
     query.extend(arguments.stream.clone().map(|stream| ("stream", stream)));
     query.extend(arguments.group.clone().map(|group| ("group", group)));
-    let mut heard = Heard { last: arguments.after.clone(), of_groups: HashMap::new(), count: 0 };
+    let mut cursor = Cursor { last: arguments.after.clone(), last_per_group: HashMap::new(), count: 0 };
     let mut at = 0;
-    let mut has_begun = false;
-    let mut away = Vec::new();
+    let mut has_connected = false;
+    let mut unavailable = Vec::new();
     loop {
-        match client.listen(at, &query, heard.last.as_deref()).await? {
-            Ok(listening) => {
-                let address = listening.address.clone();
-                away.clear();
-                if has_begun {
-                    say(&format!("goes on at {address}"));
-                } else if let Some(absent) = absent(client, arguments).await {
-                    say(&escaped(&absent));
+        match client.subscribe(at, &query, cursor.last.as_deref()).await? {
+            Ok(connection) => {
+                let address = connection.address.clone();
+                unavailable.clear();
+                if has_connected {
+                    print_line(&format!("goes on at {address}"));
+                } else if let Some(notice) = missing_group_notice(client, arguments).await {
+                    print_line(&escaped(&notice));
                 }
-                has_begun = true;
+                has_connected = true;
                 // Whatever happens before the first event is told after a cut all the same.
-                if heard.last.is_none() {
-                    heard.last = listening.date.map(|date| format!("{}-0", date.as_millis()));
+                if cursor.last.is_none() {
+                    cursor.last = connection.date.map(|date| format!("{}-0", date.as_millis()));
                 }
-                let why = hear(listening, screen, arguments.count, &mut heard).await?;
-                if arguments.count.is_some_and(|count| heard.count >= count) {
+                let reason = print_events(connection, screen, arguments.count, &mut cursor).await?;
+                if arguments.count.is_some_and(|count| cursor.count >= count) {
                     return Ok(());
                 }
-                say(&escaped(&format!("the events of {address} ended: {why}")));
+                print_line(&escaped(&format!("the events of {address} ended: {reason}")));
             }
-            Err(why) => away.push(why),
+            Err(reason) => unavailable.push(reason),
         }
         at = at.wrapping_add(1);
-        if away.len() >= client.count() {
-            if !has_begun {
-                let message = format!("no coordinator answers: {}; check --coordinator", away.join("; "));
-                return Err(Failure::new(Exit::Unreachable, message));
+        if unavailable.len() >= client.count() {
+            if !has_connected {
+                let message =
+                    format!("no coordinator answers: {}; check --coordinator", unavailable.join("; "));
+                return Err(CommandError::new(Exit::Unreachable, message));
             }
-            away.clear();
-            tokio::time::sleep(PAUSE).await;
+            unavailable.clear();
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 }
 
 /// What to say where nothing of that name exists: it may come, and it may be a typing error.
-async fn absent(client: &Client, arguments: &WatchArguments) -> Option<String> {
+async fn missing_group_notice(client: &Client, arguments: &WatchArguments) -> Option<String> {
     let stream = arguments.stream.as_ref()?;
     // Whoever cannot be asked leaves it open.
     let list: Groups = client.fetch(&["monitoring", "groups"]).await.ok()?;
@@ -114,27 +115,27 @@ async fn absent(client: &Client, arguments: &WatchArguments) -> Option<String> {
         Some(group) => format!("group {stream}/{group} does not exist"),
         None => format!("no group exists on stream {stream}"),
     };
-    let is_there = list.groups.iter().any(fits);
-    (!is_there).then(|| format!("{what}: it is waited for; rsc groups shows what there is"))
+    let exists = list.groups.iter().any(fits);
+    (!exists).then(|| format!("{what}: it is waited for; rsc groups shows what there is"))
 }
 
 /// Tells events until there are no more; returns why.
-async fn hear(
-    listening: Listening,
+async fn print_events(
+    connection: EventStream,
     screen: &Screen,
     count: Option<u64>,
-    heard: &mut Heard,
-) -> Result<String, Failure> {
-    let chunks = stream::unfold(listening.response, |mut response| async move {
+    cursor: &mut Cursor,
+) -> Result<String, CommandError> {
+    let chunks = stream::unfold(connection.response, |mut response| async move {
         response.chunk().await.transpose().map(|chunk| (chunk, response))
     });
-    let mut events = Box::pin(events(chunks, SILENCE));
+    let mut events = Box::pin(events(chunks, IDLE_TIMEOUT));
     loop {
         match events.next().await {
             None => return Ok("it was closed".to_owned()),
-            Some(Err(why)) => return Ok(why),
+            Some(Err(reason)) => return Ok(reason),
             Some(Ok(event)) => {
-                if tell(&event, screen, heard)? && count.is_some_and(|count| heard.count >= count) {
+                if print_event(&event, screen, cursor)? && count.is_some_and(|count| cursor.count >= count) {
                     return Ok(String::new());
                 }
             }
@@ -145,38 +146,38 @@ async fn hear(
 /// The events in what comes, until nothing at all has come for as long as `silence`: a comment is no event, and a sign of life.
 fn events<B: AsRef<[u8]>>(
     chunks: impl Stream<Item = reqwest::Result<B>>,
-    silence: Duration,
+    idle_timeout: Duration,
 ) -> impl Stream<Item = Result<Event, String>> {
-    let heard = stream::unfold(Box::pin(chunks), move |mut chunks| async move {
-        let chunk = match tokio::time::timeout(silence, chunks.next()).await {
-            Ok(chunk) => chunk?.map_err(|error| cause(&error)),
+    let timed = stream::unfold(Box::pin(chunks), move |mut chunks| async move {
+        let chunk = match tokio::time::timeout(idle_timeout, chunks.next()).await {
+            Ok(chunk) => chunk?.map_err(|error| root_cause(&error)),
             Err(_) => Err("nothing came any more".to_owned()),
         };
         Some((chunk, chunks))
     });
-    heard.eventsource().map(|event| {
+    timed.eventsource().map(|event| {
         event.map_err(|error| match error {
-            EventStreamError::Transport(why) => why,
+            EventStreamError::Transport(reason) => reason,
             error => error.to_string(),
         })
     })
 }
 
 /// Prints an event; `false` where it was told before.
-fn tell(event: &Event, screen: &Screen, heard: &mut Heard) -> Result<bool, Failure> {
+fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> Result<bool, CommandError> {
     let mut data: Value =
         serde_json::from_str(&event.data).unwrap_or_else(|_| json!({"unreadable": event.data}));
     let text = |name: &str| data[name].as_str().unwrap_or_default().to_owned();
     let group = (text("streamPrefix"), text("consumerGroup"));
-    if let Ok(id) = event.id.parse::<RecordId>() {
-        let last = heard.of_groups.entry(group.clone()).or_insert(RecordId::MIN);
+    if let Ok(id) = event.id.parse::<EntryId>() {
+        let last = cursor.last_per_group.entry(group.clone()).or_insert(EntryId::MIN);
         if id <= *last {
             return Ok(false);
         }
         *last = id;
-        heard.last = Some(event.id.clone());
+        cursor.last = Some(event.id.clone());
     }
-    heard.count += 1;
+    cursor.count += 1;
     if screen.is_json() {
         if let Some(object) = data.as_object_mut() {
             object.insert("id".to_owned(), json!(event.id));
@@ -186,7 +187,7 @@ fn tell(event: &Event, screen: &Screen, heard: &mut Heard) -> Result<bool, Failu
     }
     let state = data["state"].as_str().map(|state| format!(" {state}")).unwrap_or_default();
     let head = escaped(&format!("{} {}/{}{state}", time(&data, &event.id), group.0, group.1));
-    screen.say(&format!("{head}: {}", sentences(&data).join("; ")))?;
+    screen.print(&format!("{head}: {}", describe_entry(&data).join("; ")))?;
     Ok(true)
 }
 
@@ -195,7 +196,7 @@ fn time(data: &Value, id: &str) -> String {
     if let Some(at) = data["at"].as_str() {
         return at.to_owned();
     }
-    let millis = id.parse::<RecordId>().ok().and_then(|id| i64::try_from(id.milliseconds).ok());
+    let millis = id.parse::<EntryId>().ok().and_then(|id| i64::try_from(id.milliseconds).ok());
     millis.map_or_else(|| id.to_owned(), |millis| rsc_protocol::Timestamp::from_millis(millis).to_string())
 }
 
@@ -205,14 +206,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_comment_is_a_sign_of_life() {
-        let silence = Duration::from_millis(90);
+        let idle_timeout = Duration::from_millis(90);
         // Each comes in time; all of them together take longer.
         let parts = [": still here\n\n"; 6].into_iter().chain(["data: x\n\n"]);
         let chunks = stream::iter(parts).then(|part| async move {
-            tokio::time::sleep(silence / 3).await;
+            tokio::time::sleep(idle_timeout / 3).await;
             reqwest::Result::Ok(part)
         });
-        let mut events = Box::pin(events(chunks.chain(stream::pending()), silence));
+        let mut events = Box::pin(events(chunks.chain(stream::pending()), idle_timeout));
         assert_eq!(events.next().await.unwrap().unwrap().data, "x");
         assert_eq!(events.next().await.unwrap().unwrap_err(), "nothing came any more");
     }

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use rsc_core::ShardSet;
-use rsc_protocol::counted;
+use rsc_protocol::pluralize;
 
-use super::facts::Facts;
+use super::facts::GroupDetails;
 use super::views::Shard;
 use crate::wait_end::Then;
 
 /// Why a shard is where it is, a sentence.
-pub(super) fn why(facts: &Facts, index: u32, row: &Shard<'_>) -> String {
-    alike([(index, row)].into_iter()).iter().map(|alike| alike.why(facts)).collect()
+pub(super) fn reason(details: &GroupDetails, index: u32, row: &Shard<'_>) -> String {
+    alike([(index, row)].into_iter()).iter().map(|alike| alike.reason(details)).collect()
 }
 
 /// Shards that are where they are for the same reason, and one of them.
@@ -48,31 +48,31 @@ pub(super) fn alike<'r>(rows: impl Iterator<Item = (u32, &'r Shard<'r>)>) -> Vec
 }
 
 impl Alike<'_> {
-    pub(super) fn why(&self, facts: &Facts) -> String {
+    pub(super) fn reason(&self, details: &GroupDetails) -> String {
         let row = self.row;
         let (it, it_is, they) =
             if self.shards.len() == 1 { ("it", "it is", "it") } else { ("them", "they are", "they") };
         if let Some(revoke) = row.revoke {
             let in_flight = match self.in_flight {
-                Some(records) => format!("{} in flight", counted(records, "record")),
+                Some(records) => format!("{} in flight", pluralize(records, "record")),
                 None => "how much is in flight is unknown".to_owned(),
             };
             // It may be answering all the time: when it did so last tells a client that does not know how to from one that is gone.
             let state = revoke.state.clone().unwrap_or_else(|| {
-                let last = facts.last_heard(&revoke.member_id);
+                let last = details.last_heard(&revoke.member_id);
                 let last = last.map(|last| format!("; its last heartbeat came {last}")).unwrap_or_default();
                 format!("it has not reported that it is doing so{last}")
             });
-            let then = if self.are_removed(facts) { Then::Removed } else { Then::Read };
+            let then = if self.are_removed(details) { Then::Removed } else { Then::Read };
             return format!(
                 "member {:?} has to give {it} back ({state}, {in_flight}){}",
                 revoke.member_id,
-                facts.end_of_wait(&revoke.member_id).sentence(then)
+                details.end_of_wait(&revoke.member_id).sentence(then)
             );
         }
         let target = row.target.unwrap_or_default();
         match row.waits_for {
-            Some("MEMBER") if facts.members.members.iter().any(|member| member.is_live()) => {
+            Some("MEMBER") if details.members.members.iter().any(|member| member.is_live()) => {
                 format!("every live member is leaving, and nobody stays to own {it}: start a consumer")
             }
             Some("MEMBER") => {
@@ -90,14 +90,14 @@ impl Alike<'_> {
             ),
             Some("HOLDER") => {
                 let holder = row.holder.unwrap_or_default();
-                let end = facts.end_of_wait(holder).sentence(Then::Read);
+                let end = details.end_of_wait(holder).sentence(Then::Read);
                 format!("member {holder:?} has to give {it} back{end}")
             }
             Some("HEARTBEAT") => format!(
                 "{it_is} granted to member {target:?} with its next heartbeat{}",
-                match facts.end_of_wait(target).silence() {
+                match details.end_of_wait(target).silence() {
                     silence if !silence.is_empty() => silence,
-                    _ => facts
+                    _ => details
                         .last_heard(target)
                         .map(|last| format!("; the last one came {last}"))
                         .unwrap_or_default(),
@@ -108,17 +108,17 @@ impl Alike<'_> {
                 let was = if self.shards.len() == 1 { "it was" } else { "they were" };
                 format!(
                     "{was} granted to member {target:?}, which has not reported yet that it reads{}",
-                    facts.unread(target)
+                    details.unread(target)
                 )
             }
             None => {
-                match (row.target, facts.members.members.iter().filter(|member| member.is_live()).count()) {
+                match (row.target, details.members.members.iter().filter(|member| member.is_live()).count()) {
                     (Some(_), 1) => "it is the only live member".to_owned(),
                     (Some(_), live) => format!(
                         "the target of epoch {} gives it {} over {live} live members",
-                        facts.assignments.assignment_epoch,
-                        counted(
-                            u64::try_from(facts.assignments.target(target).len()).unwrap_or(u64::MAX),
+                        details.assignments.assignment_epoch,
+                        pluralize(
+                            u64::try_from(details.assignments.target(target).len()).unwrap_or(u64::MAX),
                             "shard"
                         )
                     ),
@@ -129,8 +129,8 @@ impl Alike<'_> {
     }
 
     /// Whether the shards are proven empty, and nobody reads them when they have been given back.
-    fn are_removed(&self, facts: &Facts) -> bool {
-        let retired = facts.migration.iter().flat_map(|migration| &migration.retired_shards);
+    fn are_removed(&self, details: &GroupDetails) -> bool {
+        let retired = details.migration.iter().flat_map(|migration| &migration.retired_shards);
         self.row.target.is_none() && retired.map(|shard| shard.shard_index).any(|it| self.shards.contains(it))
     }
 }

@@ -10,13 +10,13 @@ use moka::sync::Cache;
 /// What a limit counts over.
 const WINDOW: Duration = Duration::from_secs(60);
 /// Callers that are remembered at most. Whoever is forgotten under a flood of others begins anew.
-const REMEMBERED: u64 = 100_000;
+const MAX_TRACKED_KEYS: u64 = 100_000;
 
 /// How often each of many may do something within [`WINDOW`].
 #[derive(Debug)]
-pub(crate) struct Limit<Who: Hash + Eq + Send + Sync + 'static> {
-    most: u32,
-    windows: Cache<Who, Arc<Window>>,
+pub(crate) struct RateLimiter<Key: Hash + Eq + Send + Sync + 'static> {
+    limit: u32,
+    windows: Cache<Key, Arc<Window>>,
 }
 
 #[derive(Debug)]
@@ -27,51 +27,54 @@ struct Window {
 
 /// Too often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TooOften {
+pub(crate) struct RateLimited {
     /// When the minute is over.
-    pub(crate) wait: Duration,
+    pub(crate) retry_after: Duration,
     /// This is the first time in this minute.
     pub(crate) is_first: bool,
 }
 
-impl<Who: Hash + Eq + Send + Sync + 'static> Limit<Who> {
+impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
     /// `most` times a minute; 0: as often as they like.
-    pub(crate) fn per_minute(most: u32) -> Self {
-        Limit { most, windows: Cache::builder().max_capacity(REMEMBERED).time_to_live(WINDOW).build() }
+    pub(crate) fn per_minute(limit: u32) -> Self {
+        RateLimiter {
+            limit,
+            windows: Cache::builder().max_capacity(MAX_TRACKED_KEYS).time_to_live(WINDOW).build(),
+        }
     }
 
     /// How often a minute.
-    pub(crate) fn most(&self) -> u32 {
-        self.most
+    pub(crate) fn limit(&self) -> u32 {
+        self.limit
     }
 
     /// Counts one more time.
     ///
     /// # Errors
     /// When that is too often.
-    pub(crate) fn count(&self, who: Who) -> Result<(), TooOften> {
-        if self.most == 0 {
+    pub(crate) fn acquire(&self, key: Key) -> Result<(), RateLimited> {
+        if self.limit == 0 {
             return Ok(());
         }
         let window = self
             .windows
-            .get_with(who, || Arc::new(Window { since: Instant::now(), count: AtomicU32::new(0) }));
+            .get_with(key, || Arc::new(Window { since: Instant::now(), count: AtomicU32::new(0) }));
         // It ends at a number that no minute reaches, and not at the largest one, where it would begin anew.
         let before = window
             .count
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| Some(count.saturating_add(1)))
             .unwrap_or(u32::MAX);
-        if before < self.most { Ok(()) } else { Err(window.too_often(before == self.most)) }
+        if before < self.limit { Ok(()) } else { Err(window.exceeded(before == self.limit)) }
     }
 
     /// Whether one more time would be too often; counts nothing.
     ///
     /// # Errors
     /// When it would.
-    pub(crate) fn look(&self, who: &Who) -> Result<(), TooOften> {
-        match self.windows.get(who) {
-            Some(window) if self.most > 0 && window.count.load(Ordering::Relaxed) >= self.most => {
-                Err(window.too_often(false))
+    pub(crate) fn check(&self, key: &Key) -> Result<(), RateLimited> {
+        match self.windows.get(key) {
+            Some(window) if self.limit > 0 && window.count.load(Ordering::Relaxed) >= self.limit => {
+                Err(window.exceeded(false))
             }
             _ => Ok(()),
         }
@@ -79,8 +82,8 @@ impl<Who: Hash + Eq + Send + Sync + 'static> Limit<Who> {
 }
 
 impl Window {
-    fn too_often(&self, is_first: bool) -> TooOften {
-        TooOften { wait: WINDOW.saturating_sub(self.since.elapsed()), is_first }
+    fn exceeded(&self, is_first: bool) -> RateLimited {
+        RateLimited { retry_after: WINDOW.saturating_sub(self.since.elapsed()), is_first }
     }
 }
 
@@ -90,19 +93,19 @@ mod tests {
 
     #[test]
     fn each_has_a_count_of_its_own_and_is_told_how_long_to_wait() {
-        let limit = Limit::per_minute(2);
-        assert!(limit.look(&"a").is_ok());
-        assert!(limit.count("a").is_ok() && limit.look(&"a").is_ok() && limit.count("a").is_ok());
-        assert!(limit.look(&"a").is_err() && limit.look(&"b").is_ok());
-        let refused = limit.count("a").unwrap_err();
-        assert!(refused.is_first && refused.wait <= WINDOW && refused.wait > Duration::ZERO);
-        assert!(!limit.count("a").unwrap_err().is_first);
-        assert!(limit.count("b").is_ok());
+        let limit = RateLimiter::per_minute(2);
+        assert!(limit.check(&"a").is_ok());
+        assert!(limit.acquire("a").is_ok() && limit.check(&"a").is_ok() && limit.acquire("a").is_ok());
+        assert!(limit.check(&"a").is_err() && limit.check(&"b").is_ok());
+        let rejected = limit.acquire("a").unwrap_err();
+        assert!(rejected.is_first && rejected.retry_after <= WINDOW && rejected.retry_after > Duration::ZERO);
+        assert!(!limit.acquire("a").unwrap_err().is_first);
+        assert!(limit.acquire("b").is_ok());
     }
 
     #[test]
     fn zero_is_no_limit() {
-        let limit = Limit::per_minute(0);
-        assert!((0..1_000).all(|_| limit.count(1).is_ok() && limit.look(&1).is_ok()));
+        let limit = RateLimiter::per_minute(0);
+        assert!((0..1_000).all(|_| limit.acquire(1).is_ok() && limit.check(&1).is_ok()));
     }
 }

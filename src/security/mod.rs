@@ -19,24 +19,24 @@ use rand::distr::Alphanumeric;
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
-pub(crate) use roles::{Need, Role};
+pub(crate) use roles::{Permission, Role};
 
-use self::limits::{Limit, TooOften};
-use self::passwords::{Password, Passwords};
-use self::tokens::{NotAccepted, Tokens};
+use self::limits::{RateLimited, RateLimiter};
+use self::passwords::{Password, PasswordChecker};
+use self::tokens::{TokenCodec, TokenError};
 use crate::config::SecurityConfig;
 
 /// Characters of a password that is made up, of 62 each: 142 bits.
-const MADE_UP_LENGTH: usize = 24;
+const GENERATED_PASSWORD_LENGTH: usize = 24;
 /// Refusals a minute and caller that the audit trail is told of, and the first one beyond: nobody who may do nothing can wash
 /// it away.
-const REFUSALS_TOLD: u32 = 5;
+const AUDITED_DENIALS_PER_MINUTE: u32 = 5;
 /// Tokens that were good and are remembered.
-const PROVEN_REMEMBERED: u64 = 1_000;
+const TOKEN_CACHE_CAPACITY: u64 = 1_000;
 /// Whom a made-up password is for.
-const MADE_UP_USER: &str = "admin";
+const GENERATED_USER: &str = "admin";
 /// Longest `Authorization` that is looked at, bytes.
-const LONGEST_AUTHORIZATION: usize = 8 * 1024;
+const MAX_AUTHORIZATION_BYTES: usize = 8 * 1024;
 
 /// Whoever sent a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,30 +62,30 @@ impl Caller {
     }
 
     /// Whether one of the roles is enough.
-    pub(crate) fn may(&self, need: Need) -> bool {
-        self.roles.iter().any(|role| need.is_met_by(*role))
+    pub(crate) fn has_permission(&self, permission: Permission) -> bool {
+        self.roles.iter().any(|role| permission.is_granted_to(*role))
     }
 }
 
 /// Why somebody is not let in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum NotLetIn {
+pub(crate) enum AuthError {
     /// Who they are is not known; what to do.
     Unknown(&'static str),
     /// Too many failures from this address.
-    TooOften(TooOften),
+    RateLimited(RateLimited),
     /// Too many passwords wait to be looked at.
     Busy,
 }
 
-impl From<passwords::Busy> for NotLetIn {
+impl From<passwords::Busy> for AuthError {
     fn from(_: passwords::Busy) -> Self {
-        NotLetIn::Busy
+        AuthError::Busy
     }
 }
 
 /// A token that was handed out.
-pub(crate) struct Issued {
+pub(crate) struct IssuedToken {
     pub(crate) token: String,
     /// Seconds since 1970.
     pub(crate) expires_at: u64,
@@ -94,16 +94,16 @@ pub(crate) struct Issued {
 }
 
 /// Users and how they prove who they are.
-pub(crate) struct Security {
+pub(crate) struct Authenticator {
     /// `None`: everybody may do everything (`--insecure`).
     users: Option<BTreeMap<String, User>>,
-    passwords: Passwords,
-    tokens: Tokens,
+    passwords: PasswordChecker,
+    tokens: TokenCodec,
     /// Whose tokens were good: each would be read anew with every heartbeat.
-    proven: Cache<String, Caller>,
-    failed_logins: Limit<IpAddr>,
-    mutations: Limit<String>,
-    refusals: Limit<String>,
+    verified_tokens: Cache<String, Caller>,
+    failed_logins: RateLimiter<IpAddr>,
+    mutations: RateLimiter<String>,
+    denials: RateLimiter<String>,
     pub(crate) authenticate_member_api: bool,
     pub(crate) metrics_require_auth: bool,
 }
@@ -115,22 +115,25 @@ struct User {
     credential: String,
 }
 
-impl Security {
+impl Authenticator {
     /// From a checked configuration. With no user configured one is made up; its password is returned, to be shown once.
     ///
     /// # Errors
     /// When the system gives no random numbers.
-    pub(crate) fn new(config: &SecurityConfig, insecure: bool) -> anyhow::Result<(Self, Option<MadeUp>)> {
-        let no_chance = |_| anyhow::anyhow!("the system gives no random numbers");
+    pub(crate) fn new(
+        config: &SecurityConfig,
+        insecure: bool,
+    ) -> anyhow::Result<(Self, Option<GeneratedCredentials>)> {
+        let rng_error = |_| anyhow::anyhow!("the system gives no random numbers");
         let secret = match &config.token_secret {
             Some(secret) => secret.expose().as_bytes().to_vec(),
             None => rand::random::<[u8; 32]>().to_vec(),
         };
-        let passwords =
-            Passwords::new(config.users.iter().map(|user| user.password.expose())).map_err(no_chance)?;
+        let passwords = PasswordChecker::new(config.users.iter().map(|user| user.password.expose()))
+            .map_err(rng_error)?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
         let user = |name: &str, password: &str, roles: &[Role]| User {
-            password: passwords.read(password),
+            password: passwords.prepare(password),
             roles: roles.to_vec(),
             credential: credential(&key, name, password),
         };
@@ -139,29 +142,32 @@ impl Security {
             .iter()
             .map(|it| (it.username.clone(), user(&it.username, it.password.expose(), &it.roles)))
             .collect();
-        let made_up = (users.is_empty() && !insecure).then(|| {
-            let password: String =
-                rand::rng().sample_iter(Alphanumeric).take(MADE_UP_LENGTH).map(char::from).collect();
-            users.insert(MADE_UP_USER.to_owned(), user(MADE_UP_USER, &password, &[Role::Admin]));
-            MadeUp { user: MADE_UP_USER, password }
+        let generated = (users.is_empty() && !insecure).then(|| {
+            let password: String = rand::rng()
+                .sample_iter(Alphanumeric)
+                .take(GENERATED_PASSWORD_LENGTH)
+                .map(char::from)
+                .collect();
+            users.insert(GENERATED_USER.to_owned(), user(GENERATED_USER, &password, &[Role::Admin]));
+            GeneratedCredentials { user: GENERATED_USER, password }
         });
-        let security = Security {
+        let auth = Authenticator {
             users: (!insecure).then_some(users),
             passwords,
-            tokens: Tokens::new(&secret, config.token_ttl)
+            tokens: TokenCodec::new(&secret, config.token_ttl)
                 .map_err(|error| anyhow::anyhow!("security.token-secret: {error}"))?,
-            proven: Cache::new(PROVEN_REMEMBERED),
-            failed_logins: Limit::per_minute(config.rate_limit.failed_logins_per_minute),
-            mutations: Limit::per_minute(config.rate_limit.mutations_per_minute),
-            refusals: Limit::per_minute(REFUSALS_TOLD),
+            verified_tokens: Cache::new(TOKEN_CACHE_CAPACITY),
+            failed_logins: RateLimiter::per_minute(config.rate_limit.failed_logins_per_minute),
+            mutations: RateLimiter::per_minute(config.rate_limit.mutations_per_minute),
+            denials: RateLimiter::per_minute(AUDITED_DENIALS_PER_MINUTE),
             authenticate_member_api: config.authenticate_member_api && !insecure,
             metrics_require_auth: config.metrics_require_auth && !insecure,
         };
-        Ok((security, made_up))
+        Ok((auth, generated))
     }
 
     /// Whether callers have to say who they are at all.
-    pub(crate) fn is_on(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.users.is_some()
     }
 
@@ -169,12 +175,13 @@ impl Security {
     ///
     /// # Errors
     /// When it proves nothing.
-    pub(crate) async fn identify(
+    pub(crate) async fn authenticate(
         &self,
         authorization: &[u8],
         address: Option<IpAddr>,
-    ) -> Result<Caller, NotLetIn> {
-        let text = std::str::from_utf8(authorization).ok().filter(|text| text.len() <= LONGEST_AUTHORIZATION);
+    ) -> Result<Caller, AuthError> {
+        let text =
+            std::str::from_utf8(authorization).ok().filter(|text| text.len() <= MAX_AUTHORIZATION_BYTES);
         let (scheme, rest) = text.and_then(|text| text.trim().split_once(' ')).unwrap_or_default();
         if scheme.eq_ignore_ascii_case("Bearer") {
             return self.bearer(rest.trim());
@@ -182,26 +189,26 @@ impl Security {
         if scheme.eq_ignore_ascii_case("Basic") {
             let decoded = STANDARD.decode(rest.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
             let Some((user, password)) = decoded.as_deref().and_then(|pair| pair.split_once(':')) else {
-                return Err(NotLetIn::Unknown(
+                return Err(AuthError::Unknown(
                     "the header Authorization has no base64 of user:password after Basic",
                 ));
             };
             return Box::pin(self.log_in(user, password, address)).await;
         }
-        Err(NotLetIn::Unknown(
+        Err(AuthError::Unknown(
             "the header Authorization is neither Bearer <token> nor Basic <base64 of user:password>",
         ))
     }
 
-    fn bearer(&self, token: &str) -> Result<Caller, NotLetIn> {
+    fn bearer(&self, token: &str) -> Result<Caller, AuthError> {
         // Users and their roles stay as they are until the process ends; only time changes what a token is worth.
-        if let Some(caller) = self.proven.get(token).filter(|caller| !caller.is_expired()) {
+        if let Some(caller) = self.verified_tokens.get(token).filter(|caller| !caller.is_expired()) {
             return Ok(caller);
         }
-        let claims = self.tokens.read(token).map_err(|why| {
-            NotLetIn::Unknown(match why {
-                NotAccepted::Expired => "the bearer token is over: log in again (POST /coord/v1/auth/login)",
-                NotAccepted::Foreign => {
+        let claims = self.tokens.verify(token).map_err(|why| {
+            AuthError::Unknown(match why {
+                TokenError::Expired => "the bearer token is over: log in again (POST /coord/v1/auth/login)",
+                TokenError::Invalid => {
                     "the bearer token is not one of this coordinator's: log in again (POST /coord/v1/auth/login); tokens of \
                      other instances and of former starts are good where security.token-secret is the same"
                 }
@@ -214,10 +221,10 @@ impl Security {
                     roles: user.roles.clone(),
                     expires_at: Some(claims.exp),
                 };
-                self.proven.insert(token.to_owned(), caller.clone());
+                self.verified_tokens.insert(token.to_owned(), caller.clone());
                 Ok(caller)
             }
-            _ => Err(NotLetIn::Unknown(
+            _ => Err(AuthError::Unknown(
                 "the bearer token's user is gone or has another password now: log in again (POST /coord/v1/auth/login)",
             )),
         }
@@ -232,65 +239,69 @@ impl Security {
         user: &str,
         password: &str,
         address: Option<IpAddr>,
-    ) -> Result<Caller, NotLetIn> {
-        let known = self.users.as_ref().and_then(|users| users.get(user));
+    ) -> Result<Caller, AuthError> {
+        let account = self.users.as_ref().and_then(|users| users.get(user));
         let caller = || Caller {
             user: Some(user.to_owned()),
-            roles: known.map(|known| known.roles.clone()).unwrap_or_default(),
+            roles: account.map(|account| account.roles.clone()).unwrap_or_default(),
             expires_at: None,
         };
-        let address = address.map(source);
+        let address = address.map(rate_limit_address);
         // First of all: whoever guesses must not be told by what is quicker, or let in by what was right before.
-        let may_try = || match &address {
-            Some(address) => self.failed_logins.look(address).map_err(NotLetIn::TooOften),
+        let check_limit = || match &address {
+            Some(address) => self.failed_logins.check(address).map_err(AuthError::RateLimited),
             None => Ok(()),
         };
-        may_try()?;
-        if known.is_some() && self.passwords.was_right(user, password) {
+        check_limit()?;
+        if account.is_some() && self.passwords.is_cached(user, password) {
             return Ok(caller());
         }
-        let known_password = known.map(|known| &known.password);
-        if self.passwords.is_right(user, known_password, password, may_try).await? {
+        let stored = account.map(|account| &account.password);
+        if self.passwords.verify(user, stored, password, check_limit).await? {
             return Ok(caller());
         }
         if let Some(address) = address {
-            self.failed_logins.count(address).map_err(NotLetIn::TooOften)?;
+            self.failed_logins.acquire(address).map_err(AuthError::RateLimited)?;
         }
-        Err(NotLetIn::Unknown("wrong user or password (security.users)"))
+        Err(AuthError::Unknown("wrong user or password (security.users)"))
     }
 
     /// Counts a refusal that the audit trail would be told of: somebody who proves nothing or may not.
     ///
     /// # Errors
     /// When there were enough of them in this minute; of the ones beyond the first is told.
-    pub(crate) fn note_refusal(&self, caller: &Caller, address: Option<IpAddr>) -> Result<(), TooOften> {
-        self.refusals.count(who(caller, address))
+    pub(crate) fn record_denial(&self, caller: &Caller, address: Option<IpAddr>) -> Result<(), RateLimited> {
+        self.denials.acquire(rate_limit_key(caller, address))
     }
 
     /// Counts a mutation of a caller.
     ///
     /// # Errors
     /// When it is one too many.
-    pub(crate) fn note_mutation(&self, caller: &Caller, address: Option<IpAddr>) -> Result<(), TooOften> {
-        self.mutations.count(who(caller, address))
+    pub(crate) fn record_mutation(
+        &self,
+        caller: &Caller,
+        address: Option<IpAddr>,
+    ) -> Result<(), RateLimited> {
+        self.mutations.acquire(rate_limit_key(caller, address))
     }
 
     /// Failed logins a minute and address.
-    pub(crate) fn most_failed_logins(&self) -> u32 {
-        self.failed_logins.most()
+    pub(crate) fn failed_login_limit(&self) -> u32 {
+        self.failed_logins.limit()
     }
 
     /// Mutations a minute and caller.
-    pub(crate) fn most_mutations(&self) -> u32 {
-        self.mutations.most()
+    pub(crate) fn mutation_limit(&self) -> u32 {
+        self.mutations.limit()
     }
 
     /// A token for a user who has proven who they are; `None` for whom there is none.
-    pub(crate) fn issue(&self, caller: &Caller) -> Option<Issued> {
+    pub(crate) fn issue(&self, caller: &Caller) -> Option<IssuedToken> {
         let name = caller.user.as_deref()?;
         let user = self.users.as_ref()?.get(name)?;
         let (token, claims) = self.tokens.issue(name, &user.credential).ok()?;
-        Some(Issued {
+        Some(IssuedToken {
             token,
             expires_at: claims.exp,
             expires_in: claims.exp.saturating_sub(claims.iat),
@@ -300,8 +311,8 @@ impl Security {
 }
 
 /// Whom a limit is about.
-fn who(caller: &Caller, address: Option<IpAddr>) -> String {
-    match (&caller.user, address.map(source)) {
+fn rate_limit_key(caller: &Caller, address: Option<IpAddr>) -> String {
+    match (&caller.user, address.map(rate_limit_address)) {
         (Some(user), _) => format!("user {user}"),
         (None, Some(address)) => format!("address {address}"),
         (None, None) => "somebody".to_owned(),
@@ -309,7 +320,7 @@ fn who(caller: &Caller, address: Option<IpAddr>) -> String {
 }
 
 /// Whose an address is: of IPv6 everybody has 2^64, which count as one.
-fn source(address: IpAddr) -> IpAddr {
+fn rate_limit_address(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((u128::from(address) & !u128::from(u64::MAX)).into()),
         address @ IpAddr::V4(_) => address,
@@ -317,7 +328,7 @@ fn source(address: IpAddr) -> IpAddr {
 }
 
 /// A user that nobody configured.
-pub(crate) struct MadeUp {
+pub(crate) struct GeneratedCredentials {
     pub(crate) user: &'static str,
     pub(crate) password: String,
 }
@@ -334,67 +345,76 @@ fn credential(key: &hmac::Key, user: &str, password: &str) -> String {
 }
 
 /// How long to wait, in whole seconds for `Retry-After`.
-pub(crate) fn whole_seconds(wait: Duration) -> u64 {
-    wait.as_secs() + u64::from(wait.subsec_nanos() > 0)
+pub(crate) fn ceil_seconds(retry_after: Duration) -> u64 {
+    retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const HERE: Option<IpAddr> = Some(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
+    const LOCALHOST: Option<IpAddr> = Some(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
 
-    fn of(toml: &str) -> Security {
-        Security::new(&toml::from_str(toml).unwrap(), false).unwrap().0
+    fn from_toml(toml: &str) -> Authenticator {
+        Authenticator::new(&toml::from_str(toml).unwrap(), false).unwrap().0
     }
 
-    fn with_users() -> Security {
-        of("token-secret = '0123456789abcdef0123456789abcdef'\n\
+    fn with_users() -> Authenticator {
+        from_toml(
+            "token-secret = '0123456789abcdef0123456789abcdef'\n\
              users = [{ username = 'anna', password = 'a:b', roles = ['WRITE', 'MEMBER'] },\n\
-             { username = 'otto', password = 'ö', roles = ['READ'] }]")
+             { username = 'otto', password = 'ö', roles = ['READ'] }]",
+        )
     }
 
-    async fn basic(security: &Security, pair: &str) -> Result<Caller, NotLetIn> {
-        security.identify(format!("bAsIc {}", STANDARD.encode(pair)).as_bytes(), HERE).await
+    async fn basic(auth: &Authenticator, pair: &str) -> Result<Caller, AuthError> {
+        auth.authenticate(format!("bAsIc {}", STANDARD.encode(pair)).as_bytes(), LOCALHOST).await
     }
 
     #[tokio::test]
     async fn basic_and_bearer_say_who_somebody_is() {
-        let security = with_users();
-        let anna = basic(&security, "anna:a:b").await.unwrap();
+        let auth = with_users();
+        let anna = basic(&auth, "anna:a:b").await.unwrap();
         assert_eq!(anna.user.as_deref(), Some("anna"));
-        assert!(anna.may(Need::Write) && anna.may(Need::Member));
-        let otto = basic(&security, "otto:ö").await.unwrap();
-        assert!(otto.may(Need::Read) && !otto.may(Need::Write) && !otto.may(Need::Member));
-        let issued = security.issue(&anna).unwrap();
+        assert!(anna.has_permission(Permission::Write) && anna.has_permission(Permission::Member));
+        let otto = basic(&auth, "otto:ö").await.unwrap();
+        assert!(
+            otto.has_permission(Permission::Read)
+                && !otto.has_permission(Permission::Write)
+                && !otto.has_permission(Permission::Member)
+        );
+        let issued = auth.issue(&anna).unwrap();
         let bearer = format!("bearer  {} ", issued.token);
         let anna = Caller { expires_at: Some(issued.expires_at), ..anna };
-        assert_eq!(security.identify(bearer.as_bytes(), HERE).await, Ok(anna.clone()));
+        assert_eq!(auth.authenticate(bearer.as_bytes(), LOCALHOST).await, Ok(anna.clone()));
         // The same users and secret: another instance, or the next start.
-        assert_eq!(with_users().identify(bearer.as_bytes(), HERE).await, Ok(anna));
+        assert_eq!(with_users().authenticate(bearer.as_bytes(), LOCALHOST).await, Ok(anna));
         for (changed, why) in [
             ("users = [{ username = 'anna', password = 'a:c', roles = ['ADMIN'] }]", "another password"),
             ("users = [{ username = 'otto', password = 'ö', roles = ['READ'] }]", "is gone"),
         ] {
-            let other = security_of(changed);
-            let refused = other.identify(bearer.as_bytes(), HERE).await.unwrap_err();
+            let other = with_secret(changed);
+            let rejected = other.authenticate(bearer.as_bytes(), LOCALHOST).await.unwrap_err();
             assert!(
-                matches!(refused, NotLetIn::Unknown(text) if text.contains(why)),
-                "{changed}: {refused:?}"
+                matches!(rejected, AuthError::Unknown(text) if text.contains(why)),
+                "{changed}: {rejected:?}"
             );
         }
-        let stranger = of("users = [{ username = 'anna', password = 'a:b', roles = ['WRITE'] }]");
-        let refused = stranger.identify(bearer.as_bytes(), HERE).await.unwrap_err();
-        assert!(matches!(refused, NotLetIn::Unknown(text) if text.contains("token-secret")), "{refused:?}");
+        let other_secret = from_toml("users = [{ username = 'anna', password = 'a:b', roles = ['WRITE'] }]");
+        let rejected = other_secret.authenticate(bearer.as_bytes(), LOCALHOST).await.unwrap_err();
+        assert!(
+            matches!(rejected, AuthError::Unknown(text) if text.contains("token-secret")),
+            "{rejected:?}"
+        );
     }
 
-    fn security_of(users: &str) -> Security {
-        of(&format!("token-secret = '0123456789abcdef0123456789abcdef'\n{users}"))
+    fn with_secret(users: &str) -> Authenticator {
+        from_toml(&format!("token-secret = '0123456789abcdef0123456789abcdef'\n{users}"))
     }
 
     #[tokio::test]
     async fn what_proves_nothing_is_refused() {
-        let security = with_users();
+        let auth = with_users();
         for header in [
             "",
             "Basic",
@@ -406,37 +426,37 @@ mod tests {
             "anna:a:b",
             "Basic YW5uYQ==",
         ] {
-            let refused = security.identify(header.as_bytes(), HERE).await;
-            assert!(matches!(refused, Err(NotLetIn::Unknown(_))), "{header:?}: {refused:?}");
+            let rejected = auth.authenticate(header.as_bytes(), LOCALHOST).await;
+            assert!(matches!(rejected, Err(AuthError::Unknown(_))), "{header:?}: {rejected:?}");
         }
-        assert!(security.identify(b"Basic \xff", HERE).await.is_err());
-        assert!(security.identify(&vec![b'a'; LONGEST_AUTHORIZATION + 1], HERE).await.is_err());
+        assert!(auth.authenticate(b"Basic \xff", LOCALHOST).await.is_err());
+        assert!(auth.authenticate(&vec![b'a'; MAX_AUTHORIZATION_BYTES + 1], LOCALHOST).await.is_err());
     }
 
     #[tokio::test]
     async fn after_ten_failures_an_address_waits_even_with_the_right_password() {
-        let security = with_users();
+        let auth = with_users();
         for _ in 0..10 {
-            assert!(matches!(basic(&security, "anna:x").await, Err(NotLetIn::Unknown(_))));
+            assert!(matches!(basic(&auth, "anna:x").await, Err(AuthError::Unknown(_))));
         }
         for pair in ["anna:a:b", "nobody:x"] {
-            assert!(matches!(basic(&security, pair).await, Err(NotLetIn::TooOften(_))), "{pair}");
+            assert!(matches!(basic(&auth, pair).await, Err(AuthError::RateLimited(_))), "{pair}");
         }
         let elsewhere = Some(IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1)));
-        assert!(security.log_in("anna", "a:b", elsewhere).await.is_ok());
+        assert!(auth.log_in("anna", "a:b", elsewhere).await.is_ok());
         // Who holds a token does not notice.
-        let anna = security.log_in("anna", "a:b", elsewhere).await.unwrap();
-        let bearer = format!("Bearer {}", security.issue(&anna).unwrap().token);
-        assert!(security.identify(bearer.as_bytes(), HERE).await.is_ok());
+        let anna = auth.log_in("anna", "a:b", elsewhere).await.unwrap();
+        let bearer = format!("Bearer {}", auth.issue(&anna).unwrap().token);
+        assert!(auth.authenticate(bearer.as_bytes(), LOCALHOST).await.is_ok());
     }
 
     #[test]
     fn with_nobody_configured_there_is_one_whose_password_nobody_knows() {
-        let (_, made_up) = Security::new(&SecurityConfig::default(), false).unwrap();
-        let (_, another) = Security::new(&SecurityConfig::default(), false).unwrap();
-        let (made_up, another) = (made_up.unwrap(), another.unwrap());
-        assert_eq!((made_up.user, made_up.password.len()), ("admin", MADE_UP_LENGTH));
-        assert_ne!(made_up.password, another.password);
-        assert!(Security::new(&SecurityConfig::default(), true).unwrap().1.is_none());
+        let (_, generated) = Authenticator::new(&SecurityConfig::default(), false).unwrap();
+        let (_, another) = Authenticator::new(&SecurityConfig::default(), false).unwrap();
+        let (generated, another) = (generated.unwrap(), another.unwrap());
+        assert_eq!((generated.user, generated.password.len()), ("admin", GENERATED_PASSWORD_LENGTH));
+        assert_ne!(generated.password, another.password);
+        assert!(Authenticator::new(&SecurityConfig::default(), true).unwrap().1.is_none());
     }
 }

@@ -11,33 +11,33 @@ use ring::rand::SystemRandom;
 use tokio::sync::Semaphore;
 
 /// Hashes that are computed at the same time: each takes a core, and 19 MiB with the usual parameters.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_HASHES: usize = 2;
 /// How long a request waits for its turn to have its password looked at.
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a password that was right need not be hashed again: every request of a caller with Basic would.
-const REMEMBERED_FOR: Duration = Duration::from_secs(300);
+const CACHE_TTL: Duration = Duration::from_secs(300);
 /// Passwords that were right and are remembered, as tags of a key that is made anew at each start.
-const REMEMBERED: u64 = 10_000;
+const CACHE_CAPACITY: u64 = 10_000;
 /// Dearest hash that is accepted, in KiB of memory and passes over it: it is computed for everybody who knocks.
-const MOST_MEMORY_KIB: u32 = 256 * 1024;
-const MOST_PASSES: u32 = 20;
-const MOST_LANES: u32 = 16;
+const MAX_MEMORY_KIB: u32 = 256 * 1024;
+const MAX_PASSES: u32 = 20;
+const MAX_LANES: u32 = 16;
 /// Cheapest one.
-const LEAST_MEMORY_KIB: u32 = 4 * 1024;
+const MIN_MEMORY_KIB: u32 = 4 * 1024;
 
 /// One user's password.
 pub(crate) enum Password {
     /// A tag of the clear one: comparing tags tells nothing about it, not even its length.
-    Clear(hmac::Tag),
+    Plaintext(hmac::Tag),
     /// A PHC string, `$argon2id$v=19$…`.
     Hashed(String),
 }
 
 /// Looks at passwords.
-pub(crate) struct Passwords {
+pub(crate) struct PasswordChecker {
     key: hmac::Key,
-    right: Cache<[u8; 32], ()>,
-    turns: Semaphore,
+    verified: Cache<[u8; 32], ()>,
+    permits: Semaphore,
     /// Computed for users that do not exist.
     decoy: Option<String>,
 }
@@ -58,21 +58,21 @@ pub(crate) fn is_hash(password: &str) -> bool {
 pub(crate) fn check_hash(hash: &str) -> Result<(), &'static str> {
     let unreadable =
         "begins like an argon2 hash and is none: take the whole line that rsc hash-password prints";
-    let read = PasswordHash::new(hash).map_err(|_| unreadable)?;
-    argon2::Algorithm::new(read.algorithm.as_str()).map_err(|_| unreadable)?;
-    let params = argon2::Params::try_from(&read).map_err(|_| unreadable)?;
-    if read.hash.is_none() || read.salt.is_none() {
+    let parsed = PasswordHash::new(hash).map_err(|_| unreadable)?;
+    argon2::Algorithm::new(parsed.algorithm.as_str()).map_err(|_| unreadable)?;
+    let params = argon2::Params::try_from(&parsed).map_err(|_| unreadable)?;
+    if parsed.hash.is_none() || parsed.salt.is_none() {
         return Err(unreadable);
     }
-    if read.version.is_some_and(|version| argon2::Version::try_from(version).is_err()) {
+    if parsed.version.is_some_and(|version| argon2::Version::try_from(version).is_err()) {
         return Err(unreadable);
     }
-    if params.m_cost() > MOST_MEMORY_KIB || params.t_cost() > MOST_PASSES || params.p_cost() > MOST_LANES {
+    if params.m_cost() > MAX_MEMORY_KIB || params.t_cost() > MAX_PASSES || params.p_cost() > MAX_LANES {
         return Err(
             "is an argon2 hash that takes more than 256 MiB of memory, 20 passes or 16 lanes: make a cheaper one",
         );
     }
-    if params.m_cost() < LEAST_MEMORY_KIB {
+    if params.m_cost() < MIN_MEMORY_KIB {
         return Err(
             "is an argon2 hash that takes less than 4 MiB of memory, too cheap to keep guessers away",
         );
@@ -88,7 +88,7 @@ pub(crate) fn hash(password: &str) -> Result<String, argon2::password_hash::Erro
     Ok(Argon2::default().hash_password(password.as_bytes())?.to_string())
 }
 
-impl Passwords {
+impl PasswordChecker {
     /// `configured`: the passwords that will be asked for.
     ///
     /// # Errors
@@ -98,22 +98,22 @@ impl Passwords {
     ) -> Result<Self, ring::error::Unspecified> {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())?;
         let decoy = configured.filter(|password| is_hash(password)).map(str::to_owned).next();
-        let right = Cache::builder().max_capacity(REMEMBERED).time_to_live(REMEMBERED_FOR).build();
-        Ok(Passwords { key, right, turns: Semaphore::new(AT_ONCE), decoy })
+        let verified = Cache::builder().max_capacity(CACHE_CAPACITY).time_to_live(CACHE_TTL).build();
+        Ok(PasswordChecker { key, verified, permits: Semaphore::new(MAX_CONCURRENT_HASHES), decoy })
     }
 
     /// A password of the configuration.
-    pub(crate) fn read(&self, configured: &str) -> Password {
+    pub(crate) fn prepare(&self, configured: &str) -> Password {
         if is_hash(configured) {
             Password::Hashed(configured.to_owned())
         } else {
-            Password::Clear(hmac::sign(&self.key, configured.as_bytes()))
+            Password::Plaintext(hmac::sign(&self.key, configured.as_bytes()))
         }
     }
 
     /// Whether this pair was right a short while ago: nothing has to be computed then.
-    pub(crate) fn was_right(&self, user: &str, given: &str) -> bool {
-        self.right.contains_key(&self.remembered_as(user, given))
+    pub(crate) fn is_cached(&self, user: &str, candidate: &str) -> bool {
+        self.verified.contains_key(&self.cache_key(user, candidate))
     }
 
     /// Whether `given` is the password; `None`: there is no such user. It takes the same time for everybody where hashes are
@@ -121,57 +121,57 @@ impl Passwords {
     ///
     /// # Errors
     /// [`Busy`] when too many others wait; what `may_try` says.
-    pub(crate) async fn is_right<E: From<Busy>>(
+    pub(crate) async fn verify<E: From<Busy>>(
         &self,
         user: &str,
         password: Option<&Password>,
-        given: &str,
-        may_try: impl Fn() -> Result<(), E>,
+        candidate: &str,
+        check_limit: impl Fn() -> Result<(), E>,
     ) -> Result<bool, E> {
-        let is_clear_right = match password {
-            Some(Password::Clear(tag)) => {
-                Some(hmac::verify(&self.key, given.as_bytes(), tag.as_ref()).is_ok())
+        let plaintext_matches = match password {
+            Some(Password::Plaintext(tag)) => {
+                Some(hmac::verify(&self.key, candidate.as_bytes(), tag.as_ref()).is_ok())
             }
             Some(Password::Hashed(_)) | None => None,
         };
         let hash = match password {
             Some(Password::Hashed(hash)) => Some(hash),
-            Some(Password::Clear(_)) | None => self.decoy.as_ref(),
+            Some(Password::Plaintext(_)) | None => self.decoy.as_ref(),
         };
-        let is_right = match hash {
+        let is_valid = match hash {
             None => {
-                may_try()?;
-                is_clear_right.unwrap_or(false)
+                check_limit()?;
+                plaintext_matches.unwrap_or(false)
             }
             Some(hash) => {
-                let turn = tokio::time::timeout(LONGEST_WAIT, self.turns.acquire()).await;
-                let Ok(Ok(_turn)) = turn else { return Err(Busy.into()) };
-                may_try()?;
-                if password.is_some() && self.was_right(user, given) {
+                let permit = tokio::time::timeout(QUEUE_TIMEOUT, self.permits.acquire()).await;
+                let Ok(Ok(_permit)) = permit else { return Err(Busy.into()) };
+                check_limit()?;
+                if password.is_some() && self.is_cached(user, candidate) {
                     // Of many requests that came at once with the same password, one computes.
                     return Ok(true);
                 }
-                let (hash, guess) = (hash.clone(), given.to_owned());
+                let (hash, guess) = (hash.clone(), candidate.to_owned());
                 let computed = tokio::task::spawn_blocking(move || {
                     PasswordHash::new(&hash)
                         .is_ok_and(|hash| Argon2::default().verify_password(guess.as_bytes(), &hash).is_ok())
                 });
-                let is_right = computed.await.unwrap_or(false);
-                is_clear_right.unwrap_or(is_right && password.is_some())
+                let is_valid = computed.await.unwrap_or(false);
+                plaintext_matches.unwrap_or(is_valid && password.is_some())
             }
         };
-        if is_right {
-            self.right.insert(self.remembered_as(user, given), ());
+        if is_valid {
+            self.verified.insert(self.cache_key(user, candidate), ());
         }
-        Ok(is_right)
+        Ok(is_valid)
     }
 
-    fn remembered_as(&self, user: &str, given: &str) -> [u8; 32] {
+    fn cache_key(&self, user: &str, candidate: &str) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
         // The length keeps ("a", "bc") and ("ab", "c") apart.
         context.update(&u64::try_from(user.len()).unwrap_or(u64::MAX).to_be_bytes());
         context.update(user.as_bytes());
-        context.update(given.as_bytes());
+        context.update(candidate.as_bytes());
         let mut tag = [0; 32];
         tag.copy_from_slice(context.sign().as_ref());
         tag
@@ -188,42 +188,39 @@ mod tests {
         assert!(is_hash(&hashed) && check_hash(&hashed).is_ok(), "{hashed}");
         assert_ne!(hash("pass wörd").unwrap(), hashed, "the salt");
         for configured in ["pass wörd", hashed.as_str()] {
-            let passwords = Passwords::new([configured].into_iter()).unwrap();
-            let password = passwords.read(configured);
-            for (given, expected) in [
+            let passwords = PasswordChecker::new([configured].into_iter()).unwrap();
+            let password = passwords.prepare(configured);
+            for (candidate, expected) in [
                 ("pass wörd", true),
                 ("pass word", false),
                 ("", false),
                 ("pass wörd ", false),
                 (&*hashed, false),
             ] {
-                let is_right =
-                    passwords.is_right("anna", Some(&password), given, || Ok::<(), Busy>(())).await;
-                assert_eq!(is_right, Ok(expected), "{configured} {given}");
+                let is_valid =
+                    passwords.verify("anna", Some(&password), candidate, || Ok::<(), Busy>(())).await;
+                assert_eq!(is_valid, Ok(expected), "{configured} {candidate}");
             }
-            assert_eq!(
-                passwords.is_right("nobody", None, "pass wörd", || Ok::<(), Busy>(())).await,
-                Ok(false)
-            );
-            assert!(passwords.was_right("anna", "pass wörd"));
-            assert!(!passwords.was_right("ann", "apass wörd") && !passwords.was_right("nobody", "pass wörd"));
+            assert_eq!(passwords.verify("nobody", None, "pass wörd", || Ok::<(), Busy>(())).await, Ok(false));
+            assert!(passwords.is_cached("anna", "pass wörd"));
+            assert!(!passwords.is_cached("ann", "apass wörd") && !passwords.is_cached("nobody", "pass wörd"));
         }
     }
 
     #[tokio::test]
     async fn of_many_at_once_with_the_same_password_one_computes() {
         let hashed = hash("right").unwrap();
-        let passwords = Passwords::new([hashed.as_str()].into_iter()).unwrap();
-        let password = passwords.read(&hashed);
-        let turns = passwords.turns.acquire_many(2).await.unwrap();
+        let passwords = PasswordChecker::new([hashed.as_str()].into_iter()).unwrap();
+        let password = passwords.prepare(&hashed);
+        let permits = passwords.permits.acquire_many(2).await.unwrap();
         // Found right while this one waits for its turn; computing would say otherwise.
-        let waiting = passwords.is_right("anna", Some(&password), "known", || Ok::<(), Busy>(()));
+        let waiting = passwords.verify("anna", Some(&password), "known", || Ok::<(), Busy>(()));
         let meanwhile = async {
-            passwords.right.insert(passwords.remembered_as("anna", "known"), ());
-            drop(turns);
+            passwords.verified.insert(passwords.cache_key("anna", "known"), ());
+            drop(permits);
         };
-        let (is_right, ()) = tokio::join!(waiting, meanwhile);
-        assert_eq!(is_right, Ok(true));
+        let (is_valid, ()) = tokio::join!(waiting, meanwhile);
+        assert_eq!(is_valid, Ok(true));
     }
 
     #[test]

@@ -44,7 +44,7 @@ impl fmt::Display for Role {
 
 /// What a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum Permission {
     /// To read what is known.
     Read,
     /// To change something.
@@ -55,22 +55,22 @@ pub(crate) enum Need {
     Routing,
 }
 
-impl Need {
+impl Permission {
     /// Whether `role` is enough.
-    pub(crate) fn is_met_by(self, role: Role) -> bool {
+    pub(crate) fn is_granted_to(self, role: Role) -> bool {
         match role {
             Role::Admin => true,
-            Role::Write => matches!(self, Need::Write | Need::Read | Need::Routing),
-            Role::Read | Role::Monitor => matches!(self, Need::Read | Need::Routing),
-            Role::Member => matches!(self, Need::Member | Need::Routing),
+            Role::Write => matches!(self, Permission::Write | Permission::Read | Permission::Routing),
+            Role::Read | Role::Monitor => matches!(self, Permission::Read | Permission::Routing),
+            Role::Member => matches!(self, Permission::Member | Permission::Routing),
         }
     }
 
     /// The roles that are enough, for a refusal.
     pub(crate) fn roles(self) -> String {
-        let enough: Vec<_> =
-            Role::ALL.into_iter().filter(|role| self.is_met_by(*role)).map(Role::name).collect();
-        enough.join(", ")
+        let names: Vec<_> =
+            Role::ALL.into_iter().filter(|role| self.is_granted_to(*role)).map(Role::name).collect();
+        names.join(", ")
     }
 }
 
@@ -80,15 +80,16 @@ mod tests {
 
     #[test]
     fn protocol_8_says_who_may_do_what() {
-        let may = |role: Role| {
-            [Need::Read, Need::Write, Need::Member, Need::Routing].map(|need| need.is_met_by(role))
+        let permissions = |role: Role| {
+            [Permission::Read, Permission::Write, Permission::Member, Permission::Routing]
+                .map(|permission| permission.is_granted_to(role))
         };
-        assert_eq!(may(Role::Admin), [true, true, true, true]);
-        assert_eq!(may(Role::Write), [true, true, false, true]);
-        assert_eq!(may(Role::Read), [true, false, false, true]);
-        assert_eq!(may(Role::Monitor), may(Role::Read));
-        assert_eq!(may(Role::Member), [false, false, true, true]);
-        assert_eq!(Need::Write.roles(), "ADMIN, WRITE");
+        assert_eq!(permissions(Role::Admin), [true, true, true, true]);
+        assert_eq!(permissions(Role::Write), [true, true, false, true]);
+        assert_eq!(permissions(Role::Read), [true, false, false, true]);
+        assert_eq!(permissions(Role::Monitor), permissions(Role::Read));
+        assert_eq!(permissions(Role::Member), [false, false, true, true]);
+        assert_eq!(Permission::Write.roles(), "ADMIN, WRITE");
     }
 
     #[test]

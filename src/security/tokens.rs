@@ -13,7 +13,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 
 /// Makes and reads tokens of one secret.
-pub(crate) struct Tokens {
+pub(crate) struct TokenCodec {
     encoding: EncodingKey,
     decoding: DecodingKey,
     validation: Validation,
@@ -35,14 +35,14 @@ pub(crate) struct Claims {
 
 /// Why a token is not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NotAccepted {
+pub(crate) enum TokenError {
     /// Its time is over.
     Expired,
     /// It is none, or another secret has signed it.
-    Foreign,
+    Invalid,
 }
 
-impl Tokens {
+impl TokenCodec {
     /// `secret`: every instance that has the same one accepts the tokens of the others.
     ///
     /// # Errors
@@ -56,7 +56,7 @@ impl Tokens {
         // Which is the beginning of the second `exp`, not its end.
         validation.reject_tokens_expiring_in_less_than = 1;
         validation.set_required_spec_claims(&["exp", "sub"]);
-        Ok(Tokens {
+        Ok(TokenCodec {
             encoding: EncodingKey::from_secret(secret)?,
             decoding: DecodingKey::from_secret(secret)?,
             validation,
@@ -88,11 +88,11 @@ impl Tokens {
     ///
     /// # Errors
     /// See [`NotAccepted`].
-    pub(crate) fn read(&self, token: &str) -> Result<Claims, NotAccepted> {
+    pub(crate) fn verify(&self, token: &str) -> Result<Claims, TokenError> {
         match jsonwebtoken::decode::<Claims>(token, &self.decoding, &self.validation) {
-            Ok(read) => Ok(read.claims),
-            Err(error) if matches!(error.kind(), ErrorKind::ExpiredSignature) => Err(NotAccepted::Expired),
-            Err(_) => Err(NotAccepted::Foreign),
+            Ok(decoded) => Ok(decoded.claims),
+            Err(error) if matches!(error.kind(), ErrorKind::ExpiredSignature) => Err(TokenError::Expired),
+            Err(_) => Err(TokenError::Invalid),
         }
     }
 }
@@ -164,15 +164,15 @@ mod tests {
 
     #[test]
     fn a_token_comes_back_as_it_was_made_and_only_to_its_secret() {
-        let tokens = Tokens::new(SECRET, Duration::from_secs(60)).unwrap();
+        let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
         let (token, claims) = tokens.issue("anna", "c").unwrap();
-        assert_eq!(tokens.read(&token), Ok(claims.clone()));
+        assert_eq!(tokens.verify(&token), Ok(claims.clone()));
         assert_eq!(claims.exp - claims.iat, 60);
         assert_eq!(
-            Tokens::new(&[7; 32], Duration::from_secs(60)).unwrap().read(&token),
-            Err(NotAccepted::Foreign)
+            TokenCodec::new(&[7; 32], Duration::from_secs(60)).unwrap().verify(&token),
+            Err(TokenError::Invalid)
         );
-        assert_eq!(Tokens::new(SECRET, Duration::from_secs(1)).unwrap().read(&token), Ok(claims));
+        assert_eq!(TokenCodec::new(SECRET, Duration::from_secs(1)).unwrap().verify(&token), Ok(claims));
     }
 
     /// RFC 7515 A.1.1: the signature of the example, so that other implementations read ours.
@@ -188,13 +188,13 @@ mod tests {
 
     #[test]
     fn what_is_not_ours_is_not_accepted() {
-        let tokens = Tokens::new(SECRET, Duration::from_secs(60)).unwrap();
+        let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
         let (token, _) = tokens.issue("anna", "c").unwrap();
         let head = r#"{"alg":"HS256","typ":"JWT"}"#;
         let good = r#"{"sub":"a","iat":1,"exp":99999999999,"cred":"c"}"#;
-        assert!(tokens.read(&token_of(head, good, SECRET)).is_ok());
+        assert!(tokens.verify(&token_of(head, good, SECRET)).is_ok());
         let parts: Vec<_> = token.split('.').collect();
-        for foreign in [
+        for invalid in [
             String::new(),
             "x".to_owned(),
             "..".to_owned(),
@@ -208,21 +208,21 @@ mod tests {
             token_of(head, r#"{"iat":1,"exp":99999999999,"cred":"c"}"#, SECRET),
             token_of(head, r#"{"sub":"a","iat":1,"exp":"soon","cred":"c"}"#, SECRET),
         ] {
-            assert_eq!(tokens.read(&foreign), Err(NotAccepted::Foreign), "{foreign}");
+            assert_eq!(tokens.verify(&invalid), Err(TokenError::Invalid), "{invalid}");
         }
-        let over = token_of(head, r#"{"sub":"a","iat":1,"exp":2,"cred":"c"}"#, SECRET);
-        assert_eq!(tokens.read(&over), Err(NotAccepted::Expired));
+        let expired = token_of(head, r#"{"sub":"a","iat":1,"exp":2,"cred":"c"}"#, SECRET);
+        assert_eq!(tokens.verify(&expired), Err(TokenError::Expired));
     }
 
     #[test]
     fn a_token_is_over_from_the_second_that_it_names() {
-        let tokens = Tokens::new(SECRET, Duration::from_secs(60)).unwrap();
+        let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-        let ending = |at: u64| {
+        let expiring_at = |at: u64| {
             let claims = format!(r#"{{"sub":"a","iat":1,"exp":{at},"cred":"c"}}"#);
-            tokens.read(&token_of(r#"{"alg":"HS256"}"#, &claims, SECRET))
+            tokens.verify(&token_of(r#"{"alg":"HS256"}"#, &claims, SECRET))
         };
-        assert_eq!(ending(now).map(|_| ()), Err(NotAccepted::Expired));
-        assert!(ending(now + 30).is_ok());
+        assert_eq!(expiring_at(now).map(|_| ()), Err(TokenError::Expired));
+        assert!(expiring_at(now + 30).is_ok());
     }
 }

@@ -9,16 +9,16 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use rsc_protocol::monitoring::RecordId;
-use rsc_protocol::{GroupKey, counted};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::{GroupKey, pluralize};
 use rsc_store::{GroupStore, StoreError, StreamReads};
 
 use super::backup_file::{HistoryLine, SavedGroup, Writer};
-use super::look_up::{Listed, look_up};
-use super::scan::{Pace, keys_of_groups};
-use super::{GroupFilter, Redis, one_line};
+use super::look_up::{KeyState, lookup};
+use super::scan::{ScanOptions, scan_group_keys};
+use super::{GroupFilter, RedisContext, one_line};
 use crate::cli::StoreArguments;
-use crate::config::Loaded;
+use crate::config::LoadedConfig;
 
 /// Entries of a history that are asked for at a time.
 const HISTORY_PAGE: usize = 500;
@@ -48,7 +48,7 @@ pub(crate) struct BackupArguments {
 ///
 /// # Errors
 /// When Redis does not answer, or the file cannot be written; no file is left behind then.
-pub(crate) fn run(loaded: Loaded, arguments: &BackupArguments) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(loaded: LoadedConfig, arguments: &BackupArguments) -> anyhow::Result<ExitCode> {
     super::run(loaded, async |redis| {
         let warnings = if arguments.file == Path::new("-") {
             write_to(redis, arguments, io::stdout().lock()).await?.1
@@ -58,7 +58,11 @@ pub(crate) fn run(loaded: Loaded, arguments: &BackupArguments) -> anyhow::Result
         for warning in &warnings {
             warn(warning);
         }
-        Ok(if warnings.iter().any(|warning| warning.is_gap) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+        Ok(if warnings.iter().any(|warning| warning.is_incomplete) {
+            ExitCode::FAILURE
+        } else {
+            ExitCode::SUCCESS
+        })
     })
 }
 
@@ -66,27 +70,27 @@ pub(crate) fn run(loaded: Loaded, arguments: &BackupArguments) -> anyhow::Result
 struct Warning {
     text: String,
     /// Something that should be in the backup is not.
-    is_gap: bool,
+    is_incomplete: bool,
 }
 
 impl Warning {
-    fn gap(text: String) -> Self {
-        Warning { text, is_gap: true }
+    fn incomplete(text: String) -> Self {
+        Warning { text, is_incomplete: true }
     }
 
     /// Nothing was found to save: fine where there are no groups at all, and a gap where some were named.
-    fn nothing(filter: &GroupFilter) -> Self {
-        if filter.takes_all() {
-            return Warning::remark("there are no groups: the backup is empty".to_owned());
+    fn empty_backup(filter: &GroupFilter) -> Self {
+        if filter.is_empty() {
+            return Warning::notice("there are no groups: the backup is empty".to_owned());
         }
-        Warning::gap(
+        Warning::incomplete(
             "no group is of the names asked for (--stream-prefix, --consumer-group): the backup is empty"
                 .to_owned(),
         )
     }
 
-    fn remark(text: String) -> Self {
-        Warning { text, is_gap: false }
+    fn notice(text: String) -> Self {
+        Warning { text, is_incomplete: false }
     }
 }
 
@@ -96,66 +100,66 @@ fn warn(warning: &Warning) {
 }
 
 /// The file is there under its name only once it is whole.
-async fn to_file(redis: &Redis, arguments: &BackupArguments) -> anyhow::Result<Vec<Warning>> {
+async fn to_file(redis: &RedisContext, arguments: &BackupArguments) -> anyhow::Result<Vec<Warning>> {
     let path = &arguments.file;
-    let shown = path.display();
-    let there = std::fs::symlink_metadata(path).ok();
-    if there.as_ref().is_some_and(|there| !there.file_type().is_file()) {
-        bail!("{shown} is no ordinary file and is left alone: name a file, or - for standard output");
+    let display = path.display();
+    let existing = std::fs::symlink_metadata(path).ok();
+    if existing.as_ref().is_some_and(|existing| !existing.file_type().is_file()) {
+        bail!("{display} is no ordinary file and is left alone: name a file, or - for standard output");
     }
-    if there.is_some() && !arguments.force {
-        bail!("{shown} exists: choose another name, or replace it with --force");
+    if existing.is_some() && !arguments.force {
+        bail!("{display} exists: choose another name, or replace it with --force");
     }
     let directory = match path.parent() {
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
     };
-    let file = unfinished::begin(directory, path).with_context(|| format!("cannot write to {shown}"))?;
+    let file = unfinished::create(directory, path).with_context(|| format!("cannot write to {display}"))?;
     let (file, warnings, groups) = {
         let (writer, warnings, groups) = write_to(redis, arguments, BufWriter::new(file)).await?;
         (writer.into_inner().map_err(io::IntoInnerError::into_error)?, warnings, groups)
     };
     // An emptied Redis, or another one, is when the last good backup is needed most.
-    if groups == 0 && there.is_some() {
+    if groups == 0 && existing.is_some() {
         warnings.iter().for_each(warn);
         bail!(
-            "no group was found, and {shown} stays as it is: is this the right redis, and database? An empty backup takes another name"
+            "no group was found, and {display} stays as it is: is this the right redis, and database? An empty backup takes another name"
         );
     }
-    file.as_file().sync_all().with_context(|| format!("cannot write to {shown}"))?;
+    file.as_file().sync_all().with_context(|| format!("cannot write to {display}"))?;
     let persisted = if arguments.force { file.persist(path) } else { file.persist_noclobber(path) };
     if persisted.as_ref().is_err_and(|error| error.error.kind() == io::ErrorKind::AlreadyExists) {
         bail!(
-            "{shown} has come into being meanwhile, perhaps by another backup, and is left alone: choose another name, or replace it with --force"
+            "{display} has come into being meanwhile, perhaps by another backup, and is left alone: choose another name, or replace it with --force"
         );
     }
-    persisted.map_err(|error| error.error).with_context(|| format!("cannot name the file {shown}"))?;
+    persisted.map_err(|error| error.error).with_context(|| format!("cannot name the file {display}"))?;
     // The name is in the directory, which has to reach the disk too.
     std::fs::File::open(directory).and_then(|directory| directory.sync_all())?;
-    crate::print(&format!("{} written to {shown}\n", counted(groups, "group")))?;
+    crate::print(&format!("{} written to {display}\n", pluralize(groups, "group")))?;
     Ok(warnings)
 }
 
 async fn write_to<W: Write>(
-    redis: &Redis,
+    redis: &RedisContext,
     arguments: &BackupArguments,
     out: W,
 ) -> anyhow::Result<(W, Vec<Warning>, u64)> {
-    let began = redis.store.ping().await?;
+    let started = redis.store.ping().await?;
     let mut warnings = Vec::new();
     let (indexed, index_error) = match redis.store.index().await {
         Ok(entries) => (entries.into_iter().collect::<BTreeSet<String>>(), None),
-        Err(error @ (StoreError::Refused(_) | StoreError::WrongType(_))) => (BTreeSet::new(), Some(error)),
+        Err(error @ (StoreError::Rejected(_) | StoreError::WrongType(_))) => (BTreeSet::new(), Some(error)),
         Err(error) => return Err(error.into()),
     };
     // A group that the index has lost is a group.
-    let scanned = match keys_of_groups(redis, Pace::GENTLE).await {
+    let scanned = match scan_group_keys(redis, ScanOptions::DEFAULT).await {
         Ok(keys) => {
             if let Some(error) = index_error {
                 let text = format!(
                     "the index cannot be read, the groups that a scan of all keys finds are in the backup: {error}"
                 );
-                warnings.push(Warning::remark(text));
+                warnings.push(Warning::notice(text));
             }
             keys
         }
@@ -163,86 +167,86 @@ async fn write_to<W: Write>(
         Err(error) if index_error.is_some() => return Err(index_error.unwrap_or(error).into()),
         Err(error) => {
             let text = format!("groups that are not in the index are not in the backup either: {error}");
-            warnings.push(Warning::remark(text));
+            warnings.push(Warning::notice(text));
             BTreeSet::new()
         }
     };
-    let is_metadata = |key: &&String| redis.keys.joined_of_metadata(key).is_some();
+    let is_metadata = |key: &&String| redis.keys.metadata_hash_tag(key).is_some();
     let keys: BTreeSet<&String> = indexed.iter().chain(scanned.iter().filter(is_metadata)).collect();
-    let mut writer = Writer::begin(out, began, redis.keys.prefix())?;
+    let mut writer = Writer::new(out, started, redis.keys.prefix())?;
     for key in keys {
         let is_indexed = indexed.contains(key);
-        if let Some(group) = saved(redis, arguments, key, is_indexed, &mut warnings).await? {
+        if let Some(group) = read_group(redis, arguments, key, is_indexed, &mut warnings).await? {
             writer.group(group)?;
         }
     }
     if arguments.tombstones {
         for key in scanned.iter().filter_map(|key| key.strip_suffix("}:tombstone")) {
             let metadata = format!("{key}}}:metadata");
-            if let Listed::Missing { deleted: Some((group, tombstone)) } = look_up(redis, &metadata).await?
-                && arguments.filter.takes(&group)
+            if let KeyState::Missing { deleted: Some((group, tombstone)) } = lookup(redis, &metadata).await?
+                && arguments.filter.matches(&group)
             {
                 writer.tombstone(tombstone)?;
             }
         }
     }
     let groups = writer.groups;
-    if groups == 0 && writer.tombstones == 0 && warnings.iter().all(|warning| !warning.is_gap) {
-        warnings.push(Warning::nothing(&arguments.filter));
+    if groups == 0 && writer.tombstones == 0 && warnings.iter().all(|warning| !warning.is_incomplete) {
+        warnings.push(Warning::empty_backup(&arguments.filter));
     }
-    Ok((writer.end()?, warnings, groups))
+    Ok((writer.finish()?, warnings, groups))
 }
 
 /// The record that a key leads to, if it belongs into this backup.
-async fn saved(
-    redis: &Redis,
+async fn read_group(
+    redis: &RedisContext,
     arguments: &BackupArguments,
     key: &str,
     is_indexed: bool,
     warnings: &mut Vec<Warning>,
 ) -> anyhow::Result<Option<SavedGroup>> {
-    let could_be_meant = || {
-        let pairs = redis.keys.pairs_of_metadata(key);
-        arguments.filter.takes_all() || pairs.iter().any(|pair| arguments.filter.takes(pair))
+    let may_match = || {
+        let pairs = redis.keys.candidate_groups(key);
+        arguments.filter.is_empty() || pairs.iter().any(|pair| arguments.filter.matches(pair))
     };
-    let mut saved = match look_up(redis, key).await? {
-        Listed::Record(record) => {
-            let group = record.group().clone();
-            if !arguments.filter.takes(&group) {
+    let mut saved = match lookup(redis, key).await? {
+        KeyState::Valid(stored) => {
+            let group = stored.group().clone();
+            if !arguments.filter.matches(&group) {
                 return Ok(None);
             }
-            SavedGroup::new(group.stream_prefix(), group.consumer_group(), record.now, record.fields)
+            SavedGroup::new(group.stream_prefix(), group.consumer_group(), stored.now, stored.fields)
         }
-        Listed::Unreadable { owner, error, fields, now } => {
-            let group = owner.or_else(|| redis.keys.pairs_of_metadata(key).into_iter().next());
-            let Some(group) = group.filter(|_| could_be_meant()) else { return Ok(None) };
+        KeyState::Unreadable { owner, error, fields, now } => {
+            let group = owner.or_else(|| redis.keys.candidate_groups(key).into_iter().next());
+            let Some(group) = group.filter(|_| may_match()) else { return Ok(None) };
             let text = format!("{key} is saved as it is, but cannot be restored: {error}");
-            warnings.push(Warning::gap(text));
+            warnings.push(Warning::incomplete(text));
             let mut saved = SavedGroup::new(group.stream_prefix(), group.consumer_group(), now, fields);
             saved.unusable = Some(error.to_string());
             saved
         }
-        Listed::WrongType { found } => {
-            if could_be_meant() {
-                warnings.push(Warning::gap(format!("{key} holds a {found}, not a record: not saved")));
+        KeyState::WrongType { found } => {
+            if may_match() {
+                warnings.push(Warning::incomplete(format!("{key} holds a {found}, not a record: not saved")));
             }
             return Ok(None);
         }
         // Found by the scan, and deleted since.
-        Listed::Missing { .. } if !is_indexed => return Ok(None),
-        Listed::Missing { deleted: None } => {
-            if could_be_meant() {
+        KeyState::Missing { .. } if !is_indexed => return Ok(None),
+        KeyState::Missing { deleted: None } => {
+            if may_match() {
                 let text =
                     format!("{key} is in the index and has no record (GROUP_METADATA_MISSING): not saved");
-                warnings.push(Warning::gap(text));
+                warnings.push(Warning::incomplete(text));
             }
             return Ok(None);
         }
-        Listed::Missing { deleted: Some(_) } => return Ok(None),
-        Listed::NotAKey => {
-            if arguments.filter.takes_all() {
+        KeyState::Missing { deleted: Some(_) } => return Ok(None),
+        KeyState::InvalidKey => {
+            if arguments.filter.is_empty() {
                 let place = if is_indexed { "is in the index and" } else { "looks like a record and" };
-                warnings.push(Warning::remark(format!("{key} {place} is no group's key")));
+                warnings.push(Warning::notice(format!("{key} {place} is no group's key")));
             }
             return Ok(None);
         }
@@ -253,7 +257,7 @@ async fn saved(
         match history(redis, &group).await {
             Ok(lines) => saved.history = lines,
             Err(StoreError::WrongType(what)) => {
-                warnings.push(Warning::gap(format!("{what}: the group is saved without one")));
+                warnings.push(Warning::incomplete(format!("{what}: the group is saved without one")));
             }
             Err(error) => return Err(error.into()),
         }
@@ -262,9 +266,9 @@ async fn saved(
 }
 
 /// All of a group's history, oldest first.
-async fn history(redis: &Redis, group: &GroupKey) -> Result<Vec<HistoryLine>, StoreError> {
+async fn history(redis: &RedisContext, group: &GroupKey) -> Result<Vec<HistoryLine>, StoreError> {
     let mut lines = Vec::new();
-    let mut before: Option<RecordId> = None;
+    let mut before: Option<EntryId> = None;
     loop {
         let page = redis.store.history(group, before, HISTORY_PAGE).await?;
         before = page.entries.last().map(|(id, _)| *id);

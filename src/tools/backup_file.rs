@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use rsc_core::{RawFields, Tombstone};
-use rsc_protocol::monitoring::{FieldText, RecordId};
-use rsc_protocol::{Timestamp, counted};
+use rsc_protocol::monitoring::{EntryId, FieldText};
+use rsc_protocol::{Timestamp, pluralize};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -65,7 +65,7 @@ pub(super) struct SavedGroup {
 /// One entry of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HistoryLine {
-    pub(super) id: RecordId,
+    pub(super) id: EntryId,
     pub(super) entry: String,
 }
 
@@ -101,7 +101,7 @@ pub(super) struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    pub(super) fn begin(out: W, created_at: Timestamp, key_prefix: &str) -> io::Result<Self> {
+    pub(super) fn new(out: W, created_at: Timestamp, key_prefix: &str) -> io::Result<Self> {
         let mut writer = Writer { out, groups: 0, tombstones: 0 };
         writer.line(&Line::Header(Header {
             format: FORMAT.to_owned(),
@@ -124,7 +124,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Says that the file is whole, and gives back what was written to.
-    pub(super) fn end(mut self) -> io::Result<W> {
+    pub(super) fn finish(mut self) -> io::Result<W> {
         let (groups, tombstones) = (self.groups, self.tombstones);
         self.line(&Line::End { groups, tombstones })?;
         self.out.flush()?;
@@ -142,7 +142,7 @@ impl<W: Write> Writer<W> {
 pub(super) enum FileError {
     /// Not even its first line.
     #[error("not a file of rsc backup: {0}")]
-    Foreign(String),
+    NotABackup(String),
     /// Written by a later version.
     #[error("the file has format version {0}, this rsc reads up to {VERSION}: use a newer one")]
     Version(u64),
@@ -159,7 +159,7 @@ pub(super) enum FileError {
         "the group {stream_prefix}:{consumer_group} is in it twice, on lines {first} and {second}: remove one of them and \
          count anew in the last line; nothing of it was restored"
     )]
-    Twice {
+    Duplicate {
         /// Its stream.
         stream_prefix: String,
         /// Its name.
@@ -171,7 +171,7 @@ pub(super) enum FileError {
     },
     /// The last line is missing, or does not count what is before it.
     #[error("the file is not whole: {0}; nothing of it was restored")]
-    NotWhole(String),
+    Incomplete(String),
 }
 
 /// A file that was read to its end once: every line can be read, and it is whole.
@@ -184,7 +184,7 @@ pub(super) struct BackupFile<'t> {
 
 /// What a file holds.
 #[derive(Debug)]
-pub(super) enum Saved {
+pub(super) enum Entry {
     Group(Box<SavedGroup>),
     Tombstone(Tombstone),
 }
@@ -193,49 +193,49 @@ impl<'t> BackupFile<'t> {
     pub(super) fn read(text: &'t str) -> Result<Self, FileError> {
         let mut lines = text.lines().enumerate().map(|(at, line)| (at + 1, line)).collect::<Vec<_>>();
         if lines.is_empty() {
-            return Err(FileError::Foreign("it is empty".to_owned()));
+            return Err(FileError::NotABackup("it is empty".to_owned()));
         }
         let header = header(lines.remove(0).1)?;
         let Some((_, last)) = lines.pop() else {
-            return Err(FileError::NotWhole("it ends after its first line".to_owned()));
+            return Err(FileError::Incomplete("it ends after its first line".to_owned()));
         };
         let Ok(Line::End { groups, tombstones }) = serde_json::from_str(last) else {
-            return Err(FileError::NotWhole("its last line is missing".to_owned()));
+            return Err(FileError::Incomplete("its last line is missing".to_owned()));
         };
         let file = BackupFile { header, lines };
         let (mut groups_found, mut tombstones_found) = (0_u64, 0_u64);
         let mut first_lines: BTreeMap<(String, String), usize> = BTreeMap::new();
-        for ((line, _), saved) in file.lines.iter().zip(file.saved()) {
-            let names = match saved? {
-                Saved::Group(group) => {
+        for ((line, _), entry) in file.lines.iter().zip(file.entries()) {
+            let names = match entry? {
+                Entry::Group(group) => {
                     groups_found += 1;
                     (group.stream_prefix, group.consumer_group)
                 }
-                Saved::Tombstone(tombstone) => {
+                Entry::Tombstone(tombstone) => {
                     tombstones_found += 1;
                     (tombstone.stream_prefix, tombstone.consumer_group)
                 }
             };
             if let Some(first) = first_lines.insert(names.clone(), *line) {
                 let (stream_prefix, consumer_group) = names;
-                return Err(FileError::Twice { stream_prefix, consumer_group, first, second: *line });
+                return Err(FileError::Duplicate { stream_prefix, consumer_group, first, second: *line });
             }
         }
         if (groups_found, tombstones_found) != (groups, tombstones) {
-            return Err(FileError::NotWhole(format!(
+            return Err(FileError::Incomplete(format!(
                 "it has {} and {}, and should have {groups} and {tombstones}",
-                counted(groups_found, "group"),
-                counted(tombstones_found, "tombstone")
+                pluralize(groups_found, "group"),
+                pluralize(tombstones_found, "tombstone")
             )));
         }
         Ok(file)
     }
 
     /// Everything in it, in its order.
-    pub(super) fn saved(&self) -> impl Iterator<Item = Result<Saved, FileError>> + '_ {
+    pub(super) fn entries(&self) -> impl Iterator<Item = Result<Entry, FileError>> + '_ {
         self.lines.iter().map(|(line, text)| match serde_json::from_str(text) {
-            Ok(Line::Group(group)) => Ok(Saved::Group(group)),
-            Ok(Line::Tombstone(tombstone)) => Ok(Saved::Tombstone(tombstone)),
+            Ok(Line::Group(group)) => Ok(Entry::Group(group)),
+            Ok(Line::Tombstone(tombstone)) => Ok(Entry::Tombstone(tombstone)),
             Ok(Line::Header(_) | Line::End { .. }) => {
                 Err(FileError::Line { line: *line, problem: "a first or last line in the middle".to_owned() })
             }
@@ -247,24 +247,24 @@ impl<'t> BackupFile<'t> {
 fn header(line: &str) -> Result<Header, FileError> {
     // A later version's header may well have another shape.
     #[derive(Deserialize)]
-    struct Outline {
+    struct HeaderPrefix {
         #[serde(rename = "type")]
         kind: String,
         format: String,
         version: u64,
     }
-    let foreign = |error: serde_json::Error| FileError::Foreign(error.to_string());
-    let outline: Outline = serde_json::from_str(line).map_err(foreign)?;
-    if outline.format != FORMAT {
-        return Err(FileError::Foreign(format!("its format is {:?}", outline.format)));
+    let not_a_backup = |error: serde_json::Error| FileError::NotABackup(error.to_string());
+    let prefix: HeaderPrefix = serde_json::from_str(line).map_err(not_a_backup)?;
+    if prefix.format != FORMAT {
+        return Err(FileError::NotABackup(format!("its format is {:?}", prefix.format)));
     }
-    if outline.version > VERSION {
-        return Err(FileError::Version(outline.version));
+    if prefix.version > VERSION {
+        return Err(FileError::Version(prefix.version));
     }
-    if outline.kind != "header" {
-        return Err(FileError::Foreign(format!("its first line is of the type {:?}", outline.kind)));
+    if prefix.kind != "header" {
+        return Err(FileError::NotABackup(format!("its first line is of the type {:?}", prefix.kind)));
     }
-    serde_json::from_str(line).map_err(foreign)
+    serde_json::from_str(line).map_err(not_a_backup)
 }
 
 #[cfg(test)]
@@ -277,10 +277,10 @@ mod tests {
             ("bytes".to_owned(), vec![0, 255, 10]),
         ]);
         let group = SavedGroup::new("orders", "billing", Timestamp::from_millis(5), fields);
-        let mut writer = Writer::begin(Vec::new(), Timestamp::from_millis(3), "p").unwrap();
+        let mut writer = Writer::new(Vec::new(), Timestamp::from_millis(3), "p").unwrap();
         writer.group(group).unwrap();
         writer.tombstone(Tombstone { group_epoch: 7, ..Tombstone::default() }).unwrap();
-        String::from_utf8(writer.end().unwrap()).unwrap()
+        String::from_utf8(writer.finish().unwrap()).unwrap()
     }
 
     #[test]
@@ -289,8 +289,8 @@ mod tests {
         assert_eq!(text.lines().count(), 4, "{text}");
         let file = BackupFile::read(&text).unwrap();
         assert_eq!((file.header.key_prefix.as_str(), file.header.created_at.as_millis()), ("p", 3));
-        let saved: Vec<Saved> = file.saved().collect::<Result<_, _>>().unwrap();
-        let [Saved::Group(group), Saved::Tombstone(tombstone)] = &saved[..] else { panic!("{saved:?}") };
+        let entry: Vec<Entry> = file.entries().collect::<Result<_, _>>().unwrap();
+        let [Entry::Group(group), Entry::Tombstone(tombstone)] = &entry[..] else { panic!("{entry:?}") };
         assert_eq!(group.fields()["aggregate"], "{\"a\": \"ä\n\"}".as_bytes());
         assert_eq!(group.fields()["bytes"], [0, 255, 10]);
         assert_eq!(tombstone.group_epoch, 7);
@@ -308,19 +308,19 @@ mod tests {
             [lines[0], lines[1], lines[1], lines[2], "{\"type\":\"end\",\"groups\":2,\"tombstones\":1}"]
                 .join("\n");
         assert!(
-            matches!(BackupFile::read(&twice), Err(FileError::Twice { first: 2, second: 3, .. })),
+            matches!(BackupFile::read(&twice), Err(FileError::Duplicate { first: 2, second: 3, .. })),
             "{:?}",
             BackupFile::read(&twice)
         );
         let without_a_line = text.lines().filter(|line| !line.contains("\"group\"")).collect::<Vec<_>>();
-        assert!(matches!(BackupFile::read(&without_a_line.join("\n")), Err(FileError::NotWhole(_))));
+        assert!(matches!(BackupFile::read(&without_a_line.join("\n")), Err(FileError::Incomplete(_))));
         let later = text.replacen("\"version\":1", "\"version\":2", 1);
         assert!(matches!(BackupFile::read(&later), Err(FileError::Version(2))));
         let other = text.replacen(FORMAT, "something", 1);
-        assert!(matches!(BackupFile::read(&other), Err(FileError::Foreign(_))));
+        assert!(matches!(BackupFile::read(&other), Err(FileError::NotABackup(_))));
         for first in ["\"type\":\"group\"", "\"kind\":\"header\""] {
             let other = text.replacen("\"type\":\"header\"", first, 1);
-            assert!(matches!(BackupFile::read(&other), Err(FileError::Foreign(_))), "{first}");
+            assert!(matches!(BackupFile::read(&other), Err(FileError::NotABackup(_))), "{first}");
         }
         let broken = text.replacen("orders", "or\u{1}ders", 1);
         assert!(matches!(BackupFile::read(&broken), Err(FileError::Line { line: 2, .. })));

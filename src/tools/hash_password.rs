@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use crate::security::passwords;
 
 /// Longest password, bytes.
-const LONGEST: u64 = 1024;
+const MAX_PASSWORD_BYTES: u64 = 1024;
 
 /// Reads one line, and prints its Argon2 hash.
 ///
@@ -25,7 +25,7 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
     if input.is_terminal() {
         input.lock().read_line(&mut text).context(unreadable)?;
     } else {
-        input.lock().take(LONGEST * 2).read_to_string(&mut text).context(unreadable)?;
+        input.lock().take(MAX_PASSWORD_BYTES * 2).read_to_string(&mut text).context(unreadable)?;
     }
     let password = text.strip_suffix('\n').unwrap_or(&text);
     let password = password.strip_suffix('\r').unwrap_or(password);
@@ -37,8 +37,8 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
             "the password has more than one line, a control character, or a blank at its beginning or end; nobody could send it"
         );
     }
-    if password.len() as u64 > LONGEST {
-        bail!("the password has more than {LONGEST} bytes; nobody could send it");
+    if password.len() as u64 > MAX_PASSWORD_BYTES {
+        bail!("the password has more than {MAX_PASSWORD_BYTES} bytes; nobody could send it");
     }
     let hash = passwords::hash(password).map_err(|error| anyhow::anyhow!("it cannot be hashed: {error}"))?;
     crate::print(&format!("{hash}\n"))

@@ -3,16 +3,16 @@
 
 use rsc_core::{LoadError, Loaded, RawFields, Tombstone, record};
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_store::{Found, GroupStore, StoreError};
+use rsc_store::{GroupStore, ReadResult, StoreError};
 use serde::Deserialize;
 
-use super::Redis;
+use super::RedisContext;
 
 /// What a metadata key leads to.
 #[derive(Debug)]
-pub(super) enum Listed {
+pub(super) enum KeyState {
     /// A record that can be used.
-    Record(Box<Record>),
+    Valid(Box<StoredGroup>),
     /// A hash that cannot.
     Unreadable {
         /// Whose it is, if it says so and the key is that group's.
@@ -35,19 +35,19 @@ pub(super) enum Listed {
         deleted: Option<(GroupKey, Tombstone)>,
     },
     /// No group's metadata key has this name.
-    NotAKey,
+    InvalidKey,
 }
 
 /// A record that can be used.
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct StoredGroup {
     pub(super) loaded: Loaded,
     pub(super) fields: RawFields,
     pub(super) has_ttl: bool,
     pub(super) now: Timestamp,
 }
 
-impl Record {
+impl StoredGroup {
     pub(super) fn group(&self) -> &GroupKey {
         &self.loaded.group.key
     }
@@ -57,35 +57,38 @@ impl Record {
 ///
 /// # Errors
 /// When the store does not answer or refuses.
-pub(super) async fn look_up(redis: &Redis, key: &str) -> Result<Listed, StoreError> {
+pub(super) async fn lookup(redis: &RedisContext, key: &str) -> Result<KeyState, StoreError> {
     // All pairs that the key can be of have the same key: any of them reads it.
-    let candidates = redis.keys.pairs_of_metadata(key);
-    let Some(first) = candidates.first() else { return Ok(Listed::NotAKey) };
+    let candidates = redis.keys.candidate_groups(key);
+    let Some(first) = candidates.first() else { return Ok(KeyState::InvalidKey) };
     Ok(match redis.store.read(first).await? {
-        Found::Record { now, fields, has_ttl, .. } => of_record(redis, &candidates, fields, has_ttl, now),
-        Found::WrongType { found, .. } => Listed::WrongType { found },
-        Found::Missing { tombstone, .. } => {
+        ReadResult::Metadata { now, fields, has_ttl, .. } => {
+            load_metadata(redis, &candidates, fields, has_ttl, now)
+        }
+        ReadResult::WrongType { found, .. } => KeyState::WrongType { found },
+        ReadResult::Missing { tombstone, .. } => {
             let deleted = tombstone.and_then(|tombstone| {
-                let group = candidates.iter().find(|group| tombstone.is_of(group))?.clone();
+                let group = candidates.iter().find(|group| tombstone.belongs_to(group))?.clone();
                 Some((group, tombstone))
             });
-            Listed::Missing { deleted }
+            KeyState::Missing { deleted }
         }
     })
 }
 
-fn of_record(
-    redis: &Redis,
+fn load_metadata(
+    redis: &RedisContext,
     candidates: &[GroupKey],
     fields: RawFields,
     has_ttl: bool,
     now: Timestamp,
-) -> Listed {
-    let owner = names(&fields).and_then(|names| candidates.iter().find(|pair| **pair == names).cloned());
-    let Some(asked) = owner.as_ref().or(candidates.first()) else { return Listed::NotAKey };
-    match record::load(asked, &fields, &redis.timing) {
-        Ok(loaded) => Listed::Record(Box::new(Record { loaded, fields, has_ttl, now })),
-        Err(error) => Listed::Unreadable { owner, error, fields, now },
+) -> KeyState {
+    let owner =
+        declared_group(&fields).and_then(|names| candidates.iter().find(|pair| **pair == names).cloned());
+    let Some(group) = owner.as_ref().or(candidates.first()) else { return KeyState::InvalidKey };
+    match record::load(group, &fields, &redis.timing) {
+        Ok(loaded) => KeyState::Valid(Box::new(StoredGroup { loaded, fields, has_ttl, now })),
+        Err(error) => KeyState::Unreadable { owner, error, fields, now },
     }
 }
 
@@ -97,7 +100,7 @@ struct Names {
 }
 
 /// The names that a record gives itself, also one that cannot be used otherwise.
-pub(super) fn names(fields: &RawFields) -> Option<GroupKey> {
+pub(super) fn declared_group(fields: &RawFields) -> Option<GroupKey> {
     let names: Names = serde_json::from_slice(fields.get("aggregate")?).ok()?;
     GroupKey::new(names.stream_prefix, names.consumer_group).ok()
 }

@@ -17,10 +17,10 @@ use clap::{Args, ValueEnum};
 use rsc_core::Settings;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
-use rsc_store::{RedisStore, RedisTools, StoreError};
+use rsc_store::{RedisAdmin, RedisStore, StoreError};
 use thiserror::Error;
 
-use crate::config::{Config, Loaded, StoreType};
+use crate::config::{Config, LoadedConfig, StoreType};
 use crate::wiring;
 
 /// What the tools call themselves in mutex tokens and in `CLIENT LIST`.
@@ -29,12 +29,12 @@ const INSTANCE: &str = "operator";
 /// A tool cannot work with this configuration or these arguments: exit code 2.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{0}")]
-pub(crate) struct Unusable(String);
+pub(crate) struct UsageError(String);
 
-impl Unusable {
+impl UsageError {
     /// With this sentence.
     pub(crate) fn new(what: String) -> Self {
-        Unusable(what)
+        UsageError(what)
     }
 }
 
@@ -60,19 +60,19 @@ pub(crate) struct GroupFilter {
 }
 
 impl GroupFilter {
-    fn takes(&self, group: &GroupKey) -> bool {
+    fn matches(&self, group: &GroupKey) -> bool {
         let fits = |wanted: &Option<String>, name: &str| wanted.as_ref().is_none_or(|wanted| wanted == name);
         fits(&self.stream_prefix, group.stream_prefix()) && fits(&self.consumer_group, group.consumer_group())
     }
 
     /// Whether everything is asked for.
-    fn takes_all(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.stream_prefix.is_none() && self.consumer_group.is_none()
     }
 }
 
 /// A configured Redis, as the tools reach it. Nothing is connected before the first question.
-struct Redis {
+struct RedisContext {
     config: Config,
     keys: Keys,
     /// How records are read; the same as in the daemon.
@@ -80,31 +80,31 @@ struct Redis {
     /// The daemon's own way to group metadata and streams.
     store: RedisStore,
     /// Everything else.
-    tools: RedisTools,
+    admin: RedisAdmin,
 }
 
-impl Redis {
-    fn of(config: Config) -> anyhow::Result<Self> {
+impl RedisContext {
+    fn new(config: Config) -> anyhow::Result<Self> {
         if config.store.store_type == StoreType::Memory {
             let problem = "store.type is memory: this tool looks into Redis, and there is none".to_owned();
-            return Err(Unusable(problem).into());
+            return Err(UsageError(problem).into());
         }
         let keys = Keys::new(config.store.key_prefix.as_str()).context("store.key-prefix")?;
         let settings = wiring::redis_settings(&config, keys.clone(), INSTANCE);
-        let (store, tools) = (RedisStore::new(&settings)?, RedisTools::new(&settings)?);
+        let (store, admin) = (RedisStore::new(&settings)?, RedisAdmin::new(&settings)?);
         let timing = wiring::coordinator_settings(&config, INSTANCE).timing;
-        Ok(Redis { config, keys, timing, store, tools })
+        Ok(RedisContext { config, keys, timing, store, admin })
     }
 }
 
 /// Runs a tool on what is configured. That Redis does not answer or refuses is a failure; only a Redis that cannot be used
 /// as it is configured is bad configuration.
 fn run(
-    loaded: Loaded,
-    tool: impl AsyncFnOnce(&Redis) -> anyhow::Result<ExitCode>,
+    loaded: LoadedConfig,
+    tool: impl AsyncFnOnce(&RedisContext) -> anyhow::Result<ExitCode>,
 ) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let redis = Redis::of(loaded.config)?;
+    let redis = RedisContext::new(loaded.config)?;
     runtime.block_on(tool(&redis)).map_err(|error| match error.downcast_ref::<StoreError>() {
         None | Some(StoreError::Misconfigured(_)) => error,
         Some(failure) => anyhow::anyhow!("{failure}"),
@@ -121,10 +121,10 @@ pub(crate) fn one_line(text: &str) -> String {
 }
 
 /// A few of many names, and how many more there are.
-fn few(names: &[String]) -> String {
+fn abbreviate_list(names: &[String]) -> String {
     const SHOWN: usize = 5;
-    let shown = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
-    if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
+    let display = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
+    if names.len() > SHOWN { format!("{display} and {} more", names.len() - SHOWN) } else { display }
 }
 
 #[cfg(test)]
@@ -135,8 +135,8 @@ mod tests {
     fn names_cannot_break_a_line() {
         assert_eq!(one_line("a\nb\u{1b}[31m"), "a\\nb\\u{1b}[31m");
         let names: Vec<String> = (0..7).map(|name| name.to_string()).collect();
-        assert_eq!(few(&names), "0, 1, 2, 3, 4 and 2 more");
-        assert_eq!(few(&names[..2]), "0, 1");
+        assert_eq!(abbreviate_list(&names), "0, 1, 2, 3, 4 and 2 more");
+        assert_eq!(abbreviate_list(&names[..2]), "0, 1");
     }
 
     #[test]
@@ -146,7 +146,7 @@ mod tests {
             stream_prefix: prefix.map(str::to_owned),
             consumer_group: name.map(str::to_owned),
         };
-        for (filter, takes) in [
+        for (filter, matches) in [
             (filter(None, None), true),
             (filter(Some("orders"), None), true),
             (filter(None, Some("billing")), true),
@@ -154,7 +154,7 @@ mod tests {
             (filter(Some("orders"), Some("other")), false),
             (filter(Some("other"), None), false),
         ] {
-            assert_eq!(filter.takes(&group), takes, "{filter:?}");
+            assert_eq!(filter.matches(&group), matches, "{filter:?}");
         }
     }
 }

@@ -10,11 +10,11 @@ use rsc_store::{GroupStore, StoreError};
 use serde::Serialize;
 use serde_json::json;
 
-use super::look_up::{Listed, look_up};
-use super::scan::{Pace, keys_of_groups};
-use super::{Output, Redis, one_line};
+use super::look_up::{KeyState, lookup};
+use super::scan::{ScanOptions, scan_group_keys};
+use super::{Output, RedisContext, one_line};
 use crate::cli::StoreArguments;
-use crate::config::Loaded;
+use crate::config::LoadedConfig;
 
 /// What can be repaired.
 #[derive(Clone, Debug, Subcommand)]
@@ -44,7 +44,7 @@ pub(crate) struct RepairIndexArguments {
     #[arg(long)]
     remove_missing: bool,
     /// Keys that Redis looks at for one page
-    #[arg(long, value_name = "N", default_value_t = Pace::GENTLE.count, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, value_name = "N", default_value_t = ScanOptions::DEFAULT.count, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     scan_count: u32,
     /// Pause between two pages
     #[arg(long, value_name = "TIME", default_value = "10ms", value_parser = humantime::parse_duration)]
@@ -74,7 +74,7 @@ enum Action {
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct Done {
+struct RepairStep {
     action: Action,
     key: String,
     reason: String,
@@ -84,31 +84,31 @@ struct Done {
 ///
 /// # Errors
 /// When Redis does not answer or refuses, or the scan takes too long. What was done until then stays, and is right.
-pub(crate) fn run(loaded: Loaded, command: &RepairCommand) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(loaded: LoadedConfig, command: &RepairCommand) -> anyhow::Result<ExitCode> {
     let RepairCommand::Index(arguments) = command;
     super::run(loaded, async |redis| {
         // What is wrong with the configuration is said in its own words.
         redis.store.ping().await?;
-        let done = repair(redis, arguments).await?;
+        let steps = repair(redis, arguments).await?;
         match arguments.output {
             Output::Json => {
                 let document = json!({
                     "version": 1,
                     "dryRun": arguments.dry_run,
                     "index": redis.keys.groups(),
-                    "actions": done,
+                    "actions": steps,
                 });
                 crate::print(&format!("{document:#}\n"))
             }
-            Output::Text => crate::print(&text(&done, arguments.dry_run)),
+            Output::Text => crate::print(&text(&steps, arguments.dry_run)),
         }
     })
 }
 
-fn text(done: &[Done], dry_run: bool) -> String {
+fn text(steps: &[RepairStep], dry_run: bool) -> String {
     let mut text = String::new();
-    for one in done {
-        let word = match (one.action, dry_run) {
+    for step in steps {
+        let label = match (step.action, dry_run) {
             (Action::Add, false) => "added",
             (Action::Add, true) => "would add",
             (Action::Remove, false) => "removed",
@@ -118,117 +118,124 @@ fn text(done: &[Done], dry_run: bool) -> String {
             (Action::Persist, false) => "TTL removed",
             (Action::Persist, true) => "TTL would go",
         };
-        text.push_str(&format!("{word:<12} {}: {}\n", one_line(&one.key), one_line(&one.reason)));
+        text.push_str(&format!("{label:<12} {}: {}\n", one_line(&step.key), one_line(&step.reason)));
     }
-    if done.is_empty() {
+    if steps.is_empty() {
         text.push_str("nothing to repair: the index names every group and nothing else\n");
     }
     text
 }
 
-async fn repair(redis: &Redis, arguments: &RepairIndexArguments) -> Result<Vec<Done>, StoreError> {
-    let pace =
-        Pace { count: arguments.scan_count, pause: arguments.scan_pause, time_limit: arguments.time_limit };
-    let keys = keys_of_groups(redis, pace).await?;
+async fn repair(
+    redis: &RedisContext,
+    arguments: &RepairIndexArguments,
+) -> Result<Vec<RepairStep>, StoreError> {
+    let options = ScanOptions {
+        count: arguments.scan_count,
+        pause: arguments.scan_pause,
+        time_limit: arguments.time_limit,
+    };
+    let keys = scan_group_keys(redis, options).await?;
     // Read after the scan: a group that was created meanwhile is then in both.
     let indexed: BTreeSet<String> = redis.store.index().await?.into_iter().collect();
-    let mut done = Vec::new();
-    done.extend(persist(redis, arguments).await?);
-    for key in keys.iter().filter(|key| redis.keys.joined_of_metadata(key).is_some()) {
+    let mut steps = Vec::new();
+    steps.extend(persist(redis, arguments).await?);
+    for key in keys.iter().filter(|key| redis.keys.metadata_hash_tag(key).is_some()) {
         if !indexed.contains(key)
-            && let Some(one) = unindexed(redis, arguments, key).await?
+            && let Some(step) = repair_unindexed(redis, arguments, key).await?
         {
-            done.push(one);
+            steps.push(step);
         }
     }
     for key in &indexed {
-        if let Some(one) = entry(redis, arguments, key).await? {
-            done.push(one);
+        if let Some(step) = repair_entry(redis, arguments, key).await? {
+            steps.push(step);
         }
     }
-    Ok(done)
+    Ok(steps)
 }
 
 /// An index with a TTL would vanish with all that was repaired.
-async fn persist(redis: &Redis, arguments: &RepairIndexArguments) -> Result<Option<Done>, StoreError> {
+async fn persist(
+    redis: &RedisContext,
+    arguments: &RepairIndexArguments,
+) -> Result<Option<RepairStep>, StoreError> {
     let index = redis.keys.groups();
-    let left = redis.tools.by_key(&index, redis::cmd("PTTL").arg(&index)).await?;
+    let left = redis.admin.send_by_key(&index, redis::cmd("PTTL").arg(&index)).await?;
     let redis::Value::Int(left @ 0..) = left else { return Ok(None) };
     if !arguments.dry_run {
-        redis.tools.by_key(&index, redis::cmd("PERSIST").arg(&index)).await?;
+        redis.admin.send_by_key(&index, redis::cmd("PERSIST").arg(&index)).await?;
     }
     let reason = format!("the index would have vanished in {left} ms: find out who set its TTL");
-    Ok(Some(Done { action: Action::Persist, key: index, reason }))
+    Ok(Some(RepairStep { action: Action::Persist, key: index, reason }))
 }
 
 /// A metadata key that the index does not name.
-async fn unindexed(
-    redis: &Redis,
+async fn repair_unindexed(
+    redis: &RedisContext,
     arguments: &RepairIndexArguments,
     key: &str,
-) -> Result<Option<Done>, StoreError> {
-    let (action, reason) = match look_up(redis, key).await? {
-        Listed::Record(record) => (Action::Add, format!("the record of group {}", record.group())),
+) -> Result<Option<RepairStep>, StoreError> {
+    let (action, reason) = match lookup(redis, key).await? {
+        KeyState::Valid(stored) => (Action::Add, format!("the record of group {}", stored.group())),
         // The group exists and is in trouble; the index has to say that it exists.
-        Listed::Unreadable { owner: Some(owner), error, .. } => {
+        KeyState::Unreadable { owner: Some(owner), error, .. } => {
             (Action::Add, format!("the record of group {owner}, which cannot be used: {error}"))
         }
-        Listed::Unreadable { owner: None, error, .. } => {
+        KeyState::Unreadable { owner: None, error, .. } => {
             (Action::LeaveOut, format!("the record does not say that it is this key's: {error}"))
         }
-        Listed::WrongType { found } => (Action::LeaveOut, format!("holds a {found}, not a record")),
-        Listed::NotAKey => (Action::LeaveOut, "no group's names give this key".to_owned()),
+        KeyState::WrongType { found } => (Action::LeaveOut, format!("holds a {found}, not a record")),
+        KeyState::InvalidKey => (Action::LeaveOut, "no group's names give this key".to_owned()),
         // Deleted since the scan.
-        Listed::Missing { .. } => return Ok(None),
+        KeyState::Missing { .. } => return Ok(None),
     };
     if action == Action::Add && !arguments.dry_run {
-        index(redis, "SADD", key).await?;
+        update_index(redis, "SADD", key).await?;
     }
-    Ok(Some(Done { action, key: key.to_owned(), reason }))
+    Ok(Some(RepairStep { action, key: key.to_owned(), reason }))
 }
 
 /// An entry of the index.
-async fn entry(
-    redis: &Redis,
+async fn repair_entry(
+    redis: &RedisContext,
     arguments: &RepairIndexArguments,
     key: &str,
-) -> Result<Option<Done>, StoreError> {
+) -> Result<Option<RepairStep>, StoreError> {
     let missing = if arguments.remove_missing { Action::Remove } else { Action::Keep };
-    let (action, reason) = match look_up(redis, key).await? {
-        Listed::Record(_) | Listed::Unreadable { .. } | Listed::WrongType { .. } => return Ok(None),
-        Listed::Missing { deleted: Some((group, tombstone)) } => {
+    let (action, reason) = match lookup(redis, key).await? {
+        KeyState::Valid(_) | KeyState::Unreadable { .. } | KeyState::WrongType { .. } => return Ok(None),
+        KeyState::Missing { deleted: Some((group, tombstone)) } => {
             (Action::Remove, format!("group {group} was deleted at {}", tombstone.deleted_at))
         }
-        Listed::Missing { deleted: None } => {
-            let remedy = if missing == Action::Keep {
+        KeyState::Missing { deleted: None } => {
+            let hint = if missing == Action::Keep {
                 ": restore the record, or delete the group through the API; --remove-missing forgets it"
             } else {
                 ""
             };
             (
                 missing,
-                format!(
-                    "the record is missing and nobody deleted the group (GROUP_METADATA_MISSING){remedy}"
-                ),
+                format!("the record is missing and nobody deleted the group (GROUP_METADATA_MISSING){hint}"),
             )
         }
-        Listed::NotAKey if missing == Action::Keep => {
+        KeyState::InvalidKey if missing == Action::Keep => {
             (missing, "no group's key: --remove-missing removes it".to_owned())
         }
-        Listed::NotAKey => (missing, "no group's key".to_owned()),
+        KeyState::InvalidKey => (missing, "no group's key".to_owned()),
     };
     if action == Action::Remove && !arguments.dry_run {
-        index(redis, "SREM", key).await?;
+        update_index(redis, "SREM", key).await?;
         // Created again in this very moment: its creator has put it into the index before we took it out.
-        if matches!(look_up(redis, key).await?, Listed::Record(_)) {
-            index(redis, "SADD", key).await?;
+        if matches!(lookup(redis, key).await?, KeyState::Valid(_)) {
+            update_index(redis, "SADD", key).await?;
             return Ok(None);
         }
     }
-    Ok(Some(Done { action, key: key.to_owned(), reason }))
+    Ok(Some(RepairStep { action, key: key.to_owned(), reason }))
 }
 
-async fn index(redis: &Redis, command: &str, key: &str) -> Result<(), StoreError> {
+async fn update_index(redis: &RedisContext, command: &str, key: &str) -> Result<(), StoreError> {
     let index = redis.keys.groups();
-    redis.tools.by_key(&index, redis::cmd(command).arg(&index).arg(key)).await.map(|_| ())
+    redis.admin.send_by_key(&index, redis::cmd(command).arg(&index).arg(key)).await.map(|_| ())
 }

@@ -14,15 +14,15 @@ use redis::Value;
 use rsc_core::{LoadError, Loaded as LoadedRecord, RawFields, Tombstone, record};
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_store::{Found, GroupStore, StoreError};
+use rsc_store::{GroupStore, ReadResult, StoreError};
 use serde::Serialize;
 use serde_json::json;
 
-use super::backup_file::{BackupFile, Saved, SavedGroup};
-use super::{GroupFilter, Output, Redis, Unusable, one_line};
+use super::backup_file::{BackupFile, Entry, SavedGroup};
+use super::{GroupFilter, Output, RedisContext, UsageError, one_line};
 use crate::cli::StoreArguments;
-use crate::config::Loaded;
-use verdict::{Current, Verdict, judge};
+use crate::config::LoadedConfig;
+use verdict::{Current, Decision, decide};
 
 const RESTORE_TOMBSTONE: &str = include_str!("scripts/restore_tombstone.lua");
 
@@ -50,7 +50,7 @@ pub(crate) struct RestoreArguments {
 /// What became of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Became {
+enum Outcome {
     Restored,
     RestoredNotIndexed,
     RestoredWithoutHistory,
@@ -61,24 +61,27 @@ enum Became {
     Failed,
 }
 
-impl Became {
-    fn is_trouble(self) -> bool {
+impl Outcome {
+    fn is_failure(self) -> bool {
         matches!(
             self,
-            Became::RestoredNotIndexed | Became::RestoredWithoutHistory | Became::Refused | Became::Failed
+            Outcome::RestoredNotIndexed
+                | Outcome::RestoredWithoutHistory
+                | Outcome::Refused
+                | Outcome::Failed
         )
     }
 
     fn label(self) -> &'static str {
         match self {
-            Became::Restored => "restored",
-            Became::RestoredNotIndexed => "restored, index not written: rsc repair index",
-            Became::RestoredWithoutHistory => "restored, history not written: rsc doctor",
-            Became::WouldBeRestored => "would restore",
-            Became::Unchanged => "unchanged",
-            Became::Skipped => "skipped",
-            Became::Refused => "refused",
-            Became::Failed => "failed",
+            Outcome::Restored => "restored",
+            Outcome::RestoredNotIndexed => "restored, index not written: rsc repair index",
+            Outcome::RestoredWithoutHistory => "restored, history not written: rsc doctor",
+            Outcome::WouldBeRestored => "would restore",
+            Outcome::Unchanged => "unchanged",
+            Outcome::Skipped => "skipped",
+            Outcome::Refused => "refused",
+            Outcome::Failed => "failed",
         }
     }
 }
@@ -86,16 +89,16 @@ impl Became {
 /// One line of the outcome.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Done {
+struct GroupResult {
     stream_prefix: String,
     consumer_group: String,
-    outcome: Became,
+    outcome: Outcome,
     message: String,
 }
 
-impl Done {
-    fn of(group: &GroupKey, outcome: Became, message: impl Into<String>) -> Self {
-        Done {
+impl GroupResult {
+    fn new(group: &GroupKey, outcome: Outcome, message: impl Into<String>) -> Self {
+        GroupResult {
             stream_prefix: group.stream_prefix().to_owned(),
             consumer_group: group.consumer_group().to_owned(),
             outcome,
@@ -108,33 +111,33 @@ impl Done {
 ///
 /// # Errors
 /// When the file is not one of `rsc backup`, or not whole: nothing is done then.
-pub(crate) fn run(loaded: Loaded, arguments: &RestoreArguments) -> anyhow::Result<ExitCode> {
-    let shown = arguments.file.display().to_string();
+pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow::Result<ExitCode> {
+    let display = arguments.file.display().to_string();
     super::run(loaded, async |redis| {
-        let text = read_text(&arguments.file).with_context(|| format!("cannot read {shown}"))?;
-        let file = BackupFile::read(&text).with_context(|| shown.clone())?;
-        let (here, there) = (redis.keys.prefix(), file.header.key_prefix.as_str());
-        if here != there {
+        let text = read_text(&arguments.file).with_context(|| format!("cannot read {display}"))?;
+        let file = BackupFile::read(&text).with_context(|| display.clone())?;
+        let (configured, backed_up) = (redis.keys.prefix(), file.header.key_prefix.as_str());
+        if configured != backed_up {
             let problem = format!(
-                "{shown} is of the key prefix {there:?}, and store.key-prefix is {here:?}: restore with the same one"
+                "{display} is of the key prefix {backed_up:?}, and store.key-prefix is {configured:?}: restore with the same one"
             );
-            return Err(Unusable(problem).into());
+            return Err(UsageError(problem).into());
         }
         // What is wrong with the configuration is not wrong with each group.
         if let Err(error @ StoreError::Misconfigured(_)) = redis.store.ping().await {
             return Err(error.into());
         }
-        let mut done = Vec::new();
-        for saved in file.saved() {
-            let one = match saved? {
-                Saved::Group(saved) => restore(redis, arguments, &saved).await,
-                Saved::Tombstone(tombstone) => restore_tombstone(redis, arguments, &tombstone).await,
+        let mut results = Vec::new();
+        for saved in file.entries() {
+            let result = match saved? {
+                Entry::Group(saved) => restore(redis, arguments, &saved).await,
+                Entry::Tombstone(tombstone) => restore_tombstone(redis, arguments, &tombstone).await,
             };
-            if let Some(one) = one {
+            if let Some(result) = result {
                 if arguments.output == Output::Text {
-                    crate::print(&line(&one))?;
+                    crate::print(&line(&result))?;
                 }
-                done.push(one);
+                results.push(result);
             }
         }
         if arguments.output == Output::Json {
@@ -142,18 +145,18 @@ pub(crate) fn run(loaded: Loaded, arguments: &RestoreArguments) -> anyhow::Resul
                 "version": 1,
                 "dryRun": arguments.dry_run,
                 "backupCreatedAt": file.header.created_at,
-                "groups": done,
+                "groups": results,
             });
             crate::print(&format!("{document:#}\n"))?;
         }
-        if done.is_empty() {
+        if results.is_empty() {
             anyhow::bail!(
-                "{shown}: nothing in it is asked for, nothing was done: see --stream-prefix and --consumer-group, and what is \
+                "{display}: nothing in it is asked for, nothing was done: see --stream-prefix and --consumer-group, and what is \
                  in the file"
             );
         }
-        let has_trouble = done.iter().any(|one| one.outcome.is_trouble());
-        Ok(if has_trouble { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+        let has_failure = results.iter().any(|result| result.outcome.is_failure());
+        Ok(if has_failure { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     })
 }
 
@@ -167,9 +170,9 @@ fn read_text(path: &Path) -> std::io::Result<String> {
     Ok(text)
 }
 
-fn line(done: &Done) -> String {
-    let group = format!("{}:{}", done.stream_prefix, done.consumer_group);
-    format!("{:<13} {}: {}\n", done.outcome.label(), one_line(&group), one_line(&done.message))
+fn line(result: &GroupResult) -> String {
+    let group = format!("{}:{}", result.stream_prefix, result.consumer_group);
+    format!("{:<13} {}: {}\n", result.outcome.label(), one_line(&group), one_line(&result.message))
 }
 
 /// A record of the file that can be put back.
@@ -180,19 +183,23 @@ struct Backup<'s> {
     loaded: LoadedRecord,
 }
 
-async fn restore(redis: &Redis, arguments: &RestoreArguments, saved: &SavedGroup) -> Option<Done> {
+async fn restore(
+    redis: &RedisContext,
+    arguments: &RestoreArguments,
+    saved: &SavedGroup,
+) -> Option<GroupResult> {
     let group = match GroupKey::new(saved.stream_prefix.as_str(), saved.consumer_group.as_str()) {
         Ok(group) => group,
         Err(error) => {
-            return Some(Done {
+            return Some(GroupResult {
                 stream_prefix: saved.stream_prefix.clone(),
                 consumer_group: saved.consumer_group.clone(),
-                outcome: Became::Refused,
+                outcome: Outcome::Refused,
                 message: format!("these are no names of a group: {error}"),
             });
         }
     };
-    if !arguments.filter.takes(&group) {
+    if !arguments.filter.matches(&group) {
         return None;
     }
     let fields = saved.fields();
@@ -200,24 +207,24 @@ async fn restore(redis: &Redis, arguments: &RestoreArguments, saved: &SavedGroup
         (None, Ok(loaded)) => loaded,
         (Some(unusable), _) => {
             let message = format!("the record could not be used already when it was saved: {unusable}");
-            return Some(Done::of(&group, Became::Refused, message));
+            return Some(GroupResult::new(&group, Outcome::Refused, message));
         }
         (None, Err(error)) => {
             let message = format!("the file's record cannot be used: {error}");
-            return Some(Done::of(&group, Became::Refused, message));
+            return Some(GroupResult::new(&group, Outcome::Refused, message));
         }
     };
-    if loaded.stamp.live_revision >= MAX_COUNTER {
+    if loaded.store_version.live_revision >= MAX_COUNTER {
         // The one that is written is higher by one, and nobody would read it again.
         let message = "the file's record cannot be used: its liveRevision is the highest there is";
-        return Some(Done::of(&group, Became::Refused, message));
+        return Some(GroupResult::new(&group, Outcome::Refused, message));
     }
     let backup = Backup { group, saved, fields, loaded };
     if !arguments.dry_run {
-        return Some(put_back::put_back(redis, arguments, &backup).await);
+        return Some(put_back::restore_group(redis, arguments, &backup).await);
     }
-    let would_be = look(redis, arguments, &backup).await;
-    Some(would_be.unwrap_or_else(|error| Done::of(&backup.group, Became::Failed, error.to_string())))
+    let result = dry_run(redis, arguments, &backup).await;
+    Some(result.unwrap_or_else(|error| GroupResult::new(&backup.group, Outcome::Failed, error.to_string())))
 }
 
 /// Whether two records have the same content; how their JSON is written is no content.
@@ -229,50 +236,56 @@ fn is_same(one: &RawFields, other: &RawFields) -> bool {
         && one.iter().all(|(name, value)| other.get(name).is_some_and(|other| is_same_value(value, other)))
 }
 
-fn current_of(redis: &Redis, backup: &Backup<'_>, fields: &RawFields) -> Current {
+fn classify_current(redis: &RedisContext, backup: &Backup<'_>, fields: &RawFields) -> Current {
     if is_same(fields, &backup.fields) {
         return Current::Same;
     }
     let group = &backup.group;
     match record::load(group, fields, &redis.timing) {
-        Ok(loaded) => Current::Record(Box::new(loaded)),
+        Ok(loaded) => Current::Valid(Box::new(loaded)),
         Err(LoadError::Collision { stream_prefix, consumer_group }) => {
-            Current::OtherGroups(format!("{stream_prefix}:{consumer_group}"))
+            Current::KeyCollision(format!("{stream_prefix}:{consumer_group}"))
         }
         Err(error) => Current::Unreadable(error.to_string()),
     }
 }
 
 /// What would be done.
-async fn look(redis: &Redis, arguments: &RestoreArguments, backup: &Backup<'_>) -> Result<Done, StoreError> {
+async fn dry_run(
+    redis: &RedisContext,
+    arguments: &RestoreArguments,
+    backup: &Backup<'_>,
+) -> Result<GroupResult, StoreError> {
     let group = &backup.group;
     let (now, current) = match redis.store.read(group).await? {
-        Found::Record { now, fields, .. } => (now, current_of(redis, backup, &fields)),
-        Found::Missing { now, tombstone } => (now, Current::Missing(tombstone.filter(|it| it.is_of(group)))),
-        Found::WrongType { now, found } => (now, Current::WrongType(found)),
+        ReadResult::Metadata { now, fields, .. } => (now, classify_current(redis, backup, &fields)),
+        ReadResult::Missing { now, tombstone } => {
+            (now, Current::Missing(tombstone.filter(|it| it.belongs_to(group))))
+        }
+        ReadResult::WrongType { now, found } => (now, Current::WrongType(found)),
     };
-    if let Some(why) = sound::objection(redis, arguments, &backup.loaded.group, now) {
-        return Ok(Done::of(group, Became::Refused, why));
+    if let Some(reason) = sound::rejection_reason(redis, arguments, &backup.loaded.group, now) {
+        return Ok(GroupResult::new(group, Outcome::Refused, reason));
     }
-    Ok(match judge(&backup.loaded, &current, arguments.force) {
-        Verdict::Restore { why, .. } => Done::of(group, Became::WouldBeRestored, why),
-        Verdict::Unchanged => unchanged(group),
-        Verdict::Refuse(why) => Done::of(group, Became::Refused, why),
+    Ok(match decide(&backup.loaded, &current, arguments.force) {
+        Decision::Restore { reason, .. } => GroupResult::new(group, Outcome::WouldBeRestored, reason),
+        Decision::Unchanged => unchanged(group),
+        Decision::Reject(reason) => GroupResult::new(group, Outcome::Refused, reason),
     })
 }
 
-fn unchanged(group: &GroupKey) -> Done {
-    Done::of(group, Became::Unchanged, "what is stored is what the file has")
+fn unchanged(group: &GroupKey) -> GroupResult {
+    GroupResult::new(group, Outcome::Unchanged, "what is stored is what the file has")
 }
 
-fn first_word(answer: Value) -> Result<String, StoreError> {
+fn reply_status(reply: Value) -> Result<String, StoreError> {
     let nothing = || StoreError::Unexpected("the restoring script answered nothing".to_owned());
-    words(answer)?.into_iter().next().ok_or_else(nothing)
+    parse_reply(reply)?.into_iter().next().ok_or_else(nothing)
 }
 
 /// What a restoring script answers.
-fn words(answer: Value) -> Result<Vec<String>, StoreError> {
-    let words = match answer {
+fn parse_reply(reply: Value) -> Result<Vec<String>, StoreError> {
+    let words = match reply {
         Value::Array(items) => items,
         other => vec![other],
     };
@@ -285,34 +298,34 @@ fn words(answer: Value) -> Result<Vec<String>, StoreError> {
 }
 
 async fn restore_tombstone(
-    redis: &Redis,
+    redis: &RedisContext,
     arguments: &RestoreArguments,
     tombstone: &Tombstone,
-) -> Option<Done> {
+) -> Option<GroupResult> {
     let names = (tombstone.stream_prefix.as_str(), tombstone.consumer_group.as_str());
-    let group = GroupKey::new(names.0, names.1).ok().filter(|group| arguments.filter.takes(group))?;
-    let done = match put_tombstone_back(redis, arguments, &group, tombstone).await {
-        Ok((outcome, message)) => Done::of(&group, outcome, format!("tombstone: {message}")),
-        Err(error) => Done::of(&group, Became::Failed, format!("tombstone: {error}")),
+    let group = GroupKey::new(names.0, names.1).ok().filter(|group| arguments.filter.matches(group))?;
+    let result = match write_tombstone(redis, arguments, &group, tombstone).await {
+        Ok((outcome, message)) => GroupResult::new(&group, outcome, format!("tombstone: {message}")),
+        Err(error) => GroupResult::new(&group, Outcome::Failed, format!("tombstone: {error}")),
     };
-    Some(done)
+    Some(result)
 }
 
-async fn put_tombstone_back(
-    redis: &Redis,
+async fn write_tombstone(
+    redis: &RedisContext,
     arguments: &RestoreArguments,
     group: &GroupKey,
     tombstone: &Tombstone,
-) -> Result<(Became, &'static str), StoreError> {
+) -> Result<(Outcome, &'static str), StoreError> {
     let (day, now) = (i64::try_from(Tombstone::TTL_MS).unwrap_or(i64::MAX), redis.store.ping().await?);
     let left = day.saturating_sub(now.since(tombstone.deleted_at)).min(day);
     if left <= 0 {
-        return Ok((Became::Skipped, "the group was deleted more than a day ago"));
+        return Ok((Outcome::Skipped, "the group was deleted more than a day ago"));
     }
     if arguments.dry_run {
         return Ok(match redis.store.read(group).await? {
-            Found::Missing { tombstone: None, .. } => (Became::WouldBeRestored, "there is none"),
-            _ => (Became::Skipped, "there is a record, or a tombstone"),
+            ReadResult::Missing { tombstone: None, .. } => (Outcome::WouldBeRestored, "there is none"),
+            _ => (Outcome::Skipped, "there is a record, or a tombstone"),
         });
     }
     let metadata = redis.keys.metadata(group);
@@ -324,8 +337,8 @@ async fn put_tombstone_back(
     for (name, value) in fields {
         call.arg(name).arg(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
     }
-    Ok(match first_word(redis.tools.by_key(&metadata, &call).await?)?.as_str() {
-        "restored" => (Became::Restored, "there was none"),
-        _ => (Became::Skipped, "there is a record, or a tombstone"),
+    Ok(match reply_status(redis.admin.send_by_key(&metadata, &call).await?)?.as_str() {
+        "restored" => (Outcome::Restored, "there was none"),
+        _ => (Outcome::Skipped, "there is a record, or a tombstone"),
     })
 }

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use redis::Value;
 use rsc_store::{NodeRole, RedisNode, StoreError};
 
-use super::Redis;
+use super::RedisContext;
 
 /// How a scan goes about it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace {
+pub(super) struct ScanOptions {
     /// Keys that Redis looks at for one page.
     pub(super) count: u32,
     /// Between two pages.
@@ -19,12 +19,13 @@ pub(super) struct Pace {
     pub(super) time_limit: Duration,
 }
 
-impl Pace {
+impl ScanOptions {
     /// Some 100,000 keys a second at most, and ten minutes.
-    pub(super) const GENTLE: Pace =
-        Pace { count: 1_000, pause: Duration::from_millis(10), time_limit: Duration::from_secs(600) };
+    pub(super) const DEFAULT: ScanOptions =
+        ScanOptions { count: 1_000, pause: Duration::from_millis(10), time_limit: Duration::from_secs(600) };
     /// The same for somebody who waits for the outcome: a minute.
-    pub(super) const BRIEF: Pace = Pace { time_limit: Duration::from_secs(60), ..Pace::GENTLE };
+    pub(super) const INTERACTIVE: ScanOptions =
+        ScanOptions { time_limit: Duration::from_secs(60), ..ScanOptions::DEFAULT };
 }
 
 /// The coordinator's own keys of groups (`P:{…}:…`), of every master. Keys whose names are no text belong to nobody
@@ -33,8 +34,11 @@ impl Pace {
 ///
 /// # Errors
 /// When a server does not answer or refuses, or the time is over.
-pub(super) async fn keys_of_groups(redis: &Redis, pace: Pace) -> Result<BTreeSet<String>, StoreError> {
-    match scan_of_groups(redis, pace).await {
+pub(super) async fn scan_group_keys(
+    redis: &RedisContext,
+    options: ScanOptions,
+) -> Result<BTreeSet<String>, StoreError> {
+    match scan_group_keys_partial(redis, options).await {
         (keys, None) => Ok(keys),
         (_, Some(error)) => Err(error),
     }
@@ -42,17 +46,20 @@ pub(super) async fn keys_of_groups(redis: &Redis, pace: Pace) -> Result<BTreeSet
 
 /// The same for somebody who also wants what could be found when one master does not answer: the keys, and what went wrong
 /// first, if anything did.
-pub(super) async fn scan_of_groups(redis: &Redis, pace: Pace) -> (BTreeSet<String>, Option<StoreError>) {
-    let pattern = format!("{}:{{*}}:*", escaped(redis.keys.prefix()));
-    let nodes = match redis.tools.nodes().await {
+pub(super) async fn scan_group_keys_partial(
+    redis: &RedisContext,
+    options: ScanOptions,
+) -> (BTreeSet<String>, Option<StoreError>) {
+    let pattern = format!("{}:{{*}}:*", escape_glob(redis.keys.prefix()));
+    let nodes = match redis.admin.nodes().await {
         Ok(nodes) => nodes,
         Err(error) => return (BTreeSet::new(), Some(error)),
     };
     let has_master = nodes.iter().any(|node| node.role == NodeRole::Master);
-    let end = Instant::now() + pace.time_limit;
+    let end = Instant::now() + options.time_limit;
     let (mut found, mut failure) = (BTreeSet::new(), None);
     for node in nodes.iter().filter(|node| node.role == NodeRole::Master || !has_master) {
-        if let Err(error) = scan(redis, node, &pattern, pace, end, &mut found).await {
+        if let Err(error) = scan(redis, node, &pattern, options, end, &mut found).await {
             failure.get_or_insert(error);
         }
     }
@@ -60,18 +67,18 @@ pub(super) async fn scan_of_groups(redis: &Redis, pace: Pace) -> (BTreeSet<Strin
 }
 
 async fn scan(
-    redis: &Redis,
+    redis: &RedisContext,
     node: &RedisNode,
     pattern: &str,
-    pace: Pace,
+    options: ScanOptions,
     end: Instant,
     found: &mut BTreeSet<String>,
 ) -> Result<(), StoreError> {
     let mut cursor = "0".to_owned();
     loop {
         let mut command = redis::cmd("SCAN");
-        command.arg(&cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(pace.count);
-        let (next, keys) = page(redis.tools.on(node, &command).await?).ok_or_else(|| {
+        command.arg(&cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(options.count);
+        let (next, keys) = page(redis.admin.send_to_node(node, &command).await?).ok_or_else(|| {
             StoreError::Unexpected(format!("SCAN is answered with no page of keys ({})", node.address))
         })?;
         found.extend(keys.into_iter().filter_map(|key| String::from_utf8(key).ok()));
@@ -83,16 +90,16 @@ async fn scan(
             return Err(StoreError::Unavailable(format!(
                 "the scan of {} did not end within {}: give it more time or a larger count",
                 node.address,
-                humantime::format_duration(pace.time_limit)
+                humantime::format_duration(options.time_limit)
             )));
         }
-        tokio::time::sleep(pace.pause).await;
+        tokio::time::sleep(options.pause).await;
     }
 }
 
 /// Cursor and keys.
-fn page(answer: Value) -> Option<(String, Vec<Vec<u8>>)> {
-    let [cursor, keys]: [Value; 2] = answer.into_sequence().ok()?.try_into().ok()?;
+fn page(reply: Value) -> Option<(String, Vec<Vec<u8>>)> {
+    let [cursor, keys]: [Value; 2] = reply.into_sequence().ok()?.try_into().ok()?;
     let Value::BulkString(cursor) = cursor else { return None };
     let key = |value| match value {
         Value::BulkString(key) => Some(key),
@@ -103,7 +110,7 @@ fn page(answer: Value) -> Option<(String, Vec<Vec<u8>>)> {
 }
 
 /// Text that a pattern matches as it is.
-fn escaped(text: &str) -> String {
+fn escape_glob(text: &str) -> String {
     let mut pattern = String::with_capacity(text.len());
     for character in text.chars() {
         if matches!(character, '*' | '?' | '[' | ']' | '^' | '-' | '\\') {
@@ -120,8 +127,8 @@ mod tests {
 
     #[test]
     fn a_prefix_is_matched_as_it_is() {
-        assert_eq!(escaped("a:b"), "a:b");
-        assert_eq!(escaped("a*[b]?\\"), "a\\*\\[b\\]\\?\\\\");
+        assert_eq!(escape_glob("a:b"), "a:b");
+        assert_eq!(escape_glob("a*[b]?\\"), "a\\*\\[b\\]\\?\\\\");
     }
 
     #[test]
@@ -130,8 +137,8 @@ mod tests {
         let keys = Value::Array(vec![bulk("k")]);
         let found = page(Value::Array(vec![bulk("17"), keys.clone()]));
         assert_eq!(found, Some(("17".to_owned(), vec![b"k".to_vec()])));
-        for answer in [Value::Nil, Value::Array(vec![bulk("0")]), Value::Array(vec![keys.clone(), keys])] {
-            assert_eq!(page(answer), None);
+        for reply in [Value::Nil, Value::Array(vec![bulk("0")]), Value::Array(vec![keys.clone(), keys])] {
+            assert_eq!(page(reply), None);
         }
     }
 }

@@ -2,18 +2,18 @@
 
 /// Whether a shard is proven empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ShardProof {
+pub enum DrainStatus {
     /// It is: no consumer group has anything to read or to acknowledge on it.
     Empty {
         /// Whether the shard's key exists; one that does not is proven too.
         key_exists: bool,
         /// Pending entries of all groups whose record no longer exists; not in the way.
-        ghosts: u64,
+        dangling: u64,
     },
     /// It is not, or not yet known to be.
     NotEmpty {
         /// Who waits for what, at least one; groups as Redis lists them, missing ones last.
-        waits: Vec<Waiting>,
+        blockers: Vec<DrainBlocker>,
     },
 }
 
@@ -29,37 +29,37 @@ pub enum ShardDeletion {
     /// Not proven empty, nothing was deleted.
     NotEmpty {
         /// Who waits for what, at least one.
-        waits: Vec<Waiting>,
+        blockers: Vec<DrainBlocker>,
     },
 }
 
 /// One consumer group that keeps a shard from being empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Waiting {
+pub struct DrainBlocker {
     /// The Redis consumer group, coordinated or not; what is no UTF-8 in its name is replaced. Empty for
     /// [`WaitReason::WrongType`].
     pub consumer_group: String,
     /// What it waits for first.
-    pub reason: WaitReason,
+    pub reason: BlockReason,
     /// Records behind the group's last delivered id; for a missing group all records of the stream.
     /// Counted up to 100, or up to 256 KiB of content.
     pub undelivered: u64,
     /// There may be more undelivered ones.
-    pub undelivered_is_at_least: bool,
+    pub undelivered_is_lower_bound: bool,
     /// Pending entries whose record exists.
     pub pending: u64,
     /// Not all pending entries were looked at (the first 100 real ones are): some of `pending` may be
     /// ghosts.
-    pub pending_is_at_most: bool,
+    pub pending_is_upper_bound: bool,
     /// Pending entries whose record no longer exists (deleted or trimmed); 0 if not all were looked at.
-    pub ghosts: u64,
+    pub dangling: u64,
     /// The id of the oldest undelivered record, or where `reason` is `Pending`, of the oldest pending one.
     pub oldest_id: Option<String>,
 }
 
 /// Why a shard is not proven empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum WaitReason {
+pub enum BlockReason {
     /// A coordinated group does not exist on the key; it is to be provisioned again.
     GroupMissing,
     /// Records that were never delivered to the group.
@@ -72,43 +72,43 @@ pub enum WaitReason {
     PendingUndecided,
 }
 
-impl WaitReason {
+impl BlockReason {
     /// The name in answers and on the log, e.g. `GROUP_MISSING`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
-            WaitReason::GroupMissing => "GROUP_MISSING",
-            WaitReason::Undelivered => "UNDELIVERED",
-            WaitReason::Pending => "PENDING",
-            WaitReason::WrongType => "WRONG_TYPE",
-            WaitReason::PendingUndecided => "PENDING_UNDECIDED",
+            BlockReason::GroupMissing => "GROUP_MISSING",
+            BlockReason::Undelivered => "UNDELIVERED",
+            BlockReason::Pending => "PENDING",
+            BlockReason::WrongType => "WRONG_TYPE",
+            BlockReason::PendingUndecided => "PENDING_UNDECIDED",
         }
     }
 
-    pub(crate) fn of(name: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         [
-            WaitReason::GroupMissing,
-            WaitReason::Undelivered,
-            WaitReason::Pending,
-            WaitReason::WrongType,
-            WaitReason::PendingUndecided,
+            BlockReason::GroupMissing,
+            BlockReason::Undelivered,
+            BlockReason::Pending,
+            BlockReason::WrongType,
+            BlockReason::PendingUndecided,
         ]
         .into_iter()
         .find(|reason| reason.as_str() == name)
     }
 }
 
-impl Waiting {
+impl DrainBlocker {
     /// What is said of a key that holds no stream.
     pub(crate) fn wrong_type() -> Self {
-        Waiting {
+        DrainBlocker {
             consumer_group: String::new(),
-            reason: WaitReason::WrongType,
+            reason: BlockReason::WrongType,
             undelivered: 0,
-            undelivered_is_at_least: false,
+            undelivered_is_lower_bound: false,
             pending: 0,
-            pending_is_at_most: false,
-            ghosts: 0,
+            pending_is_upper_bound: false,
+            dangling: 0,
             oldest_id: None,
         }
     }

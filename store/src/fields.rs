@@ -2,7 +2,7 @@
 //! that the same loading code reads what either wrote.
 
 use rsc_core::write::Field;
-use rsc_core::{RawFields, Stamp, Tombstone, Write};
+use rsc_core::{RawFields, StoreVersion, Tombstone, Write};
 use rsc_protocol::Timestamp;
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
@@ -19,33 +19,33 @@ pub(crate) const WRITE_ID: &str = "writeId";
 
 /// What one commit does to the hash.
 #[derive(Debug)]
-pub(crate) struct Change<'a> {
+pub(crate) struct HashUpdate<'a> {
     /// Fields to set, in this order. The stamp comes before the members' fields, so that it is part of the
     /// first of several calls.
     pub(crate) set: Vec<Field<'a>>,
     /// Fields to remove, after those were set.
     pub(crate) remove: Vec<String>,
     /// The stamp that the hash has afterwards.
-    pub(crate) stamp: Stamp,
+    pub(crate) version: StoreVersion,
 }
 
-impl<'a> Change<'a> {
+impl<'a> HashUpdate<'a> {
     /// The change that `write` makes to a hash whose stamp is `expected`. Every kind of write draws a new
     /// write id, counts the live revision up, and sets the layout: a hash with live fields must not pass for
     /// one of layout 1.
-    pub(crate) fn of(expected: &Stamp, write: &'a Write) -> Self {
-        let stamp = Stamp {
+    pub(crate) fn new(expected: &StoreVersion, write: &'a Write) -> Self {
+        let version = StoreVersion {
             revision: write.revision().unwrap_or(expected.revision),
             live_revision: expected.live_revision.saturating_add(1),
             write_id: uuid::Uuid::new_v4().simple().to_string(),
         };
         let mut set = write.group_fields();
-        set.push((LIVE_REVISION.into(), stamp.live_revision.to_string().into()));
-        set.push((WRITE_ID.into(), stamp.write_id.clone().into()));
-        set.extend(write.recent_field(expected, &stamp).map(|(name, text)| (name.into(), text.into())));
+        set.push((LIVE_REVISION.into(), version.live_revision.to_string().into()));
+        set.push((WRITE_ID.into(), version.write_id.clone().into()));
+        set.extend(write.changelog_field(expected, &version).map(|(name, text)| (name.into(), text.into())));
         set.extend(write.member_fields());
         let remove = write.removed_fields().collect();
-        Change { set, remove, stamp }
+        HashUpdate { set, remove, version }
     }
 }
 
@@ -64,12 +64,15 @@ pub(crate) fn tombstone_fields(tombstone: &Tombstone) -> [(&'static str, String)
 }
 
 /// How many of [`tombstone_fields`] tell one tombstone from another.
-pub(crate) const TOMBSTONE_IDENTITY: usize = 6;
+pub(crate) const TOMBSTONE_IDENTITY_LEN: usize = 6;
 
 /// The stamp that a group to be created is said to have had: live revisions go on above the tombstone, so
 /// that they never go back under one name.
-pub(crate) fn before_creation(tombstone: Option<&Tombstone>) -> Stamp {
-    Stamp { live_revision: tombstone.map_or(0, |tombstone| tombstone.live_revision), ..Stamp::default() }
+pub(crate) fn initial_version(tombstone: Option<&Tombstone>) -> StoreVersion {
+    StoreVersion {
+        live_revision: tombstone.map_or(0, |tombstone| tombstone.live_revision),
+        ..StoreVersion::default()
+    }
 }
 
 /// Why *create* refuses a write that has no aggregate.
@@ -79,12 +82,12 @@ pub(crate) fn partial_create() -> StoreError {
 
 /// Reads a tombstone; `None` when there are no fields. What is missing or unreadable in it counts as empty
 /// or 0: a damaged tombstone must not keep a group from being created.
-pub(crate) fn tombstone_of(fields: &RawFields) -> Option<Tombstone> {
+pub(crate) fn parse_tombstone(fields: &RawFields) -> Option<Tombstone> {
     if fields.is_empty() {
         return None;
     }
     let text = |name: &str| fields.get(name).map(|bytes| String::from_utf8_lossy(bytes)).unwrap_or_default();
-    let number = |name: &str| decimal(&text(name)).unwrap_or_default();
+    let number = |name: &str| parse_decimal(&text(name)).unwrap_or_default();
     Some(Tombstone {
         stream_prefix: text("streamPrefix").into_owned(),
         consumer_group: text("consumerGroup").into_owned(),
@@ -92,26 +95,26 @@ pub(crate) fn tombstone_of(fields: &RawFields) -> Option<Tombstone> {
         metadata_version: number("metadataVersion"),
         store_revision: number("storeRevision"),
         live_revision: number("liveRevision"),
-        deleted_at: instant(&text("deletedAt")).unwrap_or_default(),
-        reading_until: instant(&text("readingUntil")).unwrap_or_default(),
+        deleted_at: parse_timestamp(&text("deletedAt")).unwrap_or_default(),
+        reading_until: parse_timestamp(&text("readingUntil")).unwrap_or_default(),
     })
 }
 
 /// A plain decimal: no sign, no leading zero, at most 19 digits. `create.lua` has the same rule.
-fn decimal(text: &str) -> Option<u64> {
+fn parse_decimal(text: &str) -> Option<u64> {
     let plain = text.len() <= 19
         && text.bytes().all(|byte| byte.is_ascii_digit())
         && (text == "0" || !text.starts_with('0'));
     if plain { text.parse().ok() } else { None }
 }
 
-fn instant(text: &str) -> Option<Timestamp> {
+fn parse_timestamp(text: &str) -> Option<Timestamp> {
     Timestamp::deserialize(IntoDeserializer::<ValueError>::into_deserializer(text)).ok()
 }
 
 /// A key that a deletion would remove holds something of somebody else's.
 pub(crate) fn foreign_value(key: &str, found: &str, is_for: &str) -> StoreError {
-    let quoted = rsc_protocol::quoted(key);
+    let quoted = rsc_protocol::shell_quote(key);
     StoreError::WrongType(format!(
         "key {key} holds a {found}, not a {is_for}, and would go with the group: nothing was deleted; find out who put it there, \
          then move it away (RENAME {quoted} …) or DEL {quoted}"
@@ -142,38 +145,38 @@ mod tests {
         };
         let fields = tombstone_fields(&tombstone);
         let fields: Vec<_> = fields.iter().map(|(name, text)| (*name, text.as_str())).collect();
-        assert_eq!(tombstone_of(&raw(&fields)), Some(tombstone));
+        assert_eq!(parse_tombstone(&raw(&fields)), Some(tombstone));
     }
 
     #[test]
     fn a_damaged_tombstone_is_still_one() {
         let damaged = raw(&[("groupEpoch", "007"), ("storeRevision", "-1"), ("deletedAt", "yesterday")]);
-        assert_eq!(tombstone_of(&damaged), Some(Tombstone::default()));
-        assert_eq!(tombstone_of(&RawFields::new()), None);
+        assert_eq!(parse_tombstone(&damaged), Some(Tombstone::default()));
+        assert_eq!(parse_tombstone(&RawFields::new()), None);
     }
 
     #[test]
     fn only_plain_decimals_are_numbers() {
-        assert_eq!(decimal("0"), Some(0));
-        assert_eq!(decimal("9999999999999999999"), Some(9_999_999_999_999_999_999));
+        assert_eq!(parse_decimal("0"), Some(0));
+        assert_eq!(parse_decimal("9999999999999999999"), Some(9_999_999_999_999_999_999));
         for text in ["", "00", "01", "+1", "-1", "1.0", " 1", "10000000000000000000"] {
-            assert_eq!(decimal(text), None, "{text:?}");
+            assert_eq!(parse_decimal(text), None, "{text:?}");
         }
     }
 
     #[test]
     fn a_lease_only_change_leaves_aggregate_and_revision_alone() {
-        let expected = Stamp { revision: 4, live_revision: 9, write_id: "w".into() };
+        let expected = StoreVersion { revision: 4, live_revision: 9, write_id: "w".into() };
         let write = Write {
-            live: vec![("m".into(), "{}".into())],
-            removed_live: vec!["gone".into()],
-            ..Write::of(WriteKind::LeaseOnly, None, Timestamp::default())
+            leases: vec![("m".into(), "{}".into())],
+            removed_leases: vec!["gone".into()],
+            ..Write::new(WriteKind::LeaseOnly, None, Timestamp::default())
         };
-        let change = Change::of(&expected, &write);
-        let names: Vec<_> = change.set.iter().map(|(name, _)| name.as_ref()).collect();
+        let update = HashUpdate::new(&expected, &write);
+        let names: Vec<_> = update.set.iter().map(|(name, _)| name.as_ref()).collect();
         assert_eq!(names, ["layoutVersion", "updatedAt", "liveRevision", "writeId", "live:m"]);
-        assert_eq!(change.remove, ["live:gone"]);
-        assert_eq!((change.stamp.revision, change.stamp.live_revision), (4, 10));
-        assert_ne!(change.stamp.write_id, Change::of(&expected, &write).stamp.write_id);
+        assert_eq!(update.remove, ["live:gone"]);
+        assert_eq!((update.version.revision, update.version.live_revision), (4, 10));
+        assert_ne!(update.version.write_id, HashUpdate::new(&expected, &write).version.write_id);
     }
 }

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use async_trait::async_trait;
-use rsc_core::{ShardSet, Stamp, Tombstone, Write};
+use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::{GroupKey, Timestamp};
 
-use crate::drain::{ShardDeletion, ShardProof};
+use crate::drain::{DrainStatus, ShardDeletion};
 use crate::stream_reads::StreamReads;
 use crate::types::{
-    AtOnce, Entered, Found, Hindrances, MutexToken, Outcome, ProvisionError, Shortfall, StoreError,
+    AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
+    StoreError, WriteOutcome,
 };
 
 /// Group metadata, the mutexes around it, the index of groups, and the streams of shards.
@@ -25,33 +26,39 @@ pub trait GroupStore: StreamReads {
     ///
     /// # Errors
     /// When the store does not answer or refuses. The mutex may be held then; it expires by itself.
-    async fn enter(
+    async fn lock_and_load(
         &self,
         group: &GroupKey,
         token: &MutexToken,
         takeover: Option<&MutexToken>,
-        known: Option<&Stamp>,
-    ) -> Result<Entered, StoreError>;
+        cached: Option<&StoreVersion>,
+    ) -> Result<LockResult, StoreError>;
 
     /// Writes if `token` holds the mutex and the stored stamp is `expected`; removes a TTL on the key;
     /// appends to the history; releases the mutex, on a conflict too (protocol 2, *commit*).
-    async fn commit(&self, group: &GroupKey, token: &MutexToken, expected: &Stamp, write: &Write) -> Outcome;
+    async fn commit(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> WriteOutcome;
 
     /// *Enter* and *commit* in one breath, for what was decided on from memory and renews leases at most: done if nobody holds the mutex,
     /// the stored stamp is `expected`, the key is as it should be, and Redis time is within `times`, both ends included. Without a write it
     /// only tells whether all this is so. Not asked of a store that does not [renew at once](GroupStore::renews_at_once).
-    async fn commit_at_once(
+    async fn try_renew_leases(
         &self,
         _group: &GroupKey,
-        _expected: &Stamp,
+        _expected: &StoreVersion,
         _write: Option<&Write>,
         _times: RangeInclusive<Timestamp>,
-    ) -> AtOnce {
-        AtOnce::Declined
+    ) -> RenewOutcome {
+        RenewOutcome::Declined
     }
 
     /// Whether [`GroupStore::commit_at_once`] ever does anything: where a critical section costs nothing it need not.
-    fn renews_at_once(&self) -> bool {
+    fn supports_fast_path(&self) -> bool {
         false
     }
 
@@ -62,9 +69,9 @@ pub trait GroupStore: StreamReads {
         &self,
         group: &GroupKey,
         token: &MutexToken,
-        expected: &Stamp,
+        expected: &StoreVersion,
         write: &Write,
-    ) -> (Outcome, Option<Shortfall>) {
+    ) -> (WriteOutcome, Option<ReplicaShortfall>) {
         (self.commit(group, token, expected, write).await, None)
     }
 
@@ -72,13 +79,13 @@ pub trait GroupStore: StreamReads {
     ///
     /// # Errors
     /// When the store does not answer or refuses; the mutex then expires by itself.
-    async fn release(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError>;
+    async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError>;
 
     /// Extends the mutex for another TTL. `false`: the token no longer holds it.
     ///
     /// # Errors
     /// When the store does not answer or refuses.
-    async fn renew(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError>;
+    async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError>;
 
     /// Creates the key if neither key nor mutex exist and the tombstone is still `tombstone`, which it
     /// removes; **keeps** the mutex under `token`, so that nobody enters before provisioning is over. A
@@ -89,7 +96,7 @@ pub trait GroupStore: StreamReads {
         token: &MutexToken,
         tombstone: Option<&Tombstone>,
         write: &Write,
-    ) -> Outcome;
+    ) -> WriteOutcome;
 
     /// Deletes key and history, writes the tombstone with its TTL of one day, and releases the mutex.
     /// `expected`: the stamp the caller decided on; `None` deletes whatever is there or is not there (an
@@ -100,25 +107,25 @@ pub trait GroupStore: StreamReads {
         &self,
         group: &GroupKey,
         token: &MutexToken,
-        expected: Option<&Stamp>,
+        expected: Option<&StoreVersion>,
         tombstone: Option<&Tombstone>,
-    ) -> Outcome;
+    ) -> WriteOutcome;
 
     /// Reads a group without the mutex and without writing (protocol 8: reads never take the mutex).
     ///
     /// # Errors
     /// When the store does not answer or refuses.
-    async fn read(&self, group: &GroupKey) -> Result<Found, StoreError>;
+    async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError>;
 
     /// What identifies the stored state of a group, without reading the rest; `None` where there is no record to
     /// identify.
     ///
     /// # Errors
     /// When the store does not answer or refuses.
-    async fn stamp(&self, group: &GroupKey) -> Result<Option<Stamp>, StoreError> {
+    async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
         Ok(match self.read(group).await? {
-            Found::Record { fields, .. } => rsc_core::record::stamp(&fields).ok(),
-            Found::Missing { .. } | Found::WrongType { .. } => None,
+            ReadResult::Metadata { fields, .. } => rsc_core::record::read_version(&fields).ok(),
+            ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
         })
     }
 
@@ -161,7 +168,7 @@ pub trait GroupStore: StreamReads {
     ///
     /// # Errors
     /// When the store does not answer or refuses.
-    async fn renew_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError>;
+    async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError>;
 
     /// Gives the stream mutex back; does nothing if another token holds it.
     ///
@@ -194,12 +201,12 @@ pub trait GroupStore: StreamReads {
     ///
     /// # Errors
     /// When the store does not answer or refuses about any of the shards. Asking again is safe.
-    async fn prove_empty(
+    async fn check_drained(
         &self,
         stream_prefix: &str,
         shards: &ShardSet,
         coordinated: &[String],
-    ) -> Result<BTreeMap<u32, ShardProof>, StoreError>;
+    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError>;
 
     /// The time of the server that holds each of these shards: what [`GroupStore::delete_shard`] measures its
     /// `not_after` by. In a cluster it is another one than the group's. Every shard of `shards` is a key of the answer.
@@ -242,7 +249,7 @@ pub trait GroupStore: StreamReads {
     ///
     /// # Errors
     /// [`StoreError::Misconfigured`] when trying again will not help; anything else may pass.
-    async fn check(&self) -> Result<(), StoreError> {
+    async fn preflight(&self) -> Result<(), StoreError> {
         Ok(())
     }
 
@@ -252,8 +259,12 @@ pub trait GroupStore: StreamReads {
     ///
     /// # Errors
     /// When the store does not answer, or refuses for another reason.
-    async fn hindrances(&self, _groups: &[GroupKey], _provisions: bool) -> Result<Hindrances, StoreError> {
-        Ok(Hindrances::default())
+    async fn check_access(
+        &self,
+        _groups: &[GroupKey],
+        _provisioning: bool,
+    ) -> Result<AccessCheck, StoreError> {
+        Ok(AccessCheck::default())
     }
 
     /// `redis` or `memory`.

@@ -30,18 +30,19 @@ mod stream_reads;
 mod types;
 
 pub use audit::AuditTrail;
-pub use drain::{ShardDeletion, ShardProof, WaitReason, Waiting};
+pub use drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 pub use group_store::GroupStore;
 pub use memory::MemoryStore;
-pub use redis::{NEEDED_COMMANDS, NodeRole, RedisNode, RedisSettings, RedisStore, RedisTools};
-pub use rsc_link::{LinkSettings, RedisMode, SettingsError, TlsSettings, keep_connections_here};
+pub use redis::{NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore};
+pub use rsc_link::{ConnectionSettings, RedisMode, SettingsError, TlsSettings, use_thread_local_connections};
 pub use stream_reads::{
-    GroupView, HistoryPage, Record, RecordPage, RecordRange, ShardView, StreamReads, StreamView, Undelivered,
+    GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
+    Undelivered,
 };
 /// The target of the spans around calls of Redis; their level is `TRACE`.
 pub const TRACE_TARGET: &str = "rsc_trace";
 
 pub use types::{
-    AtOnce, Conflict, Entered, Found, Hindrances, LackingRights, MutexToken, MutexTokens, Outcome,
-    ProvisionError, Shortfall, StoreError,
+    AccessCheck, Conflict, LockResult, MissingPermissions, MutexToken, MutexTokens, ProvisionError,
+    ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome,
 };

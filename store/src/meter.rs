@@ -6,13 +6,13 @@ use std::time::Duration;
 use metrics::{Counter, Histogram, counter, histogram};
 use rsc_core::WriteKind;
 
-use crate::types::{AtOnce, Conflict, Entered, Outcome, StoreError};
+use crate::types::{Conflict, LockResult, RenewOutcome, StoreError, WriteOutcome};
 
 /// Which write is counted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operation {
     /// A commit of the whole aggregate.
-    Structural,
+    Full,
     /// A commit of what has changed of a large group.
     Partial,
     /// A commit of live fields.
@@ -27,7 +27,7 @@ impl Operation {
     /// The operation of a commit of this kind.
     pub(crate) fn of(kind: &WriteKind) -> Self {
         match kind {
-            WriteKind::Structural { .. } => Operation::Structural,
+            WriteKind::Full { .. } => Operation::Full,
             WriteKind::Partial { .. } => Operation::Partial,
             WriteKind::LeaseOnly => Operation::LeaseOnly,
         }
@@ -35,7 +35,7 @@ impl Operation {
 
     fn label(self) -> &'static str {
         match self {
-            Operation::Structural => "structural",
+            Operation::Full => "structural",
             Operation::Partial => "partial",
             Operation::LeaseOnly => "lease_only",
             Operation::Create => "create",
@@ -58,47 +58,47 @@ pub(crate) fn span(command: &'static str, key: &str) -> tracing::Span {
 }
 
 /// Counts one *enter*.
-pub(crate) fn entered(result: &Result<Entered, StoreError>) {
+pub(crate) fn record_lock(result: &Result<LockResult, StoreError>) {
     let outcome = match result {
-        Ok(Entered::Busy { .. }) => "busy",
-        Ok(Entered::Unchanged { .. }) => "unchanged",
-        Ok(Entered::Changed { .. }) => "changed",
-        Ok(Entered::Loaded { .. }) => "loaded",
-        Ok(Entered::Missing { .. }) => "missing",
-        Ok(Entered::WrongType { .. }) => "wrong_type",
+        Ok(LockResult::Busy { .. }) => "busy",
+        Ok(LockResult::Unchanged { .. }) => "unchanged",
+        Ok(LockResult::Changed { .. }) => "changed",
+        Ok(LockResult::Loaded { .. }) => "loaded",
+        Ok(LockResult::Missing { .. }) => "missing",
+        Ok(LockResult::WrongType { .. }) => "wrong_type",
         Err(StoreError::Unavailable(_)) => "unavailable",
-        Err(StoreError::Refused(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_)) => "refused",
+        Err(StoreError::Rejected(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_)) => "refused",
         Err(StoreError::Unexpected(_)) => "unexpected",
     };
     counter!("rsc_store_enter_total", "outcome" => outcome).increment(1);
 }
 
 /// Counts one write.
-pub(crate) fn wrote(operation: Operation, outcome: &Outcome) {
+pub(crate) fn record_write(operation: Operation, outcome: &WriteOutcome) {
     let outcome = match outcome {
-        Outcome::Applied(_) => "applied",
-        Outcome::Conflict(Conflict::Moved) => "conflict_moved",
-        Outcome::Conflict(Conflict::MutexLost) => "conflict_mutex_lost",
-        Outcome::Conflict(Conflict::Missing) => "conflict_missing",
-        Outcome::Conflict(Conflict::WrongType) => "conflict_wrong_type",
-        Outcome::Conflict(Conflict::Exists) => "conflict_exists",
-        Outcome::Conflict(Conflict::TombstoneMoved) => "conflict_tombstone_moved",
-        Outcome::Unknown(_) => "unknown",
-        Outcome::NotApplied(_) => "not_applied",
+        WriteOutcome::Applied(_) => "applied",
+        WriteOutcome::Conflict(Conflict::VersionMismatch) => "conflict_moved",
+        WriteOutcome::Conflict(Conflict::MutexLost) => "conflict_mutex_lost",
+        WriteOutcome::Conflict(Conflict::Missing) => "conflict_missing",
+        WriteOutcome::Conflict(Conflict::WrongType) => "conflict_wrong_type",
+        WriteOutcome::Conflict(Conflict::Exists) => "conflict_exists",
+        WriteOutcome::Conflict(Conflict::TombstoneMismatch) => "conflict_tombstone_moved",
+        WriteOutcome::Unknown(_) => "unknown",
+        WriteOutcome::NotApplied(_) => "not_applied",
     };
     counter!("rsc_store_commit_total", "operation" => operation.label(), "outcome" => outcome).increment(1);
 }
 
 /// Counts a write without a critical section of its own. One that was declined comes again within one.
-pub(crate) fn wrote_at_once(outcome: &AtOnce) {
+pub(crate) fn record_fast_path(outcome: &RenewOutcome) {
     static APPLIED: LazyLock<Counter> = LazyLock::new(
         || counter!("rsc_store_commit_total", "operation" => "at_once", "outcome" => "applied"),
     );
     let outcome = match outcome {
-        AtOnce::Applied { .. } => return APPLIED.increment(1),
-        AtOnce::Declined => "declined",
-        AtOnce::Unknown(_) => "unknown",
-        AtOnce::NotApplied(_) => "not_applied",
+        RenewOutcome::Applied { .. } => return APPLIED.increment(1),
+        RenewOutcome::Declined => "declined",
+        RenewOutcome::Unknown(_) => "unknown",
+        RenewOutcome::NotApplied(_) => "not_applied",
     };
     counter!("rsc_store_commit_total", "operation" => "at_once", "outcome" => outcome).increment(1);
 }
@@ -119,11 +119,11 @@ pub(crate) fn script_resent(command: &'static str) {
 }
 
 /// Records how long a script took. The series of nearly every turn is looked up once.
-pub(crate) fn ran(script: &'static str, took: Duration) {
-    static AT_ONCE: LazyLock<Histogram> =
+pub(crate) fn record_latency(script: &'static str, elapsed: Duration) {
+    static FAST_PATH: LazyLock<Histogram> =
         LazyLock::new(|| histogram!("rsc_store_command_seconds", "command" => "at_once"));
     match script {
-        "at_once" => AT_ONCE.record(took),
-        _ => histogram!("rsc_store_command_seconds", "command" => script).record(took),
+        "at_once" => FAST_PATH.record(elapsed),
+        _ => histogram!("rsc_store_command_seconds", "command" => script).record(elapsed),
     }
 }

@@ -6,9 +6,9 @@ use std::ops::Range;
 use async_trait::async_trait;
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
-use rsc_protocol::monitoring::RecordId;
+use rsc_protocol::monitoring::EntryId;
 
-use crate::drain::Waiting;
+use crate::drain::DrainBlocker;
 use crate::types::StoreError;
 
 /// Reads of the streams of shards and of histories. Nothing here decides anything, takes a mutex or writes,
@@ -29,7 +29,7 @@ pub trait StreamReads: Send + Sync + 'static {
         stream_prefix: &str,
         consumer_group: &str,
         shards: &ShardSet,
-        judged: &ShardSet,
+        check_backlog: &ShardSet,
     ) -> Result<BTreeMap<u32, ShardView>, StoreError>;
 
     /// Those of the shards whose keys exist and hold streams.
@@ -55,12 +55,12 @@ pub trait StreamReads: Send + Sync + 'static {
     ///
     /// # Errors
     /// When the store does not answer or refuses.
-    async fn records(
+    async fn messages(
         &self,
         stream_prefix: &str,
         shard: u32,
-        range: &RecordRange,
-    ) -> Result<RecordPage, StoreError>;
+        range: &MessageRange,
+    ) -> Result<MessagePage, StoreError>;
 
     /// At most `limit` entries of a group's history below `before`, newest first, as they were written. None
     /// where there is no history, or something else under its key.
@@ -70,7 +70,7 @@ pub trait StreamReads: Send + Sync + 'static {
     async fn history(
         &self,
         group: &GroupKey,
-        before: Option<RecordId>,
+        before: Option<EntryId>,
         limit: usize,
     ) -> Result<HistoryPage, StoreError>;
 
@@ -78,20 +78,20 @@ pub trait StreamReads: Send + Sync + 'static {
     ///
     /// # Errors
     /// When the store does not answer or refuses.
-    async fn news(
+    async fn history_after(
         &self,
-        groups: &[(GroupKey, RecordId)],
+        groups: &[(GroupKey, EntryId)],
         limit: usize,
-    ) -> Result<Vec<Vec<(RecordId, String)>>, StoreError> {
-        let mut news = Vec::with_capacity(groups.len());
+    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError> {
+        let mut result = Vec::with_capacity(groups.len());
         for (group, after) in groups {
             let mut entries = self.history(group, None, usize::MAX).await?.entries;
             entries.reverse();
             entries.retain(|(id, _)| id > after);
             entries.truncate(limit);
-            news.push(entries);
+            result.push(entries);
         }
-        Ok(news)
+        Ok(result)
     }
 }
 
@@ -115,11 +115,11 @@ pub struct StreamView {
     /// Records in it.
     pub length: u64,
     /// The oldest record.
-    pub first_id: Option<RecordId>,
+    pub first_id: Option<EntryId>,
     /// The newest record.
-    pub last_id: Option<RecordId>,
+    pub last_id: Option<EntryId>,
     /// The newest record there has ever been.
-    pub last_generated_id: RecordId,
+    pub last_generated_id: EntryId,
     /// Records that were ever added; `None` before Redis 7.
     pub entries_added: Option<u64>,
     /// Bytes of memory; `None` where the user may not ask.
@@ -128,7 +128,7 @@ pub struct StreamView {
     pub groups: Vec<GroupView>,
     /// What is unread, if that was asked for this shard; the group that was asked about counts also where it
     /// does not exist.
-    pub unread: Vec<Waiting>,
+    pub backlog: Vec<DrainBlocker>,
 }
 
 /// One Redis consumer group on a shard's stream.
@@ -141,7 +141,7 @@ pub struct GroupView {
     /// Its pending entries, with and without a record.
     pub pending: u64,
     /// Its last delivered id.
-    pub cursor: RecordId,
+    pub cursor: EntryId,
     /// What Redis says of its lag; `None` where it does not know.
     pub lag: Option<u64>,
     /// How many records it has been given, as Redis counts; `None` where it does not know.
@@ -156,16 +156,16 @@ pub struct Undelivered {
     /// Counted up to 100, or up to 256 KiB of content.
     pub count: u64,
     /// There may be more.
-    pub is_at_least: bool,
+    pub is_lower_bound: bool,
 }
 
 /// Which records are asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct RecordRange {
+pub struct MessageRange {
     /// The lowest id, inclusive.
-    pub lowest: RecordId,
+    pub lowest: EntryId,
     /// The highest id, inclusive.
-    pub highest: RecordId,
+    pub highest: EntryId,
     /// From the highest downwards.
     pub newest_first: bool,
     /// How many at most, at least 1.
@@ -174,20 +174,20 @@ pub struct RecordRange {
 
 /// One page of records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RecordPage {
+pub struct MessagePage {
     /// What `TYPE` says of the key; `None`: there is no such key.
     pub key_type: Option<String>,
     /// The records, in the order that was asked for.
-    pub records: Vec<Record>,
+    pub messages: Vec<StreamMessage>,
     /// There may be more behind the last one.
     pub more: bool,
 }
 
 /// One record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct StreamMessage {
     /// Its id.
-    pub id: RecordId,
+    pub id: EntryId,
     /// Names and values, in the record's order.
     pub fields: Vec<(Vec<u8>, Vec<u8>)>,
 }
@@ -196,7 +196,7 @@ pub struct Record {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryPage {
     /// Ids and texts, newest first.
-    pub entries: Vec<(RecordId, String)>,
+    pub entries: Vec<(EntryId, String)>,
     /// There are more below the last one.
     pub more: bool,
 }

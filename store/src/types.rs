@@ -3,9 +3,9 @@
 use std::fmt;
 
 use rsc_core::recent::Changes;
-use rsc_core::{RawFields, Stamp, Tombstone};
+use rsc_core::{RawFields, StoreVersion, Tombstone};
 /// What went wrong between us and the store.
-pub use rsc_link::LinkError as StoreError;
+pub use rsc_link::RedisClientError as StoreError;
 use rsc_protocol::Timestamp;
 use thiserror::Error;
 
@@ -16,7 +16,7 @@ pub struct MutexToken(String);
 impl MutexToken {
     /// A fresh token of `instance`.
     #[must_use]
-    pub fn fresh(instance: &str) -> Self {
+    pub fn generate(instance: &str) -> Self {
         MutexToken(format!("{instance}:{}", uuid::Uuid::new_v4()))
     }
 
@@ -44,7 +44,7 @@ impl MutexTokens {
 
     /// A fresh token.
     #[must_use]
-    pub fn fresh(&self) -> MutexToken {
+    pub fn generate(&self) -> MutexToken {
         let mut bytes = *uuid::Uuid::new_v4().as_bytes();
         bytes[..8].copy_from_slice(&self.series[..8]);
         let id = uuid::Builder::from_custom_bytes(bytes).into_uuid();
@@ -53,7 +53,7 @@ impl MutexTokens {
 
     /// The token that this text of a mutex key is, if it is one of this series.
     #[must_use]
-    pub fn recognise(&self, holder: &str) -> Option<MutexToken> {
+    pub fn recognize(&self, holder: &str) -> Option<MutexToken> {
         let id = holder.strip_prefix(self.instance.as_str())?.strip_prefix(':')?;
         let id = uuid::Uuid::try_parse(id).ok()?;
         let mut first = self.series;
@@ -66,7 +66,7 @@ impl MutexTokens {
 /// What *enter* found. Every variant but `Busy` means: the caller holds the mutex now and must commit,
 /// delete or release.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Entered {
+pub enum LockResult {
     /// Another token holds the mutex; nothing was taken.
     Busy {
         /// The token that holds it.
@@ -115,9 +115,9 @@ pub enum Entered {
 
 /// What a read without the mutex found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ReadResult {
     /// The hash.
-    Record {
+    Metadata {
         /// Redis `TIME`.
         now: Timestamp,
         /// Every field of the hash.
@@ -125,7 +125,7 @@ pub enum Found {
         /// The key carries a TTL, which the next commit removes.
         has_ttl: bool,
         /// What the mutex key holds, if that is no mutex: nobody can enter.
-        no_mutex: Option<String>,
+        invalid_mutex_type: Option<String>,
     },
     /// There is no metadata key.
     Missing {
@@ -147,7 +147,7 @@ pub enum Found {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflict {
     /// Revision, live revision or write id are not the expected ones.
-    Moved,
+    VersionMismatch,
     /// The token no longer holds the mutex.
     MutexLost,
     /// The key vanished since *enter*; it is never recreated.
@@ -157,14 +157,14 @@ pub enum Conflict {
     /// *create* only: the key exists already.
     Exists,
     /// *create* only: the tombstone is not the one that the caller had read.
-    TombstoneMoved,
+    TombstoneMismatch,
 }
 
 /// The four things that can have happened to a write. Matched everywhere, never guessed.
 #[derive(Clone, Debug)]
-pub enum Outcome {
+pub enum WriteOutcome {
     /// Written, and this is the new stamp. The mutex is free again (after *create* it is still held).
-    Applied(Stamp),
+    Applied(StoreVersion),
     /// Certainly not written. The mutex, if it was ours, is free again.
     Conflict(Conflict),
     /// The connection broke or the answer timed out after sending: written or not, nobody knows. Forget,
@@ -176,11 +176,11 @@ pub enum Outcome {
 
 /// What became of leases that were to be renewed at once, without a critical section of their own.
 #[derive(Clone, Debug)]
-pub enum AtOnce {
+pub enum RenewOutcome {
     /// Written.
     Applied {
         /// The new stamp.
-        stamp: Stamp,
+        version: StoreVersion,
         /// Redis `TIME`.
         now: Timestamp,
     },
@@ -195,29 +195,29 @@ pub enum AtOnce {
 
 /// A write that is on the master, and on fewer replicas than it should be: a failover may lose it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shortfall {
+pub struct ReplicaShortfall {
     /// How many replicas should have it.
-    pub wanted: u32,
+    pub required: u32,
     /// How many have said that they do.
     pub confirmed: u32,
 }
 
 /// What keeps the store from being worked with although it answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Hindrances {
+pub struct AccessCheck {
     /// What the user may not do.
-    pub lacking: Vec<LackingRights>,
+    pub missing_permissions: Vec<MissingPermissions>,
     /// What a server refuses everybody's writes with, with what to do about it.
-    pub no_writes: Option<String>,
+    pub write_error: Option<String>,
     /// No server takes writes. Of a cluster's masters one alone may refuse them: the groups on the others work.
-    pub is_everywhere: bool,
+    pub all_masters_affected: bool,
 }
 
 /// Commands that the user may not run on some keys, and has to. Shown, it says what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LackingRights {
+pub struct MissingPermissions {
     /// The key that was tried, or a pattern of keys.
-    pub on: String,
+    pub key: String,
     /// The pattern that has to be granted.
     pub pattern: String,
     /// The stream whose keys are concerned; `None`: all of them.
@@ -225,27 +225,27 @@ pub struct LackingRights {
     /// What was refused.
     pub commands: Vec<String>,
     /// It is not the commands that are forbidden, but the keys.
-    pub is_locked_out: bool,
+    pub key_denied: bool,
 }
 
-impl fmt::Display for LackingRights {
+impl fmt::Display for MissingPermissions {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let LackingRights { on, pattern, commands, is_locked_out, .. } = self;
+        let MissingPermissions { key: on, pattern, commands, key_denied, .. } = self;
         let keys = if on == pattern { "keys" } else { "key" };
-        if *is_locked_out {
+        if *key_denied {
             write!(formatter, "the redis user has no access to {keys} {on} (")?;
         } else {
             write!(formatter, "the redis user may not run {} on {keys} {on} (", commands.join(", "))?;
         }
         let grants: Vec<String> = commands
             .iter()
-            .map(|command| rsc_protocol::quoted(&format!("+{}", command.to_lowercase())))
+            .map(|command| rsc_protocol::shell_quote(&format!("+{}", command.to_lowercase())))
             .collect();
         write!(
             formatter,
             "ACL SETUSER with {} {} gives it back; docs/operations.md lists all rights)",
             grants.join(" "),
-            rsc_protocol::quoted(&format!("~{pattern}"))
+            rsc_protocol::shell_quote(&format!("~{pattern}"))
         )
     }
 }
@@ -273,15 +273,15 @@ mod tests {
     #[test]
     fn a_series_knows_all_its_tokens_and_no_other() {
         let (ours, theirs) = (MutexTokens::new("a:b"), MutexTokens::new("a:b"));
-        let (one, other) = (ours.fresh(), ours.fresh());
+        let (one, other) = (ours.generate(), ours.generate());
         assert_ne!(one, other);
-        assert_eq!(ours.recognise(one.as_str()), Some(one.clone()));
-        assert_eq!(ours.recognise(other.as_str()), Some(other));
+        assert_eq!(ours.recognize(one.as_str()), Some(one.clone()));
+        assert_eq!(ours.recognize(other.as_str()), Some(other));
         for foreign in
-            [theirs.fresh().as_str(), MutexToken::fresh("a:b").as_str(), "a:b:", "a:b", "", "somebody"]
+            [theirs.generate().as_str(), MutexToken::generate("a:b").as_str(), "a:b:", "a:b", "", "somebody"]
         {
-            assert_eq!(ours.recognise(foreign), None, "{foreign}");
+            assert_eq!(ours.recognize(foreign), None, "{foreign}");
         }
-        assert_eq!(theirs.recognise(one.as_str()), None);
+        assert_eq!(theirs.recognize(one.as_str()), None);
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct Grant {
 
 /// One stretch of time in which one run of a client read one shard.
 #[derive(Clone, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct ReadInterval {
     pub(crate) shard: u32,
     /// Member and run: a restarted client is another reader.
     pub(crate) reader: Arc<str>,
@@ -43,50 +43,50 @@ pub(crate) struct Acknowledged {
 
 /// All that was noted.
 #[derive(Default)]
-pub(crate) struct Notes {
-    pub(crate) readings: Vec<Reading>,
+pub(crate) struct Observations {
+    pub(crate) intervals: Vec<ReadInterval>,
     pub(crate) acknowledged: BTreeMap<Transition, Acknowledged>,
     /// How often each answer came: the status of a heartbeat, the error code of a refusal, `no answer`.
-    pub(crate) answers: BTreeMap<String, u64>,
+    pub(crate) responses: BTreeMap<String, u64>,
     /// Until when a run could still say something.
     pub(crate) ended: BTreeMap<Arc<str>, u64>,
 }
 
 /// Clones are the same log.
 #[derive(Clone, Default)]
-pub(crate) struct Log(Arc<Mutex<Notes>>);
+pub(crate) struct Log(Arc<Mutex<Observations>>);
 
 impl Log {
-    pub(crate) fn notes(&self) -> MutexGuard<'_, Notes> {
+    pub(crate) fn observations(&self) -> MutexGuard<'_, Observations> {
         self.0.lock().unwrap()
     }
 
-    pub(crate) fn read(&self, reading: Reading) {
-        if reading.until_us > reading.from_us {
-            self.notes().readings.push(reading);
+    pub(crate) fn record_read(&self, interval: ReadInterval) {
+        if interval.until_us > interval.from_us {
+            self.observations().intervals.push(interval);
         }
     }
 
-    pub(crate) fn answered(&self, name: &str) {
-        *self.notes().answers.entry(name.to_owned()).or_default() += 1;
+    pub(crate) fn count_response(&self, name: &str) {
+        *self.observations().responses.entry(name.to_owned()).or_default() += 1;
     }
 
     /// An answer with `status` was received and acted upon; it let the reader start so many shards.
-    pub(crate) fn told(&self, reader: &Arc<str>, status: Status, grant: &Grant, started: usize) {
+    pub(crate) fn record_ack(&self, reader: &Arc<str>, status: Status, grant: &Grant, started: usize) {
         if status != Status::Ok {
             return;
         }
-        let mut notes = self.notes();
-        let told = notes.acknowledged.entry(grant.transition.clone()).or_insert_with(|| Acknowledged {
+        let mut observations = self.observations();
+        let ack = observations.acknowledged.entry(grant.transition.clone()).or_insert_with(|| Acknowledged {
             first_received_us: grant.received_us,
             readers: BTreeSet::new(),
             grants: 0,
         });
-        told.readers.insert(Arc::clone(reader));
-        told.grants += started;
+        ack.readers.insert(Arc::clone(reader));
+        ack.grants += started;
     }
 
-    pub(crate) fn ended(&self, reader: &Arc<str>, at_us: u64) {
-        self.notes().ended.insert(Arc::clone(reader), at_us);
+    pub(crate) fn record_exit(&self, reader: &Arc<str>, at_us: u64) {
+        self.observations().ended.insert(Arc::clone(reader), at_us);
     }
 }

@@ -27,12 +27,12 @@ mod world;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use killer::Killer;
-use lineage::Lineage;
+use killer::FaultInjector;
+use lineage::History;
 use plan::Plan;
 use report::Outcome;
 use serde_json::json;
-use support::{monitored_path, monotonic_us};
+use support::{monitoring_path, monotonic_us};
 use world::World;
 
 /// How far the wall clock is ahead of the monotonic one.
@@ -44,39 +44,39 @@ fn wall_us() -> u64 {
 /// Runs the plan, checks everything, and returns the report; fails when something was found that must not be.
 async fn run(plan: &Plan, report: Option<&Path>) {
     println!("chaos: CHAOS_SEED={} for {plan:?}", plan.seed);
-    let (began, wall_at_start_us) = (Instant::now(), wall_us());
-    let (world, witness) = World::start(plan).await;
-    let (deeds, recovery, roles) = Killer::new(&world, plan.seed).rage(plan).await;
+    let (started_at, wall_at_start_us) = (Instant::now(), wall_us());
+    let (world, monitor) = World::start(plan).await;
+    let (fault_log, recovery, roles) = FaultInjector::new(&world, plan.seed).run(plan).await;
     let api = world.api();
-    let assignments = api.get(&format!("{}/assignments", monitored_path(&world.group))).await.success();
+    let assignments = api.get(&format!("{}/assignments", monitoring_path(&world.group))).await.success();
     assert_eq!(assignments["invariantViolations"], json!([]), "{assignments}");
     for name in ["rsc_invariant_violation_total", "rsc_decide_panic_total", "rsc_actor_restart_total"] {
         assert!(world.metric(name).await.abs() < 0.5, "{name}");
     }
     for index in world.clients.connected() {
-        world.clients.die(index);
+        world.clients.kill(index);
     }
     // What was written is seen a moment later.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let (commits, promotions) =
-        tokio::task::spawn_blocking(|| (witness.finish(), roles.finish())).await.unwrap();
+        tokio::task::spawn_blocking(|| (monitor.finish(), roles.finish())).await.unwrap();
     world.read_logs();
 
     let terms = promotions.iter().map(|one| (one.server, one.since_us + wall_at_start_us));
     let terms: Vec<(usize, u64)> = [(0, 0)].into_iter().chain(terms).collect();
     let clock_drift_us = wall_us().abs_diff(wall_at_start_us);
     let log = world.log.clone();
-    let notes = log.notes();
-    let lineage = Lineage::of(commits, &terms);
-    let verdict = checker::check(lineage, &notes, wall_at_start_us, &deeds.master_kills_us);
+    let observations = log.observations();
+    let history = History::of(commits, &terms);
+    let verdict = checker::check(history, &observations, wall_at_start_us, &fault_log.master_kills_us);
     let outcome = Outcome {
         plan,
-        took: began.elapsed(),
+        elapsed: started_at.elapsed(),
         world: &world,
-        deeds: &deeds,
+        fault_log: &fault_log,
         failovers: promotions.len(),
         recovery: &recovery,
-        notes: &notes,
+        observations: &observations,
         verdict: &verdict,
         clock_drift_us,
     };
@@ -86,12 +86,12 @@ async fn run(plan: &Plan, report: Option<&Path>) {
         std::fs::write(path, &text).unwrap();
     }
     assert!(verdict.violations.is_empty(), "{} violations: see the report", verdict.violations.len());
-    assert!(world.complaints.lock().unwrap().is_empty(), "coordinators complain: see the report");
-    assert!(verdict.acknowledged > 0 && verdict.grants > 0 && !notes.readings.is_empty());
+    assert!(world.fatal_log_lines.lock().unwrap().is_empty(), "coordinators complain: see the report");
+    assert!(verdict.acknowledged > 0 && verdict.grants > 0 && !observations.intervals.is_empty());
     if plan.wait_replicas == 0 {
         // Else nothing was tried.
         assert!(!verdict.lost.is_empty(), "no acknowledged transition was lost");
-        assert!(!verdict.lineage.rounds.is_empty(), "no correction round has begun");
+        assert!(!verdict.history.corrections.is_empty(), "no correction round has begun");
     }
 }
 

@@ -13,7 +13,7 @@ pub(crate) struct Plan {
     /// The run goes on until it has struck so often, and fails if that takes longer than `at_most`.
     pub(crate) kills: usize,
     pub(crate) failovers: usize,
-    pub(crate) at_most: Duration,
+    pub(crate) time_limit: Duration,
     /// Replicas that must have what changes ownership before it is answered. With 0 each loss is one of acknowledged writes.
     pub(crate) wait_replicas: usize,
 }
@@ -31,7 +31,7 @@ impl Plan {
     /// A short run: half a minute.
     pub(crate) fn short() -> Self {
         let plan =
-            Plan { seed: 0, kills: 4, failovers: 1, at_most: Duration::from_secs(150), wait_replicas: 0 };
+            Plan { seed: 0, kills: 4, failovers: 1, time_limit: Duration::from_secs(150), wait_replicas: 0 };
         Plan { seed: variable("CHAOS_SEED").unwrap_or_else(rand::random), ..plan }
     }
 
@@ -42,7 +42,7 @@ impl Plan {
         Plan {
             kills: variable("CHAOS_KILLS").unwrap_or(100),
             failovers: variable("CHAOS_FAILOVERS").unwrap_or(50),
-            at_most: Duration::from_secs(variable("CHAOS_SECONDS").unwrap_or(2_400)),
+            time_limit: Duration::from_secs(variable("CHAOS_SECONDS").unwrap_or(2_400)),
             wait_replicas: variable("CHAOS_WAIT_REPLICAS").unwrap_or(0),
             ..plan
         }

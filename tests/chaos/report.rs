@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::checker::{Excuse, Verdict};
-use super::killer::{Deeds, Fault, Strike};
+use super::checker::{Exemption, Verdict};
+use super::killer::{Fault, FaultLog, Injection};
 use super::lineage::Loss;
-use super::log::Notes;
+use super::log::Observations;
 use super::plan::{CLIENTS, DOWN_AFTER, HEARTBEAT, LEASE, MUTEX_TTL, Plan, SHARDS};
 use super::recovery::Recovery;
 use super::world::{DAEMONS, World};
@@ -15,12 +15,12 @@ use super::world::{DAEMONS, World};
 /// Everything that the report is made of.
 pub(crate) struct Outcome<'o> {
     pub(crate) plan: &'o Plan,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     pub(crate) world: &'o World,
-    pub(crate) deeds: &'o Deeds,
+    pub(crate) fault_log: &'o FaultLog,
     pub(crate) failovers: usize,
     pub(crate) recovery: &'o Recovery,
-    pub(crate) notes: &'o Notes,
+    pub(crate) observations: &'o Observations,
     pub(crate) verdict: &'o Verdict,
     pub(crate) clock_drift_us: u64,
 }
@@ -31,12 +31,12 @@ pub(crate) fn write(outcome: &Outcome<'_>) -> String {
     head(&mut text, outcome);
     safety(&mut text, outcome);
     recovery(&mut text, outcome);
-    answers(&mut text, outcome);
+    responses(&mut text, outcome);
     text
 }
 
 fn head(text: &mut String, outcome: &Outcome<'_>) {
-    let Outcome { plan, took, deeds, verdict, .. } = outcome;
+    let Outcome { plan, elapsed, fault_log, verdict, .. } = outcome;
     let verdict =
         if verdict.violations.is_empty() { "nothing that must not be" } else { "**VIOLATIONS**, see below" };
     let _ = write!(
@@ -49,28 +49,28 @@ fn head(text: &mut String, outcome: &Outcome<'_>) {
          | processes killed | {} |\n| processes paused | {} |\n| clients killed | {} |\n| failovers | {} |\n",
         plan.seed,
         plan.wait_replicas,
-        took.as_secs_f64(),
-        deeds.kills,
-        deeds.pauses,
-        deeds.client_kills,
+        elapsed.as_secs_f64(),
+        fault_log.kills,
+        fault_log.pauses,
+        fault_log.client_kills,
         outcome.failovers,
     );
 }
 
 fn safety(text: &mut String, outcome: &Outcome<'_>) {
-    let Outcome { verdict, notes, world, clock_drift_us, .. } = outcome;
-    let lineage = &verdict.lineage;
-    let with_loss = lineage.terms.iter().filter(|term| term.lost > 0).count();
-    let noticed: Vec<u64> = verdict.lost.iter().filter_map(|lost| lost.noticed_after_us).collect();
-    let nobody_left =
-        verdict.lost.iter().filter(|lost| lost.noticed_after_us.is_none() && lost.nobody_left).count();
-    let unnoticed = verdict.lost.len() - noticed.len() - nobody_left;
-    let lost_grants: usize = verdict.lost.iter().map(|lost| lost.told.grants).sum();
-    let in_vain = verdict.lost.iter().filter(|lost| lost.loss == Loss::ByReplacedMaster).count();
-    let anew = lineage.rounds.iter().filter(|round| round.is_anew).count();
-    let reread = |excuse: Option<Excuse>| {
+    let Outcome { verdict, observations, world, clock_drift_us, .. } = outcome;
+    let history = &verdict.history;
+    let with_loss = history.terms.iter().filter(|term| term.lost > 0).count();
+    let detected: Vec<u64> = verdict.lost.iter().filter_map(|lost| lost.detected_after_us).collect();
+    let undetectable =
+        verdict.lost.iter().filter(|lost| lost.detected_after_us.is_none() && lost.undetectable).count();
+    let undetected = verdict.lost.len() - detected.len() - undetectable;
+    let lost_grants: usize = verdict.lost.iter().map(|lost| lost.ack.grants).sum();
+    let by_old_master = verdict.lost.iter().filter(|lost| lost.loss == Loss::ByReplacedMaster).count();
+    let restarts = history.corrections.iter().filter(|correction| correction.is_restart).count();
+    let reread = |exemption: Option<Exemption>| {
         let found: Vec<u64> =
-            verdict.double_readings.iter().filter(|d| d.excuse == excuse).map(|d| d.overlap_us).collect();
+            verdict.overlaps.iter().filter(|d| d.exemption == exemption).map(|d| d.overlap_us).collect();
         format!(
             "{:.3} s in {} cases, longest {:.3} s",
             seconds(found.iter().sum()),
@@ -82,32 +82,32 @@ fn safety(text: &mut String, outcome: &Outcome<'_>) {
         text,
         "| writes to the record | {}, lost {} at {with_loss} of {} failovers |\n\
          | transitions acknowledged to clients | {}, with {} grants |\n\
-         | of these lost by failover | {}, with {lost_grants} grants ({in_vain} written to a master that had been replaced) |\n\
+         | of these lost by failover | {}, with {lost_grants} grants ({by_old_master} written to a master that had been replaced) |\n\
          | lost, and seen by a correction round | {}, {} after the new master's first write |\n\
-         | lost, and nobody who knew of it spoke again | {nobody_left} |\n\
-         | **lost, and not noticed** | **{unnoticed}** |\n\
-         | correction rounds | {} begun, {anew} begun anew, lasted {} |\n\
+         | lost, and nobody who knew of it spoke again | {undetectable} |\n\
+         | **lost, and not noticed** | **{undetected}** |\n\
+         | correction rounds | {} begun, {restarts} begun anew, lasted {} |\n\
          | stretches of reading | {} |\n\
          | **double reading without an excuse** | **{}** |\n\
          | double reading by a grant between loss and first sign | {} |\n\
          | double reading by a grant of a replaced master | {} |\n\
          | writes that the witness missed | {} |\n\
          | clocks drifted apart by | {clock_drift_us} µs |\n\n",
-        lineage.writes,
-        lineage.lost_writes,
+        history.writes,
+        history.lost_writes,
         outcome.failovers,
         verdict.acknowledged,
         verdict.grants,
         verdict.lost.len(),
-        noticed.len(),
-        spread(&noticed),
-        lineage.rounds.len() - anew,
-        spread(&lineage.round_lengths_us),
-        notes.readings.len(),
+        detected.len(),
+        spread(&detected),
+        history.corrections.len() - restarts,
+        spread(&history.correction_durations_us),
+        observations.intervals.len(),
         reread(None),
-        reread(Some(Excuse::GrantedBeforeTheFirstSign)),
-        reread(Some(Excuse::TwoHistories)),
-        lineage.unseen,
+        reread(Some(Exemption::GrantedBeforeDetection)),
+        reread(Some(Exemption::SplitBrain)),
+        history.unseen,
     );
     if !verdict.violations.is_empty() {
         let _ = write!(text, "## Violations\n\n");
@@ -116,9 +116,9 @@ fn safety(text: &mut String, outcome: &Outcome<'_>) {
         }
         text.push('\n');
     }
-    let complaints = world.complaints.lock().unwrap();
-    if !complaints.is_empty() {
-        let _ = write!(text, "## Coordinators complain\n\n```\n{}\n```\n\n", complaints.join("\n"));
+    let fatal_log_lines = world.fatal_log_lines.lock().unwrap();
+    if !fatal_log_lines.is_empty() {
+        let _ = write!(text, "## Coordinators complain\n\n```\n{}\n```\n\n", fatal_log_lines.join("\n"));
     }
 }
 
@@ -138,17 +138,18 @@ fn row(text: &mut String, name: &str, mut times: Vec<u64>) {
 }
 
 fn recovery(text: &mut String, outcome: &Outcome<'_>) {
-    let Outcome { recovery, deeds, .. } = outcome;
+    let Outcome { recovery, fault_log, .. } = outcome;
     let mut alone: BTreeMap<Fault, Vec<u64>> = BTreeMap::new();
     let mut all = Vec::new();
-    for (index, strike) in deeds.strikes.iter().enumerate() {
-        let Some(well_us) = recovery.after(strike.in_force_us) else { continue };
-        let time_us = well_us - strike.at_us;
+    for (index, injection) in fault_log.injections.iter().enumerate() {
+        let Some(healthy_us) = recovery.after(injection.effective_us) else { continue };
+        let time_us = healthy_us - injection.at_us;
         all.push(time_us);
-        let is_other =
-            |(other, next): (usize, &Strike)| other != index && (strike.at_us..well_us).contains(&next.at_us);
-        if recovery.was_well(strike.at_us) && !deeds.strikes.iter().enumerate().any(is_other) {
-            alone.entry(strike.fault).or_default().push(time_us);
+        let is_other = |(other, next): (usize, &Injection)| {
+            other != index && (injection.at_us..healthy_us).contains(&next.at_us)
+        };
+        if recovery.was_healthy(injection.at_us) && !fault_log.injections.iter().enumerate().any(is_other) {
+            alone.entry(injection.fault).or_default().push(time_us);
         }
     }
     let _ = write!(
@@ -158,7 +159,7 @@ fn recovery(text: &mut String, outcome: &Outcome<'_>) {
          heard. Each kind is shown where it struck alone: all was well before, and nothing else struck before all was well again. All was \
          well for {:.1} % of the time.\n\n\
          | fault | times | min | median | p99 | max |\n| --- | --: | --: | --: | --: | --: |\n",
-        recovery.well_share() * 100.0
+        recovery.healthy_ratio() * 100.0
     );
     for (fault, times) in alone {
         row(text, &format!("{fault:?}"), times);
@@ -167,7 +168,7 @@ fn recovery(text: &mut String, outcome: &Outcome<'_>) {
     text.push('\n');
 }
 
-fn answers(text: &mut String, outcome: &Outcome<'_>) {
+fn responses(text: &mut String, outcome: &Outcome<'_>) {
     let table = |text: &mut String, title: &str, rows: &BTreeMap<String, u64>| {
         let _ = write!(text, "## {title}\n\n| | |\n| --- | --: |\n");
         for (name, count) in rows {
@@ -175,7 +176,7 @@ fn answers(text: &mut String, outcome: &Outcome<'_>) {
         }
         text.push('\n');
     };
-    table(text, "Answers to heartbeats", &outcome.notes.answers);
+    table(text, "Answers to heartbeats", &outcome.observations.responses);
     table(text, "Warnings and errors of the coordinators", &outcome.world.warnings.lock().unwrap());
 }
 

@@ -11,7 +11,7 @@ use super::support::monotonic_us;
 use super::support::redis_topologies::RedisSentinel;
 
 /// Far shorter than it takes the sentinels to make a promotion known.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A server that became master.
 #[derive(Clone, Debug)]
@@ -22,21 +22,23 @@ pub(crate) struct Promotion {
 }
 
 /// Watches the servers' roles until it is asked what it has seen.
-pub(crate) struct Roles {
-    over: Arc<AtomicBool>,
+pub(crate) struct RoleMonitor {
+    stopped: Arc<AtomicBool>,
     promotions: Arc<Mutex<Vec<Promotion>>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Roles {
+impl RoleMonitor {
     pub(crate) fn watch(redis: &Arc<RedisSentinel>) -> Self {
-        let (over, promotions) = (Arc::new(AtomicBool::new(false)), Arc::<Mutex<Vec<Promotion>>>::default());
+        let (stopped, promotions) =
+            (Arc::new(AtomicBool::new(false)), Arc::<Mutex<Vec<Promotion>>>::default());
         let watch = |server| {
-            let (redis, over, promotions) = (Arc::clone(redis), Arc::clone(&over), Arc::clone(&promotions));
-            thread::spawn(move || watch(&redis, server, &over, &promotions))
+            let (redis, stopped, promotions) =
+                (Arc::clone(redis), Arc::clone(&stopped), Arc::clone(&promotions));
+            thread::spawn(move || watch(&redis, server, &stopped, &promotions))
         };
         let threads = redis.servers().map(watch).collect();
-        Roles { over, promotions, threads }
+        RoleMonitor { stopped, promotions, threads }
     }
 
     /// How many promotions there were so far.
@@ -46,7 +48,7 @@ impl Roles {
 
     /// Ends, and returns them in their order.
     pub(crate) fn finish(mut self) -> Vec<Promotion> {
-        self.over.store(true, Ordering::SeqCst);
+        self.stopped.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
             thread.join().unwrap();
         }
@@ -56,29 +58,29 @@ impl Roles {
     }
 }
 
-impl Drop for Roles {
+impl Drop for RoleMonitor {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::SeqCst);
+        self.stopped.store(true, Ordering::SeqCst);
     }
 }
 
-fn watch(redis: &RedisSentinel, server: usize, over: &AtomicBool, promotions: &Mutex<Vec<Promotion>>) {
+fn watch(redis: &RedisSentinel, server: usize, stopped: &AtomicBool, promotions: &Mutex<Vec<Promotion>>) {
     let mut connection = None;
     let mut replica_at_us = None;
-    while !over.load(Ordering::SeqCst) {
-        sleep(LOOK_EVERY);
+    while !stopped.load(Ordering::SeqCst) {
+        sleep(POLL_INTERVAL);
         if connection.is_none() {
             connection = redis.server(server).connect().ok();
         }
         let Some(open) = &mut connection else { continue };
-        let asked_us = monotonic_us();
+        let sent_us = monotonic_us();
         match redis::cmd("ROLE").query::<Vec<Value>>(open) {
             Ok(role) if role.first().is_some_and(|role| *role == Value::BulkString(b"master".to_vec())) => {
                 if let Some(since_us) = replica_at_us.take() {
                     promotions.lock().unwrap().push(Promotion { server, since_us });
                 }
             }
-            Ok(_) => replica_at_us = Some(asked_us),
+            Ok(_) => replica_at_us = Some(sent_us),
             Err(_) => connection = None,
         }
     }

@@ -25,49 +25,49 @@ pub(crate) struct Commit {
     pub(crate) at_us: u64,
     pub(crate) live_revision: u64,
     /// `None`: only leases were renewed.
-    pub(crate) structure: Option<Structure>,
+    pub(crate) change: Option<MetadataChange>,
 }
 
 /// What a structural write says.
 #[derive(Clone, Debug)]
-pub(crate) struct Structure {
+pub(crate) struct MetadataChange {
     pub(crate) revision: u64,
     pub(crate) transition: Transition,
     /// When the correction round that is on began.
-    pub(crate) round: Option<String>,
+    pub(crate) correction: Option<String>,
 }
 
 /// Watches some servers until it is asked what it has seen.
-pub(crate) struct Witness {
-    over: Arc<AtomicBool>,
+pub(crate) struct WriteMonitor {
+    stopped: Arc<AtomicBool>,
     commits: Arc<Mutex<Vec<Commit>>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Witness {
+impl WriteMonitor {
     /// Begins to watch the servers on these ports; returns once it sees all of them.
     pub(crate) fn start(ports: &[u16], group: &GroupKey) -> Self {
-        let (over, commits) = (Arc::new(AtomicBool::new(false)), Arc::default());
+        let (stopped, commits) = (Arc::new(AtomicBool::new(false)), Arc::default());
         let key = Keys::default().metadata(group);
         let mut threads = Vec::new();
         for (server, &port) in ports.iter().enumerate() {
-            let (sees, seeing) = std::sync::mpsc::channel();
-            let watch = Watch {
+            let (ready, ready_rx) = std::sync::mpsc::channel();
+            let watch = ServerMonitor {
                 server,
                 port,
                 key: key.clone(),
-                over: Arc::clone(&over),
+                stopped: Arc::clone(&stopped),
                 commits: Arc::clone(&commits),
             };
-            threads.push(thread::spawn(move || watch.run(&sees)));
-            seeing.recv_timeout(Duration::from_secs(10)).unwrap();
+            threads.push(thread::spawn(move || watch.run(&ready)));
+            ready_rx.recv_timeout(Duration::from_secs(10)).unwrap();
         }
-        Witness { over, commits, threads }
+        WriteMonitor { stopped, commits, threads }
     }
 
     /// Ends, and returns what servers wrote by themselves (not what replicas repeated), in the order of time.
     pub(crate) fn finish(mut self) -> Vec<Commit> {
-        self.over.store(true, Ordering::SeqCst);
+        self.stopped.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
             thread.join().unwrap();
         }
@@ -77,42 +77,42 @@ impl Witness {
     }
 }
 
-impl Drop for Witness {
+impl Drop for WriteMonitor {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::SeqCst);
+        self.stopped.store(true, Ordering::SeqCst);
     }
 }
 
-struct Watch {
+struct ServerMonitor {
     server: usize,
     port: u16,
     key: String,
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     commits: Arc<Mutex<Vec<Commit>>>,
 }
 
-impl Watch {
+impl ServerMonitor {
     /// Servers are killed, and hang up on everybody when their role changes: it connects again and again.
-    fn run(&self, sees: &std::sync::mpsc::Sender<()>) {
-        while !self.over.load(Ordering::SeqCst) {
-            if self.watch(sees).is_err() {
+    fn run(&self, ready: &std::sync::mpsc::Sender<()>) {
+        while !self.stopped.load(Ordering::SeqCst) {
+            if self.watch(ready).is_err() {
                 sleep(Duration::from_millis(2));
             }
         }
     }
 
-    fn watch(&self, sees: &std::sync::mpsc::Sender<()>) -> std::io::Result<()> {
+    fn watch(&self, ready: &std::sync::mpsc::Sender<()>) -> std::io::Result<()> {
         let address = SocketAddr::from(([127, 0, 0, 1], self.port));
         let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(500))?;
         stream.set_read_timeout(Some(Duration::from_millis(100)))?;
         stream.write_all(b"MONITOR\r\n")?;
         let (mut lines, mut line) = (BufReader::new(stream), Vec::new());
-        while !self.over.load(Ordering::SeqCst) {
+        while !self.stopped.load(Ordering::SeqCst) {
             match lines.read_until(b'\n', &mut line) {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
                 Ok(_) => {
                     // Nobody waits for it any more but the first time.
-                    let _ = sees.send(());
+                    let _ = ready.send(());
                     if let Some(commit) = self.commit(&line) {
                         self.commits.lock().unwrap().push(commit);
                     }
@@ -133,67 +133,67 @@ impl Watch {
         if !head.ends_with(" lua") || !command.starts_with("\"HSET\"") {
             return None;
         }
-        let words = words(command);
+        let arguments = parse_arguments(command);
         let fields: BTreeMap<&str, &str> =
-            words.get(2..)?.chunks_exact(2).map(|pair| (pair[0].as_str(), pair[1].as_str())).collect();
+            arguments.get(2..)?.chunks_exact(2).map(|pair| (pair[0].as_str(), pair[1].as_str())).collect();
         let live_revision = fields.get("liveRevision")?.parse().ok()?;
-        if words[1] != self.key {
+        if arguments[1] != self.key {
             return None;
         }
         let (seconds, micros) = head.split_once(' ')?.0.split_once('.')?;
-        let structure = fields.get("aggregate").map(|aggregate| {
+        let change = fields.get("aggregate").map(|aggregate| {
             let aggregate: Value = serde_json::from_str(aggregate).unwrap();
-            Structure {
+            MetadataChange {
                 revision: aggregate["storeRevision"].as_u64().unwrap(),
                 transition: Transition {
                     version: aggregate["metadataVersion"].as_u64().unwrap(),
                     token: aggregate["metadataToken"].as_str().unwrap().to_owned(),
                 },
-                round: aggregate["metadataCorrection"]["requestedAt"].as_str().map(str::to_owned),
+                correction: aggregate["metadataCorrection"]["requestedAt"].as_str().map(str::to_owned),
             }
         });
         Some(Commit {
             server: self.server,
             at_us: seconds.parse::<u64>().ok()? * 1_000_000 + micros.parse::<u64>().ok()?,
             live_revision,
-            structure,
+            change,
         })
     }
 }
 
 /// The words of a command as `MONITOR` shows it: each in quotes, with `\"`, `\\`, `\n`, `\xHH` and their like in it.
-fn words(command: &str) -> Vec<String> {
-    let (mut words, mut word, mut is_inside) = (Vec::new(), Vec::new(), false);
+fn parse_arguments(command: &str) -> Vec<String> {
+    let (mut arguments, mut argument, mut is_inside) = (Vec::new(), Vec::new(), false);
     let mut bytes = command.bytes();
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' if is_inside => {
-                words.push(String::from_utf8_lossy(&std::mem::take(&mut word)).into_owned());
+                arguments.push(String::from_utf8_lossy(&std::mem::take(&mut argument)).into_owned());
                 is_inside = false;
             }
             b'"' => is_inside = true,
             b'\\' => match bytes.next() {
-                Some(b'n') => word.push(b'\n'),
-                Some(b'r') => word.push(b'\r'),
-                Some(b't') => word.push(b'\t'),
-                Some(b'a') => word.push(7),
-                Some(b'b') => word.push(8),
+                Some(b'n') => argument.push(b'\n'),
+                Some(b'r') => argument.push(b'\r'),
+                Some(b't') => argument.push(b'\t'),
+                Some(b'a') => argument.push(7),
+                Some(b'b') => argument.push(8),
                 Some(b'x') => {
                     let digits = [bytes.next(), bytes.next()].map(|digit| digit.map_or('?', char::from));
                     let digits: String = digits.iter().collect();
-                    word.push(u8::from_str_radix(&digits, 16).unwrap());
+                    argument.push(u8::from_str_radix(&digits, 16).unwrap());
                 }
-                other => word.extend(other),
+                other => argument.extend(other),
             },
-            _ if is_inside => word.push(byte),
+            _ if is_inside => argument.push(byte),
             _ => {}
         }
     }
-    words
+    arguments
 }
 
 #[test]
 fn words_are_read_as_monitor_writes_them() {
-    let shown = r#""HSET" "{a:b}" "aggregate" "{\"token\":\"x\\\\y\"}" "\xc3\xa4\n" """#;
-    assert_eq!(words(shown), ["HSET", "{a:b}", "aggregate", r#"{"token":"x\\y"}"#, "ä\n", ""]);
+    let line = r#""HSET" "{a:b}" "aggregate" "{\"token\":\"x\\\\y\"}" "\xc3\xa4\n" """#;
+    assert_eq!(parse_arguments(line), ["HSET", "{a:b}", "aggregate", r#"{"token":"x\\y"}"#, "ä\n", ""]);
 }

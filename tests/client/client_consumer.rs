@@ -7,25 +7,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::support::{
-    Daemon, Happened, Log, RedisServer, Stream, add, add_many, nothing_is_pending, pending, quick,
-    wait_until, writing,
+    ConsumerEvent, Daemon, EventLog, RedisServer, Stream, add_message, add_messages, consumer_builder,
+    pending_entries, recording_handler, wait_until, wait_until_acked,
 };
 use rsc_client::consumer::{BoxError, DecodeError, Message};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
-async fn scene(shards: u32) -> (RedisServer, Daemon, Stream, Log) {
+async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let stream = Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
-    (redis, daemon, stream, Log::default())
+    (redis, daemon, stream, EventLog::default())
 }
 
 /// For each shard the records of all handlers, in order.
-fn by_shard(log: &Log) -> BTreeMap<String, Vec<u64>> {
+fn by_shard(log: &EventLog) -> BTreeMap<String, Vec<u64>> {
     let mut found = BTreeMap::<String, Vec<u64>>::new();
-    for what in log.all() {
-        if let Happened::Given { stream, number, .. } = what {
+    for event in log.all() {
+        if let ConsumerEvent::Delivered { stream, number, .. } = event {
             found.entry(stream).or_default().push(number);
         }
     }
@@ -34,21 +34,29 @@ fn by_shard(log: &Log) -> BTreeMap<String, Vec<u64>> {
 
 #[tokio::test]
 async fn every_record_comes_once_and_in_its_shards_order_while_members_come_and_go() {
-    let (redis, daemon, stream, log) = scene(4).await;
-    add_many(&redis, 4, 0..2_000).await;
-    let a = quick(&daemon, &redis, &log, "a").concurrency(2).start(writing(&log)).await.unwrap();
-    log.wait_for_records(500).await;
-    let b = quick(&daemon, &redis, &log, "b").concurrency(2).start(writing(&log)).await.unwrap();
-    add_many(&redis, 4, 2_000..4_000).await;
+    let (redis, daemon, stream, log) = setup(4).await;
+    add_messages(&redis, 4, 0..2_000).await;
+    let a = consumer_builder(&daemon, &redis, &log, "a")
+        .concurrency(2)
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    log.wait_for_messages(500).await;
+    let b = consumer_builder(&daemon, &redis, &log, "b")
+        .concurrency(2)
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    add_messages(&redis, 4, 2_000..4_000).await;
     wait_until("both have two shards", async || a.owned_shards().len() == 2 && b.owned_shards().len() == 2)
         .await;
-    add_many(&redis, 4, 4_000..6_000).await;
-    log.wait_for_records(5_000).await;
+    add_messages(&redis, 4, 4_000..6_000).await;
+    log.wait_for_messages(5_000).await;
     let stopped = a.stop().await;
     assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (2, 0));
     wait_until("b has all", async || b.owned_shards() == [0, 1, 2, 3]).await;
-    log.wait_for_records(6_000).await;
-    nothing_is_pending(&redis, 4).await;
+    log.wait_for_messages(6_000).await;
+    wait_until_acked(&redis, 4).await;
     assert_eq!(b.stop().await.drained, [0, 1, 2, 3]);
     for (shard, numbers) in by_shard(&log) {
         assert!(numbers.is_sorted(), "{shard}: {numbers:?}");
@@ -59,15 +67,15 @@ async fn every_record_comes_once_and_in_its_shards_order_while_members_come_and_
     // Each shard: assigned and revoked in turn, and with each grant a higher token.
     let mut open = BTreeMap::<u32, u64>::new();
     let mut last = BTreeMap::<u32, u64>::new();
-    for what in log.all() {
-        match what {
-            Happened::Assigned { shard, fencing, .. } => {
+    for event in log.all() {
+        match event {
+            ConsumerEvent::Assigned { shard, fencing, .. } => {
                 assert_eq!(open.insert(shard, fencing), None, "shard {shard} has two readers");
                 assert!(last.insert(shard, fencing).is_none_or(|before| before < fencing));
             }
-            Happened::Revoked { shard, .. } => assert!(open.remove(&shard).is_some()),
-            Happened::Lost { shard, .. } => panic!("shard {shard} was lost"),
-            Happened::Given { .. } => {}
+            ConsumerEvent::Revoked { shard, .. } => assert!(open.remove(&shard).is_some()),
+            ConsumerEvent::Lost { shard, .. } => panic!("shard {shard} was lost"),
+            ConsumerEvent::Delivered { .. } => {}
         }
     }
     assert!(open.is_empty());
@@ -77,20 +85,20 @@ async fn every_record_comes_once_and_in_its_shards_order_while_members_come_and_
 
 #[tokio::test]
 async fn what_fails_stays_pending_comes_again_and_holds_nobody_up() {
-    let (redis, daemon, _stream, log) = scene(1).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
     for number in 0..6 {
-        add(&redis, 0, number).await;
+        add_message(&redis, 0, number).await;
     }
     redis.command::<String>(&["XADD", "orders:0", "*", "something", "else"]).await;
     let seen = log.clone();
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redeliver_after(MS(200))
         .start_decoded(
             |message: &Message| message.text("number").map(str::to_owned),
             move |number: String, message: Message| {
                 let seen = seen.clone();
                 async move {
-                    seen.given(&message);
+                    seen.record_delivery(&message);
                     match (number.as_str(), message.delivery_count()) {
                         ("1", 1) => Err(BoxError::from("no")),
                         ("3", 1) => panic!("no"),
@@ -101,13 +109,15 @@ async fn what_fails_stays_pending_comes_again_and_holds_nobody_up() {
         )
         .await
         .unwrap();
-    log.wait_for_records(8).await;
+    log.wait_for_messages(8).await;
     assert_eq!(log.numbers()[..6], [0, 1, 2, 3, 4, 5]);
     let mut again: Vec<(u64, u64)> = log
         .all()
         .into_iter()
-        .filter_map(|what| match what {
-            Happened::Given { number, deliveries, .. } if deliveries > 1 => Some((number, deliveries)),
+        .filter_map(|event| match event {
+            ConsumerEvent::Delivered { number, deliveries, .. } if deliveries > 1 => {
+                Some((number, deliveries))
+            }
             _ => None,
         })
         .collect();
@@ -116,35 +126,35 @@ async fn what_fails_stays_pending_comes_again_and_holds_nobody_up() {
     // The one that nobody can decode comes again and again, and nothing else is left.
     wait_until(
         "only the undecodable one is left",
-        async || matches!(pending(&redis, 0).await.as_slice(), [(_, _, count)] if *count >= 3),
+        async || matches!(pending_entries(&redis, 0).await.as_slice(), [(_, _, count)] if *count >= 3),
     )
     .await;
-    add(&redis, 0, 6).await;
+    add_message(&redis, 0, 6).await;
     wait_until("new records are read", async || log.numbers().contains(&6)).await;
     consumer.stop().await;
 }
 
 #[tokio::test]
 async fn a_decode_error_says_which_record_and_field() {
-    let (redis, daemon, _stream, log) = scene(1).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
     redis.command::<String>(&["XADD", "orders:0", "1-1", "number", "seven", "amount", "{\"cents\":5}"]).await;
-    let (told, mut tells) = tokio::sync::mpsc::unbounded_channel();
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .start(move |message: Message| {
-            let told = told.clone();
+            let sender = sender.clone();
             async move {
                 let json: serde_json::Value = message.json("amount")?;
                 assert_eq!(json["cents"], 5);
                 assert_eq!(message.fields().len(), 2);
                 let missing = message.text("price").unwrap_err().to_string();
                 let malformed = message.json::<u64>("number").unwrap_err().to_string();
-                told.send((missing, malformed)).unwrap();
+                sender.send((missing, malformed)).unwrap();
                 Ok::<(), DecodeError>(())
             }
         })
         .await
         .unwrap();
-    let (missing, malformed) = tells.recv().await.unwrap();
+    let (missing, malformed) = receiver.recv().await.unwrap();
     assert_eq!(missing, "record 1-1 of orders:0 has no field \"price\"");
     assert!(
         malformed.starts_with("field \"number\" of record 1-1 of orders:0 cannot be read: "),
@@ -155,16 +165,16 @@ async fn a_decode_error_says_which_record_and_field() {
 
 #[tokio::test]
 async fn a_record_that_takes_longer_than_the_pause_before_redelivery_is_not_handled_twice() {
-    let (redis, daemon, _stream, log) = scene(1).await;
-    add(&redis, 0, 0).await;
-    add(&redis, 0, 1).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_message(&redis, 0, 0).await;
+    add_message(&redis, 0, 1).await;
     let seen = log.clone();
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redeliver_after(MS(50))
         .start(move |message: Message| {
             let seen = seen.clone();
             async move {
-                seen.given(&message);
+                seen.record_delivery(&message);
                 // Many sweeps for what has been pending too long pass meanwhile.
                 tokio::time::sleep(MS(700)).await;
                 Ok::<(), BoxError>(())
@@ -172,48 +182,48 @@ async fn a_record_that_takes_longer_than_the_pause_before_redelivery_is_not_hand
         })
         .await
         .unwrap();
-    log.wait_for_records(2).await;
-    nothing_is_pending(&redis, 1).await;
+    log.wait_for_messages(2).await;
+    wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers(), [0, 1]);
     consumer.stop().await;
 }
 
 #[tokio::test]
 async fn a_dead_record_is_written_away_before_it_is_acknowledged() {
-    let (redis, daemon, _stream, log) = scene(1).await;
-    let id = add(&redis, 0, 7).await;
-    add(&redis, 0, 8).await;
-    let failing = |log: &Log| {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let id = add_message(&redis, 0, 7).await;
+    add_message(&redis, 0, 8).await;
+    let failing = |log: &EventLog| {
         let log = log.clone();
         move |message: Message| {
-            log.given(&message);
+            log.record_delivery(&message);
             let is_bad = message.text("number").is_ok_and(|number| number == "7");
             std::future::ready(if is_bad { Err(BoxError::from("no")) } else { Ok(()) })
         }
     };
-    let refusals = Arc::new(AtomicU64::new(0));
-    let refused = Arc::clone(&refusals);
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let hook_failures = Arc::new(AtomicU64::new(0));
+    let failures = Arc::clone(&hook_failures);
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redeliver_after(MS(50))
         .dead_letters(2, move |message: Message| {
             assert_eq!(message.text("number").unwrap(), "7");
-            refused.fetch_add(1, Ordering::Relaxed);
+            failures.fetch_add(1, Ordering::Relaxed);
             std::future::ready(Err(BoxError::from("the archive is away")))
         })
         .start(failing(&log))
         .await
         .unwrap();
-    wait_until("the hook has failed twice", async || refusals.load(Ordering::Relaxed) >= 2).await;
+    wait_until("the hook has failed twice", async || hook_failures.load(Ordering::Relaxed) >= 2).await;
     assert_eq!(log.numbers().iter().filter(|number| **number == 7).count(), 2, "then it is dead");
     consumer.stop().await;
-    assert_eq!(pending(&redis, 0).await.len(), 1, "what could not be written away stays");
-    let consumer = quick(&daemon, &redis, &log, "b")
+    assert_eq!(pending_entries(&redis, 0).await.len(), 1, "what could not be written away stays");
+    let consumer = consumer_builder(&daemon, &redis, &log, "b")
         .redeliver_after(MS(50))
         .dead_letter_stream(2, "orders-dead")
         .start(failing(&log))
         .await
         .unwrap();
-    nothing_is_pending(&redis, 1).await;
+    wait_until_acked(&redis, 1).await;
     consumer.stop().await;
     type Entries = Vec<(String, Vec<String>)>;
     let dead: Entries = redis.command(&["XRANGE", "orders-dead", "-", "+"]).await;
@@ -225,8 +235,8 @@ async fn a_dead_record_is_written_away_before_it_is_acknowledged() {
 
 #[tokio::test]
 async fn what_a_former_owner_left_is_taken_over_first_and_its_name_goes_when_nothing_is_left() {
-    let (redis, daemon, _stream, log) = scene(1).await;
-    add_many(&redis, 1, 0..300).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_messages(&redis, 1, 0..300).await;
     for (name, count) in [("dead:1", "120"), ("dead:2", "80")] {
         let read: redis::Value = redis
             .command(&["XREADGROUP", "GROUP", "g", name, "COUNT", count, "STREAMS", "orders:0", ">"])
@@ -234,19 +244,18 @@ async fn what_a_former_owner_left_is_taken_over_first_and_its_name_goes_when_not
         assert_ne!(read, redis::Value::Nil);
     }
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "idle"]).await;
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .batch(16)
-        .forget_consumers_after(MS(1))
-        .start(writing(&log))
+        .remove_idle_consumers_after(MS(1))
+        .start(recording_handler(&log))
         .await
         .unwrap();
-    log.wait_for_records(300).await;
-    nothing_is_pending(&redis, 1).await;
+    log.wait_for_messages(300).await;
+    wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers(), (0..300).collect::<Vec<_>>(), "in the order of the stream, each once");
     let deliveries = |wanted: u64| {
-        let is =
-            |what: &Happened| matches!(what, Happened::Given { deliveries, .. } if *deliveries == wanted);
-        log.all().iter().filter(|what| is(what)).count()
+        let is = |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries, .. } if *deliveries == wanted);
+        log.all().iter().filter(|event| is(event)).count()
     };
     assert_eq!((deliveries(1), deliveries(2)), (100, 200));
     wait_until("only its own name is left", async || {
@@ -259,7 +268,7 @@ async fn what_a_former_owner_left_is_taken_over_first_and_its_name_goes_when_not
 
 #[tokio::test]
 async fn a_shard_with_many_records_starves_no_other() {
-    let (redis, daemon, _stream, log) = scene(3).await;
+    let (redis, daemon, _stream, log) = setup(3).await;
     let mut connection = redis.connection().await;
     let mut pipeline = ::redis::pipe();
     for number in 0..3_000 {
@@ -267,23 +276,23 @@ async fn a_shard_with_many_records_starves_no_other() {
     }
     pipeline.query_async::<()>(&mut connection).await.unwrap();
     for number in 10_000..10_020 {
-        add(&redis, 0, number).await;
-        add(&redis, 2, number + 100).await;
+        add_message(&redis, 0, number).await;
+        add_message(&redis, 2, number + 100).await;
     }
     let seen = log.clone();
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .batch(8)
         .start(move |message: Message| {
             let seen = seen.clone();
             async move {
                 tokio::time::sleep(MS(1)).await;
-                seen.given(&message);
+                seen.record_delivery(&message);
                 Ok::<(), BoxError>(())
             }
         })
         .await
         .unwrap();
-    log.wait_for_records(600).await;
+    log.wait_for_messages(600).await;
     let numbers = log.numbers();
     let last = numbers.iter().rposition(|number| *number >= 10_000).unwrap();
     assert_eq!(numbers.iter().filter(|number| **number >= 10_000).count(), 40);
@@ -293,17 +302,17 @@ async fn a_shard_with_many_records_starves_no_other() {
 
 #[tokio::test]
 async fn many_records_that_fail_keep_no_new_one_away() {
-    let (redis, daemon, _stream, log) = scene(1).await;
-    add_many(&redis, 1, 0..300).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_messages(&redis, 1, 0..300).await;
     let seen = log.clone();
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .batch(16)
         .redeliver_after(MS(50))
         .start(move |message: Message| {
             let seen = seen.clone();
             async move {
                 tokio::time::sleep(MS(1)).await;
-                seen.given(&message);
+                seen.record_delivery(&message);
                 let number: u64 = message.text("number")?.parse()?;
                 if number < 300 { Err(BoxError::from("no")) } else { Ok(()) }
             }
@@ -311,8 +320,8 @@ async fn many_records_that_fail_keep_no_new_one_away() {
         .await
         .unwrap();
     // All of them have failed and come again all the time: a look takes longer than the pause between two.
-    log.wait_for_records(900).await;
-    add_many(&redis, 1, 300..400).await;
+    log.wait_for_messages(900).await;
+    add_messages(&redis, 1, 300..400).await;
     wait_until("the new ones are handled", async || {
         log.numbers().into_iter().filter(|number| *number >= 300).count() == 100
     })
@@ -325,22 +334,22 @@ async fn only_what_a_handler_has_had_can_be_dead() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_000, 2_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    add_many(&redis, 1, 0..20).await;
-    let dead = Log::default();
+    let log = EventLog::default();
+    add_messages(&redis, 1, 0..20).await;
+    let dead = EventLog::default();
     // Each life of the consumer ends while it handles the first record; the others are read ahead each time.
-    for life in 0..5 {
-        let (seen, buried) = (log.clone(), dead.clone());
+    for attempt in 0..5 {
+        let (seen, dead_lettered) = (log.clone(), dead.clone());
         let before = log.numbers().len();
-        let consumer = quick(&daemon, &redis, &log, &format!("life-{life}"))
+        let consumer = consumer_builder(&daemon, &redis, &log, &format!("life-{attempt}"))
             .dead_letters(3, move |message: Message| {
-                buried.given(&message);
+                dead_lettered.record_delivery(&message);
                 std::future::ready(Ok::<(), BoxError>(()))
             })
             .start(move |message: Message| {
                 let seen = seen.clone();
                 async move {
-                    seen.given(&message);
+                    seen.record_delivery(&message);
                     if message.text("number")? == "0" {
                         std::future::pending::<()>().await;
                     }
@@ -349,12 +358,12 @@ async fn only_what_a_handler_has_had_can_be_dead() {
             })
             .await
             .unwrap();
-        log.wait_for_records(before + 1).await;
+        log.wait_for_messages(before + 1).await;
         if dead.numbers().is_empty() {
             drop(consumer);
         } else {
-            log.wait_for_records(before + 19).await;
-            nothing_is_pending(&redis, 1).await;
+            log.wait_for_messages(before + 19).await;
+            wait_until_acked(&redis, 1).await;
             consumer.stop().await;
             break;
         }
@@ -368,40 +377,40 @@ async fn only_what_a_handler_has_had_can_be_dead() {
 
 #[tokio::test]
 async fn the_coordinator_is_told_how_far_it_is_and_whether_it_is_busy() {
-    let (redis, daemon, stream, log) = scene(1).await;
-    let (first, second) = (add(&redis, 0, 1).await, add(&redis, 0, 2).await);
+    let (redis, daemon, stream, log) = setup(1).await;
+    let (first, second) = (add_message(&redis, 0, 1).await, add_message(&redis, 0, 2).await);
     let (seen, go) = (log.clone(), Arc::new(tokio::sync::Semaphore::new(1)));
     let gate = Arc::clone(&go);
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .member_name("billing of shop 7")
         .start(move |message: Message| {
             let (seen, gate) = (seen.clone(), Arc::clone(&gate));
             async move {
-                seen.given(&message);
+                seen.record_delivery(&message);
                 gate.acquire().await?.forget();
                 Ok::<(), BoxError>(())
             }
         })
         .await
         .unwrap();
-    let told = async || {
+    let reported = async || {
         let path = "/coord/v1/monitoring/streams/orders/groups/g/members";
         stream.api.get(path).await.success()["members"][0].clone()
     };
     // The first record is acknowledged, the second is in its handler.
     wait_until("the first is reported as acknowledged, the second as delivered", async || {
-        let row = &told().await["shardProgress"][0];
+        let row = &reported().await["shardProgress"][0];
         row["lastAckedId"] == first.as_str() && row["lastDeliveredId"] == second.as_str()
     })
     .await;
-    wait_until("it is reported as busy", async || told().await["activeConsumerWorkers"] == 1).await;
-    let row = told().await;
+    wait_until("it is reported as busy", async || reported().await["activeConsumerWorkers"] == 1).await;
+    let row = reported().await;
     assert_eq!((&row["memberName"], &row["runtimeMaxConcurrency"]), (&"billing of shop 7".into(), &1.into()));
     assert_eq!(row["shardProgress"][0]["pendingCount"], 1, "{row}");
     assert_eq!(row["shardProgress"][0]["streamKey"], "orders:0");
     go.add_permits(1);
     wait_until("it is reported as idle and done", async || {
-        let row = told().await;
+        let row = reported().await;
         row["activeConsumerWorkers"] == 0 && row["shardProgress"][0]["lastAckedId"] == second.as_str()
     })
     .await;

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::support::{
-    Daemon, Happened, Log, Proxy, RedisServer, Stream, add, each_has_one, heartbeats, pending, quick,
-    quick_at, wait_until, writing,
+    ConsumerEvent, Daemon, EventLog, Proxy, RedisServer, Stream, add_message, consumer_builder,
+    consumer_builder_at, pending_entries, recording_handler, wait_for_heartbeats, wait_for_one_shard_each,
+    wait_until,
 };
 use rsc_client::consumer::{BoxError, Message};
 
@@ -27,33 +28,40 @@ async fn a_consumer_that_is_cut_off_from_the_coordinator_stops_before_anybody_el
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(2_000, 2_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let network = Proxy::to(daemon.port()).await;
-    let log = Log::default();
-    let a = quick_at(network.http_url(), &redis, &log, "a").start(writing(&log)).await.unwrap();
+    let network = Proxy::start(daemon.port()).await;
+    let log = EventLog::default();
+    let a = consumer_builder_at(network.http_url(), &redis, &log, "a")
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
     wait_until("a has the shard", async || a.owned_shards() == [0]).await;
-    add(&redis, 0, 1).await;
-    log.wait_for_records(1).await;
-    let b = quick(&daemon, &redis, &log, "b").start(writing(&log)).await.unwrap();
-    network.swallow(true);
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    network.set_partitioned(true);
     wait_until("b has the shard", async || b.owned_shards() == [0]).await;
     assert!(a.owned_shards().is_empty());
-    add(&redis, 0, 2).await;
-    log.wait_for_records(2).await;
-    let lost =
-        log.all().iter().position(|what| matches!(what, Happened::Lost { member, .. } if member == "a-m0"));
+    add_message(&redis, 0, 2).await;
+    log.wait_for_messages(2).await;
+    let lost = log
+        .all()
+        .iter()
+        .position(|event| matches!(event, ConsumerEvent::Lost { member, .. } if member == "a-m0"));
     let taken = log
         .all()
         .iter()
-        .position(|what| matches!(what, Happened::Assigned { member, .. } if member == "b-m0"));
+        .position(|event| matches!(event, ConsumerEvent::Assigned { member, .. } if member == "b-m0"));
     assert!(lost.unwrap() < taken.unwrap(), "{:?}", log.all());
-    assert!(matches!(log.all().last(), Some(Happened::Given { member, number: 2, .. }) if member == "b-m0"));
+    assert!(
+        matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, number: 2, .. }) if member == "b-m0")
+    );
     // When the network is back it is a member again.
-    network.swallow(false);
+    network.set_partitioned(false);
     b.stop().await;
     wait_until("a has the shard again", async || a.owned_shards() == [0]).await;
-    add(&redis, 0, 3).await;
+    add_message(&redis, 0, 3).await;
     wait_until("a reads again", async || {
-        matches!(log.all().last(), Some(Happened::Given { member, number: 3, .. }) if member == "a-m0")
+        matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, number: 3, .. }) if member == "a-m0")
     })
     .await;
     a.stop().await;
@@ -64,13 +72,13 @@ async fn a_handler_that_blocks_its_runtime_costs_no_lease() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(2_500, 3_000).start();
     let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    add(&redis, 0, 1).await;
+    let log = EventLog::default();
+    add_message(&redis, 0, 1).await;
     let seen = log.clone();
     // This test's runtime has one thread, and the handler holds it for more than a lease.
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .start(move |message: Message| {
-            seen.given(&message);
+            seen.record_delivery(&message);
             std::thread::sleep(MS(4_000));
             assert!(message.is_current());
             std::future::ready(Ok::<(), BoxError>(()))
@@ -78,11 +86,11 @@ async fn a_handler_that_blocks_its_runtime_costs_no_lease() {
         .await
         .unwrap();
     wait_until("the record is acknowledged", async || {
-        log.numbers() == [1] && pending(&redis, 0).await.is_empty()
+        log.numbers() == [1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
     let group = stream.api.group(stream.group()).await;
-    assert_eq!(log.shards(), ["+0"], "{group:?}");
+    assert_eq!(log.shard_events(), ["+0"], "{group:?}");
     consumer.stop().await;
 }
 
@@ -91,16 +99,16 @@ async fn a_handler_that_outlives_the_lease_acknowledges_nothing_and_joins_anew_w
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).lease(1_000, 2_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    add(&redis, 0, 1).await;
+    let log = EventLog::default();
+    add_message(&redis, 0, 1).await;
     let seen = log.clone();
     let release = Release(Arc::default());
     let released = Arc::clone(&release.0);
-    let network = Proxy::to(daemon.port()).await;
-    let consumer = quick_at(network.http_url(), &redis, &log, "a")
+    let network = Proxy::start(daemon.port()).await;
+    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(move |message: Message| {
             let first = message.delivery_count() == 1;
-            seen.given(&message);
+            seen.record_delivery(&message);
             // It cannot be dropped: it never lets go of its thread.
             while first && !released.load(Ordering::Relaxed) {
                 std::thread::sleep(MS(10));
@@ -109,11 +117,11 @@ async fn a_handler_that_outlives_the_lease_acknowledges_nothing_and_joins_anew_w
         })
         .await
         .unwrap();
-    log.wait_for_records(1).await;
-    network.swallow(true);
+    log.wait_for_messages(1).await;
+    network.set_partitioned(true);
     wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
         .await;
-    network.swallow(false);
+    network.set_partitioned(false);
     // The coordinator can be reached; but a member that joins says that it has stopped, and this one has not.
     wait_until("it says what it waits for", async || {
         consumer.health().await.to_string().contains("has not ended yet")
@@ -122,10 +130,10 @@ async fn a_handler_that_outlives_the_lease_acknowledges_nothing_and_joins_anew_w
     assert!(consumer.health().await.members[0].lease_remaining.is_zero());
     drop(release);
     wait_until("the record is handled again and acknowledged", async || {
-        log.numbers() == [1, 1] && pending(&redis, 0).await.is_empty()
+        log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
-    assert!(matches!(log.all().last(), Some(Happened::Given { deliveries: 2, .. })));
+    assert!(matches!(log.all().last(), Some(ConsumerEvent::Delivered { deliveries: 2, .. })));
     consumer.stop().await;
     daemon.kill();
 }
@@ -135,22 +143,22 @@ async fn a_lost_shard_drops_its_handler_and_its_record_comes_again() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_000, 2_000).start();
     let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    add(&redis, 0, 1).await;
+    let log = EventLog::default();
+    add_message(&redis, 0, 1).await;
     let (seen, ended) = (log.clone(), Arc::new(AtomicBool::new(false)));
     let outlived = Arc::clone(&ended);
-    let network = Proxy::to(daemon.port()).await;
-    let (told, mut tells) = tokio::sync::mpsc::unbounded_channel();
-    let consumer = quick_at(network.http_url(), &redis, &log, "a")
+    let network = Proxy::start(daemon.port()).await;
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(move |message: Message| {
-            let (seen, outlived, told) = (seen.clone(), Arc::clone(&outlived), told.clone());
+            let (seen, outlived, sender) = (seen.clone(), Arc::clone(&outlived), sender.clone());
             async move {
-                seen.given(&message);
+                seen.record_delivery(&message);
                 if message.delivery_count() == 1 {
                     let watched = message.clone();
                     tokio::spawn(async move {
                         watched.lost().await;
-                        let _ = told.send(watched.is_current());
+                        let _ = sender.send(watched.is_current());
                     });
                     tokio::time::sleep(Duration::from_secs(600)).await;
                     outlived.store(true, Ordering::Relaxed);
@@ -160,12 +168,12 @@ async fn a_lost_shard_drops_its_handler_and_its_record_comes_again() {
         })
         .await
         .unwrap();
-    log.wait_for_records(1).await;
-    network.swallow(true);
-    assert_eq!(tells.recv().await, Some(false), "tasks of the handler are told");
-    network.swallow(false);
+    log.wait_for_messages(1).await;
+    network.set_partitioned(true);
+    assert_eq!(receiver.recv().await, Some(false), "tasks of the handler are told");
+    network.set_partitioned(false);
     wait_until("it came again and is acknowledged", async || {
-        log.numbers() == [1, 1] && pending(&redis, 0).await.is_empty()
+        log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
     assert!(!ended.load(Ordering::Relaxed));
@@ -178,17 +186,20 @@ async fn a_coordinator_that_restarts_within_the_lease_costs_nothing() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = Log::default();
-    let network = Proxy::to(daemon.port()).await;
-    let consumer = quick_at(network.http_url(), &redis, &log, "a").start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let network = Proxy::start(daemon.port()).await;
+    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
     wait_until("it has both shards", async || consumer.owned_shards() == [0, 1]).await;
     let before = stream.api.group(stream.group()).await.group_epoch;
     daemon.kill();
-    add(&redis, 0, 1).await;
-    log.wait_for_records(1).await;
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
-    network.lead_to(Some(daemon.port()));
-    heartbeats(&consumer, 1).await;
+    network.set_upstream(Some(daemon.port()));
+    wait_for_heartbeats(&consumer, 1).await;
     assert_eq!(consumer.owned_shards(), [0, 1]);
     assert_eq!(daemon.api().group(stream.group()).await.group_epoch, before);
     consumer.stop().await;
@@ -200,13 +211,16 @@ async fn the_second_coordinator_is_asked_when_the_first_does_not_answer() {
     let mut first = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let second = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let stream = Stream::create(&first.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    let consumer =
-        quick(&first, &redis, &log, "a").coordinator(second.url()).start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let consumer = consumer_builder(&first, &redis, &log, "a")
+        .coordinator(second.url())
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
     wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
     first.kill();
-    heartbeats(&consumer, 1).await;
-    assert_eq!(log.shards(), ["+0"]);
+    wait_for_heartbeats(&consumer, 1).await;
+    assert_eq!(log.shard_events(), ["+0"]);
     consumer.stop().await;
     assert_eq!(second.api().group(stream.group()).await.shard_count, 1);
 }
@@ -217,13 +231,16 @@ async fn a_coordinator_that_hangs_is_left_for_the_next_one() {
     let first = Daemon::redis(&redis).lease(6_000, 20_000).start();
     let second = Daemon::redis(&redis).lease(6_000, 20_000).start();
     let _stream = Stream::create(&first.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    let consumer =
-        quick(&first, &redis, &log, "a").coordinator(second.url()).start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let consumer = consumer_builder(&first, &redis, &log, "a")
+        .coordinator(second.url())
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
     wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
     first.pause();
-    heartbeats(&consumer, 3).await;
-    assert_eq!(log.shards(), ["+0"]);
+    wait_for_heartbeats(&consumer, 3).await;
+    assert_eq!(log.shard_events(), ["+0"]);
     first.resume();
     consumer.stop().await;
 }
@@ -233,18 +250,18 @@ async fn what_a_handler_has_started_is_told_when_its_shard_is_given_up_or_given_
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = Log::default();
-    let (told, mut tells) = tokio::sync::mpsc::unbounded_channel();
+    let log = EventLog::default();
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     let seen = log.clone();
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .concurrency(2)
         .drain_timeout(MS(300))
         .start(move |message: Message| {
-            let (told, watched) = (told.clone(), message.clone());
-            seen.given(&message);
+            let (sender, watched) = (sender.clone(), message.clone());
+            seen.record_delivery(&message);
             tokio::spawn(async move {
                 watched.lost().await;
-                let _ = told.send((watched.shard(), watched.is_current()));
+                let _ = sender.send((watched.shard(), watched.is_current()));
             });
             async move {
                 if message.shard() == 0 {
@@ -255,13 +272,13 @@ async fn what_a_handler_has_started_is_told_when_its_shard_is_given_up_or_given_
         })
         .await
         .unwrap();
-    each_has_one(&consumer, 2).await;
-    add(&redis, 0, 0).await;
-    add(&redis, 1, 1).await;
-    log.wait_for_records(2).await;
+    wait_for_one_shard_each(&consumer, 2).await;
+    add_message(&redis, 0, 0).await;
+    add_message(&redis, 1, 1).await;
+    log.wait_for_messages(2).await;
     let stopped = consumer.stop().await;
     assert_eq!((stopped.drained, stopped.abandoned), (vec![1], vec![0]));
-    let mut all = [tells.recv().await.unwrap(), tells.recv().await.unwrap()];
+    let mut all = [receiver.recv().await.unwrap(), receiver.recv().await.unwrap()];
     all.sort_unstable();
     assert_eq!(all, [(0, false), (1, false)]);
 }

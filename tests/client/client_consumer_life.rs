@@ -5,73 +5,74 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Daemon, Happened, Log, RedisServer, Stream, add, heartbeats, pending, quick, wait_until, writing,
+    ConsumerEvent, Daemon, EventLog, RedisServer, Stream, add_message, consumer_builder, pending_entries,
+    recording_handler, wait_for_heartbeats, wait_until,
 };
 use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message, Shard};
-use rsc_client::{LinkSettings, RedisMode};
+use rsc_client::{ConnectionSettings, RedisMode};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
-async fn scene(shards: u32) -> (RedisServer, Daemon, Stream, Log) {
+async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let stream = Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
-    (redis, daemon, stream, Log::default())
+    (redis, daemon, stream, EventLog::default())
 }
 
 /// Since when the read that has lasted longest is under way.
-async fn consumer_reads_since(consumer: &Consumer) -> Option<Duration> {
+async fn longest_read(consumer: &Consumer) -> Option<Duration> {
     consumer.health().await.shards.iter().map(|shard| shard.since_read).max()
 }
 
 #[tokio::test]
 async fn a_shard_is_announced_before_its_first_record_and_handed_over_after_its_callback() {
-    let (redis, daemon, _stream, log) = scene(2).await;
-    add(&redis, 0, 1).await;
-    add(&redis, 1, 2).await;
+    let (redis, daemon, _stream, log) = setup(2).await;
+    add_message(&redis, 0, 1).await;
+    add_message(&redis, 1, 2).await;
     let (gate, open) = (Arc::new(tokio::sync::Semaphore::new(0)), log.clone());
     let gated = Arc::clone(&gate);
-    let a = quick(&daemon, &redis, &log, "a")
+    let a = consumer_builder(&daemon, &redis, &log, "a")
         .on_assigned(move |shard: Shard| {
             let (gate, log) = (Arc::clone(&gated), open.clone());
             async move {
                 gate.acquire().await.unwrap().forget();
-                log.add(Happened::Assigned { member: "a".into(), shard: shard.index(), fencing: 0 });
+                log.push(ConsumerEvent::Assigned { member: "a".into(), shard: shard.index(), fencing: 0 });
             }
         })
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
     wait_until("the shards are assigned", async || a.owned_shards() == [0, 1]).await;
     // Time enough to read.
-    heartbeats(&a, 3).await;
+    wait_for_heartbeats(&a, 3).await;
     assert_eq!(log.all(), []);
     gate.add_permits(2);
-    log.wait_for_records(2).await;
+    log.wait_for_messages(2).await;
     for (shard, number) in [(0, 1), (1, 2)] {
-        let at = |wanted: &Happened| log.all().iter().position(|what| what == wanted).unwrap();
+        let at = |wanted: &ConsumerEvent| log.all().iter().position(|event| event == wanted).unwrap();
         let given = log
             .all()
             .iter()
-            .position(|what| matches!(what, Happened::Given { number: n, .. } if *n == number));
-        assert!(at(&Happened::Assigned { member: "a".into(), shard, fencing: 0 }) < given.unwrap());
+            .position(|event| matches!(event, ConsumerEvent::Delivered { number: n, .. } if *n == number));
+        assert!(at(&ConsumerEvent::Assigned { member: "a".into(), shard, fencing: 0 }) < given.unwrap());
     }
     a.stop().await;
     let shut = Arc::new(tokio::sync::Semaphore::new(0));
-    let (gated, log) = (Arc::clone(&shut), Log::default());
-    let a = quick(&daemon, &redis, &log, "a")
+    let (gated, log) = (Arc::clone(&shut), EventLog::default());
+    let a = consumer_builder(&daemon, &redis, &log, "a")
         .on_revoked(move |_| {
             let gate = Arc::clone(&gated);
             async move { gate.acquire().await.unwrap().forget() }
         })
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
     wait_until("a has both", async || a.owned_shards() == [0, 1]).await;
-    let b = quick(&daemon, &redis, &log, "b").start(writing(&log)).await.unwrap();
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     wait_until("a gives one up", async || a.owned_shards().len() == 1).await;
-    heartbeats(&a, 3).await;
-    heartbeats(&b, 3).await;
+    wait_for_heartbeats(&a, 3).await;
+    wait_for_heartbeats(&b, 3).await;
     assert_eq!(b.owned_shards(), [0_u32; 0], "not before the callback of the former owner has ended");
     shut.add_permits(3);
     wait_until("b has one", async || b.owned_shards().len() == 1).await;
@@ -81,11 +82,11 @@ async fn a_shard_is_announced_before_its_first_record_and_handed_over_after_its_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_method_may_be_called_inside_of_callbacks_and_handlers() {
-    let (redis, daemon, _stream, _log) = scene(2).await;
-    add(&redis, 0, 1).await;
+    let (redis, daemon, _stream, _log) = setup(2).await;
+    add_message(&redis, 0, 1).await;
     let held: Arc<Mutex<Option<Consumer>>> = Arc::default();
-    for place in ["assigned", "handler", "revoked"] {
-        let log = Log::default();
+    for site in ["assigned", "handler", "revoked"] {
+        let log = EventLog::default();
         let stopped = Arc::new(Mutex::new(Vec::new()));
         let use_all = move |consumer: Option<Consumer>, stopped: Arc<Mutex<Vec<usize>>>| async move {
             let consumer = consumer.unwrap();
@@ -99,21 +100,21 @@ async fn every_method_may_be_called_inside_of_callbacks_and_handlers() {
             move |shard: Shard| {
                 let stopped = Arc::clone(&stopped);
                 async move {
-                    if at == place {
+                    if at == site {
                         use_all(shard.consumer().cloned(), stopped).await;
                     }
                 }
             }
         };
         let (handled, holder) = (Arc::clone(&stopped), Arc::clone(&held));
-        let consumer = quick(&daemon, &redis, &log, place)
+        let consumer = consumer_builder(&daemon, &redis, &log, site)
             .redeliver_after(MS(100))
             .on_assigned(callback("assigned"))
             .on_revoked(callback("revoked"))
             .start(move |_message: Message| {
                 let (stopped, holder) = (Arc::clone(&handled), Arc::clone(&holder));
                 async move {
-                    if place == "handler" {
+                    if site == "handler" {
                         let consumer = holder.lock().unwrap().clone();
                         use_all(consumer, stopped).await;
                     }
@@ -123,114 +124,114 @@ async fn every_method_may_be_called_inside_of_callbacks_and_handlers() {
             .await
             .unwrap();
         *held.lock().unwrap() = Some(consumer.clone());
-        if place == "revoked" {
+        if site == "revoked" {
             wait_until("it has its shards", async || consumer.owned_shards() == [0, 1]).await;
             let ends = consumer.stop().await;
             assert_eq!(ends.drained, [0, 1]);
         }
-        consumer.ended().await.unwrap();
-        wait_until(&format!("stop() has returned inside of {place}"), async || {
+        consumer.terminated().await.unwrap();
+        wait_until(&format!("stop() has returned inside of {site}"), async || {
             !stopped.lock().unwrap().is_empty()
         })
         .await;
         held.lock().unwrap().take();
-        if place == "assigned" {
+        if site == "assigned" {
             // The handler of the next one has something to do.
-            add(&redis, 0, 2).await;
+            add_message(&redis, 0, 2).await;
         }
     }
 }
 
 #[tokio::test]
 async fn a_handler_that_does_not_end_is_given_up_after_the_drain_timeout() {
-    let (redis, daemon, _stream, log) = scene(2).await;
-    add(&redis, 0, 1).await;
+    let (redis, daemon, _stream, log) = setup(2).await;
+    add_message(&redis, 0, 1).await;
     let seen = log.clone();
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .drain_timeout(MS(300))
         .start(move |message: Message| {
-            seen.given(&message);
+            seen.record_delivery(&message);
             std::future::pending::<Result<(), BoxError>>()
         })
         .await
         .unwrap();
-    log.wait_for_records(1).await;
+    log.wait_for_messages(1).await;
     let stopped = consumer.stop().await;
     assert_eq!((stopped.drained.as_slice(), stopped.abandoned.as_slice()), (&[1][..], &[0][..]));
-    let mut shards = log.shards();
+    let mut shards = log.shard_events();
     shards.sort_unstable();
     assert_eq!(shards, ["!0", "+0", "+1", "-1"]);
-    assert_eq!(pending(&redis, 0).await.len(), 1);
+    assert_eq!(pending_entries(&redis, 0).await.len(), 1);
     let api = daemon.api();
     let left = api.get("/coord/v1/monitoring/streams/orders/groups/g/members").await.success();
     assert_eq!(left["members"][0]["state"], "EXPIRED", "it has left all the same: {left}");
-    let seen = Log::default();
-    let next = quick(&daemon, &redis, &seen, "b").start(writing(&seen)).await.unwrap();
-    seen.wait_for_records(1).await;
-    assert!(matches!(seen.all().last(), Some(Happened::Given { deliveries: 2, .. })));
+    let seen = EventLog::default();
+    let next = consumer_builder(&daemon, &redis, &seen, "b").start(recording_handler(&seen)).await.unwrap();
+    seen.wait_for_messages(1).await;
+    assert!(matches!(seen.all().last(), Some(ConsumerEvent::Delivered { deliveries: 2, .. })));
     next.stop().await;
 }
 
 #[tokio::test]
 async fn what_was_read_ahead_is_given_back_as_if_it_had_not_been_read() {
-    let (redis, daemon, _stream, log) = scene(1).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
     for number in 0..20 {
-        add(&redis, 0, number).await;
+        add_message(&redis, 0, number).await;
     }
     let (seen, go) = (log.clone(), Arc::new(tokio::sync::Semaphore::new(0)));
     let gate = Arc::clone(&go);
-    let a = quick(&daemon, &redis, &log, "a")
+    let a = consumer_builder(&daemon, &redis, &log, "a")
         .start(move |message: Message| {
             let (seen, gate) = (seen.clone(), Arc::clone(&gate));
             async move {
-                seen.given(&message);
+                seen.record_delivery(&message);
                 gate.acquire().await?.forget();
                 Ok::<(), BoxError>(())
             }
         })
         .await
         .unwrap();
-    log.wait_for_records(1).await;
-    wait_until("records are read ahead", async || pending(&redis, 0).await.len() == 20).await;
+    log.wait_for_messages(1).await;
+    wait_until("records are read ahead", async || pending_entries(&redis, 0).await.len() == 20).await;
     a.begin_stop();
     wait_until("the rest is given back", async || {
-        pending(&redis, 0).await.iter().filter(|(_, _, count)| *count == 0).count() == 19
+        pending_entries(&redis, 0).await.iter().filter(|(_, _, count)| *count == 0).count() == 19
     })
     .await;
     go.add_permits(1);
     assert_eq!(a.stop().await.drained, [0]);
     assert_eq!(log.numbers(), [0]);
-    let b = quick(&daemon, &redis, &log, "b").start(writing(&log)).await.unwrap();
-    log.wait_for_records(20).await;
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    log.wait_for_messages(20).await;
     assert_eq!(log.numbers(), (0..20).collect::<Vec<_>>());
-    let again = |what: &Happened| matches!(what, Happened::Given { deliveries, .. } if *deliveries > 1);
+    let again = |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries, .. } if *deliveries > 1);
     assert!(!log.all().iter().any(again), "{:?}", log.all());
     b.stop().await;
 }
 
 #[tokio::test]
 async fn a_read_that_waits_does_not_delay_a_hand_over_and_outlasts_every_timeout_of_the_library() {
-    let (redis, daemon, _stream, log) = scene(2).await;
-    let a = quick(&daemon, &redis, &log, "a")
+    let (redis, daemon, _stream, log) = setup(2).await;
+    let a = consumer_builder(&daemon, &redis, &log, "a")
         .block(Duration::from_secs(50))
         .redeliver_after(Duration::MAX)
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
     wait_until("a has both", async || a.owned_shards() == [0, 1]).await;
     // Longer than redis-rs' 500 ms, and than the library's own command timeout.
     wait_until("a read has lasted so long", async || {
-        consumer_reads_since(&a).await.is_some_and(|since| since > MS(2_600))
+        longest_read(&a).await.is_some_and(|since| since > MS(2_600))
     })
     .await;
-    add(&redis, 0, 1).await;
-    log.wait_for_records(1).await;
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
     let stats: String = redis.command(&["INFO", "commandstats"]).await;
     let reads = stats.lines().find(|line| line.starts_with("cmdstat_xreadgroup:")).unwrap();
     let calls: u64 = reads.split(['=', ',']).nth(1).unwrap().parse().unwrap();
     assert!(calls <= 4, "{reads}");
     // The wait for conditions is shorter than the block.
-    let b = quick(&daemon, &redis, &log, "b").start(writing(&log)).await.unwrap();
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     wait_until("b has one", async || b.owned_shards().len() == 1).await;
     assert_eq!(a.stop().await.drained.len(), 1);
     b.stop().await;
@@ -238,23 +239,23 @@ async fn a_read_that_waits_does_not_delay_a_hand_over_and_outlasts_every_timeout
 
 #[tokio::test]
 async fn without_the_right_to_end_a_read_early_a_hand_over_waits_for_it() {
-    let (redis, daemon, _stream, log) = scene(2).await;
+    let (redis, daemon, _stream, log) = setup(2).await;
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
-    let a = quick(&daemon, &redis, &log, "a")
+    let a = consumer_builder(&daemon, &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
         .block(MS(900))
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
     wait_until("a has both", async || a.owned_shards() == [0, 1]).await;
-    let b = quick(&daemon, &redis, &log, "b").start(writing(&log)).await.unwrap();
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     wait_until("b has one", async || b.owned_shards().len() == 1).await;
-    add(&redis, 0, 1).await;
-    add(&redis, 1, 2).await;
-    log.wait_for_records(2).await;
+    add_message(&redis, 0, 1).await;
+    add_message(&redis, 1, 2).await;
+    log.wait_for_messages(2).await;
     a.stop().await;
     b.stop().await;
-    assert!(!log.shards().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shards());
+    assert!(!log.shard_events().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shard_events());
 }
 
 #[tokio::test]
@@ -262,44 +263,44 @@ async fn a_consumer_that_is_dropped_loses_its_shards_and_reads_no_more() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(2_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    let a = quick(&daemon, &redis, &log, "a").start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let a = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
     // Who loses it before that is told nothing.
-    wait_until("a was told that it has it", async || log.shards() == ["+0"]).await;
+    wait_until("a was told that it has it", async || log.shard_events() == ["+0"]).await;
     drop(a);
-    wait_until("it is told", async || log.shards() == ["+0", "!0"]).await;
-    add(&redis, 0, 1).await;
-    let b = quick(&daemon, &redis, &log, "b").start(writing(&log)).await.unwrap();
-    log.wait_for_records(1).await;
-    assert!(matches!(log.all().last(), Some(Happened::Given { member, .. }) if member == "b-m0"));
+    wait_until("it is told", async || log.shard_events() == ["+0", "!0"]).await;
+    add_message(&redis, 0, 1).await;
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    log.wait_for_messages(1).await;
+    assert!(matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, .. }) if member == "b-m0"));
     b.stop().await;
 }
 
 #[tokio::test]
 async fn two_processes_with_one_name_are_refused_and_say_so() {
-    let (redis, daemon, _stream, log) = scene(1).await;
-    let a = quick(&daemon, &redis, &log, "same").start(writing(&log)).await.unwrap();
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let a = consumer_builder(&daemon, &redis, &log, "same").start(recording_handler(&log)).await.unwrap();
     wait_until("a has it", async || a.owned_shards() == [0]).await;
-    let b = quick(&daemon, &redis, &log, "same").start(writing(&log)).await.unwrap();
+    let b = consumer_builder(&daemon, &redis, &log, "same").start(recording_handler(&log)).await.unwrap();
     // The newcomer supersedes; the former comes back, and is a duplicate.
-    let refused = tokio::select! {
-        refused = a.ended() => refused.unwrap_err(),
-        refused = b.ended() => refused.unwrap_err(),
+    let rejected = tokio::select! {
+        rejected = a.terminated() => rejected.unwrap_err(),
+        rejected = b.terminated() => rejected.unwrap_err(),
     };
-    assert_eq!(refused.member_id, "same-m0");
-    assert!(refused.to_string().contains("same-m0"), "{refused}");
+    assert_eq!(rejected.member_id, "same-m0");
+    assert!(rejected.to_string().contains("same-m0"), "{rejected}");
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test]
 async fn what_cannot_work_does_not_start_and_says_why() {
-    let (redis, daemon, _stream, log) = scene(1).await;
-    let refused = async |builder: rsc_client::consumer::Builder| {
-        builder.start(writing(&log)).await.unwrap_err().to_string()
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let start_error = async |builder: rsc_client::consumer::ConsumerBuilder| {
+        builder.start(recording_handler(&log)).await.unwrap_err().to_string()
     };
-    let builder = || quick(&daemon, &redis, &log, "a");
-    for (builder, words) in [
+    let builder = || consumer_builder(&daemon, &redis, &log, "a");
+    for (builder, expected) in [
         (
             builder().ack_mode(AckMode::XackDel),
             "XACKDEL was asked for, and the server has no such command: it needs Redis 8.2",
@@ -320,25 +321,30 @@ async fn what_cannot_work_does_not_start_and_says_why() {
         (builder().coordinator("localhost:8080"), "is neither http:// nor https://"),
         (builder().redis("localhost"), "not a redis URL"),
         (
-            builder()
-                .redis_settings(LinkSettings { mode: RedisMode::Cluster, ..LinkSettings::new(redis.url()) }),
+            builder().redis_settings(ConnectionSettings {
+                mode: RedisMode::Cluster,
+                ..ConnectionSettings::new(redis.url())
+            }),
             "LinkSettings::mode is cluster, but",
         ),
     ] {
-        let why = refused(builder).await;
-        assert!(why.contains(words), "{words}: {why}");
+        let error = start_error(builder).await;
+        assert!(error.contains(expected), "{expected}: {error}");
     }
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-command"]).await;
     let url = |password: &str| format!("redis://app:{password}@127.0.0.1:{}", redis.port());
-    let why = refused(builder().redis(url("wrong"))).await;
-    assert!(why.contains("refuses the login") && !why.contains("wrong-"), "{why}");
-    let why = refused(builder().redis(url("pw")).ack_mode(AckMode::XackDel)).await;
-    assert!(why.starts_with("XACKDEL was asked for, and whether the server has it is not known: "), "{why}");
+    let error = start_error(builder().redis(url("wrong"))).await;
+    assert!(error.contains("refuses the login") && !error.contains("wrong-"), "{error}");
+    let error = start_error(builder().redis(url("pw")).ack_mode(AckMode::XackDel)).await;
+    assert!(
+        error.starts_with("XACKDEL was asked for, and whether the server has it is not known: "),
+        "{error}"
+    );
     // What is not known does not matter otherwise.
-    let consumer = builder().redis(url("pw")).start(writing(&log)).await.unwrap();
-    add(&redis, 0, 1).await;
+    let consumer = builder().redis(url("pw")).start(recording_handler(&log)).await.unwrap();
+    add_message(&redis, 0, 1).await;
     wait_until("the record is acknowledged", async || {
-        log.numbers() == [1] && pending(&redis, 0).await.is_empty()
+        log.numbers() == [1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
     consumer.stop().await;
@@ -346,16 +352,16 @@ async fn what_cannot_work_does_not_start_and_says_why() {
 
 #[tokio::test]
 async fn health_tells_what_waits_and_who_does_not_read() {
-    let (redis, daemon, _stream, log) = scene(1).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
     let blocked = Arc::new(AtomicBool::new(true));
     let (seen, wait) = (log.clone(), Arc::clone(&blocked));
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .batch(2)
         .stalled_after(MS(300))
         .start(move |message: Message| {
             let (seen, wait) = (seen.clone(), Arc::clone(&wait));
             async move {
-                seen.given(&message);
+                seen.record_delivery(&message);
                 while wait.load(Ordering::Relaxed) {
                     tokio::time::sleep(MS(10)).await;
                 }
@@ -367,14 +373,14 @@ async fn health_tells_what_waits_and_who_does_not_read() {
     wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
     let health = consumer.health().await;
     assert!(health.is_ok() && health.to_string() == "ok", "{health}");
-    assert_eq!(health.shards[0].waiting, Some(0));
+    assert_eq!(health.shards[0].lag, Some(0));
     for number in 0..10 {
-        add(&redis, 0, number).await;
+        add_message(&redis, 0, number).await;
     }
     wait_until("it is stalled", async || consumer.health().await.shards[0].is_stalled).await;
     let health = consumer.health().await;
     assert!(!health.is_ok());
-    let waiting = health.shards[0].waiting.unwrap();
+    let waiting = health.shards[0].lag.unwrap();
     assert!((6..=8).contains(&waiting), "{health}");
     assert!(
         health.to_string().starts_with(&format!("orders:0: {waiting} records waiting, none read for ")),
@@ -388,17 +394,17 @@ async fn health_tells_what_waits_and_who_does_not_read() {
 #[tokio::test]
 async fn a_consumer_without_a_coordinator_stops_at_once() {
     let redis = RedisServer::start();
-    let log = Log::default();
+    let log = EventLog::default();
     let consumer = Consumer::builder()
         .coordinator(format!("http://127.0.0.1:{}", RedisServer::free_port()))
         .redis(redis.url())
         .stream("orders")
         .group("g")
         .drain_timeout(Duration::MAX)
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("the coordinator is missed", async || consumer.health().await.members[0].trouble.is_some())
+    wait_until("the coordinator is missed", async || consumer.health().await.members[0].last_error.is_some())
         .await;
     // A wait for its leave would be longer than the test waits for anything.
     let stopped = tokio::time::timeout(crate::support::DEADLINE, consumer.stop()).await.unwrap();
@@ -407,51 +413,51 @@ async fn a_consumer_without_a_coordinator_stops_at_once() {
 
 #[tokio::test]
 async fn a_user_who_may_not_acknowledge_does_not_keep_a_shard_for_ever() {
-    let (redis, daemon, _stream, log) = scene(1).await;
-    add(&redis, 0, 1).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_message(&redis, 0, 1).await;
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-xack"]).await;
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
         .drain_timeout(MS(500))
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
-    log.wait_for_records(1).await;
-    let began = Instant::now();
+    log.wait_for_messages(1).await;
+    let started = Instant::now();
     let stopped = consumer.stop().await;
-    let took = began.elapsed();
+    let elapsed = started.elapsed();
     assert_eq!((stopped.drained.len(), stopped.abandoned.as_slice()), (0, &[0][..]));
-    assert!(took < Duration::from_secs(8), "acknowledgements end with the drain, not {took:?} later");
-    assert_eq!(pending(&redis, 0).await.len(), 1);
+    assert!(elapsed < Duration::from_secs(8), "acknowledgements end with the drain, not {elapsed:?} later");
+    assert_eq!(pending_entries(&redis, 0).await.len(), 1);
     assert_eq!(log.numbers(), [1]);
 }
 
 #[tokio::test]
 async fn no_secret_of_an_address_is_told() {
-    let (redis, log) = (RedisServer::start(), Log::default());
+    let (redis, log) = (RedisServer::start(), EventLog::default());
     let secret = Consumer::builder()
         .coordinator(format!("http://user:geheim@127.0.0.1:{}/?token=geheim", RedisServer::free_port()))
         .redis(redis.url())
         .stream("orders")
         .group("g")
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
-    let trouble = || async { secret.health().await.members[0].trouble.clone() };
-    wait_until("the coordinator is missed", async || trouble().await.is_some()).await;
-    let told = trouble().await.unwrap();
-    assert!(told.contains("127.0.0.1") && !told.contains("geheim"), "{told}");
+    let last_error = || async { secret.health().await.members[0].last_error.clone() };
+    wait_until("the coordinator is missed", async || last_error().await.is_some()).await;
+    let reported = last_error().await.unwrap();
+    assert!(reported.contains("127.0.0.1") && !reported.contains("geheim"), "{reported}");
     secret.stop().await;
 }
 
 /// As containers that share a host name, and whose processes have the same number.
 #[tokio::test]
 async fn consumers_that_were_given_no_id_do_not_take_each_others_place() {
-    let (redis, daemon, _stream, log) = scene(2).await;
+    let (redis, daemon, _stream, log) = setup(2).await;
     let start = async || {
         let builder =
             Consumer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders").group("g");
-        builder.retry_pause(MS(50)).start(writing(&log)).await.unwrap()
+        builder.retry_backoff(MS(50)).start(recording_handler(&log)).await.unwrap()
     };
     let (a, b) = (start().await, start().await);
     assert_ne!(a.member_ids(), b.member_ids());

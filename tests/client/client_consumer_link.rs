@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::{
-    Daemon, Happened, Log, Proxy, RedisServer, Stream, add, add_many, heartbeats, nothing_is_pending,
-    pending, quick, quick_at, wait_until, writing,
+    ConsumerEvent, Daemon, EventLog, Proxy, RedisServer, Stream, add_message, add_messages, consumer_builder,
+    consumer_builder_at, pending_entries, recording_handler, wait_for_heartbeats, wait_until,
+    wait_until_acked,
 };
-use rsc_client::LinkSettings;
+use rsc_client::ConnectionSettings;
 use rsc_client::consumer::{BoxError, Message, Shard};
 use tokio::sync::Semaphore;
 
@@ -21,33 +22,33 @@ async fn over_a_slow_line_fewer_records_are_asked_for_at_once_and_all_arrive() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let line = Proxy::to(redis.port()).await;
-    let log = Log::default();
+    let proxy = Proxy::start(redis.port()).await;
+    let log = EventLog::default();
     let payload = "x".repeat(8 * 1024);
     for number in 0..60 {
         redis
             .command::<String>(&["XADD", "orders:0", "*", "number", &number.to_string(), "payload", &payload])
             .await;
     }
-    line.limit(160 * 1024);
-    let consumer = quick(&daemon, &redis, &log, "a")
-        .redis(line.redis_url())
+    proxy.limit_bandwidth(160 * 1024);
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .redis(proxy.redis_url())
         .batch(64)
         .block(MS(200))
         .command_timeout(MS(900))
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
     let all: BTreeSet<u64> = (0..60).collect();
     wait_until("all records are handled", async || log.numbers().into_iter().collect::<BTreeSet<_>>() == all)
         .await;
-    nothing_is_pending(&redis, 1).await;
-    assert_eq!(log.shards(), ["+0"], "the lease stays");
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.shard_events(), ["+0"], "the lease stays");
     let mut numbers = log.numbers();
     let in_order = numbers.is_sorted();
     numbers.dedup();
     assert!(in_order && numbers.len() == 60, "each once, in order: {numbers:?}");
-    line.limit(0);
+    proxy.limit_bandwidth(0);
     consumer.stop().await;
 }
 
@@ -58,20 +59,20 @@ async fn what_was_left_is_handled_in_order_although_the_line_breaks_in_between()
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    add_many(&redis, 1, 0..5).await;
+    add_messages(&redis, 1, 0..5).await;
     let read = ["XREADGROUP", "GROUP", "g", "dead", "COUNT", "5", "STREAMS", "orders:0", ">"];
     redis.command::<redis::Value>(&read).await;
-    let line = Proxy::to(redis.port()).await;
-    let (log, gate) = (Log::default(), Arc::new(Semaphore::new(0)));
+    let proxy = Proxy::start(redis.port()).await;
+    let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
     let (seen, gated) = (log.clone(), Arc::clone(&gate));
-    let consumer = quick(&daemon, &redis, &log, "a")
-        .redis(line.redis_url())
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .redis(proxy.redis_url())
         .command_timeout(MS(300))
         .redeliver_after(Duration::from_secs(600))
         .start(move |message: Message| {
             let (seen, gated) = (seen.clone(), Arc::clone(&gated));
             async move {
-                seen.given(&message);
+                seen.record_delivery(&message);
                 if message.delivery_count() == 2 && seen.numbers() == [0] {
                     gated.acquire().await.unwrap().forget();
                 }
@@ -80,16 +81,16 @@ async fn what_was_left_is_handled_in_order_although_the_line_breaks_in_between()
         })
         .await
         .unwrap();
-    log.wait_for_records(1).await;
-    line.lead_to(None);
+    log.wait_for_messages(1).await;
+    proxy.set_upstream(None);
     gate.add_permits(1);
     let failures = async || consumer.health().await.shards[0].since_read;
     wait_until("the line has been broken for a while", async || failures().await >= MS(1_500)).await;
-    add_many(&redis, 1, 5..10).await;
-    line.lead_to(Some(redis.port()));
+    add_messages(&redis, 1, 5..10).await;
+    proxy.set_upstream(Some(redis.port()));
     wait_until("all are handled", async || log.numbers().len() >= 10).await;
     assert_eq!(log.numbers(), (0..10).collect::<Vec<_>>());
-    nothing_is_pending(&redis, 1).await;
+    wait_until_acked(&redis, 1).await;
     consumer.stop().await;
 }
 
@@ -98,18 +99,18 @@ async fn what_could_not_be_acknowledged_before_the_lease_ended_is_not_acknowledg
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let (network, line) = (Proxy::to(daemon.port()).await, Proxy::to(redis.port()).await);
-    let log = Log::default();
-    add(&redis, 0, 1).await;
+    let (network, proxy) = (Proxy::start(daemon.port()).await, Proxy::start(redis.port()).await);
+    let log = EventLog::default();
+    add_message(&redis, 0, 1).await;
     let gate = Arc::new(Semaphore::new(0));
     let (seen, gated) = (log.clone(), Arc::clone(&gate));
-    let consumer = quick_at(network.http_url(), &redis, &log, "a")
-        .redis(line.redis_url())
+    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
+        .redis(proxy.redis_url())
         .command_timeout(MS(300))
         .start(move |message: Message| {
             let (seen, gated) = (seen.clone(), Arc::clone(&gated));
             async move {
-                seen.given(&message);
+                seen.record_delivery(&message);
                 if message.delivery_count() == 1 {
                     gated.acquire().await.unwrap().forget();
                 }
@@ -118,17 +119,17 @@ async fn what_could_not_be_acknowledged_before_the_lease_ended_is_not_acknowledg
         })
         .await
         .unwrap();
-    log.wait_for_records(1).await;
-    line.lead_to(None);
-    network.swallow(true);
+    log.wait_for_messages(1).await;
+    proxy.set_upstream(None);
+    network.set_partitioned(true);
     gate.add_permits(1);
     wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
         .await;
-    line.lead_to(Some(redis.port()));
-    network.swallow(false);
+    proxy.set_upstream(Some(redis.port()));
+    network.set_partitioned(false);
     // Somebody else could have had the shard meanwhile, and the record.
     wait_until("the record comes again and is acknowledged", async || {
-        log.numbers() == [1, 1] && pending(&redis, 0).await.is_empty()
+        log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
     consumer.stop().await;
@@ -140,26 +141,26 @@ async fn a_read_ends_before_the_lease_also_where_nobody_may_end_it_early() {
     let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
-    let network = Proxy::to(daemon.port()).await;
-    let log = Log::default();
-    let consumer = quick_at(network.http_url(), &redis, &log, "a")
+    let network = Proxy::start(daemon.port()).await;
+    let log = EventLog::default();
+    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
         .block(Duration::from_secs(60))
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
-    add(&redis, 0, 1).await;
-    nothing_is_pending(&redis, 1).await;
-    log.wait_for_records(1).await;
-    heartbeats(&consumer, 1).await;
-    network.swallow(true);
+    add_message(&redis, 0, 1).await;
+    wait_until_acked(&redis, 1).await;
+    log.wait_for_messages(1).await;
+    wait_for_heartbeats(&consumer, 1).await;
+    network.set_partitioned(true);
     wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
         .await;
     // A read that still waited would get it in the same moment.
-    add(&redis, 0, 2).await;
-    assert_eq!(pending(&redis, 0).await, []);
-    network.swallow(false);
-    log.wait_for_records(2).await;
+    add_message(&redis, 0, 2).await;
+    assert_eq!(pending_entries(&redis, 0).await, []);
+    network.set_partitioned(false);
+    log.wait_for_messages(2).await;
     consumer.stop().await;
 }
 
@@ -168,17 +169,20 @@ async fn a_shard_that_is_given_back_takes_its_connection_along() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
-    let log = Log::default();
-    let settings = LinkSettings { client_name: "counted".to_owned(), ..LinkSettings::new(redis.url()) };
-    let a = quick(&daemon, &redis, &log, "a").redis_settings(settings).start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let settings =
+        ConnectionSettings { client_name: "counted".to_owned(), ..ConnectionSettings::new(redis.url()) };
+    let a = consumer_builder(&daemon, &redis, &log, "a")
+        .redis_settings(settings)
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
     let connections = async || {
         let list: String = redis.command(&["CLIENT", "LIST"]).await;
-        list.lines()
-            .filter(|line| line.contains(" name=counted ") && line.contains(" cmd=xreadgroup"))
-            .count()
+        list.lines().filter(|row| row.contains(" name=counted ") && row.contains(" cmd=xreadgroup")).count()
     };
     wait_until("each shard is read on a connection of its own", async || connections().await == 4).await;
-    let b = quick(&daemon, &redis, &log, "b").start(writing(&log)).await.unwrap();
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     wait_until("b has two", async || b.owned_shards().len() == 2).await;
     wait_until("a's connections for them are closed", async || connections().await == 2).await;
     b.stop().await;
@@ -192,32 +196,32 @@ async fn a_shard_that_comes_back_is_announced_after_its_loss_was_told() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let network = Proxy::to(daemon.port()).await;
-    let (log, gate) = (Log::default(), Arc::new(Semaphore::new(0)));
-    let (told, gated) = (log.clone(), Arc::clone(&gate));
-    let consumer = quick_at(network.http_url(), &redis, &log, "a")
+    let network = Proxy::start(daemon.port()).await;
+    let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
+    let (reported, gated) = (log.clone(), Arc::clone(&gate));
+    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .on_lost(move |shard: Shard| {
-            let (log, gate) = (told.clone(), Arc::clone(&gated));
+            let (log, gate) = (reported.clone(), Arc::clone(&gated));
             async move {
                 gate.acquire().await.unwrap().forget();
-                log.add(Happened::Lost { member: shard.member_id().to_owned(), shard: shard.index() });
+                log.push(ConsumerEvent::Lost { member: shard.member_id().to_owned(), shard: shard.index() });
             }
         })
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("it has the shard", async || log.shards() == ["+0"]).await;
-    network.swallow(true);
+    wait_until("it has the shard", async || log.shard_events() == ["+0"]).await;
+    network.set_partitioned(true);
     let lease = async || consumer.health().await.members[0].lease_remaining;
     wait_until("the lease is over", async || lease().await.is_zero()).await;
-    network.swallow(false);
+    network.set_partitioned(false);
     wait_until("it is a member again", async || !lease().await.is_zero()).await;
-    add(&redis, 0, 1).await;
-    heartbeats(&consumer, 3).await;
-    assert_eq!((log.shards(), log.numbers()), (vec!["+0".to_owned()], vec![]));
+    add_message(&redis, 0, 1).await;
+    wait_for_heartbeats(&consumer, 3).await;
+    assert_eq!((log.shard_events(), log.numbers()), (vec!["+0".to_owned()], vec![]));
     gate.add_permits(10);
-    log.wait_for_records(1).await;
-    assert_eq!(log.shards(), ["+0", "!0", "+0"]);
+    log.wait_for_messages(1).await;
+    assert_eq!(log.shard_events(), ["+0", "!0", "+0"]);
     consumer.stop().await;
 }
 
@@ -227,13 +231,14 @@ async fn each_start_reads_under_a_name_of_its_own_and_young_names_stay() {
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "young"]).await;
-    let log = Log::default();
+    let log = EventLog::default();
     for number in 0..2 {
-        let consumer = quick(&daemon, &redis, &log, "a").start(writing(&log)).await.unwrap();
-        add(&redis, 0, number).await;
+        let consumer =
+            consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+        add_message(&redis, 0, number).await;
         // Names are looked at before the first record is read.
         wait_until("the record is handled", async || log.numbers().contains(&number)).await;
-        nothing_is_pending(&redis, 1).await;
+        wait_until_acked(&redis, 1).await;
         consumer.stop().await;
     }
     let rows: Vec<std::collections::HashMap<String, redis::Value>> =

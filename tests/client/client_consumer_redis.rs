@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::support::{
-    Daemon, Log, Proxy, RedisServer, Stream, add, add_many, heartbeats, pending, quick, wait_until, writing,
+    Daemon, EventLog, Proxy, RedisServer, Stream, add_message, add_messages, consumer_builder,
+    pending_entries, recording_handler, wait_for_heartbeats, wait_until,
 };
 use rustix::process::Signal;
 
@@ -22,20 +23,23 @@ async fn a_redis_that_restarts_costs_no_record_and_no_restart() {
     let mut redis = RedisServer::start_durable();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = Log::default();
-    let consumer =
-        quick(&daemon, &redis, &log, "a").redeliver_after(MS(300)).start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .redeliver_after(MS(300))
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
     for round in 0..3 {
-        add_many(&redis, 2, round * 100..round * 100 + 100).await;
-        let all = |log: &Log| log.numbers().into_iter().collect::<BTreeSet<_>>().len();
+        add_messages(&redis, 2, round * 100..round * 100 + 100).await;
+        let all = |log: &EventLog| log.numbers().into_iter().collect::<BTreeSet<_>>().len();
         wait_until("all records are handled", async || all(&log) as u64 == (round + 1) * 100).await;
         redis.restart(Signal::KILL);
     }
     wait_until("everything is acknowledged", async || {
-        pending(&redis, 0).await.is_empty() && pending(&redis, 1).await.is_empty()
+        pending_entries(&redis, 0).await.is_empty() && pending_entries(&redis, 1).await.is_empty()
     })
     .await;
-    assert!(!log.shards().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shards());
+    assert!(!log.shard_events().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shard_events());
     consumer.stop().await;
 }
 
@@ -46,22 +50,22 @@ async fn a_redis_that_is_back_within_the_lease_costs_no_shard_however_long_the_p
     let daemon =
         Daemon::redis(&redis).lease(20_000, 20_000).set("coordination", "heartbeat-interval", "10s").start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    let consumer = quick(&daemon, &redis, &log, "a")
-        .retry_pause(Duration::from_secs(60))
-        .start(writing(&log))
+    let log = EventLog::default();
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .retry_backoff(Duration::from_secs(60))
+        .start(recording_handler(&log))
         .await
         .unwrap();
     wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
     redis.kill();
     wait_until("a heartbeat is refused", async || {
-        let trouble = consumer.health().await.members[0].trouble.clone();
-        trouble.is_some_and(|trouble| trouble.contains("REDIS_UNAVAILABLE"))
+        let last_error = consumer.health().await.members[0].last_error.clone();
+        last_error.is_some_and(|last_error| last_error.contains("REDIS_UNAVAILABLE"))
     })
     .await;
     redis.start_again();
-    heartbeats(&consumer, 1).await;
-    assert_eq!(log.shards(), ["+0"]);
+    wait_for_heartbeats(&consumer, 1).await;
+    assert_eq!(log.shard_events(), ["+0"]);
     consumer.stop().await;
 }
 
@@ -70,28 +74,28 @@ async fn a_redis_that_hangs_loses_nothing_and_what_was_read_meanwhile_is_found()
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let log = EventLog::default();
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .command_timeout(MS(300))
         .block(MS(300))
         .redeliver_after(MS(500))
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
-    add(&redis, 0, 1).await;
-    log.wait_for_records(1).await;
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
     redis.pause();
     // Reads and their answers are given up meanwhile.
     wait_until("its commands time out", async || {
         let health = consumer.health().await;
-        health.shards.iter().any(|shard| shard.trouble.is_some())
+        health.shards.iter().any(|shard| shard.last_error.is_some())
     })
     .await;
     redis.resume();
-    add_many(&redis, 1, 2..50).await;
+    add_messages(&redis, 1, 2..50).await;
     wait_until("all records are handled and acknowledged", async || {
         log.numbers().into_iter().collect::<BTreeSet<_>>() == (1..50).collect()
-            && pending(&redis, 0).await.is_empty()
+            && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
     consumer.stop().await;
@@ -102,30 +106,30 @@ async fn what_a_read_took_that_came_late_is_found() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    let network = Proxy::to(redis.port()).await;
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let log = EventLog::default();
+    let network = Proxy::start(redis.port()).await;
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(network.redis_url())
         .command_timeout(MS(300))
         .block(MS(100))
         .redeliver_after(Duration::from_secs(600))
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
     wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
     // What is under way now comes to Redis late: it takes records for a consumer that has given up waiting for them.
-    network.swallow(true);
-    add_many(&redis, 1, 0..10).await;
+    network.set_partitioned(true);
+    add_messages(&redis, 1, 0..10).await;
     wait_until("its reads are given up", async || {
         consumer.health().await.shards[0].since_read >= Duration::from_secs(1)
     })
     .await;
-    network.swallow(false);
+    network.set_partitioned(false);
     wait_until("all are handled", async || log.numbers().len() >= 10).await;
     let mut numbers = log.numbers();
     numbers.sort_unstable();
     assert_eq!(numbers, (0..10).collect::<Vec<_>>(), "each once");
-    wait_until("everything is acknowledged", async || pending(&redis, 0).await.is_empty()).await;
+    wait_until("everything is acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
     consumer.stop().await;
 }
 
@@ -134,11 +138,11 @@ async fn a_group_that_is_gone_is_waited_for_without_a_hot_loop() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    let consumer = quick(&daemon, &redis, &log, "a").start(writing(&log)).await.unwrap();
-    add(&redis, 0, 1).await;
-    log.wait_for_records(1).await;
-    wait_until("it is acknowledged", async || pending(&redis, 0).await.is_empty()).await;
+    let log = EventLog::default();
+    let consumer = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
+    wait_until("it is acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
     redis.command::<i64>(&["XGROUP", "DESTROY", "orders:0", "g"]).await;
     let before = calls(&redis, "xreadgroup").await + calls(&redis, "xpending").await;
     wait_until("nothing was read for two seconds", async || {
@@ -148,12 +152,12 @@ async fn a_group_that_is_gone_is_waited_for_without_a_hot_loop() {
     let asked = calls(&redis, "xreadgroup").await + calls(&redis, "xpending").await - before;
     assert!(asked <= 20, "asked {asked} times in some 2 s");
     redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$"]).await;
-    add(&redis, 0, 2).await;
-    log.wait_for_records(2).await;
+    add_message(&redis, 0, 2).await;
+    log.wait_for_messages(2).await;
     redis.command::<i64>(&["DEL", "orders:0"]).await;
     redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$", "MKSTREAM"]).await;
-    add(&redis, 0, 3).await;
-    log.wait_for_records(3).await;
+    add_message(&redis, 0, 3).await;
+    log.wait_for_messages(3).await;
     assert_eq!(log.numbers(), [1, 2, 3]);
     consumer.stop().await;
 }
@@ -161,22 +165,24 @@ async fn a_group_that_is_gone_is_waited_for_without_a_hot_loop() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_and_redis_may_start_in_any_order() {
     let port = RedisServer::free_port();
-    let log = Log::default();
+    let log = EventLog::default();
     let elsewhere = RedisServer::start();
     let daemon = Daemon::redis(&elsewhere).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let consumer = quick(&daemon, &elsewhere, &log, "a")
+    let consumer = consumer_builder(&daemon, &elsewhere, &log, "a")
         .redis(format!("redis://127.0.0.1:{port}"))
-        .start(writing(&log))
+        .start(recording_handler(&log))
         .await
         .unwrap();
     wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
     let redis = RedisServer::try_start(port).unwrap();
     redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$", "MKSTREAM"]).await;
-    add(&redis, 0, 1).await;
-    log.wait_for_records(1).await;
-    wait_until("it is acknowledged with what this server has", async || pending(&redis, 0).await.is_empty())
-        .await;
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
+    wait_until("it is acknowledged with what this server has", async || {
+        pending_entries(&redis, 0).await.is_empty()
+    })
+    .await;
     assert_eq!(calls(&redis, "xack").await, 1);
     consumer.stop().await;
 }
@@ -186,15 +192,15 @@ async fn a_record_that_was_deleted_while_it_was_pending_holds_nobody_up() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    let first = add(&redis, 0, 1).await;
-    add(&redis, 0, 2).await;
+    let log = EventLog::default();
+    let first = add_message(&redis, 0, 1).await;
+    add_message(&redis, 0, 2).await;
     let _: redis::Value =
         redis.command(&["XREADGROUP", "GROUP", "g", "dead", "COUNT", "2", "STREAMS", "orders:0", ">"]).await;
     redis.command::<i64>(&["XDEL", "orders:0", &first]).await;
-    let consumer = quick(&daemon, &redis, &log, "a").start(writing(&log)).await.unwrap();
-    log.wait_for_records(1).await;
-    wait_until("nothing is pending", async || pending(&redis, 0).await.is_empty()).await;
+    let consumer = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    log.wait_for_messages(1).await;
+    wait_until("nothing is pending", async || pending_entries(&redis, 0).await.is_empty()).await;
     assert_eq!(log.numbers(), [2]);
     consumer.stop().await;
 }

@@ -5,17 +5,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::support::{Daemon, Log, RedisServer, Stream, add, pending, quick, wait_until, writing};
+use crate::support::{
+    Daemon, EventLog, RedisServer, Stream, add_message, consumer_builder, pending_entries, recording_handler,
+    wait_until,
+};
 use rsc_client::consumer::{BoxError, Consumer, Message};
 use tokio::sync::Semaphore;
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
 /// A consumer `a` of two shards, and the one of them that it gives up when another consumer joins.
-async fn giver(consumer: &Consumer, daemon: &Daemon, redis: &RedisServer) -> u32 {
+async fn shard_to_revoke(consumer: &Consumer, daemon: &Daemon, redis: &RedisServer) -> u32 {
     wait_until("a has both", async || consumer.owned_shards() == [0, 1]).await;
-    let log = Log::default();
-    let b = quick(daemon, redis, &log, "b").start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let b = consumer_builder(daemon, redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     wait_until("b has one", async || b.owned_shards().len() == 1).await;
     let shard = b.owned_shards()[0];
     b.stop().await;
@@ -24,18 +27,18 @@ async fn giver(consumer: &Consumer, daemon: &Daemon, redis: &RedisServer) -> u32
 }
 
 /// Joins as `b`, until `a` drains a shard for it, and leaves again.
-async fn come_and_go(
+async fn join_and_leave(
     consumer: &Consumer,
     daemon: &Daemon,
     redis: &RedisServer,
     meanwhile: impl AsyncFnOnce(),
 ) {
-    let log = Log::default();
-    let b = quick(daemon, redis, &log, "b").start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let b = consumer_builder(daemon, redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     wait_until("a drains one", async || consumer.owned_shards().len() == 1).await;
     meanwhile().await;
     b.stop().await;
-    assert_eq!(log.shards(), [""; 0], "b was given nothing");
+    assert_eq!(log.shard_events(), [""; 0], "b was given nothing");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,38 +46,38 @@ async fn a_shard_that_returns_has_its_new_token_and_the_records_that_were_read_a
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let (log, gate) = (Log::default(), Arc::new(Semaphore::new(0)));
+    let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
     let tokens: Arc<Mutex<Vec<u64>>> = Arc::default();
     let (seen, gated, noted) = (log.clone(), Arc::clone(&gate), Arc::clone(&tokens));
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redeliver_after(Duration::from_secs(600))
         .start(move |message: Message| {
             let (seen, gated) = (seen.clone(), Arc::clone(&gated));
             noted.lock().unwrap().push(message.fencing_token().unwrap());
             async move {
-                seen.given(&message);
+                seen.record_delivery(&message);
                 gated.acquire().await?.forget();
                 Ok::<(), BoxError>(())
             }
         })
         .await
         .unwrap();
-    let shard = giver(&consumer, &daemon, &redis).await;
+    let shard = shard_to_revoke(&consumer, &daemon, &redis).await;
     for number in 0..10 {
-        add(&redis, shard, number).await;
+        add_message(&redis, shard, number).await;
     }
-    log.wait_for_records(1).await;
-    wait_until("the others are read ahead", async || pending(&redis, shard).await.len() == 10).await;
-    come_and_go(&consumer, &daemon, &redis, async || ()).await;
+    log.wait_for_messages(1).await;
+    wait_until("the others are read ahead", async || pending_entries(&redis, shard).await.len() == 10).await;
+    join_and_leave(&consumer, &daemon, &redis, async || ()).await;
     wait_until("the shard is back", async || consumer.owned_shards() == [0, 1]).await;
     assert_eq!(log.numbers(), [0], "it was drained all the time");
     gate.add_permits(100);
-    log.wait_for_records(10).await;
+    log.wait_for_messages(10).await;
     assert_eq!(log.numbers(), (0..10).collect::<Vec<_>>(), "in their order, each once");
     let tokens = tokens.lock().unwrap().clone();
     assert!(tokens[1..].iter().all(|token| *token > tokens[0]), "{tokens:?}");
     assert_eq!(consumer.stop().await.drained, [0, 1]);
-    assert_eq!(pending(&redis, shard).await, []);
+    assert_eq!(pending_entries(&redis, shard).await, []);
 }
 
 /// Lets go of a handler that holds its thread, at the latest when the test has failed: the runtime waits for it.
@@ -91,20 +94,20 @@ async fn a_shard_that_returns_after_its_handler_was_given_up_is_handled_again() 
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = Log::default();
-    let (released, given_up) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let log = EventLog::default();
+    let (released, cancelled) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let release = Release(Arc::clone(&released));
-    let (seen, held, told) = (log.clone(), Arc::clone(&released), Arc::clone(&given_up));
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let (seen, held, reported) = (log.clone(), Arc::clone(&released), Arc::clone(&cancelled));
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .drain_timeout(MS(300))
         .start(move |message: Message| {
-            seen.given(&message);
-            let (held, told) = (Arc::clone(&held), Arc::clone(&told));
+            seen.record_delivery(&message);
+            let (held, reported) = (Arc::clone(&held), Arc::clone(&reported));
             async move {
                 let watched = message.clone();
                 tokio::spawn(async move {
                     watched.lost().await;
-                    told.store(true, Ordering::Relaxed);
+                    reported.store(true, Ordering::Relaxed);
                 });
                 // It begins to watch before this thread is held.
                 tokio::task::yield_now().await;
@@ -119,20 +122,20 @@ async fn a_shard_that_returns_after_its_handler_was_given_up_is_handled_again() 
         })
         .await
         .unwrap();
-    let shard = giver(&consumer, &daemon, &redis).await;
-    add(&redis, shard, 0).await;
-    log.wait_for_records(1).await;
-    come_and_go(&consumer, &daemon, &redis, async || {
-        wait_until("its handler is given up", async || given_up.load(Ordering::Relaxed)).await;
+    let shard = shard_to_revoke(&consumer, &daemon, &redis).await;
+    add_message(&redis, shard, 0).await;
+    log.wait_for_messages(1).await;
+    join_and_leave(&consumer, &daemon, &redis, async || {
+        wait_until("its handler is given up", async || cancelled.load(Ordering::Relaxed)).await;
     })
     .await;
     wait_until("the shard is back", async || consumer.owned_shards() == [0, 1]).await;
     drop(release);
-    add(&redis, shard, 1).await;
+    add_message(&redis, shard, 1).await;
     wait_until("new records are handled and acknowledged", async || {
         log.numbers().contains(&1)
-            && pending(&redis, shard).await.iter().all(|(_, _, count)| *count == 1)
-            && pending(&redis, shard).await.len() <= 1
+            && pending_entries(&redis, shard).await.iter().all(|(_, _, count)| *count == 1)
+            && pending_entries(&redis, shard).await.len() <= 1
     })
     .await;
     assert_eq!(consumer.stop().await.drained, [0, 1]);

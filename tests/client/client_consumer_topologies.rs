@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use crate::support::redis_topologies::{RedisCluster, RedisSentinel};
-use crate::support::{Daemon, Log, Stream, wait_until};
-use rsc_client::consumer::{Builder, Consumer, Message};
-use rsc_client::{LinkSettings, RedisMode};
+use crate::support::{Daemon, EventLog, Stream, wait_until};
+use rsc_client::consumer::{Consumer, ConsumerBuilder, Message};
+use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::keys::shard_key;
 
-fn consumer(daemon: &Daemon, redis: LinkSettings) -> Builder {
+fn consumer(daemon: &Daemon, redis: ConnectionSettings) -> ConsumerBuilder {
     Consumer::builder()
         .coordinator(daemon.url())
         .redis_settings(redis)
@@ -19,16 +19,16 @@ fn consumer(daemon: &Daemon, redis: LinkSettings) -> Builder {
         .redeliver_after(std::time::Duration::from_secs(1))
 }
 
-async fn start(builder: Builder, log: &Log) -> Consumer {
+async fn start(builder: ConsumerBuilder, log: &EventLog) -> Consumer {
     let log = log.clone();
     let started = builder.start(move |message: Message| {
-        log.given(&message);
+        log.record_delivery(&message);
         std::future::ready(Ok::<(), std::io::Error>(()))
     });
     started.await.expect("the settings work")
 }
 
-async fn all_come(log: &Log, numbers: std::ops::Range<u64>) {
+async fn wait_for_all(log: &EventLog, numbers: std::ops::Range<u64>) {
     let wanted: BTreeSet<u64> = numbers.collect();
     wait_until("every record is handled", async || {
         log.numbers().into_iter().collect::<BTreeSet<_>>().is_superset(&wanted)
@@ -44,12 +44,12 @@ async fn shards_are_read_on_while_their_slots_move() {
         .lease(20_000, 30_000)
         .start();
     let _stream = Stream::create(&daemon.api(), "orders", 6, &["g"]).await;
-    let redis = LinkSettings {
+    let redis = ConnectionSettings {
         mode: RedisMode::Cluster,
         urls: cluster.urls()[..2].to_vec(),
-        ..LinkSettings::new("")
+        ..ConnectionSettings::new("")
     };
-    let log = Log::default();
+    let log = EventLog::default();
     let consumer = start(consumer(&daemon, redis), &log).await;
     wait_until("it has all shards", async || consumer.owned_shards() == [0, 1, 2, 3, 4, 5]).await;
     let add = |cluster: &RedisCluster, number: u64| {
@@ -59,14 +59,14 @@ async fn shards_are_read_on_while_their_slots_move() {
     for number in 0..60 {
         add(&cluster, number);
     }
-    all_come(&log, 0..60).await;
+    wait_for_all(&log, 0..60).await;
     // Every shard goes to another master, one half of it at a time: what is read meanwhile is redirected.
     let cluster = tokio::task::spawn_blocking(move || {
         for shard in 0..6 {
             let key = shard_key("orders", shard);
             let slot = cluster.slot_of(&key);
             let to = cluster.masters().into_iter().find(|master| *master != cluster.master_of(&key)).unwrap();
-            let moving = cluster.begin_move(slot, to);
+            let moving = cluster.start_slot_move(slot, to);
             moving.move_keys();
             moving.finish();
         }
@@ -77,7 +77,7 @@ async fn shards_are_read_on_while_their_slots_move() {
     for number in 60..120 {
         add(&cluster, number);
     }
-    all_come(&log, 0..120).await;
+    wait_for_all(&log, 0..120).await;
     let mut numbers = log.numbers();
     numbers.sort_unstable();
     assert_eq!(numbers, (0..120).collect::<Vec<_>>(), "each once");
@@ -95,25 +95,25 @@ async fn the_promoted_replica_is_read_on() {
         .lease(30_000, 40_000)
         .start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let settings = LinkSettings {
+    let settings = ConnectionSettings {
         mode: RedisMode::Sentinel { master: redis.name().to_owned() },
         urls: redis.sentinel_urls(),
-        ..LinkSettings::new("")
+        ..ConnectionSettings::new("")
     };
-    let log = Log::default();
+    let log = EventLog::default();
     let consumer = start(consumer(&daemon, settings), &log).await;
     wait_until("it has both shards", async || consumer.owned_shards() == [0, 1]).await;
     let add = |redis: &RedisSentinel, number: u64| {
         let key = shard_key("orders", u32::try_from(number % 2).unwrap());
         let master = redis.server(redis.master());
-        let _: String = master.command(&["XADD", &key, "*", "number", &number.to_string()]);
+        let _: String = master.query(&["XADD", &key, "*", "number", &number.to_string()]);
     };
     for number in 0..20 {
         add(&redis, number);
     }
-    all_come(&log, 0..20).await;
+    wait_for_all(&log, 0..20).await;
     let redis = tokio::task::spawn_blocking(move || {
-        redis.wait_until_whole();
+        redis.wait_until_healthy();
         let master = redis.master();
         redis.kill(master);
         redis.wait_for_promotion(master);
@@ -124,7 +124,7 @@ async fn the_promoted_replica_is_read_on() {
     for number in 20..40 {
         add(&redis, number);
     }
-    all_come(&log, 0..40).await;
+    wait_for_all(&log, 0..40).await;
     consumer.stop().await;
     drop(redis);
 }

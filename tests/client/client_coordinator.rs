@@ -3,22 +3,22 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::{Daemon, RedisServer, Running, Stream, pending, wait_until};
+use crate::support::{ChildGuard, Daemon, RedisServer, Stream, pending_entries, wait_until};
 use rustix::process::Signal;
 
-struct Place {
+struct Fixture {
     redis: RedisServer,
     /// In clear, without users.
     open: Daemon,
     directory: tempfile::TempDir,
 }
 
-impl Place {
+impl Fixture {
     async fn new() -> Self {
         let redis = RedisServer::start();
         let open = Daemon::redis(&redis).long_lease().start();
         Stream::create(&open.api(), "orders", 1, &["g"]).await;
-        Place { redis, open, directory: tempfile::tempdir().unwrap() }
+        Fixture { redis, open, directory: tempfile::tempdir().unwrap() }
     }
 
     /// A coordinator of the same Redis that speaks TLS, with a certificate that nobody knows.
@@ -68,7 +68,7 @@ impl Place {
 }
 
 async fn ended(command: &mut Command) -> (Option<i32>, String) {
-    let output = Running::new(command.spawn().unwrap()).end().await;
+    let output = ChildGuard::new(command.spawn().unwrap()).wait().await;
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
@@ -78,78 +78,81 @@ fn text(path: &Path) -> &str {
 
 #[tokio::test]
 async fn a_private_authority_of_the_coordinator_is_named_by_a_flag_or_the_environment() {
-    let place = Place::new().await;
-    let (daemon, certificate) = place.tls();
+    let fixture = Fixture::new().await;
+    let (daemon, certificate) = fixture.tls();
     let https = format!("https://localhost:{}", daemon.port());
-    let (code, said) = place.produce(&https, &["--coordinator-ca-file", text(&certificate)]).await;
-    assert_eq!((code, place.published().await), (Some(0), 1), "{said}");
-    let mut consume = place.command("consume", &https, &["--count", "1"]);
-    let (code, said) = ended(consume.env("RSC_COORDINATOR_CA_FILE", &certificate)).await;
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("handled 1 record; gave back 1 shard, abandoned 0"), "{said}");
-    assert_eq!(pending(&place.redis, 0).await, []);
+    let (code, stderr) = fixture.produce(&https, &["--coordinator-ca-file", text(&certificate)]).await;
+    assert_eq!((code, fixture.published().await), (Some(0), 1), "{stderr}");
+    let mut consume = fixture.command("consume", &https, &["--count", "1"]);
+    let (code, stderr) = ended(consume.env("RSC_COORDINATOR_CA_FILE", &certificate)).await;
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stderr.contains("handled 1 record; gave back 1 shard, abandoned 0"), "{stderr}");
+    assert_eq!(pending_entries(&fixture.redis, 0).await, []);
     // Without it the authorities of the system count, of which it is none.
-    let (code, said) = place.produce(&https, &[]).await;
-    assert_eq!((code, place.published().await), (Some(1), 1), "{said}");
-    assert!(said.contains("name the authority that signed its certificate: coordinator_ca_file"), "{said}");
-    let (code, said) = place.produce(&https, &["--coordinator-ca-file", "/nowhere.pem"]).await;
-    assert_eq!(code, Some(2), "{said}");
-    assert!(said.contains("error: --coordinator-ca-file: /nowhere.pem"), "{said}");
+    let (code, stderr) = fixture.produce(&https, &[]).await;
+    assert_eq!((code, fixture.published().await), (Some(1), 1), "{stderr}");
+    assert!(
+        stderr.contains("name the authority that signed its certificate: coordinator_ca_file"),
+        "{stderr}"
+    );
+    let (code, stderr) = fixture.produce(&https, &["--coordinator-ca-file", "/nowhere.pem"]).await;
+    assert_eq!(code, Some(2), "{stderr}");
+    assert!(stderr.contains("error: --coordinator-ca-file: /nowhere.pem"), "{stderr}");
 }
 
 #[tokio::test]
 async fn the_wrong_scheme_is_told() {
-    let place = Place::new().await;
-    let (daemon, certificate) = place.tls();
+    let fixture = Fixture::new().await;
+    let (daemon, certificate) = fixture.tls();
     let clear = format!("http://localhost:{}", daemon.port());
-    let (code, said) = place.produce(&clear, &[]).await;
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("if it speaks TLS there, write https://"), "{said}");
-    let https = format!("https://localhost:{}", place.open.port());
-    let (code, said) = place.produce(&https, &["--coordinator-ca-file", text(&certificate)]).await;
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("it does not speak TLS there; write http://"), "{said}");
+    let (code, stderr) = fixture.produce(&clear, &[]).await;
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("if it speaks TLS there, write https://"), "{stderr}");
+    let https = format!("https://localhost:{}", fixture.open.port());
+    let (code, stderr) = fixture.produce(&https, &["--coordinator-ca-file", text(&certificate)]).await;
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("it does not speak TLS there; write http://"), "{stderr}");
 }
 
 #[tokio::test]
 async fn a_token_that_is_none_and_one_that_is_refused_are_told_at_once() {
-    let place = Place::new().await;
+    let fixture = Fixture::new().await;
     for subcommand in ["consume", "produce"] {
         for token in ["a\nb", "a\u{7}b", "a b", "ü"] {
-            let (code, said) =
-                ended(&mut place.command(subcommand, &place.open.url(), &["--token", token])).await;
-            assert_eq!(code, Some(2), "{token:?}: {said}");
-            assert!(said.contains("error: --token: is empty, or has blanks"), "{said}");
+            let (code, stderr) =
+                ended(&mut fixture.command(subcommand, &fixture.open.url(), &["--token", token])).await;
+            assert_eq!(code, Some(2), "{token:?}: {stderr}");
+            assert!(stderr.contains("error: --token: is empty, or has blanks"), "{stderr}");
         }
     }
-    let daemon = place.secure();
-    let (code, said) = place.produce(&daemon.url(), &["--token", "made-up"]).await;
-    assert_eq!(code, Some(2), "{said}");
+    let daemon = fixture.secure();
+    let (code, stderr) = fixture.produce(&daemon.url(), &["--token", "made-up"]).await;
+    assert_eq!(code, Some(2), "{stderr}");
     assert!(
-        said.contains("UNAUTHORIZED") && said.contains("a token or a user and password that are valid"),
-        "{said}"
+        stderr.contains("UNAUTHORIZED") && stderr.contains("a token or a user and password that are valid"),
+        "{stderr}"
     );
-    assert!(!said.contains("create the group"), "{said}");
-    let unknown = place.command("produce", &place.open.url(), &["--count", "1"]);
+    assert!(!stderr.contains("create the group"), "{stderr}");
+    let unknown = fixture.command("produce", &fixture.open.url(), &["--count", "1"]);
     // Another group is asked for.
     let arguments: Vec<_> =
         unknown.get_args().map(|text| if text == "g" { "nobody".into() } else { text.to_owned() }).collect();
     let mut unknown = Command::new(unknown.get_program());
     unknown.args(arguments).env_remove("RSC_TOKEN").stdin(Stdio::null()).stderr(Stdio::piped());
-    let (code, said) = ended(&mut unknown).await;
-    assert_eq!(code, Some(2), "{said}");
-    assert!(said.contains("create it first, or check its name; then start it again"), "{said}");
-    assert!(!said.contains("token"), "{said}");
+    let (code, stderr) = ended(&mut unknown).await;
+    assert_eq!(code, Some(2), "{stderr}");
+    assert!(stderr.contains("create it first, or check its name; then start it again"), "{stderr}");
+    assert!(!stderr.contains("token"), "{stderr}");
 }
 
 /// A wrong token is told once, not with every heartbeat.
 #[tokio::test]
 async fn heartbeats_that_are_refused_are_told_once() {
-    let place = Place::new().await;
-    let daemon = place.secure();
-    let log = place.directory.path().join("stderr");
-    let mut command = place.command("consume", &daemon.url(), &["--token", "made-up", "--member-id", "c"]);
-    let mut running = Running::new(command.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
+    let fixture = Fixture::new().await;
+    let daemon = fixture.secure();
+    let log = fixture.directory.path().join("stderr");
+    let mut command = fixture.command("consume", &daemon.url(), &["--token", "made-up", "--member-id", "c"]);
+    let mut running = ChildGuard::new(command.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
     wait_until("it was refused several times", async || {
         let log = daemon.log();
         let beats = log.lines().filter(|line| line.contains("/heartbeat\" status=4"));
@@ -157,8 +160,8 @@ async fn heartbeats_that_are_refused_are_told_once() {
     })
     .await;
     running.signal(Signal::TERM);
-    assert_eq!(running.end().await.status.code(), Some(0));
-    let said = std::fs::read_to_string(&log).unwrap();
-    assert_eq!(said.matches("the coordinator refuses heartbeats").count(), 1, "{said}");
-    assert!(!said.contains("a heartbeat failed"), "{said}");
+    assert_eq!(running.wait().await.status.code(), Some(0));
+    let stderr = std::fs::read_to_string(&log).unwrap();
+    assert_eq!(stderr.matches("the coordinator refuses heartbeats").count(), 1, "{stderr}");
+    assert!(!stderr.contains("a heartbeat failed"), "{stderr}");
 }

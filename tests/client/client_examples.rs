@@ -4,12 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::support::{Daemon, RedisServer, Running, Stream, nothing_is_pending, wait_until};
+use crate::support::{ChildGuard, Daemon, RedisServer, Stream, wait_until, wait_until_acked};
 use rustix::process::Signal;
 use serde_json::Value;
 
 /// Builds the examples where cargo has not done it already (`cargo test --tests` does not), and says where they are.
-fn built(names: [&str; 2]) -> [PathBuf; 2] {
+fn build_examples(names: [&str; 2]) -> [PathBuf; 2] {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from(env!("CARGO")));
     let mut command = Command::new(cargo);
     command.args(["build", "--locked", "--offline", "--workspace", "--examples", "--message-format", "json"]);
@@ -40,22 +40,23 @@ fn built(names: [&str; 2]) -> [PathBuf; 2] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_examples_do_what_they_say() {
-    let [consume, produce] = tokio::task::spawn_blocking(|| built(["consume", "produce"])).await.unwrap();
+    let [consume, produce] =
+        tokio::task::spawn_blocking(|| build_examples(["consume", "produce"])).await.unwrap();
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
     let start = |program: &PathBuf| {
         let mut command = Command::new(program);
         command.args(["orders", "g", &daemon.url(), &redis.url()]).stdin(Stdio::null());
-        Running::new(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
+        ChildGuard::new(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
     };
     let mut consumer = start(&consume);
-    let published = start(&produce).end().await;
-    let said = String::from_utf8(published.stdout).unwrap();
-    assert!(published.status.success(), "{said}");
-    assert!(said.contains("10 of a batch"), "{said}");
+    let published = start(&produce).wait().await;
+    let stdout = String::from_utf8(published.stdout).unwrap();
+    assert!(published.status.success(), "{stdout}");
+    assert!(stdout.contains("10 of a batch"), "{stdout}");
     assert_eq!(
-        said.lines().filter(|line| line.starts_with("customer-") && line.contains(" orders:")).count(),
+        stdout.lines().filter(|line| line.starts_with("customer-") && line.contains(" orders:")).count(),
         100
     );
     wait_until("all records are delivered", async || {
@@ -72,15 +73,15 @@ async fn the_examples_do_what_they_say() {
         delivered == 110
     })
     .await;
-    nothing_is_pending(&redis, 4).await;
+    wait_until_acked(&redis, 4).await;
     consumer.signal(Signal::INT);
-    let output = consumer.end().await;
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success(), "{said}");
+    let output = consumer.wait().await;
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{stdout}");
     // Its two members may have passed shards on to each other.
-    let count = |what: &str| said.lines().filter(|line| line.starts_with(what)).count();
-    assert!(count("+ orders:") >= 4 && count("! orders:") == 0, "{said}");
-    assert_eq!(count("+ orders:"), count("- orders:"), "{said}");
-    assert_eq!(said.lines().filter(|line| line.ends_with(" fields")).count(), 110, "{said}");
-    assert!(said.contains("abandoned []"), "{said}");
+    let count = |event: &str| stdout.lines().filter(|line| line.starts_with(event)).count();
+    assert!(count("+ orders:") >= 4 && count("! orders:") == 0, "{stdout}");
+    assert_eq!(count("+ orders:"), count("- orders:"), "{stdout}");
+    assert_eq!(stdout.lines().filter(|line| line.ends_with(" fields")).count(), 110, "{stdout}");
+    assert!(stdout.contains("abandoned []"), "{stdout}");
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::support::{DEADLINE, Daemon, Proxy, RedisServer, Stream, group_path, wait_until};
 use redis::streams::StreamRangeReply;
 use rsc_client::StartError;
-use rsc_client::producer::{Producer, ProducerBuilder, PublishError, Published, Record};
+use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
 use rsc_protocol::hash::shard_of;
 use serde_json::json;
 
@@ -53,7 +53,7 @@ async fn records_are_in_the_shard_of_their_key() {
     let one = publish(&producer, 0).await.unwrap();
     let batch = (1..100).map(|number: u64| {
         // Five keys, so that each has several records in the batch.
-        Record::new(format!("key-{}", number % 5)).field("number", number.to_string())
+        Message::new(format!("key-{}", number % 5)).field("number", number.to_string())
     });
     let many = producer.publish_batch(batch.collect()).await;
     let mut expected = vec![(one.stream_key.clone(), one.id, 0)];
@@ -97,7 +97,7 @@ async fn run(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scaling_out_and_in_loses_and_misplaces_nothing() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).fast().short_caches().start();
+    let daemon = Daemon::redis(&redis).fast().short_routing_ttl().start();
     let stream = stream(&daemon, 4).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -152,7 +152,7 @@ async fn without_a_coordinator_the_lease_is_used_and_nothing_beyond_it() {
     let configure = |daemon: crate::support::DaemonBuilder| daemon.set("producer", "routing-cache-ttl", "2s");
     let mut daemon = configure(Daemon::redis(&redis)).start();
     stream(&daemon, 4).await;
-    let proxy = Proxy::to(daemon.port()).await;
+    let proxy = Proxy::start(daemon.port()).await;
     let producer = builder(&format!("http://127.0.0.1:{}", proxy.port()), &redis)
         .publish_timeout(Duration::from_secs(1))
         .start()
@@ -187,7 +187,7 @@ async fn without_a_coordinator_the_lease_is_used_and_nothing_beyond_it() {
     assert!(!health.can_route() && health.valid_for.is_zero() && health.last_refresh_error.is_some());
     // It comes back by itself.
     let daemon = configure(Daemon::redis(&redis)).start();
-    proxy.lead_to(Some(daemon.port()));
+    proxy.set_upstream(Some(daemon.port()));
     wait_until("it publishes again", async || publish(&producer, number).await.is_ok()).await;
     assert_eq!(producer.health().last_refresh_error, None);
 }
@@ -195,12 +195,12 @@ async fn without_a_coordinator_the_lease_is_used_and_nothing_beyond_it() {
 #[tokio::test]
 async fn the_next_coordinator_is_asked_when_one_is_gone() {
     let redis = RedisServer::start();
-    let mut daemons = [(); 2].map(|()| Daemon::redis(&redis).short_caches().start());
+    let mut daemons = [(); 2].map(|()| Daemon::redis(&redis).short_routing_ttl().start());
     stream(&daemons[0], 4).await;
     let producer = builder(&daemons[0].url(), &redis).coordinator(daemons[1].url()).start().await.unwrap();
     daemons[0].kill();
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(2) {
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(2) {
         // One may come while there is none: it waits.
         if let Err(error) = publish(&producer, 0).await {
             assert!(error.is_retryable(), "{error}");
@@ -226,15 +226,15 @@ async fn a_blocked_application_does_not_stop_the_refresh() {
 #[tokio::test]
 async fn a_stream_scaled_to_nothing_takes_nothing_and_says_so_at_once() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).fast().short_caches().start();
+    let daemon = Daemon::redis(&redis).fast().short_routing_ttl().start();
     let stream = stream(&daemon, 2).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     stream.scale(0).await;
     wait_until("the producer knows", async || producer.health().shard_count == Some(0)).await;
-    let began = Instant::now();
+    let started = Instant::now();
     let error = publish(&producer, 1).await.unwrap_err();
     assert_eq!(error, PublishError::NoShards { stream: "orders".to_owned() });
-    assert!(began.elapsed() < Duration::from_secs(1));
+    assert!(started.elapsed() < Duration::from_secs(1));
     assert!(!producer.health().can_route() && !error.is_retryable() && !error.may_be_published());
     stream.settle_at(0).await;
     stream.scale(2).await;
@@ -244,10 +244,10 @@ async fn a_stream_scaled_to_nothing_takes_nothing_and_says_so_at_once() {
 #[tokio::test]
 async fn a_group_that_does_not_exist_is_said_at_the_start_and_later() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).short_caches().start();
+    let daemon = Daemon::redis(&redis).short_routing_ttl().start();
     let refused = builder(&daemon.url(), &redis).start().await.unwrap_err();
-    let StartError::Refused(what) = &refused else { panic!("{refused}") };
-    assert!(what.contains("GROUP_NOT_FOUND"), "{what}");
+    let StartError::Rejected(event) = &refused else { panic!("{refused}") };
+    assert!(event.contains("GROUP_NOT_FOUND"), "{event}");
     let stream = stream(&daemon, 2).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     let forced = json!({"requestedBy": "test", "reason": "over", "force": true});
@@ -259,7 +259,7 @@ async fn a_group_that_does_not_exist_is_said_at_the_start_and_later() {
     })
     .await;
     assert!(
-        matches!(&last, Some(PublishError::RoutingRefused { why, .. }) if why.contains("GROUP_NOT_FOUND")),
+        matches!(&last, Some(PublishError::RoutingRejected { reason: error, .. }) if error.contains("GROUP_NOT_FOUND")),
         "{last:?}"
     );
     daemon.api().create_group(stream.group(), 2).await;
@@ -271,15 +271,15 @@ async fn a_coordinator_that_is_away_at_the_start_is_waited_for_by_the_records() 
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     stream(&daemon, 2).await;
-    let proxy = Proxy::to(daemon.port()).await;
-    proxy.lead_to(None);
+    let proxy = Proxy::start(daemon.port()).await;
+    proxy.set_upstream(None);
     let producer = builder(&format!("http://127.0.0.1:{}", proxy.port()), &redis)
         .request_timeout(Duration::from_millis(300))
         .start()
         .await
         .unwrap();
     assert!(!producer.health().can_route());
-    proxy.lead_to(Some(daemon.port()));
+    proxy.set_upstream(Some(daemon.port()));
     wait_until("it publishes", async || publish(&producer, 1).await.is_ok()).await;
 }
 
@@ -298,15 +298,15 @@ async fn a_stale_route_is_asked_for_anew_and_tried_once_more() {
     assert_eq!((published.shard, published.stream_key.as_str()), (1, "orders:1"));
     // The other shard is gone by every routing; nobody makes it anew.
     let here = (0..).find(|number| shard_of(format!("key-{number}").as_bytes(), 2) == Some(0)).unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     let error = publish(&producer, here).await.unwrap_err();
     assert!(
         matches!(&error, PublishError::StaleRoute { stream_key, .. } if stream_key == "orders:0"),
         "{error}"
     );
-    assert!(began.elapsed() < DEADLINE / 10 && !error.may_be_published());
+    assert!(started.elapsed() < DEADLINE / 10 && !error.may_be_published());
     assert_eq!(stream.shard_keys(&redis).await, [1].into());
-    let both = [here, elsewhere].map(|number| Record::new(format!("key-{number}")).field("number", "1"));
+    let both = [here, elsewhere].map(|number| Message::new(format!("key-{number}")).field("number", "1"));
     let outcomes = producer.publish_batch(both.to_vec()).await;
     assert!(
         matches!(outcomes[0], Err(PublishError::StaleRoute { .. })) && outcomes[1].is_ok(),

@@ -9,28 +9,28 @@ use crate::support::redis_topologies::{RedisCluster, RedisSentinel};
 use crate::support::{DEADLINE, Daemon, Stream, wait_until};
 use redis::streams::StreamRangeReply;
 use rsc_client::producer::{Producer, ProducerBuilder, PublishError};
-use rsc_client::{LinkSettings, RedisMode};
+use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
 
-const COMMAND: Duration = Duration::from_millis(500);
-const PUBLISH: Duration = Duration::from_secs(1);
+const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// For a machine that is busy.
 const SLACK: Duration = Duration::from_secs(4);
 
-fn builder(daemon: &Daemon, redis: LinkSettings) -> ProducerBuilder {
+fn builder(daemon: &Daemon, redis: ConnectionSettings) -> ProducerBuilder {
     Producer::builder()
         .coordinator(daemon.url())
         .redis_settings(redis)
         .stream("orders")
         .group("billing")
-        .command_timeout(COMMAND)
-        .publish_timeout(PUBLISH)
+        .command_timeout(COMMAND_TIMEOUT)
+        .publish_timeout(PUBLISH_TIMEOUT)
 }
 
 /// What became of the records, by number.
 #[derive(Default)]
-struct Told {
+struct Outcomes {
     published: BTreeMap<u64, String>,
     failed: BTreeMap<u64, PublishError>,
 }
@@ -42,7 +42,7 @@ struct Publisher {
     counts: Arc<[AtomicUsize; 3]>,
     /// The last record that failed, and why.
     last_failure: Arc<Mutex<String>>,
-    task: tokio::task::JoinHandle<Told>,
+    task: tokio::task::JoinHandle<Outcomes>,
 }
 
 impl Publisher {
@@ -52,31 +52,34 @@ impl Publisher {
         let last_failure = Arc::<Mutex<String>>::default();
         let failed_last = Arc::clone(&last_failure);
         let task = tokio::spawn(async move {
-            let mut told = Told::default();
+            let mut outcomes = Outcomes::default();
             for number in 0.. {
                 if is_stopped.load(Ordering::Relaxed) {
                     break;
                 }
-                let (began, text) = (Instant::now(), number.to_string());
+                let (started, text) = (Instant::now(), number.to_string());
                 let outcome = producer.publish(key(number), [("number", text)]).await;
-                let took = began.elapsed();
-                assert!(took < COMMAND + PUBLISH + SLACK, "record {number} took {took:?}: {outcome:?}");
+                let elapsed = started.elapsed();
+                assert!(
+                    elapsed < COMMAND_TIMEOUT + PUBLISH_TIMEOUT + SLACK,
+                    "record {number} took {elapsed:?}: {outcome:?}"
+                );
                 match outcome {
                     Ok(published) => {
                         counted[0].fetch_add(1, Ordering::Relaxed);
                         counted[2].fetch_add(1, Ordering::Relaxed);
-                        told.published.insert(number, published.stream_key);
+                        outcomes.published.insert(number, published.stream_key);
                     }
                     Err(error) => {
                         counted[1].fetch_add(1, Ordering::Relaxed);
                         counted[2].store(0, Ordering::Relaxed);
                         *failed_last.lock().unwrap() = format!("{number}, {}: {error}", shard(number, 6));
-                        told.failed.insert(number, error);
+                        outcomes.failed.insert(number, error);
                     }
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            told
+            outcomes
         });
         Publisher { stops, counts, last_failure, task }
     }
@@ -93,16 +96,19 @@ impl Publisher {
     async fn published_everywhere(&self) {
         self.counts[2].store(0, Ordering::Relaxed);
         let all = 2 * usize::try_from(KEYS).unwrap();
-        let asked = Instant::now();
+        let started = Instant::now();
         while self.counts[2].load(Ordering::Relaxed) < all {
             let counts: Vec<usize> = self.counts.iter().map(|count| count.load(Ordering::Relaxed)).collect();
             let last = self.last_failure.lock().unwrap().clone();
-            assert!(asked.elapsed() < DEADLINE, "not everything is published again: {counts:?}, last {last}");
+            assert!(
+                started.elapsed() < DEADLINE,
+                "not everything is published again: {counts:?}, last {last}"
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    async fn stop(self) -> Told {
+    async fn stop(self) -> Outcomes {
         self.stops.store(true, Ordering::Relaxed);
         self.task.await.unwrap()
     }
@@ -120,9 +126,9 @@ fn shard(number: u64, shards: u32) -> String {
 
 /// Compares what was said with what is in the streams. What a master had acknowledged and its replica did not have when it died is lost; that is
 /// Redis' promise, not the producer's: it is allowed for what was published before the first failure, on the shards of the dead one.
-fn compare(told: &Told, there: &[u64], on_dead_master: impl Fn(&str) -> bool, shards: u32) {
-    assert!(!told.failed.is_empty(), "the failover was noticed");
-    for (number, error) in &told.failed {
+fn check_outcomes(outcomes: &Outcomes, stored: &[u64], on_dead_master: impl Fn(&str) -> bool, shards: u32) {
+    assert!(!outcomes.failed.is_empty(), "the failover was noticed");
+    for (number, error) in &outcomes.failed {
         assert!(error.is_retryable(), "{number}: {error}");
         let is_clear = error.to_string().contains(if error.may_be_published() {
             "published or not"
@@ -131,14 +137,14 @@ fn compare(told: &Told, there: &[u64], on_dead_master: impl Fn(&str) -> bool, sh
         });
         assert!(is_clear, "{error}");
     }
-    let found: BTreeSet<u64> = there.iter().copied().collect();
-    assert_eq!(found.len(), there.len(), "no record is there twice");
-    let first_failure = *told.failed.keys().next().unwrap();
+    let found: BTreeSet<u64> = stored.iter().copied().collect();
+    assert_eq!(found.len(), stored.len(), "no record is there twice");
+    let first_failure = *outcomes.failed.keys().next().unwrap();
     for number in &found {
-        let not_published = told.failed.get(number).is_some_and(|error| !error.may_be_published());
-        assert!(!not_published, "{number} is there, and was said not to be: {:?}", told.failed[number]);
+        let not_published = outcomes.failed.get(number).is_some_and(|error| !error.may_be_published());
+        assert!(!not_published, "{number} is there, and was said not to be: {:?}", outcomes.failed[number]);
     }
-    for (number, stream) in &told.published {
+    for (number, stream) in &outcomes.published {
         assert_eq!(*stream, shard(*number, shards));
         let may_be_lost = *number < first_failure && on_dead_master(stream);
         assert!(found.contains(number) || may_be_lost, "{number} was published and is not in {stream}");
@@ -157,11 +163,12 @@ async fn publishing_goes_on_when_a_shards_master_hangs_and_its_replica_takes_ove
         .set("producer", "routing-cache-ttl", "1h")
         .start();
     Stream::create(&daemon.api(), "orders", 6, &["billing"]).await;
-    let settings = LinkSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..LinkSettings::new("") };
+    let settings =
+        ConnectionSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..ConnectionSettings::new("") };
     let publisher = Publisher::start(builder(&daemon, settings).start().await.unwrap());
     publisher.published(60).await;
     let (cluster, from, on_dead) = tokio::task::spawn_blocking(move || {
-        cluster.wait_until_whole();
+        cluster.wait_until_healthy();
         // The one of a key that is published.
         let stream = shard(0, 6);
         let from = cluster.master_of(&stream);
@@ -178,12 +185,12 @@ async fn publishing_goes_on_when_a_shards_master_hangs_and_its_replica_takes_ove
     .await
     .unwrap();
     publisher.published_everywhere().await;
-    let told = publisher.stop().await;
-    assert!(told.failed.values().any(PublishError::may_be_published), "{:?}", told.failed);
-    assert!(told.failed.values().any(|error| !error.may_be_published()), "{:?}", told.failed);
-    let last_failure = *told.failed.keys().next_back().unwrap();
-    assert!(told.published.range(last_failure..).any(|(_, stream)| on_dead.contains(stream)));
-    let there = tokio::task::spawn_blocking(move || {
+    let outcomes = publisher.stop().await;
+    assert!(outcomes.failed.values().any(PublishError::may_be_published), "{:?}", outcomes.failed);
+    assert!(outcomes.failed.values().any(|error| !error.may_be_published()), "{:?}", outcomes.failed);
+    let last_failure = *outcomes.failed.keys().next_back().unwrap();
+    assert!(outcomes.published.range(last_failure..).any(|(_, stream)| on_dead.contains(stream)));
+    let stored = tokio::task::spawn_blocking(move || {
         // Whoever still runs, and not the one that stands still.
         cluster.node(from).kill();
         let read = |shard| {
@@ -194,7 +201,7 @@ async fn publishing_goes_on_when_a_shards_master_hangs_and_its_replica_takes_ove
     })
     .await
     .unwrap();
-    compare(&told, &there, |stream| on_dead.contains(stream), 6);
+    check_outcomes(&outcomes, &stored, |stream| on_dead.contains(stream), 6);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -206,15 +213,15 @@ async fn publishing_goes_on_at_the_master_that_the_sentinels_name_when_the_forme
         .set("producer", "routing-cache-ttl", "1h")
         .start();
     Stream::create(&daemon.api(), "orders", 2, &["billing"]).await;
-    let settings = LinkSettings {
+    let settings = ConnectionSettings {
         mode: RedisMode::Sentinel { master: redis.name().to_owned() },
         urls: redis.sentinel_urls(),
-        ..LinkSettings::new("")
+        ..ConnectionSettings::new("")
     };
     let publisher = Publisher::start(builder(&daemon, settings).start().await.unwrap());
     publisher.published(60).await;
     let redis = tokio::task::spawn_blocking(move || {
-        redis.wait_until_whole();
+        redis.wait_until_healthy();
         let master = redis.master();
         redis.kill(master);
         redis.wait_for_promotion(master);
@@ -223,13 +230,13 @@ async fn publishing_goes_on_at_the_master_that_the_sentinels_name_when_the_forme
     .await
     .unwrap();
     publisher.published_everywhere().await;
-    let told = publisher.stop().await;
-    let there = tokio::task::spawn_blocking(move || {
+    let outcomes = publisher.stop().await;
+    let stored = tokio::task::spawn_blocking(move || {
         let master = redis.server(redis.master());
-        let read = |shard| numbers(master.command(&["XRANGE", &shard_key("orders", shard), "-", "+"]));
+        let read = |shard| numbers(master.query(&["XRANGE", &shard_key("orders", shard), "-", "+"]));
         (0..2).flat_map(read).collect::<Vec<_>>()
     })
     .await
     .unwrap();
-    compare(&told, &there, |_| true, 2);
+    check_outcomes(&outcomes, &stored, |_| true, 2);
 }

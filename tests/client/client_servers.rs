@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use crate::support::{
-    Daemon, Log, RedisServer, Stream, add, heartbeats, nothing_is_pending, pending, quick, wait_until,
-    writing,
+    Daemon, EventLog, RedisServer, Stream, add_message, consumer_builder, pending_entries, recording_handler,
+    wait_for_heartbeats, wait_until, wait_until_acked,
 };
 use rsc_client::consumer::{AckMode, BoxError, FailureMode, Message};
 use rsc_client::producer::Producer;
@@ -14,26 +14,31 @@ const MS: fn(u64) -> Duration = Duration::from_millis;
 
 /// A server of one version with a stream of one shard, whose coordinator has a Redis of its own: what is asked of the server is the
 /// client's.
-struct Bench {
+struct Fixture {
     redis: RedisServer,
     /// The coordinator's.
-    _own: RedisServer,
+    _coordinator_redis: RedisServer,
     daemon: Daemon,
-    log: Log,
+    log: EventLog,
 }
 
-impl Bench {
-    async fn each() -> Vec<Bench> {
-        let mut benches = Vec::new();
-        for redis in RedisServer::start_each() {
+impl Fixture {
+    async fn each() -> Vec<Fixture> {
+        let mut fixtures = Vec::new();
+        for redis in RedisServer::start_each_version() {
             eprintln!("on {}", redis.version().await);
-            let own = RedisServer::start();
-            let daemon = Daemon::redis(&own).long_lease().start();
+            let coordinator_redis = RedisServer::start();
+            let daemon = Daemon::redis(&coordinator_redis).long_lease().start();
             Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
             redis.command::<()>(&["XGROUP", "CREATE", "orders:0", "g", "0", "MKSTREAM"]).await;
-            benches.push(Bench { redis, _own: own, daemon, log: Log::default() });
+            fixtures.push(Fixture {
+                redis,
+                _coordinator_redis: coordinator_redis,
+                daemon,
+                log: EventLog::default(),
+            });
         }
-        benches
+        fixtures
     }
 
     async fn length(&self) -> u64 {
@@ -41,9 +46,9 @@ impl Bench {
     }
 
     /// Where a user with these rights is.
-    async fn user(&self, rights: &str) -> String {
-        let words: Vec<&str> = rights.split_whitespace().collect();
-        self.redis.command::<()>(&[&["ACL", "SETUSER", "app", "on", ">pw"], &words[..]].concat()).await;
+    async fn user(&self, permissions: &str) -> String {
+        let expected: Vec<&str> = permissions.split_whitespace().collect();
+        self.redis.command::<()>(&[&["ACL", "SETUSER", "app", "on", ">pw"], &expected[..]].concat()).await;
         format!("redis://app:pw@127.0.0.1:{}", self.redis.port())
     }
 
@@ -62,75 +67,85 @@ fn documented(text: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_records_are_deleted_where_the_server_can() {
-    for bench in Bench::each().await {
-        let (redis, log) = (&bench.redis, &bench.log);
-        let can = redis.has("XACKDEL").await;
-        let consumer = quick(&bench.daemon, redis, log, "a").start(writing(log)).await.unwrap();
+    for fixture in Fixture::each().await {
+        let (redis, log) = (&fixture.redis, &fixture.log);
+        let can = redis.has_command("XACKDEL").await;
+        let consumer =
+            consumer_builder(&fixture.daemon, redis, log, "a").start(recording_handler(log)).await.unwrap();
         for number in 0..10 {
-            add(redis, 0, number).await;
+            add_message(redis, 0, number).await;
         }
-        log.wait_for_records(10).await;
-        nothing_is_pending(redis, 1).await;
-        assert_eq!(bench.length().await, if can { 0 } else { 10 });
+        log.wait_for_messages(10).await;
+        wait_until_acked(redis, 1).await;
+        assert_eq!(fixture.length().await, if can { 0 } else { 10 });
         consumer.stop().await;
-        let asked =
-            quick(&bench.daemon, redis, log, "b").ack_mode(AckMode::XackDel).start(writing(log)).await;
+        let asked = consumer_builder(&fixture.daemon, redis, log, "b")
+            .ack_mode(AckMode::XackDel)
+            .start(recording_handler(log))
+            .await;
         assert_eq!(asked.is_ok(), can, "{:?}", asked.err());
         // And with XACK where that was asked for.
         if let Ok(consumer) = asked {
             consumer.stop().await;
         }
-        let consumer =
-            quick(&bench.daemon, redis, log, "c").ack_mode(AckMode::Xack).start(writing(log)).await.unwrap();
-        add(redis, 0, 10).await;
-        log.wait_for_records(11).await;
-        nothing_is_pending(redis, 1).await;
-        assert_eq!(bench.length().await, if can { 1 } else { 11 });
+        let consumer = consumer_builder(&fixture.daemon, redis, log, "c")
+            .ack_mode(AckMode::Xack)
+            .start(recording_handler(log))
+            .await
+            .unwrap();
+        add_message(redis, 0, 10).await;
+        log.wait_for_messages(11).await;
+        wait_until_acked(redis, 1).await;
+        assert_eq!(fixture.length().await, if can { 1 } else { 11 });
         consumer.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_may_not_delete_acknowledges_all_the_same() {
-    for bench in Bench::each().await {
-        let (redis, log) = (&bench.redis, &bench.log);
-        if !redis.has("XACKDEL").await {
+    for fixture in Fixture::each().await {
+        let (redis, log) = (&fixture.redis, &fixture.log);
+        if !redis.has_command("XACKDEL").await {
             eprintln!("skipped: {} has no XACKDEL", redis.version().await);
             continue;
         }
-        let url = bench.user("~* +@all -xackdel").await;
-        let consumer = quick(&bench.daemon, redis, log, "a").redis(&url).start(writing(log)).await.unwrap();
+        let url = fixture.user("~* +@all -xackdel").await;
+        let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
+            .redis(&url)
+            .start(recording_handler(log))
+            .await
+            .unwrap();
         for number in 0..10 {
-            add(redis, 0, number).await;
+            add_message(redis, 0, number).await;
         }
-        log.wait_for_records(10).await;
-        nothing_is_pending(redis, 1).await;
-        assert_eq!(bench.length().await, 10);
-        let denied = bench.denied().await;
+        log.wait_for_messages(10).await;
+        wait_until_acked(redis, 1).await;
+        assert_eq!(fixture.length().await, 10);
+        let denied = fixture.denied().await;
         assert!(denied.len() == 1 && denied[0].contains("xackdel"), "it is tried once: {denied:?}");
         consumer.stop().await;
         // Who has asked for it gets nothing else.
-        let strict = quick(&bench.daemon, redis, log, "b")
+        let strict = consumer_builder(&fixture.daemon, redis, log, "b")
             .redis(&url)
             .ack_mode(AckMode::XackDel)
             .drain_timeout(MS(500))
-            .start(writing(log))
+            .start(recording_handler(log))
             .await
             .unwrap();
-        add(redis, 0, 10).await;
-        log.wait_for_records(11).await;
+        add_message(redis, 0, 10).await;
+        log.wait_for_messages(11).await;
         let stopped = strict.stop().await;
-        assert_eq!((stopped.abandoned, pending(redis, 0).await.len()), (vec![0], 1));
+        assert_eq!((stopped.abandoned, pending_entries(redis, 0).await.len()), (vec![0], 1));
     }
 }
 
 /// A handler that fails at the first delivery.
 fn failing(
-    log: &Log,
+    log: &EventLog,
 ) -> impl Fn(Message) -> std::future::Ready<Result<(), BoxError>> + Send + Sync + 'static {
     let log = log.clone();
     move |message| {
-        log.given(&message);
+        log.record_delivery(&message);
         let fails = message.delivery_count() == 1;
         std::future::ready(if fails { Err(BoxError::from("not yet")) } else { Ok(()) })
     }
@@ -138,35 +153,35 @@ fn failing(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_records_are_released_where_the_server_can() {
-    for bench in Bench::each().await {
-        let (redis, log) = (&bench.redis, &bench.log);
+    for fixture in Fixture::each().await {
+        let (redis, log) = (&fixture.redis, &fixture.log);
         let builder = |url: String| {
-            quick(&bench.daemon, redis, log, "a")
+            consumer_builder(&fixture.daemon, redis, log, "a")
                 .redis(url)
                 .failure_mode(FailureMode::Xnack)
                 .redeliver_after(MS(1_500))
                 .start(failing(log))
         };
-        if !redis.has("XNACK").await {
+        if !redis.has_command("XNACK").await {
             let error = builder(redis.url()).await.err().unwrap().to_string();
             assert!(error.contains("XNACK"), "{error}");
             continue;
         }
         let consumer = builder(redis.url()).await.unwrap();
-        add(redis, 0, 1).await;
-        log.wait_for_records(1).await;
+        add_message(redis, 0, 1).await;
+        log.wait_for_messages(1).await;
         wait_until("it is nobody's", async || {
-            pending(redis, 0).await.first().is_some_and(|(_, name, _)| name.is_empty())
+            pending_entries(redis, 0).await.first().is_some_and(|(_, name, _)| name.is_empty())
         })
         .await;
-        log.wait_for_records(2).await;
-        nothing_is_pending(redis, 1).await;
+        log.wait_for_messages(2).await;
+        wait_until_acked(redis, 1).await;
         consumer.stop().await;
         // Without the right it stays pending, and comes again.
-        let consumer = builder(bench.user("~* +@all -xnack").await).await.unwrap();
-        add(redis, 0, 2).await;
-        log.wait_for_records(4).await;
-        nothing_is_pending(redis, 1).await;
+        let consumer = builder(fixture.user("~* +@all -xnack").await).await.unwrap();
+        add_message(redis, 0, 2).await;
+        log.wait_for_messages(4).await;
+        wait_until_acked(redis, 1).await;
         assert_eq!(log.numbers(), [1, 1, 2, 2]);
         consumer.stop().await;
     }
@@ -174,16 +189,17 @@ async fn failed_records_are_released_where_the_server_can() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_record_that_was_deleted_while_it_was_pending_is_forgotten() {
-    for bench in Bench::each().await {
-        let (redis, log) = (&bench.redis, &bench.log);
-        let first = add(redis, 0, 1).await;
-        add(redis, 0, 2).await;
+    for fixture in Fixture::each().await {
+        let (redis, log) = (&fixture.redis, &fixture.log);
+        let first = add_message(redis, 0, 1).await;
+        add_message(redis, 0, 2).await;
         let read = ["XREADGROUP", "GROUP", "g", "dead", "COUNT", "2", "STREAMS", "orders:0", ">"];
         let _: redis::Value = redis.command(&read).await;
         redis.command::<i64>(&["XDEL", "orders:0", &first]).await;
-        let consumer = quick(&bench.daemon, redis, log, "a").start(writing(log)).await.unwrap();
-        log.wait_for_records(1).await;
-        nothing_is_pending(redis, 1).await;
+        let consumer =
+            consumer_builder(&fixture.daemon, redis, log, "a").start(recording_handler(log)).await.unwrap();
+        log.wait_for_messages(1).await;
+        wait_until_acked(redis, 1).await;
         assert_eq!(log.numbers(), [2]);
         consumer.stop().await;
     }
@@ -192,43 +208,43 @@ async fn a_record_that_was_deleted_while_it_was_pending_is_forgotten() {
 /// Everything that a consumer does, as a user with nothing but the documented rights: Redis refuses nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_rights_are_enough() {
-    for bench in Bench::each().await {
-        let (redis, log) = (&bench.redis, &bench.log);
-        let mut rights = documented(include_str!("../../docs/consuming.md"));
-        for (command, right) in [("XACKDEL", " +xackdel"), ("XNACK", " +xnack")] {
-            if redis.has(command).await {
-                rights += right;
+    for fixture in Fixture::each().await {
+        let (redis, log) = (&fixture.redis, &fixture.log);
+        let mut permissions = documented(include_str!("../../docs/consuming.md"));
+        for (command, permission) in [("XACKDEL", " +xackdel"), ("XNACK", " +xnack")] {
+            if redis.has_command(command).await {
+                permissions += permission;
             }
         }
-        let url = bench.user(&rights).await;
+        let url = fixture.user(&permissions).await;
         // What a dead process left: one record that is still there, one that was deleted, and its name.
-        let gone = add(redis, 0, 100).await;
-        add(redis, 0, 0).await;
+        let gone = add_message(redis, 0, 100).await;
+        add_message(redis, 0, 0).await;
         let read = ["XREADGROUP", "GROUP", "g", "dead", "COUNT", "2", "STREAMS", "orders:0", ">"];
         let _: redis::Value = redis.command(&read).await;
         redis.command::<i64>(&["XDEL", "orders:0", &gone]).await;
         redis.command::<()>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "unused"]).await;
         let seen = log.clone();
-        let consumer = quick(&bench.daemon, redis, log, "a")
+        let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
             .redis(&url)
             .redeliver_after(MS(200))
-            .forget_consumers_after(MS(1))
+            .remove_idle_consumers_after(MS(1))
             .dead_letter_stream(2, "orders-dead")
             .start(move |message: Message| {
-                seen.given(&message);
+                seen.record_delivery(&message);
                 let fails = message.text("number").is_ok_and(|number| number == "7");
                 std::future::ready(if fails { Err(BoxError::from("never")) } else { Ok(()) })
             })
             .await
             .unwrap();
         for number in 1..10 {
-            add(redis, 0, number).await;
+            add_message(redis, 0, number).await;
         }
         wait_until("what always fails is dead", async || {
             redis.command::<u64>(&["XLEN", "orders-dead"]).await == 1
         })
         .await;
-        nothing_is_pending(redis, 1).await;
+        wait_until_acked(redis, 1).await;
         wait_until("unused names are forgotten", async || {
             let names: Vec<std::collections::HashMap<String, redis::Value>> =
                 redis.command(&["XINFO", "CONSUMERS", "orders:0", "g"]).await;
@@ -236,38 +252,42 @@ async fn the_documented_rights_are_enough() {
         })
         .await;
         assert!(consumer.health().await.is_ok(), "{}", consumer.health().await);
-        heartbeats(&consumer, 1).await;
+        wait_for_heartbeats(&consumer, 1).await;
         consumer.stop().await;
-        assert_eq!(bench.denied().await, [""; 0]);
+        assert_eq!(fixture.denied().await, [""; 0]);
         // The same of producers.
-        let rights = documented(include_str!("../../docs/producing.md"));
+        let permissions = documented(include_str!("../../docs/producing.md"));
         for (more, capacity) in [("", None), (" +eval +exists +xlen", Some(1_000))] {
-            let url = bench.user(&format!("reset on >pw {rights}{more}")).await;
+            let url = fixture.user(&format!("reset on >pw {permissions}{more}")).await;
             let mut builder =
-                Producer::builder().coordinator(bench.daemon.url()).redis(url).stream("orders").group("g");
+                Producer::builder().coordinator(fixture.daemon.url()).redis(url).stream("orders").group("g");
             if let Some(capacity) = capacity {
                 builder = builder.capacity(capacity);
             }
             let producer = builder.start().await.unwrap();
             producer.publish("key", [("number", "1")]).await.unwrap();
             producer.close().await;
-            assert_eq!(bench.denied().await, [""; 0]);
+            assert_eq!(fixture.denied().await, [""; 0]);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_right_is_told_with_where_clients_find_the_list() {
-    for bench in Bench::each().await {
-        let (redis, log) = (&bench.redis, &bench.log);
-        let url = bench.user("~* +@all -xinfo -xadd").await;
-        let consumer = quick(&bench.daemon, redis, log, "a").redis(&url).start(writing(log)).await.unwrap();
+    for fixture in Fixture::each().await {
+        let (redis, log) = (&fixture.redis, &fixture.log);
+        let url = fixture.user("~* +@all -xinfo -xadd").await;
+        let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
+            .redis(&url)
+            .start(recording_handler(log))
+            .await
+            .unwrap();
         wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
         let health = consumer.health().await.to_string();
         assert!(health.contains("NOPERM") && health.contains("docs/consuming.md"), "{health}");
         consumer.stop().await;
         let builder =
-            Producer::builder().coordinator(bench.daemon.url()).redis(url).stream("orders").group("g");
+            Producer::builder().coordinator(fixture.daemon.url()).redis(url).stream("orders").group("g");
         let producer = builder.start().await.unwrap();
         let error = producer.publish("key", [("number", "1")]).await.unwrap_err();
         assert!(!error.may_be_published() && !error.is_retryable());

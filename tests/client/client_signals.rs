@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{Daemon, Log, RedisServer, Stream, quick, wait_until};
+use crate::support::{Daemon, EventLog, RedisServer, Stream, consumer_builder, wait_until};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rsc_client::consumer::{BoxError, DecodeError, Message};
-use rsc_client::producer::{Producer, Record};
+use rsc_client::producer::{self, Producer};
 
 /// The names in the tables of these pages that begin with `prefix`.
 fn documented(pages: &[&str], prefix: &str) -> BTreeSet<String> {
@@ -40,17 +40,17 @@ async fn every_signal_that_is_documented_is_told() {
         let key = number.to_string();
         producer.publish(&key, [("number", &key)]).await.unwrap();
     }
-    assert!(producer.publish_batch(vec![Record::new("without fields")]).await[0].is_err());
+    assert!(producer.publish_batch(vec![producer::Message::new("without fields")]).await[0].is_err());
     assert_eq!(value(&handle, "rsc_client_producer_published_total", &[]), 10.0);
     assert_eq!(value(&handle, "rsc_client_producer_failed_total", &["no_fields"]), 1.0);
 
-    let log = Log::default();
+    let log = EventLog::default();
     let seen = log.clone();
-    let consumer = quick(&daemon, &redis, &log, "a")
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redeliver_after(Duration::from_millis(50))
         .dead_letter_stream(2, "dead")
         .start(move |message: Message| {
-            seen.given(&message);
+            seen.record_delivery(&message);
             let number: Result<u64, DecodeError> = message.json("number");
             std::future::ready(match number {
                 Ok(3) => Err(BoxError::from("no")),
@@ -63,7 +63,7 @@ async fn every_signal_that_is_documented_is_told() {
         .unwrap();
     wait_until("two records are dead", async || value(&handle, "rsc_client_dead_letters_total", &[]) == 2.0)
         .await;
-    for (name, labels, least) in [
+    for (name, labels, min) in [
         ("rsc_client_records_read_total", &[][..], 10.0),
         ("rsc_client_records_handled_total", &["done"], 8.0),
         ("rsc_client_records_handled_total", &["failed"], 2.0),
@@ -75,8 +75,7 @@ async fn every_signal_that_is_documented_is_told() {
         ("rsc_client_lease_remaining_seconds", &["a-m0"], 1.0),
         ("rsc_client_producer_routing_valid_seconds", &[], 1.0),
     ] {
-        wait_until(&format!("{name} {labels:?} is told"), async || value(&handle, name, labels) >= least)
-            .await;
+        wait_until(&format!("{name} {labels:?} is told"), async || value(&handle, name, labels) >= min).await;
     }
     // Every series says whose it is: a process may have consumers of several groups.
     let text = handle.render();
@@ -89,19 +88,19 @@ async fn every_signal_that_is_documented_is_told() {
     let known = documented(&pages, "rsc_client_");
     let text = handle.render();
     let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
-    let told: BTreeSet<String> =
+    let reported: BTreeSet<String> =
         kinds.filter(|name| name.starts_with("rsc_client_")).map(str::to_owned).collect();
-    assert!(told.is_subset(&known), "{:?}", told.difference(&known).collect::<Vec<_>>());
-    let silent: Vec<&String> = known.difference(&told).collect();
+    assert!(reported.is_subset(&known), "{:?}", reported.difference(&known).collect::<Vec<_>>());
+    let silent: Vec<&String> = known.difference(&reported).collect();
     // What only tells of something going wrong.
-    let troubles = [
+    let error_metrics = [
         "rsc_client_acks_refused_total",
         "rsc_client_heartbeat_failures_total",
         "rsc_client_late_reads_total",
         "rsc_client_read_failures_total",
         "rsc_client_records_vanished_total",
     ];
-    assert!(silent.iter().all(|name| troubles.contains(&name.as_str())), "{silent:?}");
+    assert!(silent.iter().all(|name| error_metrics.contains(&name.as_str())), "{silent:?}");
     consumer.stop().await;
     producer.close().await;
 }

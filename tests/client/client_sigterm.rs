@@ -1,6 +1,9 @@
 //! The library's consumer and the signals of its process; alone in a binary, because a signal is everybody's.
 
-use crate::support::{Daemon, Log, RedisServer, Stream, add_many, pending, quick, wait_until, writing};
+use crate::support::{
+    Daemon, EventLog, RedisServer, Stream, add_messages, consumer_builder, pending_entries,
+    recording_handler, wait_until,
+};
 use rustix::process::{Signal, getpid, kill_process};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -8,18 +11,18 @@ async fn a_consumer_that_is_tied_to_signals_gives_everything_back_at_sigterm() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = Log::default();
-    let consumer = quick(&daemon, &redis, &log, "a").start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let consumer = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
     let running = consumer.clone();
     let ended = tokio::spawn(async move { running.run_until_signal().await });
-    add_many(&redis, 2, 0..10).await;
-    log.wait_for_records(10).await;
+    add_messages(&redis, 2, 0..10).await;
+    log.wait_for_messages(10).await;
     // Until the signal is listened for it would end this process.
     wait_until("signals are caught", async || caught().is_some_and(|signals| signals & (1 << 14) != 0)).await;
     kill_process(getpid(), Signal::TERM).unwrap();
     let stopped = ended.await.unwrap().unwrap();
     assert_eq!((stopped.drained, stopped.abandoned), (vec![0, 1], vec![]));
-    assert_eq!((pending(&redis, 0).await, pending(&redis, 1).await), (vec![], vec![]));
+    assert_eq!((pending_entries(&redis, 0).await, pending_entries(&redis, 1).await), (vec![], vec![]));
     let path = "/coord/v1/monitoring/streams/orders/groups/g/members";
     assert_eq!(stream.api.get(path).await.success()["members"][0]["state"], "EXPIRED");
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::support::{
-    Api, Daemon, DaemonBuilder, Log, Proxy, RedisServer, Stream, add_many, heartbeats, quick, quick_at,
-    wait_until, writing,
+    Api, Daemon, DaemonBuilder, EventLog, Proxy, RedisServer, Stream, add_messages, consumer_builder,
+    consumer_builder_at, recording_handler, wait_for_heartbeats, wait_until,
 };
 
 /// Nobody expires.
@@ -13,11 +13,11 @@ fn with_interval(redis: &RedisServer, interval: &str) -> DaemonBuilder {
 }
 
 /// How many heartbeats were answered that might have waited.
-async fn waited(api: &Api) -> u64 {
+async fn long_poll_count(api: &Api) -> u64 {
     let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
-    let is_of_them =
+    let is_long_poll =
         |line: &&str| line.starts_with("rsc_http_request_seconds_count{") && line.contains("waiting");
-    let count = metrics.lines().find(is_of_them).and_then(|line| line.rsplit_once(' '));
+    let count = metrics.lines().find(is_long_poll).and_then(|line| line.rsplit_once(' '));
     count.map_or(0, |(_, count)| count.parse().unwrap())
 }
 
@@ -27,13 +27,13 @@ async fn a_hand_over_waits_for_no_interval() {
     let redis = RedisServer::start();
     let daemon = with_interval(&redis, "190s").start();
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = Log::default();
-    let a = quick(&daemon, &redis, &log, "a").start(writing(&log)).await.unwrap();
+    let log = EventLog::default();
+    let a = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
     wait_until("a has both", async || a.owned_shards() == [0, 1]).await;
-    let b = quick(&daemon, &redis, &log, "b").start(writing(&log)).await.unwrap();
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     wait_until("each has one", async || a.owned_shards().len() == 1 && b.owned_shards().len() == 1).await;
-    add_many(&redis, 2, 0..100).await;
-    log.wait_for_records(100).await;
+    add_messages(&redis, 2, 0..100).await;
+    log.wait_for_messages(100).await;
     assert_eq!(a.stop().await.drained.len(), 1);
     wait_until("b has both", async || b.owned_shards() == [0, 1]).await;
     assert_eq!(b.stop().await.drained, [0, 1]);
@@ -44,14 +44,14 @@ async fn who_is_told_so_does_not_wait() {
     let redis = RedisServer::start();
     let daemon = with_interval(&redis, "200ms").start();
     Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = Log::default();
-    let builder = quick(&daemon, &redis, &log, "a").max_wait(Duration::ZERO);
-    let consumer = builder.start(writing(&log)).await.unwrap();
-    heartbeats(&consumer, 5).await;
-    assert_eq!(waited(&daemon.api()).await, 0);
+    let log = EventLog::default();
+    let builder = consumer_builder(&daemon, &redis, &log, "a").max_wait(Duration::ZERO);
+    let consumer = builder.start(recording_handler(&log)).await.unwrap();
+    wait_for_heartbeats(&consumer, 5).await;
+    assert_eq!(long_poll_count(&daemon.api()).await, 0);
     consumer.stop().await;
-    let consumer = quick(&daemon, &redis, &log, "b").start(writing(&log)).await.unwrap();
-    wait_until("heartbeats have waited", async || waited(&daemon.api()).await > 2).await;
+    let consumer = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    wait_until("heartbeats have waited", async || long_poll_count(&daemon.api()).await > 2).await;
     consumer.stop().await;
 }
 
@@ -62,14 +62,17 @@ async fn behind_a_proxy_without_patience_no_shard_is_lost() {
     let daemon =
         Daemon::redis(&redis).lease(30_000, 60_000).set("coordination", "heartbeat-interval", "1s").start();
     Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let proxy = Proxy::to(daemon.port()).await;
-    proxy.lose_patience_after(Duration::from_millis(400));
-    let log = Log::default();
-    let consumer = quick_at(proxy.http_url(), &redis, &log, "a").start(writing(&log)).await.unwrap();
-    heartbeats(&consumer, 6).await;
-    let before = waited(&daemon.api()).await;
-    heartbeats(&consumer, 3).await;
-    assert_eq!(waited(&daemon.api()).await, before, "it has learnt not to wait");
-    assert_eq!(log.shards(), ["+0"]);
+    let proxy = Proxy::start(daemon.port()).await;
+    proxy.set_idle_timeout(Duration::from_millis(400));
+    let log = EventLog::default();
+    let consumer = consumer_builder_at(proxy.http_url(), &redis, &log, "a")
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    wait_for_heartbeats(&consumer, 6).await;
+    let before = long_poll_count(&daemon.api()).await;
+    wait_for_heartbeats(&consumer, 3).await;
+    assert_eq!(long_poll_count(&daemon.api()).await, before, "it has learnt not to wait");
+    assert_eq!(log.shard_events(), ["+0"]);
     assert_eq!(consumer.stop().await.drained, [0]);
 }

@@ -4,33 +4,33 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::support::{Daemon, RedisServer, Running, Stream, add_many, pending, wait_until};
+use crate::support::{ChildGuard, Daemon, RedisServer, Stream, add_messages, pending_entries, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-struct Place {
+struct Fixture {
     redis: RedisServer,
     daemon: Daemon,
     directory: tempfile::TempDir,
 }
 
-impl Place {
+impl Fixture {
     async fn new(shards: u32) -> Self {
-        Place::of(shards, 60_000).await
+        Fixture::of(shards, 60_000).await
     }
 
     async fn of(shards: u32, lease_ms: u64) -> Self {
         let redis = RedisServer::start();
         let daemon = Daemon::redis(&redis).lease(lease_ms, lease_ms.max(4_000)).start();
         Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
-        Place { redis, daemon, directory: tempfile::tempdir().unwrap() }
+        Fixture { redis, daemon, directory: tempfile::tempdir().unwrap() }
     }
 
     fn log(&self) -> PathBuf {
         self.directory.path().join("log")
     }
 
-    fn consume(&self, arguments: &[&str]) -> Running {
+    fn consume(&self, arguments: &[&str]) -> ChildGuard {
         let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
         command
             .args(["consume", "orders", "g", "--coordinator", &self.daemon.url()])
@@ -41,7 +41,7 @@ impl Place {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        Running::new(command.spawn().unwrap())
+        ChildGuard::new(command.spawn().unwrap())
     }
 
     fn lines(&self) -> Vec<Value> {
@@ -56,87 +56,88 @@ impl Place {
 
 #[tokio::test]
 async fn it_reads_until_it_is_told_to_stop_and_gives_everything_back() {
-    let place = Place::new(3).await;
-    let mut consumer = place.consume(&["--member-id", "c", "--concurrency", "3"]);
+    let fixture = Fixture::new(3).await;
+    let mut consumer = fixture.consume(&["--member-id", "c", "--concurrency", "3"]);
     // Whoever joins first has all shards for a moment.
     wait_until("each member has a shard", async || {
         let mut owned = BTreeMap::<String, i32>::new();
         for (event, change) in [("assigned", 1), ("revoked", -1)] {
-            for line in place.events(event) {
+            for line in fixture.events(event) {
                 *owned.entry(line["member"].to_string()).or_default() += change;
             }
         }
         owned.len() == 3 && owned.values().all(|count| *count == 1)
     })
     .await;
-    add_many(&place.redis, 3, 0..30).await;
-    wait_until("all records are handled", async || place.events("handled").len() == 30).await;
+    add_messages(&fixture.redis, 3, 0..30).await;
+    wait_until("all records are handled", async || fixture.events("handled").len() == 30).await;
     consumer.signal(Signal::TERM);
-    let output = consumer.end().await;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(0), "{said}");
-    assert!(said.contains("handled 30 records; gave back 3 shards, abandoned 0"), "{said}");
-    assert!(place.events("assigned").len() >= 3, "{:?}", place.lines());
-    assert_eq!(place.events("assigned").len(), place.events("revoked").len(), "{:?}", place.lines());
-    let line = &place.events("handled")[0];
+    let output = consumer.wait().await;
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(0), "{stderr}");
+    assert!(stderr.contains("handled 30 records; gave back 3 shards, abandoned 0"), "{stderr}");
+    assert!(fixture.events("assigned").len() >= 3, "{:?}", fixture.lines());
+    assert_eq!(fixture.events("assigned").len(), fixture.events("revoked").len(), "{:?}", fixture.lines());
+    let line = &fixture.events("handled")[0];
     assert!(line["member"].as_str().unwrap().starts_with("c-m"), "{line}");
     assert_eq!(line["deliveries"], 1);
     assert!(line["fencingToken"].as_u64().unwrap() > 0 && line["atUs"].as_u64().unwrap() > 0, "{line}");
     assert!(line["stream"].as_str().unwrap().starts_with("orders:"), "{line}");
     for shard in 0..3 {
-        assert_eq!(pending(&place.redis, shard).await, []);
+        assert_eq!(pending_entries(&fixture.redis, shard).await, []);
     }
 }
 
 #[tokio::test]
 async fn a_second_signal_does_not_wait_for_a_handler() {
-    let place = Place::new(1).await;
-    add_many(&place.redis, 1, 0..1).await;
-    let mut consumer = place.consume(&["--handler-delay", "10m", "--drain-timeout", "10m"]);
-    wait_until("a record is being handled", async || place.events("delivered").len() == 1).await;
+    let fixture = Fixture::new(1).await;
+    add_messages(&fixture.redis, 1, 0..1).await;
+    let mut consumer = fixture.consume(&["--handler-delay", "10m", "--drain-timeout", "10m"]);
+    wait_until("a record is being handled", async || fixture.events("delivered").len() == 1).await;
     consumer.signal(Signal::TERM);
     wait_until("it is leaving", async || {
         let path = "/coord/v1/monitoring/streams/orders/groups/g/members";
-        place.daemon.api().get(path).await.success()["members"][0]["state"] == "LEAVING"
+        fixture.daemon.api().get(path).await.success()["members"][0]["state"] == "LEAVING"
     })
     .await;
     // Two within a moment are one; whoever means it asks again.
     wait_until("it ends", async || {
         consumer.signal(Signal::INT);
-        consumer.has_ended()
+        consumer.has_exited()
     })
     .await;
-    let output = consumer.end().await;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("ended at once by a second signal"), "{said}");
-    assert_eq!(pending(&place.redis, 0).await.len(), 1);
+    let output = consumer.wait().await;
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("ended at once by a second signal"), "{stderr}");
+    assert_eq!(pending_entries(&fixture.redis, 0).await.len(), 1);
 }
 
 /// `timeout` and others that end a whole group of processes tell each of them twice.
 #[tokio::test]
 async fn the_same_signal_twice_at_once_is_one() {
-    let place = Place::new(1).await;
-    add_many(&place.redis, 1, 0..1).await;
-    let mut consumer = place.consume(&["--handler-delay", "500ms"]);
-    wait_until("a record is being handled", async || place.events("delivered").len() == 1).await;
+    let fixture = Fixture::new(1).await;
+    add_messages(&fixture.redis, 1, 0..1).await;
+    let mut consumer = fixture.consume(&["--handler-delay", "500ms"]);
+    wait_until("a record is being handled", async || fixture.events("delivered").len() == 1).await;
     consumer.signal(Signal::TERM);
     consumer.signal(Signal::INT);
-    let output = consumer.end().await;
+    let output = consumer.wait().await;
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!((place.events("handled").len(), place.events("revoked").len()), (1, 1));
+    assert_eq!((fixture.events("handled").len(), fixture.events("revoked").len()), (1, 1));
 }
 
 /// Where records die of their count, one that a killed process had only read ahead is no nearer to that.
 #[tokio::test]
 async fn what_was_read_ahead_when_a_process_was_killed_does_not_die_of_it() {
-    let place = Place::of(1, 2_000).await;
-    add_many(&place.redis, 1, 0..20).await;
-    let deadly = ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead", "--member-id", "c"];
-    let mut consumer = place.consume(&[&deadly[..], &["--handler-delay", "10m"]].concat());
+    let fixture = Fixture::of(1, 2_000).await;
+    add_messages(&fixture.redis, 1, 0..20).await;
+    let dead_letter_args =
+        ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead", "--member-id", "c"];
+    let mut consumer = fixture.consume(&[&dead_letter_args[..], &["--handler-delay", "10m"]].concat());
     wait_until("one is being handled, the others are read ahead", async || {
-        let pending = pending(&place.redis, 0).await;
-        place.events("delivered").len() == 1
+        let pending = pending_entries(&fixture.redis, 0).await;
+        fixture.events("delivered").len() == 1
             && pending.len() == 20
             // `XREADGROUP` counts one for each; the handler's delivery comes on top of that.
             && pending.iter().filter(|(_, _, count)| *count == 1).count() == 19
@@ -144,92 +145,93 @@ async fn what_was_read_ahead_when_a_process_was_killed_does_not_die_of_it() {
     })
     .await;
     consumer.signal(Signal::KILL);
-    consumer.end().await;
-    let mut consumer = place.consume(&deadly);
-    wait_until("nothing is pending", async || pending(&place.redis, 0).await.is_empty()).await;
+    consumer.wait().await;
+    let mut consumer = fixture.consume(&dead_letter_args);
+    wait_until("nothing is pending", async || pending_entries(&fixture.redis, 0).await.is_empty()).await;
     consumer.signal(Signal::TERM);
-    consumer.end().await;
-    assert_eq!(place.events("handled").len(), 19, "only the one in the handler was delivered");
-    assert_eq!(place.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 1);
+    consumer.wait().await;
+    assert_eq!(fixture.events("handled").len(), 19, "only the one in the handler was delivered");
+    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 1);
 }
 
 /// Read by somebody whom the answer never reached, or who died with it: no handler has seen it, and none of it is dead.
 #[tokio::test]
 async fn what_was_read_and_reached_nobody_does_not_die_of_it() {
-    let place = Place::of(1, 2_000).await;
-    add_many(&place.redis, 1, 0..20).await;
+    let fixture = Fixture::of(1, 2_000).await;
+    add_messages(&fixture.redis, 1, 0..20).await;
     let lost = ["XREADGROUP", "GROUP", "g", "lost", "COUNT", "10", "STREAMS", "orders:0", ">"];
-    let _: redis::Value = place.redis.command(&lost).await;
-    let deadly = ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead"];
-    let mut consumer = place.consume(&deadly);
-    wait_until("all are handled", async || place.events("handled").len() == 20).await;
-    wait_until("nothing is pending", async || pending(&place.redis, 0).await.is_empty()).await;
+    let _: redis::Value = fixture.redis.command(&lost).await;
+    let dead_letter_args = ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead"];
+    let mut consumer = fixture.consume(&dead_letter_args);
+    wait_until("all are handled", async || fixture.events("handled").len() == 20).await;
+    wait_until("nothing is pending", async || pending_entries(&fixture.redis, 0).await.is_empty()).await;
     consumer.signal(Signal::TERM);
-    consumer.end().await;
-    assert!(place.events("handled").iter().all(|line| line["deliveries"] == 1), "{:?}", place.lines());
-    assert_eq!(place.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
+    consumer.wait().await;
+    assert!(fixture.events("handled").iter().all(|line| line["deliveries"] == 1), "{:?}", fixture.lines());
+    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
 }
 
 /// What a run leaves because it has enough was not delivered: it does not die of that.
 #[tokio::test]
 async fn what_is_left_to_the_next_run_is_no_nearer_to_its_death() {
-    let place = Place::new(4).await;
-    add_many(&place.redis, 4, 0..80).await;
-    let deadly = ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead", "--concurrency", "4"];
+    let fixture = Fixture::new(4).await;
+    add_messages(&fixture.redis, 4, 0..80).await;
+    let dead_letter_args =
+        ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead", "--concurrency", "4"];
     for (count, so_far) in [(5, 5), (10, 15)] {
         let (count, work) = (count.to_string(), ["--handler-delay", "20ms", "--count"]);
-        let output = place.consume(&[&deadly[..], &work, &[&count]].concat()).end().await;
+        let output = fixture.consume(&[&dead_letter_args[..], &work, &[&count]].concat()).wait().await;
         assert_eq!(output.status.code(), Some(0), "{output:?}");
-        assert_eq!(place.events("handled").len(), so_far);
+        assert_eq!(fixture.events("handled").len(), so_far);
     }
-    let mut consumer = place.consume(&deadly);
-    wait_until("all are handled", async || place.events("handled").len() == 80).await;
+    let mut consumer = fixture.consume(&dead_letter_args);
+    wait_until("all are handled", async || fixture.events("handled").len() == 80).await;
     consumer.signal(Signal::TERM);
-    consumer.end().await;
-    assert_eq!(place.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
+    consumer.wait().await;
+    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
 }
 
 /// Nobody has recorded that its shards are free: that is not what was asked for.
 #[tokio::test]
 async fn shards_that_no_coordinator_took_back_are_told_and_are_exit_code_3() {
-    let mut place = Place::of(2, 20_000).await;
-    add_many(&place.redis, 2, 0..4).await;
-    let mut consumer = place.consume(&[]);
-    wait_until("all are handled", async || place.events("handled").len() == 4).await;
-    place.daemon.kill();
+    let mut fixture = Fixture::of(2, 20_000).await;
+    add_messages(&fixture.redis, 2, 0..4).await;
+    let mut consumer = fixture.consume(&[]);
+    wait_until("all are handled", async || fixture.events("handled").len() == 4).await;
+    fixture.daemon.kill();
     consumer.signal(Signal::TERM);
-    let output = consumer.end().await;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(3), "{said}");
-    assert!(said.contains("no coordinator has confirmed it"), "{said}");
+    let output = consumer.wait().await;
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(3), "{stderr}");
+    assert!(stderr.contains("no coordinator has confirmed it"), "{stderr}");
 }
 
 #[tokio::test]
 async fn it_ends_by_itself_after_so_many_records_and_fails_some_when_asked_to() {
-    let place = Place::new(1).await;
-    add_many(&place.redis, 1, 0..20).await;
+    let fixture = Fixture::new(1).await;
+    add_messages(&fixture.redis, 1, 0..20).await;
     let arguments = ["--count", "20", "--fail-every", "5", "--redeliver-after", "100ms"];
-    let output = place.consume(&arguments).end().await;
+    let output = fixture.consume(&arguments).wait().await;
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert_eq!((place.events("failed").len(), place.events("handled").len()), (4, 20));
-    let again = place.events("handled").iter().filter(|line| line["deliveries"] == 2).count();
+    assert_eq!((fixture.events("failed").len(), fixture.events("handled").len()), (4, 20));
+    let again = fixture.events("handled").iter().filter(|line| line["deliveries"] == 2).count();
     assert_eq!(again, 4);
 }
 
 #[tokio::test]
 async fn it_takes_no_record_more_than_it_was_asked_for() {
-    let place = Place::new(3).await;
-    add_many(&place.redis, 3, 0..30).await;
+    let fixture = Fixture::new(3).await;
+    add_messages(&fixture.redis, 3, 0..30).await;
     let arguments = ["--count", "5", "--concurrency", "3", "--handler-delay", "50ms"];
-    let output = place.consume(&arguments).end().await;
+    let output = fixture.consume(&arguments).wait().await;
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert_eq!(place.events("handled").len(), 5);
+    assert_eq!(fixture.events("handled").len(), 5);
 }
 
 #[tokio::test]
 async fn what_cannot_work_is_one_sentence_and_exit_code_2() {
-    let place = Place::new(1).await;
-    for (arguments, words) in [
+    let fixture = Fixture::new(1).await;
+    for (arguments, expected) in [
         (&["--ack-mode", "xackdel"][..], "XACKDEL was asked for, and the server has no such command"),
         (&["--concurrency", "0"], "error: --concurrency: must be 1 to 1000"),
         (&["--redis-mode", "cluster"], "--redis-mode is cluster, but"),
@@ -252,85 +254,89 @@ async fn what_cannot_work_is_one_sentence_and_exit_code_2() {
         (&["--redis-url", "redis://"], "--redis-url: not a redis URL (Missing hostname); write"),
         (&["--dead-letter-stream", "orders:0"], "--dead-letter-stream: must be a key of its own"),
     ] {
-        let output = place.consume(arguments).end().await;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {said}");
-        assert!(said.contains(words), "{arguments:?}: {said}");
+        let output = fixture.consume(arguments).wait().await;
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
     }
 }
 
 #[tokio::test]
 async fn a_member_that_is_refused_for_good_ends_with_1_and_says_why() {
-    let place = Place::new(1).await;
-    let mut one = place.consume(&["--member-id", "same"]);
-    wait_until("it has the shard", async || place.events("assigned").len() == 1).await;
-    let mut other = place.consume(&["--member-id", "same"]);
-    wait_until("one of them has ended", async || one.has_ended() || other.has_ended()).await;
-    let output = if one.has_ended() { one.end().await } else { other.end().await };
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let fixture = Fixture::new(1).await;
+    let mut one = fixture.consume(&["--member-id", "same"]);
+    wait_until("it has the shard", async || fixture.events("assigned").len() == 1).await;
+    let mut other = fixture.consume(&["--member-id", "same"]);
+    wait_until("one of them has ended", async || one.has_exited() || other.has_exited()).await;
+    let output = if one.has_exited() { one.wait().await } else { other.wait().await };
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(
-        said.contains("error: the coordinator refused member same-m0 for good: INVALID_REQUEST"),
-        "{said}"
+        stderr.contains("error: the coordinator refused member same-m0 for good: INVALID_REQUEST"),
+        "{stderr}"
     );
 }
 
 #[tokio::test]
 async fn a_log_that_cannot_be_written_stops_it_and_acknowledges_nothing_more() {
-    let place = Place::new(1).await;
-    add_many(&place.redis, 1, 0..100).await;
+    let fixture = Fixture::new(1).await;
+    add_messages(&fixture.redis, 1, 0..100).await;
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    command.args(["consume", "orders", "g", "--coordinator", &place.daemon.url(), "--log", "/dev/full"]);
-    command.args(["--redis-url", &place.redis.url()]).env_remove("RSC_TOKEN");
-    let running = Running::new(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
-    let output = running.end().await;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("error: the log of --log cannot be written: No space left on device"), "{said}");
-    assert!(said.contains("handled 0 records"), "{said}");
+    command.args(["consume", "orders", "g", "--coordinator", &fixture.daemon.url(), "--log", "/dev/full"]);
+    command.args(["--redis-url", &fixture.redis.url()]).env_remove("RSC_TOKEN");
+    let running = ChildGuard::new(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let output = running.wait().await;
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(
+        stderr.contains("error: the log of --log cannot be written: No space left on device"),
+        "{stderr}"
+    );
+    assert!(stderr.contains("handled 0 records"), "{stderr}");
 }
 
 #[tokio::test]
 async fn a_group_that_does_not_exist_is_told() {
-    let place = Place::new(1).await;
+    let fixture = Fixture::new(1).await;
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    command.args(["consume", "orders", "nobody", "--coordinator", &place.daemon.url()]);
-    command.args(["--redis-url", &place.redis.url()]).env_remove("RSC_TOKEN");
-    let log = place.directory.path().join("stderr");
+    command.args(["consume", "orders", "nobody", "--coordinator", &fixture.daemon.url()]);
+    command.args(["--redis-url", &fixture.redis.url()]).env_remove("RSC_TOKEN");
+    let log = fixture.directory.path().join("stderr");
     let stderr = std::fs::File::create(&log).unwrap();
-    let mut running = Running::new(command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap());
+    let mut running = ChildGuard::new(command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap());
     wait_until("it says so", async || {
-        let said = std::fs::read_to_string(&log).unwrap_or_default();
-        said.contains("the group does not exist: create it") && said.contains("group=\"nobody\"")
+        let stderr = std::fs::read_to_string(&log).unwrap_or_default();
+        stderr.contains("the group does not exist: create it") && stderr.contains("group=\"nobody\"")
     })
     .await;
     running.signal(Signal::TERM);
-    assert_eq!(running.end().await.status.code(), Some(0));
+    assert_eq!(running.wait().await.status.code(), Some(0));
 }
 
 /// A read that waits while its stream goes is told in other words than the next one: that is one thing, and told once.
 #[tokio::test]
 async fn a_stream_that_goes_is_told_once() {
-    let place = Place::new(1).await;
-    let stderr = place.directory.path().join("stderr");
+    let fixture = Fixture::new(1).await;
+    let stderr = fixture.directory.path().join("stderr");
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    command.args(["consume", "orders", "g", "--coordinator", &place.daemon.url()]);
-    command.args(["--redis-url", &place.redis.url()]).env_remove("RSC_TOKEN").stdout(Stdio::null());
-    let mut running = Running::new(command.stderr(std::fs::File::create(&stderr).unwrap()).spawn().unwrap());
-    let info = async |section: &str, what: &str| {
-        let text: String = place.redis.command(&["INFO", section]).await;
-        text.lines().find(|line| line.starts_with(what)).unwrap_or_default().to_owned()
+    command.args(["consume", "orders", "g", "--coordinator", &fixture.daemon.url()]);
+    command.args(["--redis-url", &fixture.redis.url()]).env_remove("RSC_TOKEN").stdout(Stdio::null());
+    let mut running =
+        ChildGuard::new(command.stderr(std::fs::File::create(&stderr).unwrap()).spawn().unwrap());
+    let info = async |section: &str, event: &str| {
+        let text: String = fixture.redis.command(&["INFO", section]).await;
+        text.lines().find(|line| line.starts_with(event)).unwrap_or_default().to_owned()
     };
     wait_until("a read waits", async || info("clients", "blocked_clients").await == "blocked_clients:1")
         .await;
-    place.redis.command::<i64>(&["DEL", "orders:0"]).await;
+    fixture.redis.command::<i64>(&["DEL", "orders:0"]).await;
     wait_until("it was refused several times", async || {
         let refused = info("errorstats", "errorstat_NOGROUP").await;
         refused.rsplit('=').next().and_then(|count| count.parse().ok()).unwrap_or(0) >= 3
     })
     .await;
     running.signal(Signal::TERM);
-    running.end().await;
+    running.wait().await;
     let said = std::fs::read_to_string(&stderr).unwrap();
     assert_eq!(said.matches("the shard's stream or its consumer group is not there").count(), 1, "{said}");
     assert!(!said.contains("a shard cannot be read; it is tried again"), "{said}");
@@ -339,53 +345,60 @@ async fn a_stream_that_goes_is_told_once() {
 /// As `consume … --log - >&-` in a shell: nothing would ever be told.
 #[tokio::test]
 async fn a_log_on_a_standard_output_that_is_closed_is_refused() {
-    let place = Place::new(1).await;
+    let fixture = Fixture::new(1).await;
     for (subcommand, redirect, code) in
         [("consume", ">&-", 2), ("produce", ">&-", 2), ("produce", ">/dev/null", 0)]
     {
         let mut shell = Command::new("sh");
         let rsc = env!("CARGO_BIN_EXE_rsc");
         shell.args(["-c", &format!("exec \"$@\" {redirect}"), "sh", rsc, subcommand, "orders", "g"]);
-        shell.args(["--coordinator", &place.daemon.url(), "--redis-url", &place.redis.url(), "--log", "-"]);
+        shell.args([
+            "--coordinator",
+            &fixture.daemon.url(),
+            "--redis-url",
+            &fixture.redis.url(),
+            "--log",
+            "-",
+        ]);
         shell.args((subcommand == "produce").then_some(["--count", "1"]).iter().flatten());
         shell.env_remove("RSC_TOKEN").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let output = Running::new(shell.spawn().unwrap()).end().await;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{subcommand} {redirect}: {said}");
-        assert_eq!(said.contains("--log -: standard output is closed"), code == 2, "{said}");
+        let output = ChildGuard::new(shell.spawn().unwrap()).wait().await;
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(code), "{subcommand} {redirect}: {stderr}");
+        assert_eq!(stderr.contains("--log -: standard output is closed"), code == 2, "{stderr}");
     }
-    assert_eq!(place.redis.command::<usize>(&["XLEN", "orders:0"]).await, 1);
+    assert_eq!(fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await, 1);
 }
 
 #[tokio::test]
 async fn abandoned_shards_have_an_exit_code_of_their_own() {
-    let place = Place::new(1).await;
-    add_many(&place.redis, 1, 0..1).await;
-    let mut consumer = place.consume(&["--handler-delay", "10m", "--drain-timeout", "100ms"]);
-    wait_until("a record is being handled", async || place.events("delivered").len() == 1).await;
+    let fixture = Fixture::new(1).await;
+    add_messages(&fixture.redis, 1, 0..1).await;
+    let mut consumer = fixture.consume(&["--handler-delay", "10m", "--drain-timeout", "100ms"]);
+    wait_until("a record is being handled", async || fixture.events("delivered").len() == 1).await;
     consumer.signal(Signal::TERM);
-    let output = consumer.end().await;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(3), "{said}");
-    assert!(said.contains("gave back 0 shards, abandoned 1"), "{said}");
-    let help = place.consume(&["--help"]).end().await;
+    let output = consumer.wait().await;
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(3), "{stderr}");
+    assert!(stderr.contains("gave back 0 shards, abandoned 1"), "{stderr}");
+    let help = fixture.consume(&["--help"]).wait().await;
     let help = String::from_utf8(help.stdout).unwrap();
     assert!(help.contains("Exit codes: 0 ended") && help.contains("3 ended as asked"), "{help}");
 }
 
 #[tokio::test]
 async fn a_dead_letter_that_has_no_place_names_its_key() {
-    let place = Place::new(1).await;
-    add_many(&place.redis, 1, 0..1).await;
-    place.redis.command::<String>(&["SET", "orders-dead", "x"]).await;
+    let fixture = Fixture::new(1).await;
+    add_messages(&fixture.redis, 1, 0..1).await;
+    fixture.redis.command::<String>(&["SET", "orders-dead", "x"]).await;
     let dead = ["--dead-letter-stream", "orders-dead", "--max-deliveries", "1"];
     let failing = ["--fail-every", "1", "--redeliver-after", "50ms", "--log-filter", "error"];
-    let stderr = place.directory.path().join("stderr");
+    let stderr = fixture.directory.path().join("stderr");
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    command.args(["consume", "orders", "g", "--coordinator", &place.daemon.url()]);
-    command.args(["--redis-url", &place.redis.url()]).args(dead).args(failing).env_remove("RSC_TOKEN");
+    command.args(["consume", "orders", "g", "--coordinator", &fixture.daemon.url()]);
+    command.args(["--redis-url", &fixture.redis.url()]).args(dead).args(failing).env_remove("RSC_TOKEN");
     command.stdout(Stdio::null()).stderr(std::fs::File::create(&stderr).unwrap());
-    let _running = Running::new(command.spawn().unwrap());
+    let _running = ChildGuard::new(command.spawn().unwrap());
     wait_until("it says so", async || {
         std::fs::read_to_string(&stderr).unwrap_or_default().contains(
             "the key orders-dead is for dead letters and holds something else than a stream: move that away",

@@ -6,22 +6,22 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::support::{Daemon, RedisServer, Running, Stream, add_many, nothing_is_pending, wait_until};
+use crate::support::{ChildGuard, Daemon, RedisServer, Stream, add_messages, wait_until, wait_until_acked};
 use rsc_protocol::admin::GroupState;
 use rustix::process::Signal;
 
-struct Place {
+struct Fixture {
     redis: RedisServer,
     daemon: Daemon,
     directory: tempfile::TempDir,
 }
 
-impl Place {
+impl Fixture {
     fn log(&self, member: &str) -> PathBuf {
         self.directory.path().join(member)
     }
 
-    fn consume(&self, member: &str) -> Running {
+    fn consume(&self, member: &str) -> ChildGuard {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/other-languages.md");
         let page = fs::read_to_string(page).unwrap();
         let program = page.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
@@ -33,7 +33,7 @@ impl Place {
             .stdout(File::create(self.log(member)).unwrap())
             .stderr(Stdio::piped())
             .spawn();
-        Running::new(child.unwrap())
+        ChildGuard::new(child.unwrap())
     }
 
     /// Keys and ids of what these have handled, in their order.
@@ -49,37 +49,37 @@ async fn the_consumer_in_python_takes_over_shares_and_leaves() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
-    let place = Place { redis, daemon, directory: tempfile::tempdir().unwrap() };
-    add_many(&place.redis, 4, 0..40).await;
+    let fixture = Fixture { redis, daemon, directory: tempfile::tempdir().unwrap() };
+    add_messages(&fixture.redis, 4, 0..40).await;
     // Somebody has read this one and is gone.
     let read = ["XREADGROUP", "GROUP", "g", "gone", "COUNT", "1", "STREAMS", "orders:0", ">"];
-    place.redis.command::<redis::Value>(&read).await;
+    fixture.redis.command::<redis::Value>(&read).await;
 
-    let mut first = place.consume("a");
-    wait_until("the first has handled all", async || place.handled(&["a"]).len() == 40).await;
-    let mut second = place.consume("b");
+    let mut first = fixture.consume("a");
+    wait_until("the first has handled all", async || fixture.handled(&["a"]).len() == 40).await;
+    let mut second = fixture.consume("b");
     wait_until("they share", async || {
-        let group = place.daemon.api().group(stream.group()).await;
+        let group = fixture.daemon.api().group(stream.group()).await;
         group.state == GroupState::Stable && group.current_assignment_summary.values().eq(&[2, 2])
     })
     .await;
     // Both lose their connections to Redis.
-    nothing_is_pending(&place.redis, 4).await;
-    place.redis.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]).await;
-    add_many(&place.redis, 4, 40..80).await;
-    wait_until("both have handled", async || place.handled(&["a", "b"]).len() == 80).await;
-    assert_eq!(place.handled(&["b"]).len(), 20);
+    wait_until_acked(&fixture.redis, 4).await;
+    fixture.redis.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]).await;
+    add_messages(&fixture.redis, 4, 40..80).await;
+    wait_until("both have handled", async || fixture.handled(&["a", "b"]).len() == 80).await;
+    assert_eq!(fixture.handled(&["b"]).len(), 20);
 
     first.signal(Signal::TERM);
-    let ended = first.end().await;
+    let ended = first.wait().await;
     assert!(ended.status.success(), "{ended:?}");
     // It has left: the other need not wait for its lease.
-    add_many(&place.redis, 4, 80..120).await;
-    wait_until("the second has handled the rest", async || place.handled(&["b"]).len() == 60).await;
+    add_messages(&fixture.redis, 4, 80..120).await;
+    wait_until("the second has handled the rest", async || fixture.handled(&["b"]).len() == 60).await;
     second.signal(Signal::TERM);
-    let ended = second.end().await;
+    let ended = second.wait().await;
     assert!(ended.status.success(), "{ended:?}");
-    let handled = place.handled(&["a", "b"]);
+    let handled = fixture.handled(&["a", "b"]);
     assert_eq!(handled.iter().collect::<BTreeSet<_>>().len(), handled.len(), "each once: {handled:?}");
-    nothing_is_pending(&place.redis, 4).await;
+    wait_until_acked(&fixture.redis, 4).await;
 }

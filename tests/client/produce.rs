@@ -8,25 +8,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::{Daemon, RedisServer, Running, Stream, wait_until};
+use crate::support::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use redis::streams::StreamRangeReply;
 use rsc_protocol::hash::shard_of;
 use rustix::process::Signal;
 use serde_json::Value;
 
 /// A stream of four shards.
-struct Place {
+struct Fixture {
     redis: RedisServer,
     daemon: Daemon,
     directory: tempfile::TempDir,
 }
 
-impl Place {
+impl Fixture {
     async fn new() -> Self {
         let redis = RedisServer::start();
         let daemon = Daemon::redis(&redis).start();
         Stream::create(&daemon.api(), "orders", 4, &["billing"]).await;
-        Place { redis, daemon, directory: tempfile::tempdir().unwrap() }
+        Fixture { redis, daemon, directory: tempfile::tempdir().unwrap() }
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -43,8 +43,8 @@ impl Place {
         command
     }
 
-    fn start(&self, arguments: &[&str]) -> Running {
-        Running::new(self.command(arguments).spawn().unwrap())
+    fn start(&self, arguments: &[&str]) -> ChildGuard {
+        ChildGuard::new(self.command(arguments).spawn().unwrap())
     }
 
     /// Runs it to its end; exit code and what it said.
@@ -64,7 +64,7 @@ impl Place {
     }
 
     /// Stream, id, key, sequence and this field of every record.
-    async fn records(&self, field: &str) -> Vec<(String, String, String, u64, String)> {
+    async fn messages(&self, field: &str) -> Vec<(String, String, String, u64, String)> {
         let mut found = Vec::new();
         for shard in 0..4 {
             let stream = format!("orders:{shard}");
@@ -81,23 +81,23 @@ impl Place {
 
 #[tokio::test]
 async fn made_up_records_are_published_and_told() {
-    let place = Place::new().await;
+    let fixture = Fixture::new().await;
     let arguments = ["--count", "250", "--keys", "7", "--size", "30", "--first-sequence", "1000"];
-    let (code, said) = place.run(&arguments, b"");
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains("published 250 records") && said.contains("0 failed"), "{said}");
-    let records = place.records("data").await;
-    let sequences: HashSet<u64> = records.iter().map(|record| record.3).collect();
+    let (code, stderr) = fixture.run(&arguments, b"");
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stderr.contains("published 250 records") && stderr.contains("0 failed"), "{stderr}");
+    let messages = fixture.messages("data").await;
+    let sequences: HashSet<u64> = messages.iter().map(|message| message.3).collect();
     assert_eq!(sequences, (1_000..1_250).collect());
-    assert_eq!(records.iter().map(|record| &record.2).collect::<HashSet<_>>().len(), 7);
-    let mut told = HashSet::new();
-    for line in place.log() {
+    assert_eq!(messages.iter().map(|message| &message.2).collect::<HashSet<_>>().len(), 7);
+    let mut reported = HashSet::new();
+    for line in fixture.log() {
         assert_eq!(line["event"], "published");
         assert!(line["atUs"].is_u64());
         let text = |name: &str| line[name].as_str().unwrap().to_owned();
         let shard = shard_of(text("key").as_bytes(), 4).unwrap();
         assert_eq!((line["shard"].as_u64(), text("stream")), (Some(shard.into()), format!("orders:{shard}")));
-        told.insert((
+        reported.insert((
             text("stream"),
             text("id"),
             text("key"),
@@ -105,74 +105,74 @@ async fn made_up_records_are_published_and_told() {
             "x".repeat(30),
         ));
     }
-    assert_eq!(told, records.into_iter().collect());
+    assert_eq!(reported, messages.into_iter().collect());
 }
 
 #[tokio::test]
 async fn records_are_read_from_standard_input() {
-    let place = Place::new().await;
-    let (code, said) = place.run(&[], b"one\tfirst\ttab\r\ntwo\t\none\tlast");
-    assert_eq!(code, 0, "{said}");
-    let mut records: Vec<_> = place
-        .records("value")
+    let fixture = Fixture::new().await;
+    let (code, stderr) = fixture.run(&[], b"one\tfirst\ttab\r\ntwo\t\none\tlast");
+    assert_eq!(code, 0, "{stderr}");
+    let mut messages: Vec<_> = fixture
+        .messages("value")
         .await
         .into_iter()
         .map(|(.., key, sequence, value)| (sequence, key, value))
         .collect();
-    records.sort();
+    messages.sort();
     let expected = [(0, "one", "first\ttab"), (1, "two", ""), (2, "one", "last")];
-    assert_eq!(records, expected.map(|(sequence, key, value)| (sequence, key.to_owned(), value.to_owned())));
+    assert_eq!(messages, expected.map(|(sequence, key, value)| (sequence, key.to_owned(), value.to_owned())));
     // What is no record ends it; what came before is published.
-    let (code, said) = place.run(&[], b"three\tx\nfour\nfive\ty\n");
+    let (code, stderr) = fixture.run(&[], b"three\tx\nfour\nfive\ty\n");
     assert_eq!(code, 1);
-    assert!(said.contains("line 2: no tab") && said.contains("published 1 record in"), "{said}");
-    assert!(said.contains("what comes after it was not published"), "{said}");
-    assert_eq!(place.records("value").await.len(), 4);
+    assert!(stderr.contains("line 2: no tab") && stderr.contains("published 1 record in"), "{stderr}");
+    assert!(stderr.contains("what comes after it was not published"), "{stderr}");
+    assert_eq!(fixture.messages("value").await.len(), 4);
     // However long it is, an excerpt tells which it was.
-    let (code, said) = place.run(&[], &[b'x'; 100_000]);
+    let (code, stderr) = fixture.run(&[], &[b'x'; 100_000]);
     assert_eq!(code, 1);
-    assert!(said.contains("(100000 bytes)") && said.len() < 2_000, "{} bytes", said.len());
+    assert!(stderr.contains("(100000 bytes)") && stderr.len() < 2_000, "{} bytes", stderr.len());
 }
 
 /// A key that is no text is told as base64, by whoever publishes and by whoever reads.
 #[tokio::test]
 async fn keys_that_are_no_text_are_told_as_base64() {
-    let place = Place::new().await;
-    let (code, said) = place.run(&[], b"\xff\x00\xfekey\tvalue\nplain\tvalue\n");
-    assert_eq!(code, 0, "{said}");
-    let told = |lines: &[Value]| {
+    let fixture = Fixture::new().await;
+    let (code, stderr) = fixture.run(&[], b"\xff\x00\xfekey\tvalue\nplain\tvalue\n");
+    assert_eq!(code, 0, "{stderr}");
+    let reported = |lines: &[Value]| {
         let mut keys: Vec<(Value, Value)> =
             lines.iter().map(|line| (line["key"].clone(), line["keyBase64"].clone())).collect();
         keys.sort_by_key(|(key, _)| key.is_null());
         keys
     };
     let expected = [(Value::from("plain"), Value::Null), (Value::Null, Value::from("/wD+a2V5"))];
-    assert_eq!(told(&place.log()), expected);
-    let path = place.directory.path().join("consumed");
+    assert_eq!(reported(&fixture.log()), expected);
+    let path = fixture.directory.path().join("consumed");
     let mut consume = Command::new(env!("CARGO_BIN_EXE_rsc"));
     consume
-        .args(["consume", "orders", "billing", "--coordinator", &place.daemon.url(), "--count", "2"])
-        .args(["--redis-url", &place.redis.url(), "--log"])
+        .args(["consume", "orders", "billing", "--coordinator", &fixture.daemon.url(), "--count", "2"])
+        .args(["--redis-url", &fixture.redis.url(), "--log"])
         .arg(&path)
         .env_remove("RSC_TOKEN")
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    let output = Running::new(consume.spawn().unwrap()).end().await;
+    let output = ChildGuard::new(consume.spawn().unwrap()).wait().await;
     assert_eq!(output.status.code(), Some(0));
     let text = std::fs::read_to_string(&path).unwrap();
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let handled: Vec<Value> = lines.into_iter().filter(|line| line["event"] == "handled").collect();
-    assert_eq!(told(&handled), expected);
+    assert_eq!(reported(&handled), expected);
 }
 
 #[tokio::test]
 async fn what_was_not_published_is_told_and_is_the_exit_code() {
-    let place = Place::new().await;
-    let (code, said) = place.run(&["--count", "20", "--keys", "1", "--capacity", "8"], b"");
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("published 8 records") && said.contains("12 failed, of which 0"), "{said}");
-    assert!(said.contains("of 8 allowed"), "{said}");
-    let failed: Vec<Value> = place.log().into_iter().filter(|line| line["event"] == "failed").collect();
+    let fixture = Fixture::new().await;
+    let (code, stderr) = fixture.run(&["--count", "20", "--keys", "1", "--capacity", "8"], b"");
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("published 8 records") && stderr.contains("12 failed, of which 0"), "{stderr}");
+    assert!(stderr.contains("of 8 allowed"), "{stderr}");
+    let failed: Vec<Value> = fixture.log().into_iter().filter(|line| line["event"] == "failed").collect();
     assert_eq!(failed.len(), 12);
     assert!(failed.iter().all(|line| line["mayBePublished"] == false && line["id"].is_null()));
     assert!(
@@ -183,84 +183,87 @@ async fn what_was_not_published_is_told_and_is_the_exit_code() {
 #[tokio::test]
 async fn it_keeps_its_pace_and_stops_when_told() {
     for signal in [Signal::TERM, Signal::INT] {
-        let place = Place::new().await;
-        let began = std::time::Instant::now();
-        let mut running = place.start(&["--count", "1000000", "--rate", "100/s"]);
-        wait_until("it publishes", async || place.log().len() >= 50).await;
-        let took = began.elapsed().as_secs_f64();
-        assert!(took > 0.4, "50 records in {took} s");
+        let fixture = Fixture::new().await;
+        let started = std::time::Instant::now();
+        let mut running = fixture.start(&["--count", "1000000", "--rate", "100/s"]);
+        wait_until("it publishes", async || fixture.log().len() >= 50).await;
+        let elapsed = started.elapsed().as_secs_f64();
+        assert!(elapsed > 0.4, "50 records in {elapsed} s");
         running.signal(signal);
         let output = running.output();
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(1), "not all of what was asked for: {said}");
-        let published = place.log().len();
-        assert!(said.contains(&format!("published {published} records")), "{said}");
-        assert!(said.contains("asked to end before the rest"), "{said}");
-        assert_eq!(place.records("data").await.len(), published);
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "not all of what was asked for: {stderr}");
+        let published = fixture.log().len();
+        assert!(stderr.contains(&format!("published {published} records")), "{stderr}");
+        assert!(stderr.contains("asked to end before the rest"), "{stderr}");
+        assert_eq!(fixture.messages("data").await.len(), published);
         #[expect(clippy::cast_precision_loss, reason = "it is small")]
-        let most = began.elapsed().as_secs_f64() * 100.0 + 2.0 - published as f64;
-        assert!(most >= 0.0, "{published} records are too many");
+        let max = started.elapsed().as_secs_f64() * 100.0 + 2.0 - published as f64;
+        assert!(max >= 0.0, "{published} records are too many");
     }
     // Also while it waits for input that does not come.
-    let place = Place::new().await;
-    let mut running = place.start(&[]);
+    let fixture = Fixture::new().await;
+    let mut running = fixture.start(&[]);
     let mut stdin = running.stdin();
     stdin.write_all(b"key\tvalue\n").unwrap();
-    wait_until("it publishes", async || place.log().len() == 1).await;
+    wait_until("it publishes", async || fixture.log().len() == 1).await;
     running.signal(Signal::TERM);
     assert_eq!(running.output().status.code(), Some(0), "everything that was read is published");
     drop(stdin);
     // And while lines wait that were read.
-    let place = Place::new().await;
-    let mut running = place.start(&["--rate", "1/s"]);
+    let fixture = Fixture::new().await;
+    let mut running = fixture.start(&["--rate", "1/s"]);
     let mut stdin = running.stdin();
     stdin.write_all(&b"key\tvalue\n".repeat(1_000)).unwrap();
-    wait_until("it publishes", async || !place.log().is_empty()).await;
+    wait_until("it publishes", async || !fixture.log().is_empty()).await;
     running.signal(Signal::TERM);
     let output = running.output();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("asked to end before the lines that were read ahead"), "{said}");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("asked to end before the lines that were read ahead"), "{stderr}");
     drop(stdin);
 }
 
 #[tokio::test]
 async fn a_second_signal_does_not_wait_for_the_batch_under_way() {
-    let place = Place::new().await;
-    let patience =
+    let fixture = Fixture::new().await;
+    let arguments =
         ["--count", "1000000", "--rate", "100/s", "--publish-timeout", "10m", "--command-timeout", "10m"];
-    let stderr = place.directory.path().join("stderr");
-    let mut command = place.command(&[&patience[..], &["--log-filter", "rsc=info"]].concat());
-    let mut running = Running::new(command.stderr(File::create(&stderr).unwrap()).spawn().unwrap());
-    wait_until("it publishes", async || place.log().len() >= 10).await;
-    let ports = place.redis.ports_of("rsc-produce").await;
+    let stderr = fixture.directory.path().join("stderr");
+    let mut command = fixture.command(&[&arguments[..], &["--log-filter", "rsc=info"]].concat());
+    let mut running = ChildGuard::new(command.stderr(File::create(&stderr).unwrap()).spawn().unwrap());
+    wait_until("it publishes", async || fixture.log().len() >= 10).await;
+    let ports = fixture.redis.client_ports("rsc-produce").await;
     // What is sent from now on gets no answer.
-    place.redis.pause();
-    wait_until("a batch is under way", async || ports.iter().any(|port| place.redis.has_unread(*port))).await;
+    fixture.redis.pause();
+    wait_until("a batch is under way", async || {
+        ports.iter().any(|port| fixture.redis.has_unread_bytes(*port))
+    })
+    .await;
     running.signal(Signal::TERM);
     let said = || std::fs::read_to_string(&stderr).unwrap();
     wait_until("it has heard that", async || said().contains("asked to end; finishes what is under way"))
         .await;
-    assert!(!running.has_ended(), "the first lets it finish");
+    assert!(!running.has_exited(), "the first lets it finish");
     // Two within a moment are one; whoever means it asks again.
     wait_until("it ends", async || {
         running.signal(Signal::INT);
-        running.has_ended()
+        running.has_exited()
     })
     .await;
-    let output = running.end().await;
-    place.redis.resume();
-    let said = said();
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let output = running.wait().await;
+    fixture.redis.resume();
+    let stderr = said();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(
-        said.contains("ended at once by a second signal") && said.contains("may be published or not"),
-        "{said}"
+        stderr.contains("ended at once by a second signal") && stderr.contains("may be published or not"),
+        "{stderr}"
     );
 }
 
 #[tokio::test]
 async fn wrong_arguments_are_told_from_failures() {
-    let place = Place::new().await;
+    let fixture = Fixture::new().await;
     for wrong in [
         &["--rate", "fast"][..],
         &["--keys", "0", "--count", "1"],
@@ -271,37 +274,37 @@ async fn wrong_arguments_are_told_from_failures() {
         &["--size", "536870913", "--count", "1"],
         &["--redis-url", "http://x", "--count", "1"],
     ] {
-        let (code, said) = place.run(wrong, b"");
-        assert_eq!(code, 2, "{wrong:?}: {said}");
+        let (code, stderr) = fixture.run(wrong, b"");
+        assert_eq!(code, 2, "{wrong:?}: {stderr}");
     }
-    for (wrong, words) in [
+    for (wrong, expected) in [
         (&["--max-len", "0"][..], "would keep no record, not even the one that was just published"),
         (&["--max-len", "9223372036854775808"], "is more than Redis can count: at most 9223372036854775807"),
         (&["--redis-url", "http://x"], "--redis-url: not a redis URL"),
         (&["--redis-mode", "cluster"], "use --redis-mode standalone"),
         (&["--redis-username", "u", "--redis-password", "p"], "see --redis-username and --redis-password"),
     ] {
-        let (code, said) = place.run(&[wrong, &["--count", "1"]].concat(), b"");
-        assert_eq!(code, 2, "{wrong:?}: {said}");
-        assert!(said.contains(words) && !said.contains("redis.m"), "{wrong:?}: {said}");
+        let (code, stderr) = fixture.run(&[wrong, &["--count", "1"]].concat(), b"");
+        assert_eq!(code, 2, "{wrong:?}: {stderr}");
+        assert!(stderr.contains(expected) && !stderr.contains("redis.m"), "{wrong:?}: {stderr}");
     }
     let mut unknown = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    unknown.args(["produce", "orders", "nobody", "--count", "1", "--coordinator", &place.daemon.url()]);
-    unknown.args(["--redis-url", &place.redis.url()]).env_remove("RSC_TOKEN");
+    unknown.args(["produce", "orders", "nobody", "--count", "1", "--coordinator", &fixture.daemon.url()]);
+    unknown.args(["--redis-url", &fixture.redis.url()]).env_remove("RSC_TOKEN");
     let output = unknown.output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert!(said.contains("GROUP_NOT_FOUND"), "{said}");
-    let sentence = said.lines().last().unwrap();
-    assert_eq!(sentence.matches("its name").count(), 1, "the advice is given once: {sentence}");
-    let help = place.run(&["--help"], b"");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("GROUP_NOT_FOUND"), "{stderr}");
+    let last_line = stderr.lines().last().unwrap();
+    assert_eq!(last_line.matches("its name").count(), 1, "the advice is given once: {last_line}");
+    let help = fixture.run(&["--help"], b"");
     assert_eq!(help.0, 0);
 }
 
 #[tokio::test]
 async fn a_line_without_an_end_is_refused_before_it_fills_the_memory() {
-    let place = Place::new().await;
-    let mut running = place.start(&[]);
+    let fixture = Fixture::new().await;
+    let mut running = fixture.start(&[]);
     let mut stdin = running.stdin();
     let id = running.id();
     let writing = std::thread::spawn(move || {
@@ -309,19 +312,22 @@ async fn a_line_without_an_end_is_refused_before_it_fills_the_memory() {
         let megabyte = vec![b'x'; 1 << 20];
         (0..1_000).take_while(|_| stdin.write_all(&megabyte).is_ok()).count()
     });
-    let mut most = 0;
+    let mut max = 0;
     wait_until("it has ended", async || {
-        most = most.max(resident_kb(id));
-        running.has_ended()
+        max = max.max(resident_kb(id));
+        running.has_exited()
     })
     .await;
     let output = running.output();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("line 2: longer than 64 MiB") && said.contains("published 1 record in"), "{said}");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(
+        stderr.contains("line 2: longer than 64 MiB") && stderr.contains("published 1 record in"),
+        "{stderr}"
+    );
     let written = writing.join().unwrap();
     assert!((64..70).contains(&written), "{written} MiB were taken");
-    assert!(most < 400_000, "{most} KiB");
+    assert!(max < 400_000, "{max} KiB");
 }
 
 /// `VmRSS` of a process; 0: it has ended.
@@ -333,9 +339,9 @@ fn resident_kb(id: u32) -> u64 {
 
 #[tokio::test]
 async fn what_is_read_ahead_is_bounded_in_bytes() {
-    let place = Place::new().await;
+    let fixture = Fixture::new().await;
     // The first goes at once, the next in a quarter of an hour.
-    let mut running = place.start(&["--rate", "0.001/s"]);
+    let mut running = fixture.start(&["--rate", "0.001/s"]);
     let mut stdin = running.stdin();
     let written = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&written);
@@ -359,7 +365,7 @@ async fn what_is_read_ahead_is_bounded_in_bytes() {
     .await;
     assert!((60..80).contains(&seen.0), "{} MiB were read ahead", seen.0);
     running.signal(Signal::TERM);
-    let output = running.end().await;
+    let output = running.wait().await;
     assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
     writing.join().unwrap();
 }
@@ -367,20 +373,20 @@ async fn what_is_read_ahead_is_bounded_in_bytes() {
 /// Lines that are longer than a page, of two processes that append to one file.
 #[tokio::test]
 async fn processes_that_append_to_one_log_do_not_tear_each_others_lines() {
-    let place = Place::new().await;
+    let fixture = Fixture::new().await;
     let key = "k".repeat(6_000);
     let input = format!("{key}\tx\n").repeat(2_000);
     let mut both = Vec::new();
     for _ in 0..2 {
-        let mut running = place.start(&["--batch", "50"]);
+        let mut running = fixture.start(&["--batch", "50"]);
         let (mut stdin, input) = (running.stdin(), input.clone());
         both.push((running, std::thread::spawn(move || stdin.write_all(input.as_bytes()))));
     }
     for (running, writing) in both {
-        let output = running.end().await;
+        let output = running.wait().await;
         assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
         writing.join().unwrap().unwrap();
     }
     // Every one is read as JSON.
-    assert_eq!(place.log().len(), 4_000);
+    assert_eq!(fixture.log().len(), 4_000);
 }

@@ -10,7 +10,7 @@ use rsc_client::producer::Producer;
 use rsc_protocol::admin::GroupState;
 use tokio::task::JoinSet;
 
-use crate::records::{Life, Published, World, check, count, now_us};
+use crate::records::{Deployment, ProcessHistory, Published, check, count, now_us};
 use crate::support::{DaemonBuilder, wait_until};
 
 const COORDINATORS: usize = 10;
@@ -49,19 +49,19 @@ async fn publish(
 }
 
 /// Shards that began or ended to be read by somebody between these two instants.
-fn moved(lives: &[Life], from_us: u64, until_us: u64) -> BTreeSet<u32> {
+fn moved(histories: &[ProcessHistory], from_us: u64, until_us: u64) -> BTreeSet<u32> {
     let during = |at_us: u64| (from_us..until_us).contains(&at_us);
-    let stays = lives.iter().flat_map(|life| &life.stays);
-    let moved =
-        stays.filter(|stay| during(stay.assigned_us) || stay.end.is_some_and(|(_, at_us)| during(at_us)));
-    moved.map(|stay| stay.shard).collect()
+    let sessions = histories.iter().flat_map(|history| &history.sessions);
+    let moved = sessions
+        .filter(|session| during(session.assigned_us) || session.end.is_some_and(|(_, at_us)| during(at_us)));
+    moved.map(|session| session.shard).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_coordinators_replaced_under_load_move_no_shard_and_lose_no_record() {
-    let mut world = World::start(COORDINATORS, SHARDS, timing, &["--concurrency", "2"]).await;
+    let mut world = Deployment::start(COORDINATORS, SHARDS, timing, &["--concurrency", "2"]).await;
     for _ in 0..CONSUMERS {
-        world.crowd.start();
+        world.consumers.start();
     }
     let group = world.stream.group().clone();
     let api = world.coordinators.api(0);
@@ -73,7 +73,7 @@ async fn ten_coordinators_replaced_under_load_move_no_shard_and_lose_no_record()
     let before = api.group(&group).await;
 
     let (next, ends) = (Arc::<AtomicU32>::default(), Arc::<AtomicBool>::default());
-    let handled = world.crowd.handled();
+    let handled = world.consumers.handled();
     let mut producers = JoinSet::new();
     for _ in 0..PRODUCERS {
         let mut producer = Producer::builder().redis(world.redis.url()).stream("orders").group("g");
@@ -88,24 +88,24 @@ async fn ten_coordinators_replaced_under_load_move_no_shard_and_lose_no_record()
         let so_far = count(&handled);
         world.coordinators.replace(index).await;
         wait_until("records are handled", async || count(&handled) >= so_far + 100).await;
-        world.crowd.expect_all_run();
+        world.consumers.assert_all_running();
     }
     ends.store(true, Ordering::Relaxed);
     // A record that was not taken fails the test here.
     producers.join_all().await;
-    world.read_up().await;
+    world.wait_until_caught_up().await;
     let ended_us = now_us();
 
     let after = world.coordinators.api(0).group(&group).await;
     assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
     assert_eq!(after.state, GroupState::Stable);
-    world.coordinators.expect_sane();
-    let lives = world.crowd.end().await;
-    assert_eq!(moved(&lives, began_us, ended_us), BTreeSet::new());
-    let records = usize::try_from(next.load(Ordering::Relaxed)).unwrap();
-    let published = Published { taken: vec![true; records], ..Published::default() };
-    let found = check(&lives, &published);
-    found.expect_nothing_wrong();
-    assert_eq!(found.deliveries, u64::try_from(records).unwrap(), "each record exactly once");
-    assert_eq!((found.losses, found.refused_acks), (0, 0));
+    world.coordinators.assert_clean_logs();
+    let histories = world.consumers.end().await;
+    assert_eq!(moved(&histories, began_us, ended_us), BTreeSet::new());
+    let messages = usize::try_from(next.load(Ordering::Relaxed)).unwrap();
+    let published = Published { accepted: vec![true; messages], ..Published::default() };
+    let findings = check(&histories, &published);
+    findings.assert_no_violations();
+    assert_eq!(findings.deliveries, u64::try_from(messages).unwrap(), "each record exactly once");
+    assert_eq!((findings.losses, findings.refused_acks), (0, 0));
 }

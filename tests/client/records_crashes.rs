@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::records::{Load, Report, Trouble, World, check};
+use crate::records::{Deployment, FaultInjector, Load, Report, check};
 use crate::support::{DaemonBuilder, seed};
 
 /// The members' lease.
@@ -17,13 +17,13 @@ const MARGIN: Duration = Duration::from_secs(1);
 struct Plan {
     seed: u64,
     /// At least so many records, and at least one of each trouble.
-    records: u32,
+    messages: u32,
     backlog: u64,
     batch: u32,
     /// Between two troubles, in milliseconds.
     pause_ms: (u64, u64),
     /// The run fails if it takes longer.
-    at_most: Duration,
+    timeout: Duration,
     arguments: &'static [&'static str],
     trims: bool,
 }
@@ -37,13 +37,13 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
 }
 
 async fn run(plan: &Plan, report: Option<&Path>) {
-    let mut world = World::start(2, 4, timing, plan.arguments).await;
-    let began = Instant::now();
+    let mut world = Deployment::start(2, 4, timing, plan.arguments).await;
+    let started = Instant::now();
     for _ in 0..3 {
-        world.crowd.start();
+        world.consumers.start();
     }
     let load = Load {
-        most: plan.records.saturating_mul(10),
+        max_messages: plan.messages.saturating_mul(10),
         batch: plan.batch,
         backlog: plan.backlog,
         margin: MARGIN,
@@ -58,42 +58,42 @@ async fn run(plan: &Plan, report: Option<&Path>) {
             }
         })
     });
-    let mut trouble = Trouble::new(plan.seed, LEASE);
-    while publisher.taken() < u64::from(plan.records) || !trouble.deeds.is_complete() {
+    let mut injector = FaultInjector::new(plan.seed, LEASE);
+    while publisher.accepted() < u64::from(plan.messages) || !injector.faults.is_complete() {
         assert!(
-            began.elapsed() < plan.at_most,
+            started.elapsed() < plan.timeout,
             "after {:?} {} records are published, and {:?}",
-            began.elapsed(),
-            publisher.taken(),
-            trouble.deeds
+            started.elapsed(),
+            publisher.accepted(),
+            injector.faults
         );
-        trouble.pause(plan.pause_ms).await;
-        world.crowd.expect_all_run();
-        trouble.make(&mut world).await;
+        injector.pause(plan.pause_ms).await;
+        world.consumers.assert_all_running();
+        injector.inject(&mut world).await;
     }
     let published = publisher.end().await;
-    world.read_up().await;
-    let took = began.elapsed();
+    world.wait_until_caught_up().await;
+    let elapsed = started.elapsed();
     if let Some(trimming) = trimming {
         trimming.abort();
     }
-    world.coordinators.expect_sane();
+    world.coordinators.assert_clean_logs();
     let info: String = world.redis.command(&["INFO"]).await;
     let figure = |name: &str| -> u64 {
         let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.unwrap_or("0").trim().parse().unwrap_or(0)
     };
-    let World { crowd, coordinators, shards, .. } = world;
-    let lives = crowd.end().await;
-    assert!(shards.left().await.iter().all(|shard| shard.is_read && shard.pending == 0));
-    let found = check(&lives, &published);
+    let Deployment { consumers: crowd, coordinators, shards, .. } = world;
+    let histories = crowd.end().await;
+    assert!(shards.backlog().await.iter().all(|shard| shard.is_read && shard.pending == 0));
+    let findings = check(&histories, &published);
     let text = Report {
         seed: plan.seed,
-        took,
-        found: &found,
+        elapsed,
+        findings: &findings,
         published: &published,
-        deeds: trouble.deeds,
-        lives: &lives,
+        faults: injector.faults,
+        histories: &histories,
         coordinators_rss_kb: coordinators.peak_rss_kb,
         redis_bytes: (figure("total_net_input_bytes"), figure("total_net_output_bytes")),
         redis_peak_bytes: figure("used_memory_peak"),
@@ -104,21 +104,21 @@ async fn run(plan: &Plan, report: Option<&Path>) {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, &text).unwrap();
     }
-    found.expect_nothing_wrong();
-    assert!(found.records >= usize::try_from(plan.records).unwrap());
+    findings.assert_no_violations();
+    assert!(findings.messages >= usize::try_from(plan.messages).unwrap());
     // Else nothing was at stake.
-    assert!(found.in_flight_at_kills > 0 && found.losses > 0, "{found:?}");
+    assert!(findings.in_flight_at_kills > 0 && findings.losses > 0, "{findings:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_record_is_lost_and_none_comes_again_but_what_was_in_flight() {
     let plan = Plan {
         seed: seed(),
-        records: 100_000,
+        messages: 100_000,
         backlog: 3_000,
         batch: 50,
         pause_ms: (100, 700),
-        at_most: Duration::from_secs(15 * 60),
+        timeout: Duration::from_secs(15 * 60),
         // Some fail. Records wait at all times, so that there is something in flight whenever somebody dies.
         arguments: &["--concurrency", "3", "--fail-every", "499", "--redeliver-after", "500ms"],
         trims: false,
@@ -130,14 +130,14 @@ async fn no_record_is_lost_and_none_comes_again_but_what_was_in_flight() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a quarter of an hour: make records"]
 async fn a_long_run() {
-    let records = std::env::var("RECORDS").map_or(10_000_000, |text| text.parse().unwrap());
+    let messages = std::env::var("RECORDS").map_or(10_000_000, |text| text.parse().unwrap());
     let plan = Plan {
         seed: seed(),
-        records,
+        messages,
         backlog: 100_000,
         batch: 500,
         pause_ms: (1_000, 8_000),
-        at_most: Duration::from_secs(3_600),
+        timeout: Duration::from_secs(3_600),
         arguments: &[
             "--concurrency",
             "3",

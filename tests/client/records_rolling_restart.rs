@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::records::{LifeEnd, Load, World, check};
+use crate::records::{Deployment, Load, ProcessExit, check};
 use crate::support::{DaemonBuilder, wait_until};
 
 const CONSUMERS: usize = 3;
@@ -15,13 +15,13 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
 /// `each`: so many records are handled between two restarts.
 async fn restart_twice(handler_delay: &str, backlog: u64, each: u64) {
     let mut world =
-        World::start(1, 6, timing, &["--concurrency", "2", "--handler-delay", handler_delay]).await;
+        Deployment::start(1, 6, timing, &["--concurrency", "2", "--handler-delay", handler_delay]).await;
     for _ in 0..CONSUMERS {
-        world.crowd.start();
+        world.consumers.start();
     }
-    let load = Load { most: 1_000_000, batch: 50, backlog, margin: Duration::from_secs(5) };
+    let load = Load { max_messages: 1_000_000, batch: 50, backlog, margin: Duration::from_secs(5) };
     let publisher = world.publish(load).await;
-    let handled = world.crowd.handled();
+    let handled = world.consumers.handled();
     let progress = async || {
         let before = handled.load(Ordering::Relaxed);
         wait_until("records are handled", async || handled.load(Ordering::Relaxed) >= before + each).await;
@@ -30,28 +30,32 @@ async fn restart_twice(handler_delay: &str, backlog: u64, each: u64) {
     for round in 0..2 {
         for _ in 0..CONSUMERS {
             // The one that has lived longest.
-            let name = world.crowd.stop(0).await;
+            let name = world.consumers.stop(0).await;
             if round == 0 {
-                world.crowd.start_as(&name);
+                world.consumers.start_as(&name);
             } else {
-                world.crowd.start();
+                world.consumers.start();
             }
             progress().await;
         }
     }
     let published = publisher.end().await;
-    world.read_up().await;
-    let lives = world.crowd.end().await;
-    let found = check(&lives, &published);
-    found.expect_nothing_wrong();
-    assert_eq!(found.deliveries, u64::try_from(found.records).unwrap(), "each record exactly once");
-    assert_eq!((found.duplicates(), found.handled_again, found.counted_again), (0, 0, 0));
-    assert_eq!((found.losses, found.late), (0, 0));
-    assert_eq!(lives.len(), CONSUMERS * 3);
-    assert!(lives.iter().all(|life| matches!(life.end, LifeEnd::Stopped)));
+    world.wait_until_caught_up().await;
+    let histories = world.consumers.end().await;
+    let findings = check(&histories, &published);
+    findings.assert_no_violations();
+    assert_eq!(findings.deliveries, u64::try_from(findings.messages).unwrap(), "each record exactly once");
+    assert_eq!((findings.duplicates(), findings.handled_again, findings.counted_again), (0, 0, 0));
+    assert_eq!((findings.losses, findings.late), (0, 0));
+    assert_eq!(histories.len(), CONSUMERS * 3);
+    assert!(histories.iter().all(|history| matches!(history.end, ProcessExit::Stopped)));
     // Everybody had something, else it was no restart under load.
-    for life in &lives {
-        assert!(life.stays.iter().any(|stay| !stay.handlings.is_empty()), "{} handled nothing", life.name);
+    for history in &histories {
+        assert!(
+            history.sessions.iter().any(|session| !session.calls.is_empty()),
+            "{} handled nothing",
+            history.name
+        );
     }
 }
 

@@ -6,13 +6,13 @@ use crate::support::redis_topologies::{
 use redis::RedisResult;
 
 /// The code of an error: `MOVED`, `ASK` …
-fn code<T: std::fmt::Debug>(answer: RedisResult<T>) -> String {
-    answer.unwrap_err().code().unwrap().to_owned()
+fn code<T: std::fmt::Debug>(reply: RedisResult<T>) -> String {
+    reply.unwrap_err().code().unwrap().to_owned()
 }
 
 /// What the client makes of a redirection: `host:port`.
-fn redirected_to<T: std::fmt::Debug>(answer: RedisResult<T>) -> String {
-    let error = answer.unwrap_err();
+fn redirected_to<T: std::fmt::Debug>(reply: RedisResult<T>) -> String {
+    let error = reply.unwrap_err();
     error.redirect_node().unwrap().0.to_owned()
 }
 
@@ -21,29 +21,29 @@ fn a_cluster_redirects_and_survives_the_death_of_a_master() {
     let cluster = RedisCluster::start();
     assert_eq!((cluster.urls().len(), cluster.masters().len()), (6, 3));
     for node in cluster.indices() {
-        let told: String = cluster.command(node, &["CLUSTER", "NODES"]);
-        assert_eq!(told.matches("slave ").count(), 3, "every node knows who is a replica: {told}");
+        let reported: String = cluster.command(node, &["CLUSTER", "NODES"]);
+        assert_eq!(reported.matches("slave ").count(), 3, "every node knows who is a replica: {reported}");
     }
     let (slot, master) = (cluster.slot_of("orders"), cluster.master_of("orders"));
     let replica = cluster.replica_of(master);
-    cluster.node(master).write_through(&["SET", "orders", "12"], 1);
+    cluster.node(master).write_replicated(&["SET", "orders", "12"], 1);
     for other in cluster.indices().filter(|&other| other != master) {
-        let answer = cluster.try_command::<String>(other, &["GET", "orders"]);
-        assert_eq!(redirected_to(answer), format!("127.0.0.1:{}", cluster.node(master).port()));
+        let reply = cluster.try_command::<String>(other, &["GET", "orders"]);
+        assert_eq!(redirected_to(reply), format!("127.0.0.1:{}", cluster.node(master).port()));
     }
 
     cluster.kill(master);
     assert_eq!(cluster.wait_for_failover(slot, master), replica);
     assert_eq!(cluster.command_for::<String>("orders", &["GET", "orders"]), "12");
     cluster.restart(master);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     assert_eq!((cluster.master_of("orders"), cluster.replica_of(replica)), (replica, master));
 
     // A hung one is replaced as well, and goes back into the second row when it wakes.
     cluster.pause(replica);
     assert_eq!(cluster.wait_for_failover(slot, replica), master);
     cluster.resume(replica);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     // And by order.
     cluster.take_over(replica);
     assert_eq!(cluster.master_of("orders"), replica);
@@ -57,7 +57,7 @@ fn a_slot_can_be_held_on_its_way() {
     for key in ["{orders}a", "{orders}b"] {
         cluster.command::<()>(from, &["SET", key, key]);
     }
-    let moving = cluster.begin_move(slot, to);
+    let moving = cluster.start_slot_move(slot, to);
     assert_eq!((moving.from(), moving.to(), moving.keys().len()), (from, to, 2));
     let get = |node: usize, key: &str| cluster.try_command::<String>(node, &["GET", key]);
     let both = || cluster.try_command::<Vec<String>>(from, &["MGET", "{orders}a", "{orders}b"]);
@@ -88,7 +88,7 @@ fn expect_unreachable_but_whole(cluster: &RedisCluster, reach: impl Fn(&str) -> 
     }
     let (slot, master) = (cluster.slot_of("orders"), cluster.master_of("orders"));
     let other = cluster.masters().into_iter().find(|&other| other != master).unwrap();
-    cluster.node(master).write_through(&["SET", "orders", "12"], 1);
+    cluster.node(master).write_replicated(&["SET", "orders", "12"], 1);
     let named = redirected_to(cluster.try_command::<String>(other, &["GET", "orders"]));
     assert_eq!(mappings[&named], format!("127.0.0.1:{}", cluster.node(master).port()));
     // Among themselves they can.
@@ -96,7 +96,7 @@ fn expect_unreachable_but_whole(cluster: &RedisCluster, reach: impl Fn(&str) -> 
     cluster.wait_for_failover(slot, master);
     assert_eq!(cluster.command_for::<String>("orders", &["GET", "orders"]), "12");
     cluster.restart(master);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
 }
 
 fn ping(address: &str, password: &str) -> RedisResult<()> {
@@ -116,7 +116,7 @@ fn nodes_may_announce_ports_that_only_they_can_reach() {
     assert_eq!(code(ping(&cluster.mappings().into_values().next().unwrap(), "")), "NOAUTH");
     let (slot, from) = (cluster.slot_of("orders"), cluster.master_of("orders"));
     let to = cluster.masters().into_iter().find(|&master| master != from).unwrap();
-    cluster.begin_move(slot, to).finish();
+    cluster.start_slot_move(slot, to).finish();
     assert_eq!(cluster.command::<String>(to, &["GET", "orders"]), "12");
 }
 
@@ -132,21 +132,21 @@ fn sentinels_replace_a_dead_and_a_hung_master() {
     let redis = RedisSentinel::start_with(settings);
     assert_eq!((redis.master(), redis.replicas(), redis.sentinel_urls().len()), (0, vec![1, 2], 3));
     assert_eq!(code(ping(redis.server_urls()[0].strip_prefix("redis://").unwrap(), "")), "NOAUTH");
-    redis.server(0).write_through(&["SET", "orders", "12"], 2);
+    redis.server(0).write_replicated(&["SET", "orders", "12"], 2);
     redis.kill(0);
     let second = redis.wait_for_promotion(0);
-    assert_eq!(redis.server(second).command::<String>(&["GET", "orders"]), "12");
+    assert_eq!(redis.server(second).query::<String>(&["GET", "orders"]), "12");
     assert_eq!(redis.master(), second);
     redis.restart_as_replica(0);
-    redis.wait_until_whole();
+    redis.wait_until_healthy();
 
     redis.pause(second);
     let third = redis.wait_for_promotion(second);
     assert_ne!(third, second);
     redis.resume(second);
     // It takes itself for a master until it is told.
-    redis.wait_until_whole();
-    assert_eq!(code(redis.server(second).try_command::<()>(&["SET", "orders", "13"])), "READONLY");
+    redis.wait_until_healthy();
+    assert_eq!(code(redis.server(second).try_query::<()>(&["SET", "orders", "13"])), "READONLY");
 }
 
 #[test]
@@ -155,9 +155,9 @@ fn two_of_three_sentinels_are_enough() {
     redis.sentinel(0).kill();
     redis.kill(0);
     let second = redis.wait_for_promotion(0);
-    redis.sentinel(0).restart(&[]);
+    redis.sentinel(0).start_again_with(&[]);
     redis.restart_as_replica(0);
-    redis.wait_until_whole();
+    redis.wait_until_healthy();
     assert_eq!(redis.master(), second);
     let third = redis.fail_over();
     assert_ne!(third, second);
@@ -167,13 +167,13 @@ fn two_of_three_sentinels_are_enough() {
 #[test]
 fn asynchronous_replication_loses_what_was_acknowledged() {
     let redis = RedisSentinel::start_with(SentinelSettings { replicas: 1, ..Default::default() });
-    redis.server(0).write_through(&["SET", "orders", "12"], 1);
+    redis.server(0).write_replicated(&["SET", "orders", "12"], 1);
     redis.cut_replication();
-    redis.server(0).command::<()>(&["SET", "orders", "13"]);
+    redis.server(0).query::<()>(&["SET", "orders", "13"]);
     redis.kill(0);
     redis.resume(1);
     assert_eq!(redis.wait_for_promotion(0), 1);
-    assert_eq!(redis.server(1).command::<String>(&["GET", "orders"]), "12");
+    assert_eq!(redis.server(1).query::<String>(&["GET", "orders"]), "12");
 }
 
 #[test]

@@ -6,21 +6,21 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{Daemon, RedisServer, Running, Stream, add_many, pending, wait_until};
+use crate::support::{ChildGuard, Daemon, RedisServer, Stream, add_messages, pending_entries, wait_until};
 use rustix::process::Signal;
 
 /// After one signal it has ended by then: five seconds for the reader, and some for leaving.
-const MOST: Duration = Duration::from_secs(20);
+const MAX_STOP_TIME: Duration = Duration::from_secs(20);
 pub(crate) const PAGE: usize = 4_096;
 
-pub(crate) struct Place {
+pub(crate) struct Fixture {
     pub(crate) redis: RedisServer,
     pub(crate) daemon: Daemon,
 }
 
-impl Place {
+impl Fixture {
     pub(crate) async fn new() -> Self {
-        Place::sharded(1).await
+        Fixture::sharded(1).await
     }
 
     pub(crate) async fn sharded(shards: u32) -> Self {
@@ -28,10 +28,10 @@ impl Place {
         // Who does not send heartbeats for three seconds is no member any more.
         let daemon = Daemon::redis(&redis).lease(3_000, 20_000).start();
         Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
-        Place { redis, daemon }
+        Fixture { redis, daemon }
     }
 
-    fn start(&self, subcommand: &str, log: &Path, stdout: Stdio, arguments: &[&str]) -> Running {
+    fn start(&self, subcommand: &str, log: &Path, stdout: Stdio, arguments: &[&str]) -> ChildGuard {
         let log = ["--log", log.to_str().unwrap()];
         self.command(subcommand, stdout, Stdio::piped(), &[&log, arguments].concat())
     }
@@ -42,7 +42,7 @@ impl Place {
         stdout: Stdio,
         stderr: Stdio,
         arguments: &[&str],
-    ) -> Running {
+    ) -> ChildGuard {
         let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
         command
             .args([subcommand, "orders", "g", "--coordinator", &self.daemon.url()])
@@ -52,7 +52,7 @@ impl Place {
             .stdin(Stdio::null())
             .stdout(stdout)
             .stderr(stderr);
-        Running::new(command.spawn().unwrap())
+        ChildGuard::new(command.spawn().unwrap())
     }
 
     async fn member(&self) -> serde_json::Value {
@@ -70,7 +70,7 @@ impl Place {
         let group: std::collections::HashMap<String, redis::Value> =
             redis::from_redis_value(read.into_iter().next().unwrap()).unwrap();
         let read: Option<usize> = redis::from_redis_value(group["entries-read"].clone()).unwrap();
-        read.unwrap_or(0) - pending(&self.redis, 0).await.len()
+        read.unwrap_or(0) - pending_entries(&self.redis, 0).await.len()
     }
 }
 
@@ -83,23 +83,23 @@ pub(crate) fn nearly_full() -> (PipeReader, PipeWriter) {
 }
 
 /// Waits until a pipe has no room for another line
-async fn fills(reader: &PipeReader) {
-    fills_but(reader, 300).await;
+async fn wait_until_full(reader: &PipeReader) {
+    wait_until_nearly_full(reader, 300).await;
 }
 
 /// Waits until less than this is left of a pipe.
-pub(crate) async fn fills_but(reader: &PipeReader, left: u64) {
+pub(crate) async fn wait_until_nearly_full(reader: &PipeReader, left: u64) {
     let size = rustix::pipe::fcntl_getpipe_size(reader).unwrap() as u64;
     let is_full = async || rustix::io::ioctl_fionread(reader.as_fd()).unwrap() > size - left;
     wait_until("the pipe is full", is_full).await;
 }
 
 /// Asks it to end, once, and returns its exit code and what it said.
-pub(crate) async fn end(mut running: Running, signal: Signal) -> (Option<i32>, String) {
-    let began = Instant::now();
+pub(crate) async fn end(mut running: ChildGuard, signal: Signal) -> (Option<i32>, String) {
+    let started = Instant::now();
     running.signal(signal);
-    let output = running.end().await;
-    assert!(began.elapsed() < MOST, "it took {:?}", began.elapsed());
+    let output = running.wait().await;
+    assert!(started.elapsed() < MAX_STOP_TIME, "it took {:?}", started.elapsed());
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
@@ -113,29 +113,29 @@ fn lines(mut reader: PipeReader, event: &str) -> usize {
 #[tokio::test]
 async fn a_consumer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
     for signal in [Signal::TERM, Signal::INT] {
-        let place = Place::new().await;
-        add_many(&place.redis, 1, 0..1_000).await;
+        let fixture = Fixture::new().await;
+        add_messages(&fixture.redis, 1, 0..1_000).await;
         let (reader, writer) = nearly_full();
-        let running = place.start("consume", Path::new("-"), writer.into(), &["--member-id", "c"]);
-        fills(&reader).await;
-        wait_until("it is a member", async || place.member().await["state"] == "ACTIVE").await;
+        let running = fixture.start("consume", Path::new("-"), writer.into(), &["--member-id", "c"]);
+        wait_until_full(&reader).await;
+        wait_until("it is a member", async || fixture.member().await["state"] == "ACTIVE").await;
         // Longer than a lease: heartbeats go on.
-        let mut last = place.member().await["lastHeartbeatAt"].clone();
+        let mut last = fixture.member().await["lastHeartbeatAt"].clone();
         for _ in 0..16 {
             wait_until("another heartbeat has come", async || {
-                let now = place.member().await;
+                let now = fixture.member().await;
                 assert_eq!(now["state"], "ACTIVE", "{now}");
                 std::mem::replace(&mut last, now["lastHeartbeatAt"].clone()) != now["lastHeartbeatAt"]
             })
             .await;
         }
-        let (code, said) = end(running, signal).await;
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains("nobody has read it for 5 s since the end was asked for"), "{said}");
-        assert!(said.contains("gave back 1 shard, abandoned 0"), "{said}");
-        assert_eq!(place.member().await["state"], "EXPIRED", "it has left: {said}");
+        let (code, stderr) = end(running, signal).await;
+        assert_eq!(code, Some(1), "{stderr}");
+        assert!(stderr.contains("nobody has read it for 5 s since the end was asked for"), "{stderr}");
+        assert!(stderr.contains("gave back 1 shard, abandoned 0"), "{stderr}");
+        assert_eq!(fixture.member().await["state"], "EXPIRED", "it has left: {stderr}");
         // Nothing is acknowledged that the log does not tell.
-        let acknowledged = place.acknowledged().await;
+        let acknowledged = fixture.acknowledged().await;
         let handled = lines(reader, "handled");
         assert!(acknowledged > 0 && acknowledged <= handled, "{acknowledged} of {handled}");
     }
@@ -143,44 +143,44 @@ async fn a_consumer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
 
 #[tokio::test]
 async fn a_slow_reader_of_the_log_is_not_given_up() {
-    let place = Place::new().await;
-    add_many(&place.redis, 1, 0..1_000).await;
+    let fixture = Fixture::new().await;
+    add_messages(&fixture.redis, 1, 0..1_000).await;
     let (mut reader, writer) = nearly_full();
-    let mut running = place.start("consume", Path::new("-"), writer.into(), &["--member-id", "c"]);
-    fills(&reader).await;
+    let mut running = fixture.start("consume", Path::new("-"), writer.into(), &["--member-id", "c"]);
+    wait_until_full(&reader).await;
     running.signal(Signal::TERM);
     let reading = std::thread::spawn(move || {
         let mut text = String::new();
         reader.read_to_string(&mut text).unwrap();
         text
     });
-    let output = running.end().await;
+    let output = running.wait().await;
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
     let text = reading.join().unwrap();
     assert!(text.contains("\"event\":\"revoked\""), "{text}");
-    assert_eq!(text.matches("\"event\":\"handled\"").count(), place.acknowledged().await);
+    assert_eq!(text.matches("\"event\":\"handled\"").count(), fixture.acknowledged().await);
 }
 
 #[tokio::test]
 async fn a_producer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
     for signal in [Signal::TERM, Signal::INT] {
-        let place = Place::new().await;
+        let fixture = Fixture::new().await;
         let (reader, mut writer) = nearly_full();
         writer.write_all(&[b'\n'; PAGE]).unwrap();
         let arguments = ["--count", "1000000", "--batch", "1"];
-        let running = place.start("produce", Path::new("-"), writer.into(), &arguments);
+        let running = fixture.start("produce", Path::new("-"), writer.into(), &arguments);
         wait_until("a record is published, and cannot be told", async || {
-            place.redis.command::<usize>(&["XLEN", "orders:0"]).await == 1
+            fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await == 1
         })
         .await;
-        let (code, said) = end(running, signal).await;
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains("nobody has read it for 5 s since the end was asked for"), "{said}");
-        let length: usize = place.redis.command(&["XLEN", "orders:0"]).await;
+        let (code, stderr) = end(running, signal).await;
+        assert_eq!(code, Some(1), "{stderr}");
+        assert!(stderr.contains("nobody has read it for 5 s since the end was asked for"), "{stderr}");
+        let length: usize = fixture.redis.command(&["XLEN", "orders:0"]).await;
         assert!(
-            said.contains(&format!("published {} in", rsc_protocol::counted(length as u64, "record")))
-                && said.contains("; 0 failed"),
-            "{said}"
+            stderr.contains(&format!("published {} in", rsc_protocol::pluralize(length as u64, "record")))
+                && stderr.contains("; 0 failed"),
+            "{stderr}"
         );
         // At most the line that did not fit is missing.
         assert!(lines(reader, "published") + 1 >= length);
@@ -189,18 +189,18 @@ async fn a_producer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
 
 #[tokio::test]
 async fn a_fifo_that_nobody_opens_is_left_with_one_signal() {
-    let place = Place::new().await;
+    let fixture = Fixture::new().await;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("fifo");
     let made = Command::new("mkfifo").arg(&path).status().unwrap();
     assert!(made.success());
     for (subcommand, arguments, expected) in [("consume", &[][..], 0), ("produce", &["--count", "5"], 1)] {
-        let mut running = place.start(subcommand, &path, Stdio::null(), arguments);
+        let mut running = fixture.start(subcommand, &path, Stdio::null(), arguments);
         // It waits in its thread for somebody to open the other end.
-        wait_until("signals are caught", async || running.catches(15)).await;
-        assert!(!running.has_ended());
-        let (code, said) = end(running, Signal::TERM).await;
-        assert_eq!(code, Some(expected), "{said}");
+        wait_until("signals are caught", async || running.handles_signal(15)).await;
+        assert!(!running.has_exited());
+        let (code, stderr) = end(running, Signal::TERM).await;
+        assert_eq!(code, Some(expected), "{stderr}");
     }
-    assert_eq!(place.redis.command::<usize>(&["XLEN", "orders:0"]).await, 0);
+    assert_eq!(fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await, 0);
 }

@@ -4,19 +4,19 @@ use std::io::{BufRead, BufReader, PipeReader, Read, Write};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::unread_log::{PAGE, Place, end, fills_but, nearly_full};
-use crate::support::{Api, RedisServer, Running, add_many, heartbeat, wait_until};
+use super::unread_log::{Fixture, PAGE, end, nearly_full, wait_until_nearly_full};
+use crate::support::{Api, ChildGuard, RedisServer, add_messages, join_request, wait_until};
 use rustix::process::Signal;
 
 /// Some lines have been written when less than this is left of a pipe; the next ones do not fit.
 const LINE: u64 = 3_500;
 
 /// Waits for more heartbeats of this member than fit into a lease of 3 s.
-async fn lives(place: &Place, member: &str) {
+async fn assert_stays_active(fixture: &Fixture, member: &str) {
     let mut last = serde_json::Value::Null;
     for _ in 0..16 {
         wait_until("another heartbeat has come", async || {
-            let members = place.members().await;
+            let members = fixture.members().await;
             let Some(now) = members.iter().find(|known| known["memberId"] == member) else { return false };
             assert_eq!(now["state"], "ACTIVE", "{now}");
             std::mem::replace(&mut last, now["lastHeartbeatAt"].clone()) != now["lastHeartbeatAt"]
@@ -27,40 +27,40 @@ async fn lives(place: &Place, member: &str) {
 
 #[tokio::test]
 async fn a_consumer_whose_standard_error_nobody_reads_goes_on_hands_over_and_ends() {
-    let place = Place::sharded(2).await;
+    let fixture = Fixture::sharded(2).await;
     let (reader, writer) = nearly_full();
     let arguments = ["--member-id", "a", "--log-filter", "trace", "--block", "100ms"];
-    let deaf = place.command("consume", Stdio::null(), writer.into(), &arguments);
-    fills_but(&reader, LINE).await;
+    let process = fixture.command("consume", Stdio::null(), writer.into(), &arguments);
+    wait_until_nearly_full(&reader, LINE).await;
     wait_until("it is a member", async || {
-        place.members().await.first().is_some_and(|member| member["state"] == "ACTIVE")
+        fixture.members().await.first().is_some_and(|member| member["state"] == "ACTIVE")
     })
     .await;
-    lives(&place, "a-m0").await;
+    assert_stays_active(&fixture, "a-m0").await;
     let arguments = ["--member-id", "b", "--block", "100ms"];
-    let _other = place.command("consume", Stdio::null(), Stdio::null(), &arguments);
-    let api = place.daemon.api();
+    let _other = fixture.command("consume", Stdio::null(), Stdio::null(), &arguments);
+    let api = fixture.daemon.api();
     let assignments = "/coord/v1/monitoring/streams/orders/groups/g/assignments";
     wait_until("a shard was handed over", async || {
         let current = api.get(assignments).await.success()["currentAssignments"].to_string();
         current.contains("a-m0") && current.contains("b-m0")
     })
     .await;
-    let (code, _) = end(deaf, Signal::TERM).await;
+    let (code, _) = end(process, Signal::TERM).await;
     assert_eq!(code, Some(0));
     assert!(!text(reader).contains("handled 0 records"), "there was no room for it");
 }
 
 #[tokio::test]
 async fn a_producer_whose_standard_error_nobody_reads_publishes_and_ends() {
-    let place = Place::new().await;
+    let fixture = Fixture::new().await;
     let (_reader, mut writer) = nearly_full();
     writer.write_all(&[b'\n'; PAGE]).unwrap();
     let arguments = ["--log-filter", "trace", "--count", "1000", "--batch", "1"];
-    let mut deaf = place.command("produce", Stdio::null(), writer.into(), &arguments);
-    wait_until("it has ended", async || deaf.has_ended()).await;
-    assert_eq!(deaf.output().status.code(), Some(0));
-    assert_eq!(place.redis.command::<usize>(&["XLEN", "orders:0"]).await, 1_000);
+    let mut process = fixture.command("produce", Stdio::null(), writer.into(), &arguments);
+    wait_until("it has ended", async || process.has_exited()).await;
+    assert_eq!(process.output().status.code(), Some(0));
+    assert_eq!(fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await, 1_000);
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn a_coordinator_whose_standard_error_nobody_reads_answers_and_ends() {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(writer);
-    let deaf = Running::new(command.spawn().unwrap());
+    let process = ChildGuard::new(command.spawn().unwrap());
     drop(command);
     let mut lines = BufReader::new(reader);
     let address = wait_until_it_listens(&mut lines);
@@ -83,12 +83,12 @@ async fn a_coordinator_whose_standard_error_nobody_reads_answers_and_ends() {
     // Until more lines wait for a reader than may.
     wait_until("lines were dropped, and that is told", async || {
         for _ in 0..50 {
-            api.heartbeat(&group, &heartbeat("m")).await;
+            api.heartbeat(&group, &join_request("m")).await;
         }
         api.metric("rsc_log_lines_lost_total").await > 0.0
     })
     .await;
-    let (code, _) = end(deaf, Signal::TERM).await;
+    let (code, _) = end(process, Signal::TERM).await;
     assert_eq!(code, Some(0));
     drop(lines);
 }
@@ -107,31 +107,31 @@ fn wait_until_it_listens(lines: &mut BufReader<PipeReader>) -> String {
 
 #[tokio::test]
 async fn nothing_is_lost_where_standard_error_is_read() {
-    const RECORDS: usize = 2_000;
-    let place = Place::new().await;
-    add_many(&place.redis, 1, 0..RECORDS as u64).await;
+    const MESSAGES: usize = 2_000;
+    let fixture = Fixture::new().await;
+    add_messages(&fixture.redis, 1, 0..MESSAGES as u64).await;
     let (reader, writer) = std::io::pipe().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("log");
     let arguments = ["--fail-every", "1", "--redeliver-after", "10m", "--log", log.to_str().unwrap()];
-    let mut slow = place.command("consume", Stdio::null(), writer.into(), &arguments);
+    let mut slow = fixture.command("consume", Stdio::null(), writer.into(), &arguments);
     wait_until("every record was handled", async || {
-        let told = std::fs::read_to_string(&log).unwrap_or_default();
-        told.matches("\"event\":\"failed\"").count() == RECORDS
+        let reported = std::fs::read_to_string(&log).unwrap_or_default();
+        reported.matches("\"event\":\"failed\"").count() == MESSAGES
     })
     .await;
     // More than fits into the pipe is to be told at the end.
     slow.signal(Signal::TERM);
-    let reading = std::thread::spawn(move || slowly(reader));
-    let output = slow.end().await;
+    let reading = std::thread::spawn(move || read_slowly(reader));
+    let output = slow.wait().await;
     assert_eq!(output.status.code(), Some(0));
-    let said = reading.join().unwrap();
-    assert_eq!(said.matches("a handler failed; the record stays pending").count(), RECORDS);
-    assert!(said.ends_with("handled 0 records; gave back 1 shard, abandoned 0\n"), "{said}");
+    let stderr = reading.join().unwrap();
+    assert_eq!(stderr.matches("a handler failed; the record stays pending").count(), MESSAGES);
+    assert!(stderr.ends_with("handled 0 records; gave back 1 shard, abandoned 0\n"), "{stderr}");
 }
 
 /// The same, by a reader that takes half a second and more for it.
-fn slowly(mut reader: PipeReader) -> String {
+fn read_slowly(mut reader: PipeReader) -> String {
     let (mut text, mut some) = (Vec::new(), vec![0; 8 * 1024]);
     loop {
         let length = reader.read(&mut some).unwrap();

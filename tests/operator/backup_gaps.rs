@@ -10,7 +10,7 @@ use rsc_protocol::{GroupKey, Status};
 use serde_json::Value;
 
 /// A Redis with one group that nobody changes.
-async fn scene() -> (RedisServer, GroupKey) {
+async fn fixture() -> (RedisServer, GroupKey) {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).long_lease().start();
     let group = daemon.api().create_stream("orders", 2).await;
@@ -29,7 +29,7 @@ fn names(directory: &Path) -> Vec<String> {
 
 #[tokio::test]
 async fn what_a_killed_backup_leaves_is_removed_by_the_next_one() {
-    let (redis, _) = scene().await;
+    let (redis, _) = fixture().await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("groups.jsonl");
     // So many keys take the gentle scan a while.
@@ -52,7 +52,7 @@ async fn what_a_killed_backup_leaves_is_removed_by_the_next_one() {
 
 #[tokio::test]
 async fn a_history_of_another_type_is_told_and_the_rest_is_saved() {
-    let (redis, group) = scene().await;
+    let (redis, group) = fixture().await;
     let key = Keys::default().history(&group);
     redis.command::<redis::Value>(&["DEL", &key]).await;
     redis.command::<redis::Value>(&["SET", &key, "x"]).await;
@@ -66,7 +66,7 @@ async fn a_history_of_another_type_is_told_and_the_rest_is_saved() {
 
 #[tokio::test]
 async fn a_restored_record_that_the_index_does_not_name_is_told_as_that() {
-    let (redis, group) = scene().await;
+    let (redis, group) = fixture().await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("b");
     let file = file.to_str().unwrap();
@@ -94,7 +94,7 @@ async fn a_restored_record_that_the_index_does_not_name_is_told_as_that() {
 #[tokio::test]
 async fn a_live_revision_beyond_what_counters_reach_is_never_restored_and_can_be_replaced() {
     const END: u64 = 1 << 53;
-    let (redis, group) = scene().await;
+    let (redis, group) = fixture().await;
     let key = Keys::default().metadata(&group);
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
@@ -129,7 +129,7 @@ async fn a_live_revision_beyond_what_counters_reach_is_never_restored_and_can_be
     // A coordinator reads it, and goes on.
     let daemon = Daemon::redis(&redis).fast().start();
     let mut member = Member::new(&daemon.api(), &group, "m");
-    assert_eq!(member.beat().await.status, Status::Ok);
+    assert_eq!(member.heartbeat().await.status, Status::Ok);
     // Time may have made it write once more by now.
     assert!(stored().await >= END);
 }

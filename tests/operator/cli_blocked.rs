@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use crate::support::{
-    Api, Cli, Daemon, Member, RedisServer, Stream, beat_until_stable, heartbeat, monitored_path, wait_until,
+    Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, join_request, monitoring_path,
+    wait_until,
 };
 use redis::Value;
 use rsc_protocol::GroupKey;
@@ -13,14 +14,14 @@ use rsc_protocol::keys::Keys;
 const HEALTH: &str = "/coord/v1/monitoring/health";
 
 /// What blames members for what nobody can record.
-const BLAME: [&str; 4] = ["no heartbeat has come", "gone at", "is stable", "fenced if"];
+const MISLEADING: [&str; 4] = ["no heartbeat has come", "gone at", "is stable", "fenced if"];
 
-async fn say(cli: &Cli, arguments: &[&str]) -> String {
+async fn stdout_of(cli: &Cli, arguments: &[&str]) -> String {
     cli.run(arguments).await.expect_success().stdout
 }
 
 /// Every place where an operator asks why names this.
-async fn expect_told(cli: &Cli, cause: &str) {
+async fn expect_cause_reported(cli: &Cli, cause: &str) {
     for arguments in [
         &["explain", "orders", "g"][..],
         &["explain", "orders", "g", "--member", "m1"],
@@ -30,13 +31,13 @@ async fn expect_told(cli: &Cli, cause: &str) {
         &["members", "orders", "g"],
         &["assignments", "orders", "g"],
     ] {
-        let shown = say(cli, arguments).await;
+        let shown = stdout_of(cli, arguments).await;
         assert_eq!(shown.matches(cause).count(), 1, "{arguments:?} {cause}: {shown}");
-        for blame in BLAME {
-            assert!(!shown.contains(blame), "{arguments:?} {blame}: {shown}");
+        for text in MISLEADING {
+            assert!(!shown.contains(text), "{arguments:?} {text}: {shown}");
         }
     }
-    let groups = say(cli, &["groups"]).await;
+    let groups = stdout_of(cli, &["groups"]).await;
     let row = groups.lines().find(|line| line.starts_with("orders  g")).unwrap();
     assert!(row.trim_end().ends_with("no"), "{groups}");
     let explained = cli.run(&["explain", "orders", "g", "--output", "json"]).await.json();
@@ -47,7 +48,7 @@ async fn expect_told(cli: &Cli, cause: &str) {
 }
 
 /// A dry run is refused as the change itself is.
-async fn expect_refused(cli: &Cli, changes: &[&[&str]], code: &str) {
+async fn expect_rejected(cli: &Cli, changes: &[&[&str]], code: &str) {
     for &change in changes {
         let (planned, real) = (cli.run(&[change, &["--dry-run"]].concat()).await, cli.run(change).await);
         assert_eq!((planned.code, real.code), (5, 5), "{change:?} {planned:?} {real:?}");
@@ -57,23 +58,27 @@ async fn expect_refused(cli: &Cli, changes: &[&[&str]], code: &str) {
 }
 
 /// A stable group of two members, and a lease that is over soon.
-async fn scene(redis: &RedisServer) -> (Daemon, GroupKey) {
+async fn stable_group(redis: &RedisServer) -> (Daemon, GroupKey) {
     let daemon = Daemon::redis(redis).lease(4_000, 60_000).start();
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 4, &["g"]).await.group().clone();
-    beat_until_stable(&api, &group, &mut [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")])
-        .await;
+    heartbeat_until_stable(
+        &api,
+        &group,
+        &mut [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")],
+    )
+    .await;
     (daemon, group)
 }
 
 /// Members go on sending heartbeats, in vain, until more than a lease is over.
-async fn beat_in_vain(api: &Api, group: &GroupKey) {
-    let begun = std::time::Instant::now();
+async fn fail_heartbeats_for_one_lease(api: &Api, group: &GroupKey) {
+    let started = std::time::Instant::now();
     wait_until("a lease is over", async || {
         for member in ["m1", "m2"] {
-            assert!(!api.try_heartbeat(group, &heartbeat(member)).await.status.is_success());
+            assert!(!api.try_heartbeat(group, &join_request(member)).await.status.is_success());
         }
-        begun.elapsed() > Duration::from_millis(4_500)
+        started.elapsed() > Duration::from_millis(4_500)
     })
     .await;
 }
@@ -81,15 +86,15 @@ async fn beat_in_vain(api: &Api, group: &GroupKey) {
 #[tokio::test]
 async fn a_redis_that_is_full_is_told_wherever_somebody_asks_why() {
     let redis = RedisServer::start();
-    let (daemon, group) = scene(&redis).await;
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (daemon, group) = stable_group(&redis).await;
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     redis.command::<Value>(&["CONFIG", "SET", "maxmemory", "1"]).await;
-    beat_in_vain(&api, &group).await;
+    fail_heartbeats_for_one_lease(&api, &group).await;
     let health = api.get(HEALTH).await.success();
     let reason = health["reason"].as_str().unwrap();
     assert!(reason.contains("maxmemory") && reason.contains("give it more"), "{health}");
     assert_eq!(health["store"]["noWrites"], reason, "{health}");
-    expect_told(&cli, reason).await;
+    expect_cause_reported(&cli, reason).await;
     let changes: [&[&str]; 6] = [
         &["evict", "orders", "g", "m1", "--reason", "r"],
         &["scale", "orders", "5", "--reason", "r"],
@@ -98,13 +103,15 @@ async fn a_redis_that_is_full_is_told_wherever_somebody_asks_why() {
         &["create", "new"],
         &["create", "orders", "other"],
     ];
-    expect_refused(&cli, &changes, "REDIS_UNAVAILABLE").await;
-    let members = api.get(&format!("{}/members", monitored_path(&group))).await.success();
+    expect_rejected(&cli, &changes, "REDIS_UNAVAILABLE").await;
+    let members = api.get(&format!("{}/members", monitoring_path(&group))).await.success();
     assert!(members["blocked"].as_str().unwrap().contains(reason), "{members}");
 
     redis.command::<Value>(&["CONFIG", "SET", "maxmemory", "0"]).await;
-    wait_until("it is over", async || !say(&cli, &["explain", "orders", "g"]).await.contains("maxmemory"))
-        .await;
+    wait_until("it is over", async || {
+        !stdout_of(&cli, &["explain", "orders", "g"]).await.contains("maxmemory")
+    })
+    .await;
     cli.run(&["create", "new", "--dry-run"]).await.expect_success();
 }
 
@@ -122,7 +129,7 @@ async fn a_dry_run_on_a_full_redis_that_nobody_writes_to_promises_nothing() {
         &["delete", "orders", "g", "--force", "--reason", "r"],
         &["create", "new"],
     ];
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     for change in changes {
         // The servers are asked once a second at most.
         wait_until(&format!("{change:?} promises nothing"), async || {
@@ -136,26 +143,26 @@ async fn a_dry_run_on_a_full_redis_that_nobody_writes_to_promises_nothing() {
 #[tokio::test]
 async fn a_mutex_that_is_none_is_told_wherever_somebody_asks_why() {
     let redis = RedisServer::start();
-    let (daemon, group) = scene(&redis).await;
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (daemon, group) = stable_group(&redis).await;
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let mutex = Keys::default().mutex(&group);
     redis.command::<Value>(&["RPUSH", &mutex, "x"]).await;
-    beat_in_vain(&api, &group).await;
-    expect_told(&cli, "holds a list, not a mutex").await;
+    fail_heartbeats_for_one_lease(&api, &group).await;
+    expect_cause_reported(&cli, "holds a list, not a mutex").await;
     let changes: [&[&str]; 3] = [
         &["evict", "orders", "g", "m1", "--reason", "r"],
         &["scale", "orders", "5", "--reason", "r"],
         &["delete", "orders", "g", "--force", "--reason", "r"],
     ];
-    expect_refused(&cli, &changes, "REDIS_UNAVAILABLE").await;
+    expect_rejected(&cli, &changes, "REDIS_UNAVAILABLE").await;
 }
 
 /// One that stays is taken over; here there is always another.
 #[tokio::test]
 async fn a_mutex_that_others_always_have_is_told_wherever_somebody_asks_why() {
     let redis = RedisServer::start();
-    let (daemon, group) = scene(&redis).await;
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (daemon, group) = stable_group(&redis).await;
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let mutex = Keys::default().mutex(&group);
     let others = async {
         let mut connection = redis.connection().await;
@@ -168,16 +175,16 @@ async fn a_mutex_that_others_always_have_is_told_wherever_somebody_asks_why() {
     };
     let operator = async {
         wait_until("the coordinator has tried often enough", async || {
-            api.try_heartbeat(&group, &heartbeat("m1")).await;
+            api.try_heartbeat(&group, &join_request("m1")).await;
             !api.group(&group).await.healthy
         })
         .await;
-        expect_told(&cli, "somebody else keeps the mutex of group orders:g").await;
+        expect_cause_reported(&cli, "somebody else keeps the mutex of group orders:g").await;
         let changes: [&[&str]; 2] = [
             &["evict", "orders", "g", "m1", "--reason", "r"],
             &["delete", "orders", "g", "--force", "--reason", "r"],
         ];
-        expect_refused(&cli, &changes, "COORDINATOR_STATE_MUTEX_UNAVAILABLE").await;
+        expect_rejected(&cli, &changes, "COORDINATOR_STATE_MUTEX_UNAVAILABLE").await;
     };
     tokio::select! {
         () = others => {}

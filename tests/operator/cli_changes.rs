@@ -1,6 +1,6 @@
 //! `rsc create`, `delete`, `evict`, `rollback`: what they do, and that a dry run does nothing.
 
-use crate::support::{Cli, Daemon, Member, RedisServer, Stream, beat_until_stable};
+use crate::support::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::resharding::MigrationState;
@@ -18,11 +18,11 @@ async fn a_dry_run_changes_nothing() {
     Stream::create(&api, "x:y", 1, &["z"]).await;
     let group = stream.group().clone();
     let mut members = [Member::new(&api, &group, "m1")];
-    beat_until_stable(&api, &group, &mut members).await;
-    let cli = Cli::of(&daemon);
+    heartbeat_until_stable(&api, &group, &mut members).await;
+    let cli = Cli::for_daemon(&daemon);
     let long = "r".repeat(5_000);
     let (before, revision) = (redis.dump_all().await, api.group(&group).await.store_revision);
-    for (arguments, code, said) in [
+    for (arguments, code, expected) in [
         (vec!["create", "new", "--shards", "3", "--group", "x"], 0, "would be created with 3 shards"),
         (vec!["create", "orders"], 4, "STREAM_PREFIX_ALREADY_EXISTS"),
         (vec!["create", "orders", "c"], 0, "with 4 shards"),
@@ -66,7 +66,7 @@ async fn a_dry_run_changes_nothing() {
     ] {
         let run = cli.run(&[arguments.as_slice(), &["--dry-run"]].concat()).await;
         assert_eq!(run.code, code, "{arguments:?} {run:?}");
-        assert!(run.stdout.contains(said) || run.stderr.contains(said), "{arguments:?} {run:?}");
+        assert!(run.stdout.contains(expected) || run.stderr.contains(expected), "{arguments:?} {run:?}");
         let is_planned = [0, 4].contains(&code);
         assert!(!is_planned || run.stdout.contains("dry run, nothing was changed"), "{arguments:?} {run:?}");
         let promises = ["would be created", "would be deleted", "would go back"];
@@ -84,11 +84,11 @@ async fn a_dry_run_changes_nothing() {
 #[tokio::test]
 async fn a_group_whose_record_cannot_be_read_goes_by_force_alone_and_comes_again() {
     let redis = RedisServer::start();
-    let record = "redis-stream:coord:{since:since}:metadata";
-    redis.command::<()>(&["HSET", record, "aggregate", "x", "revision", "9"]).await;
-    redis.command::<()>(&["SADD", "redis-stream:coord:groups", record]).await;
+    let metadata_key = "redis-stream:coord:{since:since}:metadata";
+    redis.command::<()>(&["HSET", metadata_key, "aggregate", "x", "revision", "9"]).await;
+    redis.command::<()>(&["SADD", "redis-stream:coord:groups", metadata_key]).await;
     let daemon = Daemon::redis(&redis).long_lease().start();
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let delete = ["delete", "since", "since", "--reason", "r"];
     for (arguments, code) in [
         (&[&delete[..], &["--dry-run"]].concat(), 5),
@@ -111,21 +111,21 @@ async fn a_group_whose_record_cannot_be_read_goes_by_force_alone_and_comes_again
 
 #[tokio::test]
 async fn what_is_refused_after_redis_lost_everything_is_refused_in_a_dry_run() {
-    expect_refusals_after(&["FLUSHALL"]).await;
+    expect_rejections_after(&["FLUSHALL"]).await;
 }
 
 #[tokio::test]
 async fn what_is_refused_after_redis_lost_a_record_is_refused_in_a_dry_run() {
-    expect_refusals_after(&["DEL", "redis-stream:coord:{orders:billing}:metadata"]).await;
+    expect_rejections_after(&["DEL", "redis-stream:coord:{orders:billing}:metadata"]).await;
 }
 
-async fn expect_refusals_after(loss: &[&str]) {
+async fn expect_rejections_after(loss: &[&str]) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let group = Stream::create(&daemon.api(), "orders", 2, &["billing"]).await.group().clone();
-    Member::new(&daemon.api(), &group, "m").beat().await;
+    Member::new(&daemon.api(), &group, "m").heartbeat().await;
     redis.command::<redis::Value>(loss).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     for arguments in [
         &["create", "orders"][..],
         &["create", "orders", "billing"],
@@ -150,15 +150,15 @@ async fn expect_refusals_after(loss: &[&str]) {
 #[tokio::test]
 async fn a_dry_run_refuses_the_groups_that_the_coordinator_refuses() {
     let daemon = Daemon::memory().long_lease().start();
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let flags = |names: &[String]| -> Vec<String> {
         names.iter().flat_map(|name| ["--group".to_owned(), name.clone()]).collect()
     };
-    let most: Vec<String> = (0..100).map(|number| format!("g{number}")).collect();
+    let max: Vec<String> = (0..100).map(|number| format!("g{number}")).collect();
     let twice = ["a", "b", "a"].map(str::to_owned);
-    let too_many = [&most[..], &["one-more".to_owned()]].concat();
-    for (names, code, said) in
-        [(&twice[..], 2, "names a twice"), (&too_many, 2, "names 101 groups: at most 100"), (&most, 0, "")]
+    let too_many = [&max[..], &["one-more".to_owned()]].concat();
+    for (names, code, expected) in
+        [(&twice[..], 2, "names a twice"), (&too_many, 2, "names 101 groups: at most 100"), (&max, 0, "")]
     {
         let flags = flags(names);
         let mut arguments = vec!["create", "orders", "--shards", "1"];
@@ -166,7 +166,7 @@ async fn a_dry_run_refuses_the_groups_that_the_coordinator_refuses() {
         for arguments in [[&arguments[..], &["--dry-run"]].concat(), arguments] {
             let run = cli.run(&arguments).await;
             assert_eq!(run.code, code, "{run:?}");
-            assert!(run.stderr.contains(said), "{run:?}");
+            assert!(run.stderr.contains(expected), "{run:?}");
         }
     }
 }
@@ -175,16 +175,16 @@ async fn a_dry_run_refuses_the_groups_that_the_coordinator_refuses() {
 async fn streams_and_groups_come_and_go() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let arguments = ["create", "orders", "--shards", "3", "--group", "a", "--group", "b", "--reason", "why"];
-    let made = cli.run(&arguments).await.expect_success();
-    assert!(made.stdout.contains("3 shards, groups: a, b"), "{made:?}");
-    let made = cli.run(&["create", "orders", "c", "--output", "json"]).await.expect_success().json();
-    assert_eq!((made["consumerGroup"].as_str(), made["shardCount"].as_u64()), (Some("c"), Some(3)));
+    let created = cli.run(&arguments).await.expect_success();
+    assert!(created.stdout.contains("3 shards, groups: a, b"), "{created:?}");
+    let created = cli.run(&["create", "orders", "c", "--output", "json"]).await.expect_success().json();
+    assert_eq!((created["consumerGroup"].as_str(), created["shardCount"].as_u64()), (Some("c"), Some(3)));
     let group = GroupKey::new("orders", "a").unwrap();
-    Member::new(&api, &group, "m").beat().await;
-    let refused = cli.run(&["delete", "orders", "a", "--reason", "r"]).await;
-    assert!(refused.code == 4 && refused.stderr.contains("GROUP_HAS_ACTIVE_MEMBERS"), "{refused:?}");
+    Member::new(&api, &group, "m").heartbeat().await;
+    let rejected = cli.run(&["delete", "orders", "a", "--reason", "r"]).await;
+    assert!(rejected.code == 4 && rejected.stderr.contains("GROUP_HAS_ACTIVE_MEMBERS"), "{rejected:?}");
     cli.run(&["delete", "orders", "a", "--reason", "r", "--force", "--yes"]).await.expect_success();
     assert_eq!(cli.run(&["group", "orders", "a"]).await.code, 3);
     let audit = cli.run(&["audit", "--output", "json"]).await.expect_success().json();
@@ -196,10 +196,10 @@ async fn streams_and_groups_come_and_go() {
 #[tokio::test]
 async fn an_evicted_member_is_fenced_and_its_shards_are_held() {
     let daemon = Daemon::memory().long_lease().start();
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = Stream::create(&api, "orders", 4, &["g"]).await.group().clone();
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let arguments = ["evict", "orders", "g", "m1", "--reason", "hangs", "--requested-by", "me"];
     let evicted = cli.run(&arguments).await.expect_success();
     assert!(
@@ -209,8 +209,11 @@ async fn an_evicted_member_is_fenced_and_its_shards_are_held() {
     assert!(!evicted.stdout.contains("nobody reads"), "m2 does: {evicted:?}");
     let shown = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
     assert!(shown.lines().any(|line| line.starts_with("m1 ") && line.contains("FENCED")), "{shown}");
-    let why = cli.run(&["explain", "orders", "g", "--member", "m1"]).await.expect_success().stdout;
-    assert!(why.contains("was evicted by an operator") && why.contains("on hold for it until"), "{why}");
+    let explanation = cli.run(&["explain", "orders", "g", "--member", "m1"]).await.expect_success().stdout;
+    assert!(
+        explanation.contains("was evicted by an operator") && explanation.contains("on hold for it until"),
+        "{explanation}"
+    );
     let again = cli.run(&arguments).await.expect_success();
     assert!(again.stdout.contains("already: nothing was changed"), "{again:?}");
     assert_eq!(api.group(&group).await.state, GroupState::Reconciling);
@@ -228,9 +231,9 @@ async fn an_evicted_member_is_fenced_and_its_shards_are_held() {
 #[tokio::test]
 async fn a_migration_goes_back() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_caches().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let arguments = ["scale", "orders", "4", "--reason", "r", "--deprecated-after", "2100-01-01T00:00:00Z"];
     let scaled = cli.run(&[&arguments[..], &["--output", "json"]].concat()).await.expect_success().json();
     let id = scaled["reshardingId"].as_str().unwrap();
@@ -242,11 +245,11 @@ async fn a_migration_goes_back() {
     let planned = cli.run(&[&again[..], &["--dry-run"]].concat()).await.expect_success();
     assert!(planned.stdout.contains("ROLLED_BACK already: nothing would be changed"), "{planned:?}");
     cli.run(&again).await.expect_success();
-    let over = stream.scale(3).await;
-    stream.wait_for(&over, MigrationState::Deprecated).await;
-    let late = ["rollback", "orders", "g", &over, "--reason", "r"];
+    let completed = stream.scale(3).await;
+    stream.wait_for(&completed, MigrationState::Deprecated).await;
+    let late = ["rollback", "orders", "g", &completed, "--reason", "r"];
     for arguments in [&late[..], &[&late[..], &["--dry-run"]].concat()] {
-        let refused = cli.run(arguments).await;
-        assert!(refused.code == 4 && refused.stderr.contains("ROLLBACK_NOT_ALLOWED"), "{refused:?}");
+        let rejected = cli.run(arguments).await;
+        assert!(rejected.code == 4 && rejected.stderr.contains("ROLLBACK_NOT_ALLOWED"), "{rejected:?}");
     }
 }

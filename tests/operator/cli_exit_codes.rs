@@ -3,15 +3,15 @@
 use crate::support::{Cli, DEADLINE, Daemon, RedisServer, Stream, wait_until};
 
 /// An address where nobody listens.
-const NOBODY: &str = "http://127.0.0.1:9";
+const UNREACHABLE: &str = "http://127.0.0.1:9";
 
 #[tokio::test]
 async fn each_failure_has_its_code_and_says_what_to_do() {
     let daemon = Daemon::memory().long_lease().start();
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let reason = ["--reason", "r"];
-    for (arguments, code, said) in [
+    for (arguments, code, expected) in [
         (vec!["groups", "--no-such-flag"], 2, "--no-such-flag"),
         (vec!["scale", "orders", "3"], 2, "--reason"),
         (vec!["scale", "orders", "-1", "--reason", "r"], 2, "INVALID_REQUEST"),
@@ -29,12 +29,12 @@ async fn each_failure_has_its_code_and_says_what_to_do() {
         (vec!["explain", "orders", "g", "--member", "m"], 3, "no member \"m\""),
         (vec!["create", "orders"], 4, "STREAM_PREFIX_ALREADY_EXISTS"),
         (vec!["create", "orders", "g"], 4, "GROUP_ALREADY_EXISTS"),
-        (vec!["groups", "--coordinator", NOBODY], 5, "no coordinator answers"),
-        (vec!["watch", "--coordinator", NOBODY], 5, "no coordinator answers"),
+        (vec!["groups", "--coordinator", UNREACHABLE], 5, "no coordinator answers"),
+        (vec!["watch", "--coordinator", UNREACHABLE], 5, "no coordinator answers"),
     ] {
         let run = cli.run(&arguments).await;
         assert_eq!(run.code, code, "{arguments:?} {run:?}");
-        assert!(run.stderr.contains(said), "{arguments:?} {run:?}");
+        assert!(run.stderr.contains(expected), "{arguments:?} {run:?}");
         assert_eq!(run.stdout, "", "{arguments:?}");
     }
     cli.run(&[&["scale", "orders", "2"][..], &reason].concat()).await.expect_success();
@@ -50,7 +50,7 @@ async fn the_next_coordinator_is_asked_when_one_is_away_or_ends() {
     let one = Daemon::redis(&redis).long_lease().set("server", "shutdown-drain-delay", "20s").start();
     let two = Daemon::redis(&redis).long_lease().start();
     Stream::create(&two.api(), "orders", 2, &["g"]).await;
-    let dead_first = Cli::at(&[NOBODY, &two.url()]);
+    let dead_first = Cli::for_urls(&[UNREACHABLE, &two.url()]);
     let groups = dead_first.run(&["groups"]).await.expect_success();
     assert!(groups.stdout.contains("orders") && groups.stderr.is_empty(), "{groups:?}");
     dead_first.run(&["create", "other", "--shards", "1"]).await.expect_success();
@@ -58,15 +58,15 @@ async fn the_next_coordinator_is_asked_when_one_is_away_or_ends() {
     one.terminate();
     let api = one.api();
     wait_until("the first one ends", async || !api.get("/readyz").await.status.is_success()).await;
-    let ending_first = Cli::at(&[&one.url(), &two.url()]);
-    ending_first.run(&["create", "third", "--shards", "1"]).await.expect_success();
-    let alone = Cli::at(&[&one.url()]);
-    let refused = alone.run(&["create", "fourth", "--shards", "1"]).await;
-    assert_eq!(refused.code, 5, "{refused:?}");
+    let terminating_first = Cli::for_urls(&[&one.url(), &two.url()]);
+    terminating_first.run(&["create", "third", "--shards", "1"]).await.expect_success();
+    let alone = Cli::for_urls(&[&one.url()]);
+    let rejected = alone.run(&["create", "fourth", "--shards", "1"]).await;
+    assert_eq!(rejected.code, 5, "{rejected:?}");
     // Who stands still is passed by, too.
     let mut third = Daemon::redis(&redis).long_lease().start();
     third.pause();
-    let paused_first = Cli::at(&[&third.url(), &two.url()]);
+    let paused_first = Cli::for_urls(&[&third.url(), &two.url()]);
     let run = tokio::time::timeout(DEADLINE, paused_first.run(&["groups"])).await.unwrap();
     assert!(run.expect_success().stdout.contains("third"));
     third.resume();
@@ -76,7 +76,7 @@ async fn the_next_coordinator_is_asked_when_one_is_away_or_ends() {
 #[tokio::test]
 async fn a_reader_that_has_gone_away_is_no_failure() {
     let daemon = Daemon::memory().long_lease().start();
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let rsc = env!("CARGO_BIN_EXE_rsc");
     let script = format!("set -o pipefail; {rsc} groups | true; {rsc} watch --after 0-0 --count 1 | true");
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
@@ -87,7 +87,7 @@ async fn a_reader_that_has_gone_away_is_no_failure() {
 
 #[tokio::test]
 async fn every_shell_gets_its_completions() {
-    let cli = Cli::at(&[NOBODY]);
+    let cli = Cli::for_urls(&[UNREACHABLE]);
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = cli.run(&["completions", shell]).await.expect_success().stdout;
         assert!(script.contains("explain") && script.contains("requested-by"), "{shell}");

@@ -1,6 +1,6 @@
 //! `rsc explain`: why a group is not stable, and who has a shard.
 
-use crate::support::{Api, Cli, Daemon, Member, RedisServer, Stream, beat_until_stable, wait_until};
+use crate::support::{Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 use rsc_protocol::{GroupKey, Timestamp};
 
 async fn group(api: &Api, shards: u32) -> GroupKey {
@@ -22,13 +22,13 @@ async fn expect(cli: &Cli, more: &[&str], parts: &[&str]) -> String {
 #[tokio::test]
 async fn a_stable_group_says_so_and_an_empty_one_what_it_lacks() {
     let daemon = Daemon::memory().long_lease().start();
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 3).await;
     expect(&cli, &[], &["not stable: it is EMPTY, with 0 live members", "shards 0-2", "start a consumer"])
         .await;
     expect(&cli, &["--shard", "1"], &["is UNOWNED", "no live member"]).await;
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     expect(&cli, &[], &["orders/g is stable: 2 members read 3 shards"]).await;
     let owner = if members[0].owned.contains(&1) { "m1" } else { "m2" };
     let other = if owner == "m1" { "m2" } else { "m1" };
@@ -47,25 +47,25 @@ async fn a_stable_group_says_so_and_an_empty_one_what_it_lacks() {
 #[tokio::test]
 async fn a_consumer_that_refuses_to_drain_is_named_with_shard_in_flight_and_deadline() {
     let daemon = Daemon::memory().long_lease().start();
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 4).await;
     let mut members = [Member::new(&api, &group, "stubborn")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let [mut stubborn] = members;
     stubborn.drains_slowly = true;
     let mut waiting = Member::new(&api, &group, "waiting");
-    waiting.beat().await;
+    waiting.heartbeat().await;
     wait_until("it drains and never ends", async || {
-        stubborn.beat().await;
-        waiting.beat().await;
+        stubborn.heartbeat().await;
+        waiting.heartbeat().await;
         stubborn.draining.len() == 2
     })
     .await;
     // Once more, so that it has reported what is in flight.
-    stubborn.beat().await;
+    stubborn.heartbeat().await;
     let shards: Vec<u32> = stubborn.draining.keys().copied().collect();
     let shard = shards[0].to_string();
-    let view = api.get(&format!("{}/assignments", crate::support::monitored_path(&group))).await.success();
+    let view = api.get(&format!("{}/assignments", crate::support::monitoring_path(&group))).await.success();
     let deadline = view["revokeProgress"][0]["deadline"].as_str().unwrap().to_owned();
     let named = format!("shards {}-{}", shards[0], shards[1]);
     let free = view["revokeProgress"][0]["until"].as_str().unwrap().to_owned();
@@ -101,16 +101,16 @@ async fn a_consumer_that_refuses_to_drain_is_named_with_shard_in_flight_and_dead
 #[tokio::test]
 async fn a_heartbeat_that_is_missing_is_named() {
     let daemon = Daemon::memory().long_lease().start();
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 2).await;
     let mut members = [Member::new(&api, &group, "m1")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let [mut m1] = members;
     let mut m2 = Member::new(&api, &group, "m2");
-    m2.beat().await;
+    m2.heartbeat().await;
     // It gives back at once; who should get it is silent.
-    m1.beat().await;
-    m1.beat().await;
+    m1.heartbeat().await;
+    m1.heartbeat().await;
     let free = (0..2).find(|shard| !m1.owned.contains(shard)).unwrap().to_string();
     expect(&cli, &[], &["\"m2\" with its next heartbeat"]).await;
     expect(&cli, &["--shard", &free], &["PENDING", "\"m2\" with its next heartbeat; the last one came 20"])
@@ -121,9 +121,9 @@ async fn a_heartbeat_that_is_missing_is_named() {
 #[tokio::test]
 async fn a_member_that_expired_says_when_and_why() {
     let daemon = Daemon::memory().fast().start();
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 2).await;
-    Member::new(&api, &group, "gone").beat().await;
+    Member::new(&api, &group, "gone").heartbeat().await;
     wait_until("it expires", async || api.group(&group).await.live_members == 0).await;
     let parts = ["is EXPIRED", "sent no heartbeat within its lease, at 20", "gone joined"];
     expect(&cli, &["--member", "gone"], &parts).await;
@@ -138,17 +138,17 @@ async fn who_crashed_alone_is_named_and_gone_no_earlier_than_a_new_coordinator_c
     let start = || Daemon::redis(&redis).lease(12_000, 60_000).start();
     let mut daemon = start();
     let group = group(&daemon.api(), 2).await;
-    beat_until_stable(&daemon.api(), &group, &mut [Member::new(&daemon.api(), &group, "alone")]).await;
+    heartbeat_until_stable(&daemon.api(), &group, &mut [Member::new(&daemon.api(), &group, "alone")]).await;
     daemon.kill();
     let (seconds, micros) = redis.command::<(i64, i64)>(&["TIME"]).await;
     let restarted_at = Timestamp::from_millis(seconds * 1_000 + micros / 1_000);
     let daemon = start();
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let silent = "no heartbeat has come from member \"alone\" since 20";
     expect(&cli, &[], &["is stable: 1 member reads 2 shards", silent, "later than usual"]).await;
     expect(&cli, &["--member", "alone"], &["no heartbeat has come from it since 20", "later than usual"])
         .await;
-    let view = daemon.api().get(&format!("{}/assignments", crate::support::monitored_path(&group))).await;
+    let view = daemon.api().get(&format!("{}/assignments", crate::support::monitoring_path(&group))).await;
     let until: Timestamp = serde_json::from_value(view.success()["reasons"][0]["until"].clone()).unwrap();
     assert!(until >= restarted_at.plus(LEASE_MS), "{until} {restarted_at}");
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;

@@ -7,15 +7,15 @@ use tokio::net::TcpListener;
 #[tokio::test]
 async fn health_says_whether_work_can_be_taken_and_whether_the_process_lives() {
     let redis = RedisServer::start();
-    let proxy = Proxy::to(redis.port()).await;
+    let proxy = Proxy::start(redis.port()).await;
     let builder = Daemon::builder(&["--redis-url", &proxy.redis_url()]).fast();
     let daemon = tokio::task::spawn_blocking(|| builder.start()).await.unwrap();
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     wait_until("it is ready", async || cli.run(&["health"]).await.code == 0).await;
     let run = cli.run(&["health"]).await.expect_success();
     assert_eq!(run.stdout, format!("{} is ready\n", daemon.url()));
 
-    proxy.lead_to(None);
+    proxy.set_upstream(None);
     wait_until("Redis is missed", async || cli.run(&["health"]).await.code == 5).await;
     let run = cli.run(&["health", "--output", "json"]).await;
     assert_eq!((run.code, &run.json()["coordinators"][0]["healthy"]), (5, &false.into()), "{run:?}");
@@ -27,7 +27,7 @@ async fn health_says_whether_work_can_be_taken_and_whether_the_process_lives() {
 #[tokio::test]
 async fn no_coordinator_stands_in_for_another_and_nothing_else_for_any() {
     let daemon = Daemon::memory().long_lease().start();
-    let run = Cli::at(&[&daemon.url(), "http://127.0.0.1:9"]).run(&["health"]).await;
+    let run = Cli::for_urls(&[&daemon.url(), "http://127.0.0.1:9"]).run(&["health"]).await;
     assert_eq!(run.code, 5, "{run:?}");
     assert!(run.stdout.contains(&daemon.url()) && run.stderr.contains("127.0.0.1:9"), "{run:?}");
 
@@ -40,7 +40,7 @@ async fn no_coordinator_stands_in_for_another_and_nothing_else_for_any() {
         let _ =
             client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nhi").await;
     });
-    let run = Cli::at(&[&url]).run(&["health"]).await;
+    let run = Cli::for_urls(&[&url]).run(&["health"]).await;
     assert_eq!(run.code, 1, "{run:?}");
     assert!(run.stderr.contains("not a coordinator's"), "{run:?}");
     serving.await.unwrap();

@@ -11,20 +11,21 @@ const USERS: &str = "[security]\nusers = [\n\
 #[tokio::test]
 async fn a_token_is_kept_for_its_owner_alone_and_used() {
     let daemon = Daemon::memory().secure(USERS).start();
-    let cli = Cli::of(&daemon);
-    let refused = cli.run(&["groups"]).await;
-    assert_eq!(refused.code, 1, "{refused:?}");
+    let cli = Cli::for_daemon(&daemon);
+    let rejected = cli.run(&["groups"]).await;
+    assert_eq!(rejected.code, 1, "{rejected:?}");
     let run_this = format!("run rsc login --coordinator {}", daemon.url());
-    assert!(refused.stderr.contains(&run_this), "{refused:?}");
-    let wrong = cli.run_with(&["login"], "ops\nwrong\n").await;
+    assert!(rejected.stderr.contains(&run_this), "{rejected:?}");
+    let wrong = cli.run_with_stdin(&["login"], "ops\nwrong\n").await;
     assert_eq!((wrong.code, wrong.stdout.as_str()), (1, ""), "{wrong:?}");
-    assert!(!cli.sessions().exists());
-    let login = cli.run_with(&["login"], "ops\npw ops\n").await.expect_success();
+    assert!(!cli.sessions_dir().exists());
+    let login = cli.run_with_stdin(&["login"], "ops\npw ops\n").await.expect_success();
     assert!(login.stdout.contains("as ops (WRITE)") && login.stdout.contains("expires at 20"), "{login:?}");
-    let files: Vec<_> = std::fs::read_dir(cli.sessions()).unwrap().map(|file| file.unwrap().path()).collect();
+    let files: Vec<_> =
+        std::fs::read_dir(cli.sessions_dir()).unwrap().map(|file| file.unwrap().path()).collect();
     let [file] = &files[..] else { panic!("{files:?}") };
     let mode = |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!((mode(file), mode(&cli.sessions())), (0o600, 0o700));
+    assert_eq!((mode(file), mode(&cli.sessions_dir())), (0o600, 0o700));
     cli.run(&["create", "orders", "--shards", "2"]).await.expect_success();
     // Who is logged in is who asks.
     let audit = cli.run(&["audit", "--output", "json"]).await.expect_success().json();
@@ -34,7 +35,7 @@ async fn a_token_is_kept_for_its_owner_alone_and_used() {
     std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o644)).unwrap();
     let open = cli.run(&["groups"]).await;
     assert!(open.code == 1 && open.stderr.contains("644") && open.stderr.contains("rsc login"), "{open:?}");
-    cli.run_with(&["login", "--user", "ops"], "pw ops").await.expect_success();
+    cli.run_with_stdin(&["login", "--user", "ops"], "pw ops").await.expect_success();
     assert_eq!(mode(file), 0o600);
     cli.run(&["groups"]).await.expect_success();
     let logout = cli.run(&["logout"]).await.expect_success();
@@ -46,17 +47,17 @@ async fn a_token_is_kept_for_its_owner_alone_and_used() {
 #[tokio::test]
 async fn a_refused_token_says_that_rsc_login_is_what_to_do() {
     let first = Daemon::memory().secure(USERS).start();
-    let cli = Cli::of(&first);
-    cli.run_with(&["login"], "eye\npw-eye\n").await.expect_success();
+    let cli = Cli::for_daemon(&first);
+    cli.run_with_stdin(&["login"], "eye\npw-eye\n").await.expect_success();
     // A signature that nobody here has made: as after a restart without security.token-secret.
-    let file = std::fs::read_dir(cli.sessions()).unwrap().next().unwrap().unwrap().path();
+    let file = std::fs::read_dir(cli.sessions_dir()).unwrap().next().unwrap().unwrap().path();
     let kept = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, kept.replace("\"accessToken\": \"", "\"accessToken\": \"x")).unwrap();
     for arguments in [&["groups"][..], &["watch"]] {
-        let refused = cli.run(arguments).await;
-        assert_eq!(refused.code, 1, "{refused:?}");
+        let rejected = cli.run(arguments).await;
+        assert_eq!(rejected.code, 1, "{rejected:?}");
         for part in ["UNAUTHORIZED", "\"eye\"", "good until 20", "rsc login --coordinator http://127"] {
-            assert!(refused.stderr.contains(part), "{part}: {refused:?}");
+            assert!(rejected.stderr.contains(part), "{part}: {rejected:?}");
         }
     }
     let given = cli.run(&["groups", "--token", "abc"]).await;
@@ -68,40 +69,40 @@ async fn a_refused_token_says_that_rsc_login_is_what_to_do() {
 #[tokio::test]
 async fn a_user_and_a_printed_token_do_without_the_file() {
     let daemon = Daemon::memory().secure(USERS).start();
-    let printed = Cli::of(&daemon).set("RSC_PASSWORD", "pw-eye");
+    let printed = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw-eye");
     let token = printed.run(&["login", "--user", "eye", "--print"]).await.expect_success().stdout;
     assert_eq!(token.lines().count(), 1, "{token}");
-    assert!(!printed.sessions().exists());
+    assert!(!printed.sessions_dir().exists());
     printed.run(&["groups", "--user", "eye"]).await.expect_success();
-    let with_token = Cli::of(&daemon).set("RSC_TOKEN", token.trim());
+    let with_token = Cli::for_daemon(&daemon).env("RSC_TOKEN", token.trim());
     with_token.run(&["groups"]).await.expect_success();
     // May read, and not write.
-    let refused = with_token.run(&["create", "orders"]).await;
-    assert!(refused.code == 1 && refused.stderr.contains("FORBIDDEN"), "{refused:?}");
-    let wrong = Cli::of(&daemon).set("RSC_PASSWORD", "x").run(&["groups", "--user", "eye"]).await;
+    let rejected = with_token.run(&["create", "orders"]).await;
+    assert!(rejected.code == 1 && rejected.stderr.contains("FORBIDDEN"), "{rejected:?}");
+    let wrong = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "x").run(&["groups", "--user", "eye"]).await;
     assert!(wrong.code == 1 && wrong.stderr.contains("password is wrong"), "{wrong:?}");
     let in_url = daemon.url().replace("http://", "http://eye:pw-eye@");
-    let run = Cli::at(&[&in_url]).run(&["groups"]).await.expect_success();
+    let run = Cli::for_urls(&[&in_url]).run(&["groups"]).await.expect_success();
     assert!(!run.stdout.contains("pw-eye"));
 }
 
 #[tokio::test]
 async fn nobody_logs_in_where_nobody_has_to() {
     let daemon = Daemon::memory().start();
-    let run = Cli::of(&daemon).run_with(&["login"], "a\nb\n").await;
+    let run = Cli::for_daemon(&daemon).run_with_stdin(&["login"], "a\nb\n").await;
     assert!(run.code == 2 && run.stderr.contains("--insecure"), "{run:?}");
-    let run = Cli::of(&daemon).run_with(&["login"], "a\n").await;
+    let run = Cli::for_daemon(&daemon).run_with_stdin(&["login"], "a\n").await;
     assert!(run.code == 2 && run.stderr.contains("password is missing"), "{run:?}");
-    let run = Cli::at(&["http://127.0.0.1:9"]).run_with(&["login"], "a\nb\n").await;
+    let run = Cli::for_urls(&["http://127.0.0.1:9"]).run_with_stdin(&["login"], "a\nb\n").await;
     assert_eq!(run.code, 5, "{run:?}");
 }
 
 #[tokio::test]
 async fn a_dry_run_promises_nothing_to_who_may_only_read() {
     let daemon = Daemon::memory().secure(USERS).start();
-    let operator = Cli::of(&daemon).set("RSC_PASSWORD", "pw ops");
+    let operator = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw ops");
     operator.run(&["create", "orders", "--group", "g", "--user", "ops"]).await.expect_success();
-    let reader = Cli::of(&daemon).set("RSC_PASSWORD", "pw-eye");
+    let reader = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw-eye");
     for arguments in [
         &["create", "other"][..],
         &["delete", "orders", "g", "--force", "--reason", "r"],
@@ -109,9 +110,9 @@ async fn a_dry_run_promises_nothing_to_who_may_only_read() {
         &["rollback", "orders", "g", "x", "--reason", "r"],
         &["scale", "orders", "2", "--reason", "r"],
     ] {
-        let asked = [arguments, &["--user", "eye"]].concat();
+        let command = [arguments, &["--user", "eye"]].concat();
         let (planned, done) =
-            (reader.run(&[&asked[..], &["--dry-run"]].concat()).await, reader.run(&asked).await);
+            (reader.run(&[&command[..], &["--dry-run"]].concat()).await, reader.run(&command).await);
         let forbidden = "FORBIDDEN: user \"eye\" has READ, and this needs one of ADMIN, WRITE";
         assert!(planned.code == 1 && planned.stderr.contains(forbidden), "{arguments:?} {planned:?}");
         assert_eq!((planned.code, &planned.stderr), (done.code, &done.stderr), "{arguments:?}");
@@ -119,8 +120,8 @@ async fn a_dry_run_promises_nothing_to_who_may_only_read() {
     // What was tried is on record, whatever the command.
     let trail = reader.run(&["audit", "--user", "eye", "--output", "json"]).await.expect_success().json();
     let entries = trail["entries"].as_array().unwrap().iter().map(|row| &row["entry"]);
-    let refused = entries.filter(|entry| entry["outcome"] == "REFUSED" && entry["dryRun"] != true);
-    let mut tried: Vec<&str> = refused.map(|entry| entry["action"].as_str().unwrap()).collect();
+    let rejected = entries.filter(|entry| entry["outcome"] == "REFUSED" && entry["dryRun"] != true);
+    let mut tried: Vec<&str> = rejected.map(|entry| entry["action"].as_str().unwrap()).collect();
     tried.sort_unstable();
     // Of scale the dry run is one of the coordinator's.
     tried.dedup();

@@ -1,8 +1,8 @@
 //! `rsc groups`, `group`, `members`, `assignments`, `migrations`, `history`, `audit`: both outputs of each, and what is never printed.
 
 use crate::support::{
-    Cli, Daemon, Member, RedisServer, Stream, beat_until_stable, group_path, heartbeat, monitored_path,
-    wait_until,
+    Cli, Daemon, Member, RedisServer, Stream, group_path, heartbeat_until_stable, join_request,
+    monitoring_path, wait_until,
 };
 use serde_json::Value;
 
@@ -10,14 +10,14 @@ use serde_json::Value;
 const EVIL: &str = "x\u{1b}[2J\u{9b}31m\u{202e}y";
 
 /// Without what is another one at each reading.
-fn timeless(mut answer: Value) -> Value {
-    if let Some(answer) = answer.as_object_mut() {
-        answer.retain(|name, _| !["readAt", "expiresNobodyBefore"].contains(&name.as_str()));
-        for member in answer.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten() {
+fn without_times(mut response: Value) -> Value {
+    if let Some(response) = response.as_object_mut() {
+        response.retain(|name, _| !["readAt", "expiresNobodyBefore"].contains(&name.as_str()));
+        for member in response.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten() {
             member["leaseRemainingMs"] = Value::Null;
         }
     }
-    answer
+    response
 }
 
 #[tokio::test]
@@ -28,10 +28,10 @@ async fn each_read_is_a_table_and_the_apis_own_answer() {
     let stream = Stream::create(&api, "orders", 4, &["audit", "billing"]).await;
     let group = stream.groups[1].clone();
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
-    let cli = Cli::of(&daemon);
-    let (of_group, monitored) = (group_path(&group), monitored_path(&group));
+    let cli = Cli::for_daemon(&daemon);
+    let (of_group, monitored) = (group_path(&group), monitoring_path(&group));
     let all = "/coord/v1/monitoring";
     for (arguments, path, shown) in [
         (vec!["groups"], format!("{all}/groups"), vec!["STREAM", "billing", "STABLE", "EMPTY", "yes"]),
@@ -53,8 +53,8 @@ async fn each_read_is_a_table_and_the_apis_own_answer() {
         assert!(!text.stdout.contains('\u{1b}'), "no colours without a terminal: {text:?}");
         assert_eq!(text.stderr, "", "{arguments:?}");
         let with_json = [arguments.as_slice(), &["--output", "json"]].concat();
-        let answer: Value = cli.run(&with_json).await.expect_success().json();
-        assert_eq!(timeless(answer), timeless(api.get(&path).await.success()), "{arguments:?}");
+        let response: Value = cli.run(&with_json).await.expect_success().json();
+        assert_eq!(without_times(response), without_times(api.get(&path).await.success()), "{arguments:?}");
     }
     // One record is behind the cursor; of a stream that is not there nothing is known.
     let line = async |name: &str| {
@@ -81,16 +81,16 @@ async fn a_page_is_followed_by_the_next() {
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
-    beat_until_stable(&api, &group, &mut members).await;
-    let cli = Cli::of(&daemon);
+    heartbeat_until_stable(&api, &group, &mut members).await;
+    let cli = Cli::for_daemon(&daemon);
     let first = cli.run(&["history", "orders", "g", "--limit", "1"]).await.expect_success().stdout;
     let before = first.lines().last().unwrap().strip_prefix("there is more: --before ").unwrap();
     let arguments = ["history", "orders", "g", "--limit", "1", "--before", before, "--output", "json"];
     let second = cli.run(&arguments).await.expect_success().json();
     let id = second["entries"][0]["id"].as_str().unwrap();
     assert!(!first.contains(id), "{first} {second}");
-    let refused = cli.run(&["history", "orders", "g", "--limit", "0"]).await;
-    assert_eq!(refused.code, 2, "{refused:?}");
+    let rejected = cli.run(&["history", "orders", "g", "--limit", "0"]).await;
+    assert_eq!(rejected.code, 2, "{rejected:?}");
     let page = cli.run(&["audit", "--limit", "1", "--before", "0-1"]).await.expect_success();
     assert!(page.stdout.contains("there is nothing"), "{page:?}");
 }
@@ -101,7 +101,7 @@ async fn migrations_of_a_stream_are_those_of_all_its_groups() {
     let daemon = Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", "60s").start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
     let id = stream.scale(3).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let text = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
     assert_eq!(
         text.lines().filter(|line| line.contains(&id) && line.contains("2 -> 3")).count(),
@@ -122,10 +122,10 @@ async fn a_terminal_is_never_sent_what_a_client_calls_itself() {
     let daemon = Daemon::memory().long_lease().start();
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
-    let mut request = heartbeat("m\u{202e}\u{200b}1");
+    let mut request = join_request("m\u{202e}\u{200b}1");
     request.member_name = Some(EVIL.to_owned());
     api.heartbeat(&group, &request).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let evict = ["evict", "orders", "g", "m\u{202e}\u{200b}1", "--reason", EVIL, "--dry-run"];
     let mut printed = Vec::new();
     for arguments in [

@@ -1,9 +1,9 @@
 //! `rsc scale --wait`: until a migration is over, and what is said of one that is stuck.
 
-use crate::support::{Cli, Daemon, Member, RedisServer, Stream, beat_until_stable, wait_until};
+use crate::support::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 
 fn daemon(redis: &RedisServer) -> Daemon {
-    Daemon::redis(redis).long_lease().short_caches().start()
+    Daemon::redis(redis).long_lease().short_routing_ttl().start()
 }
 
 #[tokio::test]
@@ -11,7 +11,7 @@ async fn it_is_waited_until_the_migration_is_over() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let stream = Stream::create(&daemon.api(), "orders", 4, &["a", "b"]).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let up = cli.run(&["scale", "orders", "6", "--reason", "r", "--wait"]).await.expect_success();
     assert!(up.stdout.contains("is over: orders has 6 shards"), "{up:?}");
     stream.expect_settled_at(6).await;
@@ -36,7 +36,7 @@ async fn a_stuck_migration_says_for_which_shard_and_group_and_why() {
     redis.command::<String>(&["XADD", &stream.key(2), "*", "a", "b"]).await;
     redis.command::<String>(&["XGROUP", "CREATE", &stream.key(2), "foreign", "0"]).await;
     redis.command::<redis::Value>(&["XGROUP", "SETID", &stream.key(2), "g", "$"]).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let short = ["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"];
     let run = cli.run(&short).await;
     assert_eq!(run.code, 1, "{run:?}");
@@ -72,30 +72,30 @@ async fn a_removed_shard_is_read_by_whom_its_own_group_names() {
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 2, &["idle", "reads"]).await;
     let reads = stream.groups.iter().find(|group| group.consumer_group() == "reads").unwrap();
-    beat_until_stable(&api, reads, &mut [Member::new(&api, reads, "m")]).await;
+    heartbeat_until_stable(&api, reads, &mut [Member::new(&api, reads, "m")]).await;
     redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
     stream.scale(1).await;
-    let cli = Cli::of(&daemon);
-    let whole = async |arguments: &[&str]| {
+    let cli = Cli::for_daemon(&daemon);
+    let wait_for_backlog = async |arguments: &[&str]| {
         let mut shown = String::new();
         wait_until("the proof was tried for both", async || {
             shown = cli.run(arguments).await.expect_success().stdout;
-            let is_told = |group: &&str| shown.contains(&format!("consumer group \"{group}\" has"));
-            ["idle", "reads"].iter().all(is_told) && !shown.contains("is to be drained")
+            let is_listed = |group: &&str| shown.contains(&format!("consumer group \"{group}\" has"));
+            ["idle", "reads"].iter().all(is_listed) && !shown.contains("is to be drained")
         })
         .await;
         shown
     };
-    let shown = whole(&["migrations", "orders"]).await;
+    let shown = wait_for_backlog(&["migrations", "orders"]).await;
     let line = |shown: &str, group: &str| {
-        let of_it = format!("consumer group \"{group}\" has");
-        let lines: Vec<&str> = shown.lines().filter(|line| line.contains(&of_it)).collect();
+        let needle = format!("consumer group \"{group}\" has");
+        let lines: Vec<&str> = shown.lines().filter(|line| line.contains(&needle)).collect();
         assert_eq!(lines.len(), 1, "each is told once: {shown}");
         lines[0].to_owned()
     };
     assert!(line(&shown, "idle").contains("(orders:1), read by nobody, drains since"), "{shown}");
     assert!(line(&shown, "reads").contains("(orders:1), read by \"m\", drains since"), "{shown}");
-    let shown = whole(&["migrations", "orders", "idle"]).await;
+    let shown = wait_for_backlog(&["migrations", "orders", "idle"]).await;
     assert!(
         line(&shown, "reads").contains("(orders:1) drains since"),
         "who reads is not known here: {shown}"
@@ -110,7 +110,7 @@ async fn who_holds_a_removed_shard_and_does_not_give_it_back_is_named() {
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 4, &["g"]).await;
     let mut members = [Member::new(&api, stream.group(), "slow")];
-    beat_until_stable(&api, stream.group(), &mut members).await;
+    heartbeat_until_stable(&api, stream.group(), &mut members).await;
     let [mut slow] = members;
     slow.drains_slowly = true;
     redis.command::<String>(&["XADD", &stream.key(3), "*", "a", "b"]).await;
@@ -123,13 +123,13 @@ async fn who_holds_a_removed_shard_and_does_not_give_it_back_is_named() {
         })
         .await;
     wait_until("shard 3 is to go to the other one", async || {
-        slow.beat().await;
-        next.beat().await;
+        slow.heartbeat().await;
+        next.heartbeat().await;
         let row = &stream.migration(&id).await[0];
         row.drain.iter().any(|shard| shard.next_owner.as_deref() == Some("next"))
     })
     .await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
     let migrations = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
@@ -152,7 +152,7 @@ async fn a_migration_that_nobody_carries_on_says_who_has_to_do_what() {
     let daemon = daemon(&redis);
     let stream = Stream::create(&daemon.api(), "orders", 2, &["idle"]).await;
     redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let planned = cli.run(&["scale", "orders", "1", "--reason", "r", "--dry-run"]).await.expect_success();
     let forecast = "it would not end by itself: nobody reads for consumer group \"idle\", which has 1 record left in shard 1";
     assert!(planned.stdout.contains(forecast), "{planned:?}");
@@ -175,7 +175,7 @@ async fn a_migration_that_nobody_carries_on_says_who_has_to_do_what() {
         assert!(waited.stderr.contains(part), "{part} is missing in {waited:?}");
     }
     // With a consumer it does.
-    Member::new(&daemon.api(), stream.group(), "m").beat().await;
+    Member::new(&daemon.api(), stream.group(), "m").heartbeat().await;
     let waited = cli.run(&["scale", "orders", "1", "--reason", "r", "--wait", "--timeout", "0s"]).await;
     assert!(waited.stderr.contains("it goes on as its consumers read what is left"), "{waited:?}");
 }
@@ -188,11 +188,11 @@ async fn whoever_reads_hears_of_the_group_that_nobody_reads() {
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 2, &["idle", "reads"]).await;
     let reads = stream.groups.iter().find(|group| group.consumer_group() == "reads").unwrap();
-    beat_until_stable(&api, reads, &mut [Member::new(&api, reads, "m")]).await;
+    heartbeat_until_stable(&api, reads, &mut [Member::new(&api, reads, "m")]).await;
     redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
     let id = stream.scale(1).await;
     stream.wait_until("the proof was tried", &id, |row| !row.drain.is_empty()).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     for arguments in [
         &["migrations", "orders", "reads"][..],
         &["explain", "orders", "reads"],
@@ -214,7 +214,7 @@ async fn what_is_on_its_way_back_is_not_to_be_taken_back() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let stream = Stream::create(&daemon.api(), "orders", 2, &["idle"]).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let later = ["--deprecated-after", "2100-01-01T00:00:00Z"];
     cli.run(&[&["scale", "orders", "3", "--reason", "r"][..], &later].concat()).await.expect_success();
     let id = stream.migrations_of(stream.group()).await.active_resharding_id.unwrap();
@@ -255,7 +255,7 @@ async fn a_shard_that_producers_may_still_write_into_does_not_drain_yet() {
     let id = stream.scale(1).await;
     stream.wait_until("the proof was tried", &id, |row| !row.drain.is_empty()).await;
     assert_eq!(stream.migration(&id).await[0].drain[0].since, None);
-    let shown = Cli::of(&daemon).run(&["migrations", "orders"]).await.expect_success().stdout;
+    let shown = Cli::for_daemon(&daemon).run(&["migrations", "orders"]).await.expect_success().stdout;
     assert!(shown.contains("shard 1 (orders:1), read by nobody, is to be drained: "), "{shown}");
 }
 
@@ -264,7 +264,7 @@ async fn who_waits_hears_of_a_rollback() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let later = ["--deprecated-after", "2100-01-01T00:00:00Z"];
     let arguments = [&["scale", "orders", "4", "--reason", "r", "--wait"][..], &later].concat();
     let waiting = cli.run(&arguments);

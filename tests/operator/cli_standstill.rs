@@ -1,26 +1,26 @@
 //! Consumers that send heartbeats and do not read, and what a coordinator says of a group that another one serves.
 
 use crate::support::{
-    Cli, Daemon, Member, RedisServer, Stream, beat_until_stable, monitored_path, wait_until,
+    Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, monitoring_path, wait_until,
 };
 use serde_json::Value;
 
 /// Beats a member that never starts to read.
-async fn beat_idly(lazy: &mut Member) {
-    lazy.beat().await;
+async fn heartbeat_without_reading(lazy: &mut Member) {
+    lazy.heartbeat().await;
     lazy.owned.clear();
 }
 
 #[tokio::test]
 async fn a_member_that_never_reads_what_it_was_granted_is_named_with_what_to_do_everywhere() {
     let daemon = Daemon::memory().lease(8_000, 20_000).start();
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = Stream::create(&api, "orders", 4, &["g"]).await;
     let mut lazy = Member::new(&api, stream.group(), "lazy");
     let granted = "member \"lazy\" was granted shards 0-3 and has not reported yet that it reads, since 20";
     let mut explained = String::new();
     wait_until("it does not just take its time", async || {
-        beat_idly(&mut lazy).await;
+        heartbeat_without_reading(&mut lazy).await;
         explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
         explained.contains("though it sends heartbeats")
     })
@@ -28,7 +28,7 @@ async fn a_member_that_never_reads_what_it_was_granted_is_named_with_what_to_do_
     for part in [granted, "look at that consumer, or evict it", "  rsc evict orders g lazy --reason TEXT"] {
         assert!(explained.contains(part), "{part} is missing in {explained}");
     }
-    beat_idly(&mut lazy).await;
+    heartbeat_without_reading(&mut lazy).await;
     let groups = cli.run(&["groups"]).await.expect_success().stdout;
     assert!(
         groups.contains("warning: orders/g: member \"lazy\" sends heartbeats and does not read"),
@@ -42,14 +42,14 @@ async fn a_member_that_never_reads_what_it_was_granted_is_named_with_what_to_do_
         members.contains("member \"lazy\" does not read shards 0-3, which it was granted since 20"),
         "{members}"
     );
-    beat_idly(&mut lazy).await;
-    let of_it = cli.run(&["explain", "orders", "g", "--member", "lazy"]).await.expect_success().stdout;
+    heartbeat_without_reading(&mut lazy).await;
+    let of_member = cli.run(&["explain", "orders", "g", "--member", "lazy"]).await.expect_success().stdout;
     assert!(
-        of_it.contains("- it was granted shards 0-3 and has not reported yet that it reads, since 20"),
-        "{of_it}"
+        of_member.contains("- it was granted shards 0-3 and has not reported yet that it reads, since 20"),
+        "{of_member}"
     );
     // However many heartbeats it has sent.
-    let history = api.get(&format!("{}/history?limit=100", monitored_path(stream.group()))).await.success();
+    let history = api.get(&format!("{}/history?limit=100", monitoring_path(stream.group()))).await.success();
     let entries = history["entries"].as_array().unwrap();
     assert!(entries.len() <= 5, "{history}");
 }
@@ -57,11 +57,11 @@ async fn a_member_that_never_reads_what_it_was_granted_is_named_with_what_to_do_
 #[tokio::test]
 async fn a_removed_shard_whose_reader_reads_nothing_is_said_to_stand_still() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(8_000, 20_000).short_caches().start();
-    let (api, cli) = (daemon.api(), Cli::of(&daemon));
+    let daemon = Daemon::redis(&redis).lease(8_000, 20_000).short_routing_ttl().start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = Stream::create(&api, "orders", 4, &["g"]).await;
     let mut members = [Member::new(&api, stream.group(), "w1")];
-    beat_until_stable(&api, stream.group(), &mut members).await;
+    heartbeat_until_stable(&api, stream.group(), &mut members).await;
     for shard in [2, 3] {
         redis.command::<String>(&["XADD", &stream.key(shard), "*", "a", "b"]).await;
     }
@@ -70,18 +70,18 @@ async fn a_removed_shard_whose_reader_reads_nothing_is_said_to_stand_still() {
     assert!(!waited.stderr.contains("by itself"), "it takes a consumer: {waited:?}");
     let mut explained = String::new();
     wait_until("it has stood still for long", async || {
-        members[0].beat().await;
+        members[0].heartbeat().await;
         explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
         explained.contains("nothing has moved since")
     })
     .await;
-    members[0].beat().await;
+    members[0].heartbeat().await;
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"]).await;
     assert!(
         waited.stderr.contains("nothing has moved for long: look at who has to read what is left"),
         "{waited:?}"
     );
-    members[0].beat().await;
+    members[0].heartbeat().await;
     let migrations = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
     for text in [&explained, &waited.stderr, &migrations] {
         for part in [
@@ -94,17 +94,17 @@ async fn a_removed_shard_whose_reader_reads_nothing_is_said_to_stand_still() {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
     }
-    members[0].beat().await;
-    let path = format!("{}/migrations", monitored_path(stream.group()));
-    let told = api.get(&path).await.success()["migrations"][0].clone();
-    assert_eq!(told["waitsFor"], "shards 2-3 are not proven empty", "{told}");
-    let since = |shard: usize| told["drain"][shard]["waitsFor"][0]["stillSince"].as_str().unwrap();
-    assert_eq!(since(0), since(1), "one reader, one last movement: {told}");
+    members[0].heartbeat().await;
+    let path = format!("{}/migrations", monitoring_path(stream.group()));
+    let reported = api.get(&path).await.success()["migrations"][0].clone();
+    assert_eq!(reported["waitsFor"], "shards 2-3 are not proven empty", "{reported}");
+    let since = |shard: usize| reported["drain"][shard]["waitsFor"][0]["stillSince"].as_str().unwrap();
+    assert_eq!(since(0), since(1), "one reader, one last movement: {reported}");
     // It reads after all. It works on one shard after the other: who moves in one of them is not stuck in the other.
     let read = ["XREADGROUP", "GROUP", "g", "w1", "STREAMS", &stream.key(3), ">"];
     redis.command::<redis::Value>(&read).await;
     wait_until("it moves", async || {
-        members[0].beat().await;
+        members[0].heartbeat().await;
         let shown = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
         !shown.contains("nothing has moved") && !shown.contains("rsc evict")
     })
@@ -117,18 +117,19 @@ async fn whoever_watches_another_coordinator_serve_a_group_announces_no_end_that
     const LEASE_MS: i64 = 6_000;
     let redis = RedisServer::start();
     let start = || Daemon::redis(&redis).lease(6_000, 60_000).start();
-    let (mut serves, watches) = (start(), start());
-    let api = serves.api();
+    let (mut active, standby) = (start(), start());
+    let api = active.api();
     let group = api.create_stream("orders", 2).await;
     let mut members = [Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    beat_until_stable(&api, &group, &mut members).await;
-    let look = async || watches.api().get(&format!("{}/assignments", monitored_path(&group))).await.success();
+    heartbeat_until_stable(&api, &group, &mut members).await;
+    let assignments =
+        async || standby.api().get(&format!("{}/assignments", monitoring_path(&group))).await.success();
     let [mut a, b] = members;
     drop(b);
     let mut seen = Value::Null;
     wait_until("one is silent, and the other one at work", async || {
-        a.beat().await;
-        seen = look().await;
+        a.heartbeat().await;
+        seen = assignments().await;
         seen["reasons"][0]["reason"] == "SILENT" && seen["servedElsewhere"] == true
     })
     .await;
@@ -140,9 +141,9 @@ async fn whoever_watches_another_coordinator_serve_a_group_announces_no_end_that
     assert!(message.contains("another coordinator serves the group"), "{message}");
 
     // Both fall silent, for who served them is gone: the other one takes over, no earlier than it says.
-    serves.kill();
+    active.kill();
     wait_until("it tells of a, too", async || {
-        seen = look().await;
+        seen = assignments().await;
         seen["reasons"]
             .as_array()
             .unwrap()
@@ -150,19 +151,20 @@ async fn whoever_watches_another_coordinator_serve_a_group_announces_no_end_that
             .any(|row| row["memberId"] == "a" && row["reason"] == "SILENT")
     })
     .await;
-    let told = seen["reasons"].as_array().unwrap().iter().find(|row| row["memberId"] == "a").unwrap().clone();
+    let reported =
+        seen["reasons"].as_array().unwrap().iter().find(|row| row["memberId"] == "a").unwrap().clone();
     assert!(
-        told["message"].as_str().unwrap().contains("at the latest (another coordinator served"),
-        "{told}"
+        reported["message"].as_str().unwrap().contains("at the latest (another coordinator served"),
+        "{reported}"
     );
-    let mut gone = Value::Null;
+    let mut terminated_at = Value::Null;
     wait_until("a is gone", async || {
-        let members = watches.api().get(&format!("{}/members", monitored_path(&group))).await.success();
-        gone = members["members"][0]["terminatedAt"].clone();
-        !gone.is_null()
+        let members = standby.api().get(&format!("{}/members", monitoring_path(&group))).await.success();
+        terminated_at = members["members"][0]["terminatedAt"].clone();
+        !terminated_at.is_null()
     })
     .await;
-    let (announced, gone) = (instant(&told["until"]), instant(&gone));
+    let (announced, terminated_at) = (instant(&reported["until"]), instant(&terminated_at));
     // Announced times are rounded up by less than that.
-    assert!(gone.since(announced) > -200, "{gone}, and announced was {announced}");
+    assert!(terminated_at.since(announced) > -200, "{terminated_at}, and announced was {announced}");
 }

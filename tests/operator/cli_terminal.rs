@@ -13,17 +13,19 @@ use rustix::termios::{Winsize, tcsetwinsize};
 
 use rsc_protocol::resharding::MigrationState;
 
-use crate::support::{Cli, DEADLINE, Daemon, Member, RedisServer, Running, Stream, beat_until_stable};
+use crate::support::{
+    ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, heartbeat_until_stable,
+};
 
 /// A command on a terminal of its own.
-struct OnTerminal {
+struct PtyCommand {
     master: File,
     chunks: Receiver<Vec<u8>>,
     shown: String,
-    running: Option<Running>,
+    running: Option<ChildGuard>,
 }
 
-impl OnTerminal {
+impl PtyCommand {
     fn run(cli: &Cli, arguments: &[&str], columns: u16) -> Self {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
         grantpt(&master).unwrap();
@@ -38,23 +40,23 @@ impl OnTerminal {
         drop(command);
         let master = File::from(master);
         let mut reader = master.try_clone().unwrap();
-        let (tell, chunks) = channel();
+        let (sender, chunks) = channel();
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             // At its end the other side is closed, which is an error of its own.
             while let Ok(read) = reader.read(&mut buffer) {
-                if read == 0 || tell.send(buffer[..read].to_vec()).is_err() {
+                if read == 0 || sender.send(buffer[..read].to_vec()).is_err() {
                     break;
                 }
             }
         });
-        OnTerminal { master, chunks, shown: String::new(), running: Some(Running::new(child)) }
+        PtyCommand { master, chunks, shown: String::new(), running: Some(ChildGuard::new(child)) }
     }
 
     fn wait_for(&mut self, text: &str) {
-        let begun = Instant::now();
+        let started = Instant::now();
         while !self.shown.contains(text) {
-            let left = DEADLINE.saturating_sub(begun.elapsed());
+            let left = DEADLINE.saturating_sub(started.elapsed());
             match self.chunks.recv_timeout(left) {
                 Ok(chunk) => self.shown.push_str(&String::from_utf8_lossy(&chunk)),
                 Err(error) => panic!("{error} before {text:?} in {:?}", self.shown),
@@ -91,10 +93,10 @@ async fn a_table_has_colours_unless_they_are_not_wanted_and_names_stay_whole_whe
     let group = Stream::create(&api, "orders", 4, &["g"]).await.group().clone();
     let long = "consumer-with-a-name-that-is-longer-than-half-a-line-0123456789";
     let mut members = [Member::new(&api, &group, long)];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     for (color, wanted) in [("", true), ("1", false)] {
-        let cli = Cli::of(&daemon).set("NO_COLOR", color);
-        let (shown, status) = OnTerminal::run(&cli, &["assignments", "orders", "g"], 160).end();
+        let cli = Cli::for_daemon(&daemon).env("NO_COLOR", color);
+        let (shown, status) = PtyCommand::run(&cli, &["assignments", "orders", "g"], 160).end();
         assert!(status.success(), "{shown}");
         assert_eq!(shown.contains("\u{1b}["), wanted, "{shown:?}");
         let row = plain(&shown).lines().find(|line| line.starts_with("3 ")).unwrap().to_owned();
@@ -109,9 +111,9 @@ async fn a_long_member_id_is_shortened_and_not_broken_in_two() {
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 4, &["g"]).await.group().clone();
     let long = "consumer-with-a-name-that-is-longer-than-half-a-line-0123456789";
-    beat_until_stable(&api, &group, &mut [Member::new(&api, &group, long)]).await;
+    heartbeat_until_stable(&api, &group, &mut [Member::new(&api, &group, long)]).await;
     for arguments in [&["members", "orders", "g"][..], &["group", "orders", "g"]] {
-        let (shown, status) = OnTerminal::run(&Cli::of(&daemon), arguments, 80).end();
+        let (shown, status) = PtyCommand::run(&Cli::for_daemon(&daemon), arguments, 80).end();
         let shown = plain(&shown);
         assert!(status.success() && shown.contains("ACTIVE"), "{shown}");
         let is_part = |line: &str| !line.is_empty() && long.contains(line);
@@ -128,11 +130,11 @@ async fn what_is_shown_fits_a_narrow_terminal_and_no_word_of_it_is_broken() {
     let group = stream.group().clone();
     let mut members =
         [Member::new(&api, &group, "checkout-eu-1"), Member::new(&api, &group, "checkout-us-1")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let id = stream.scale(9).await;
     // Somebody waits for shards that are not given back.
-    Member::new(&api, &group, "checkout-us-2").beat().await;
-    let cli = Cli::of(&daemon);
+    Member::new(&api, &group, "checkout-us-2").heartbeat().await;
+    let cli = Cli::for_daemon(&daemon);
     let words = |text: &str| -> BTreeSet<String> {
         let words = text.split([' ', '\n', '\r']).flat_map(|word| word.split_inclusive(','));
         // Some numbers move on.
@@ -151,7 +153,7 @@ async fn what_is_shown_fits_a_narrow_terminal_and_no_word_of_it_is_broken() {
         let piped = cli.run(arguments).await.expect_success().stdout;
         let whole = words(&piped);
         for columns in [80, 100] {
-            let (shown, status) = OnTerminal::run(&cli, arguments, columns).end();
+            let (shown, status) = PtyCommand::run(&cli, arguments, columns).end();
             assert!(status.success(), "{shown}");
             let shown = plain(&shown);
             // A line that begins with an id may stick out below a table.
@@ -184,18 +186,18 @@ async fn what_matters_while_a_drain_hangs_is_there_before_what_repeats_a_name() 
     let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
     let names = ["application-server-7f9c6d5b8f-xk2lq", "application-server-7f9c6d5b8f-p4tzw"];
     let mut members = [Member::new(&api, &group, names[0])];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     members[0].drains_slowly = true;
-    Member::new(&api, &group, names[1]).beat().await;
-    members[0].beat().await;
-    let (shown, _) = OnTerminal::run(&Cli::of(&daemon), &["assignments", "orders", "g"], 120).end();
+    Member::new(&api, &group, names[1]).heartbeat().await;
+    members[0].heartbeat().await;
+    let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["assignments", "orders", "g"], 120).end();
     let shown = plain(&shown);
     assert!(shown.contains("DRAINING") && shown.contains("(too narrow for whole names)"), "{shown}");
     let head = shown.lines().find(|line| line.starts_with("SHARD")).unwrap();
     assert!(["WAITS FOR", "IN FLIGHT", "TIME LEFT"].iter().all(|name| head.contains(name)), "{shown}");
     assert!(shown.lines().all(|line| line.chars().count() <= 120), "{shown}");
     // Where names leave no room at all they lose their middle, alike in both columns.
-    let (shown, _) = OnTerminal::run(&Cli::of(&daemon), &["assignments", "orders", "g"], 80).end();
+    let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["assignments", "orders", "g"], 80).end();
     let shown = plain(&shown);
     assert!(shown.lines().all(|line| line.chars().count() <= 80), "{shown}");
     assert!(shown.contains("(too narrow for whole names)"), "{shown}");
@@ -206,7 +208,7 @@ async fn what_matters_while_a_drain_hangs_is_there_before_what_repeats_a_name() 
     assert!(columns[1].contains('…') && columns[1].ends_with("-p4tzw"), "the target: {shown}");
     assert!(columns[2].contains('…') && columns[2].ends_with("-xk2lq"), "the holder: {shown}");
     // Whole they are in the table of members.
-    let (shown, _) = OnTerminal::run(&Cli::of(&daemon), &["members", "orders", "g"], 80).end();
+    let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["members", "orders", "g"], 80).end();
     let shown = plain(&shown);
     assert!(names.iter().all(|name| shown.contains(name)), "{shown}");
     assert!(shown.lines().all(|line| line.chars().count() <= 80), "{shown}");
@@ -216,20 +218,20 @@ async fn what_matters_while_a_drain_hangs_is_there_before_what_repeats_a_name() 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_table_fits_whatever_names_are_like() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_caches().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
     let long = |what: &str| format!("settlement-{what}-eu-west-production-cluster-frankfurt-main-01-m0");
     let (stream, group) = (long("records-of-all-branches"), long("group"));
-    let known = Stream::create(&api, &stream, 3, &[&group]).await;
-    let mut members = [Member::new(&api, known.group(), &long("alpha"))];
-    beat_until_stable(&api, known.group(), &mut members).await;
+    let created = Stream::create(&api, &stream, 3, &[&group]).await;
+    let mut members = [Member::new(&api, created.group(), &long("alpha"))];
+    heartbeat_until_stable(&api, created.group(), &mut members).await;
     members[0].drains_slowly = true;
-    Member::new(&api, known.group(), &long("bravo")).beat().await;
-    members[0].beat().await;
-    redis.command::<String>(&["XADD", &known.key(2), "*", "a", "b"]).await;
-    let id = known.scale(2).await;
-    known.wait_until("it drains", &id, |row| row.state == MigrationState::Draining).await;
-    let cli = Cli::of(&daemon);
+    Member::new(&api, created.group(), &long("bravo")).heartbeat().await;
+    members[0].heartbeat().await;
+    redis.command::<String>(&["XADD", &created.key(2), "*", "a", "b"]).await;
+    let id = created.scale(2).await;
+    created.wait_until("it drains", &id, |row| row.state == MigrationState::Draining).await;
+    let cli = Cli::for_daemon(&daemon);
     let (stream, group) = (stream.as_str(), group.as_str());
     for (arguments, needed) in [
         (&["groups"][..], &["STATE", "MIGRATION"][..]),
@@ -238,7 +240,7 @@ async fn every_table_fits_whatever_names_are_like() {
         (&["migrations", stream], &["STATE", "DRAINING"]),
         (&["history", stream, group], &["WHAT HAPPENED"]),
     ] {
-        let (shown, _) = OnTerminal::run(&cli, arguments, 80).end();
+        let (shown, _) = PtyCommand::run(&cli, arguments, 80).end();
         let shown = plain(&shown);
         let table: Vec<&str> = shown.lines().take_while(|line| !line.contains("too narrow")).collect();
         let is_row = |line: &&&str| !line.contains(&id);
@@ -256,12 +258,12 @@ async fn every_table_fits_whatever_names_are_like() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_progress_bar_says_in_full_what_it_waits_for() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_caches().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 3, &["billing"]).await;
     redis.command::<String>(&["XADD", &stream.key(2), "*", "a", "b"]).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     let arguments = ["scale", "orders", "2", "--reason", "r", "--yes", "--wait"];
-    let mut waiting = OnTerminal::run(&cli, &arguments, 80);
+    let mut waiting = PtyCommand::run(&cli, &arguments, 80);
     // The end of the longest sentence.
     waiting.wait_for("(UNDELIVERED)");
     for part in ["0/1 shards drained", "\"billing\"", "1 undelivered"] {
@@ -275,39 +277,39 @@ async fn a_progress_bar_says_in_full_what_it_waits_for() {
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_does_not_confirm_changes_nothing() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_caches().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 4, &["g"]).await;
     let mut members = [Member::new(&api, stream.group(), "m1")];
-    beat_until_stable(&api, stream.group(), &mut members).await;
-    let cli = Cli::of(&daemon);
+    heartbeat_until_stable(&api, stream.group(), &mut members).await;
+    let cli = Cli::for_daemon(&daemon);
     let before = redis.dump_all().await;
-    for (arguments, told) in [
+    for (arguments, expected) in [
         (vec!["evict", "orders", "g", "m1", "--reason", "r"], "shards 0-3 would be held until"),
         (vec!["delete", "orders", "g", "--reason", "r", "--force"], "would be deleted"),
         // The member may be gone a moment later.
         (vec!["delete", "orders", "g", "--reason", "r"], "it would be refused: GROUP_HAS_ACTIVE_MEMBERS"),
         (vec!["scale", "orders", "2", "--reason", "r"], "2-3 are drained and removed"),
     ] {
-        let mut asked = OnTerminal::run(&cli, &arguments, 200);
-        asked.wait_for("do it? [y/N]");
-        asked.type_in("n\n");
-        let (shown, status) = asked.end();
+        let mut prompt = PtyCommand::run(&cli, &arguments, 200);
+        prompt.wait_for("do it? [y/N]");
+        prompt.type_in("n\n");
+        let (shown, status) = prompt.end();
         assert_eq!(status.code(), Some(1), "{shown}");
-        assert!(shown.contains(told) && shown.contains("nothing was changed"), "{shown}");
+        assert!(shown.contains(expected) && shown.contains("nothing was changed"), "{shown}");
     }
     assert_eq!(redis.dump_all().await, before);
     // What takes nothing away is not asked about, and --yes says it all.
     let (shown, status) =
-        OnTerminal::run(&cli, &["scale", "orders", "5", "--reason", "r", "--wait"], 200).end();
+        PtyCommand::run(&cli, &["scale", "orders", "5", "--reason", "r", "--wait"], 200).end();
     assert!(status.success() && !shown.contains("[y/N]"), "{shown}");
-    let mut asked = OnTerminal::run(&cli, &["evict", "orders", "g", "m1", "--reason", "r"], 200);
-    asked.wait_for("do it? [y/N]");
-    asked.type_in("y\n");
-    let (shown, status) = asked.end();
+    let mut prompt = PtyCommand::run(&cli, &["evict", "orders", "g", "m1", "--reason", "r"], 200);
+    prompt.wait_for("do it? [y/N]");
+    prompt.type_in("y\n");
+    let (shown, status) = prompt.end();
     assert!(status.success() && shown.contains("is FENCED"), "{shown}");
     let sure = ["delete", "orders", "g", "--reason", "r", "--force", "--yes"];
-    let (shown, status) = OnTerminal::run(&cli, &sure, 200).end();
+    let (shown, status) = PtyCommand::run(&cli, &sure, 200).end();
     assert!(status.success() && !shown.contains("[y/N]"), "{shown}");
 }
 
@@ -315,16 +317,16 @@ async fn whoever_does_not_confirm_changes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_would_be_refused_now_is_asked_about() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_caches().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 3, &["g"]).await;
     redis.command::<String>(&["XADD", &stream.key(2), "*", "a", "b"]).await;
     stream.scale(2).await;
-    let cli = Cli::of(&daemon);
+    let cli = Cli::for_daemon(&daemon);
     for count in ["1", "4"] {
-        let mut asked = OnTerminal::run(&cli, &["scale", "orders", count, "--reason", "r"], 400);
-        asked.wait_for("do it? [y/N]");
-        asked.type_in("n\n");
-        let (shown, status) = asked.end();
+        let mut prompt = PtyCommand::run(&cli, &["scale", "orders", count, "--reason", "r"], 400);
+        prompt.wait_for("do it? [y/N]");
+        prompt.type_in("n\n");
+        let (shown, status) = prompt.end();
         assert_eq!(status.code(), Some(1), "{shown}");
         assert!(shown.contains("it would be refused: ") && shown.contains("is running"), "{shown}");
     }
@@ -334,15 +336,15 @@ async fn what_would_be_refused_now_is_asked_about() {
 async fn a_password_is_not_shown() {
     let users = "[security]\nusers = [{ username = 'ops', password = 'pw-ops', roles = ['WRITE'] }]\n";
     let daemon = Daemon::memory().secure(users).start();
-    let cli = Cli::of(&daemon);
-    let mut login = OnTerminal::run(&cli, &["login"], 200);
+    let cli = Cli::for_daemon(&daemon);
+    let mut login = PtyCommand::run(&cli, &["login"], 200);
     login.wait_for("user: ");
     login.type_in("ops\n");
     login.wait_for("password of ops: ");
     login.type_in("pw-ops\n");
     let (shown, status) = login.end();
     assert!(status.success() && shown.contains("logged in") && !shown.contains("pw-ops"), "{shown}");
-    let mut groups = OnTerminal::run(&cli, &["groups", "--user", "ops"], 200);
+    let mut groups = PtyCommand::run(&cli, &["groups", "--user", "ops"], 200);
     groups.wait_for("password of ops: ");
     groups.type_in("pw-ops\n");
     let (shown, status) = groups.end();

@@ -23,20 +23,20 @@ fn text(bytes: &[u8]) -> String {
 
 /// The sentence of a refusal: exit code 2, one line on standard error, nothing on standard output. `serve`
 /// and `config show` must say the same as `config check`.
-fn refusal(arguments: &[&str], environment: &[(&str, &str)]) -> String {
-    let mut sentences = ["serve", "config show", "config check"].map(|command| {
+fn config_error(arguments: &[&str], environment: &[(&str, &str)]) -> String {
+    let mut messages = ["serve", "config show", "config check"].map(|command| {
         let arguments: Vec<&str> = command.split(' ').chain(arguments.iter().copied()).collect();
         let output = rsc(&arguments, environment);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {output:?}");
         assert!(output.stdout.is_empty(), "{output:?}");
-        let sentence = text(&output.stderr);
-        assert_eq!(sentence.lines().count(), 1, "{sentence}");
-        sentence.strip_prefix("error: ").unwrap().trim_end().to_owned()
+        let message = text(&output.stderr);
+        assert_eq!(message.lines().count(), 1, "{message}");
+        message.strip_prefix("error: ").unwrap().trim_end().to_owned()
     });
-    sentences.sort();
-    assert_eq!(sentences[0], sentences[2]);
-    let [sentence, ..] = sentences;
-    sentence
+    messages.sort();
+    assert_eq!(messages[0], messages[2]);
+    let [message, ..] = messages;
+    message
 }
 
 /// What `rsc config show` prints.
@@ -139,15 +139,15 @@ fn the_shipped_file_shows_the_defaults() {
 fn unknown_keys_are_named_with_their_origin() {
     let directory = TempDir::new().unwrap();
     let path = file(&directory, "[coordination]\nmember-lease = \"5s\"\n");
-    let sentence = refusal(&["--config", path.to_str().unwrap()], &[]);
-    assert!(sentence.starts_with("coordination.member-lease (file /"), "{sentence}");
+    let message = config_error(&["--config", path.to_str().unwrap()], &[]);
+    assert!(message.starts_with("coordination.member-lease (file /"), "{message}");
     assert!(
-        sentence.contains("test.toml): unknown key; [coordination] has heartbeat-interval, "),
-        "{sentence}"
+        message.contains("test.toml): unknown key; [coordination] has heartbeat-interval, "),
+        "{message}"
     );
 
     assert_eq!(
-        refusal(&[], &[("RSC_STORE__KIND", "memory")]),
+        config_error(&[], &[("RSC_STORE__KIND", "memory")]),
         "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has key-prefix, partial-writes-from, type"
     );
     assert!(rsc(&["config", "check"], &[("RSC_FOO", "1"), ("RSC_STORE", "x")]).status.success());
@@ -157,23 +157,23 @@ fn unknown_keys_are_named_with_their_origin() {
 fn bad_values_are_named_with_their_origin() {
     let directory = TempDir::new().unwrap();
     let path = file(&directory, "server.workers = \"four\"");
-    let sentence = refusal(&["--config", path.to_str().unwrap()], &[]);
-    assert!(sentence.starts_with("server.workers (file /"), "{sentence}");
+    let message = config_error(&["--config", path.to_str().unwrap()], &[]);
+    assert!(message.starts_with("server.workers (file /"), "{message}");
     assert!(
-        sentence.ends_with("\"four\" is not allowed here; write a whole number from 0 to 65535"),
-        "{sentence}"
+        message.ends_with("\"four\" is not allowed here; write a whole number from 0 to 65535"),
+        "{message}"
     );
 
     for text in ["5", "-3s", "5 parsecs"] {
         assert_eq!(
-            refusal(&[], &[("RSC_COORDINATION__TICK_INTERVAL", text)]),
+            config_error(&[], &[("RSC_COORDINATION__TICK_INTERVAL", text)]),
             format!(
                 "coordination.tick-interval (environment variable RSC_COORDINATION__TICK_INTERVAL): {text:?} is not \
                  allowed here; write a duration such as 500ms, 3s or 10m"
             )
         );
     }
-    for (flag, text, sentence) in [
+    for (flag, text, message) in [
         (
             "--listen",
             "nowhere",
@@ -187,8 +187,8 @@ fn bad_values_are_named_with_their_origin() {
         ),
         ("--redis-url", "http://h", "redis.urls[0] (flag --redis-url): does not begin with redis://"),
     ] {
-        let found = refusal(&[flag, text], &[]);
-        assert!(found.starts_with(sentence), "{found}");
+        let found = config_error(&[flag, text], &[]);
+        assert!(found.starts_with(message), "{found}");
     }
 }
 
@@ -196,56 +196,55 @@ fn bad_values_are_named_with_their_origin() {
 fn contradictions_name_both_sides() {
     let directory = TempDir::new().unwrap();
     let path = file(&directory, "coordination.heartbeat-interval = \"4s\"");
-    let sentence =
-        refusal(&["--config", path.to_str().unwrap()], &[("RSC_COORDINATION__MEMBER_LEASE_TTL", "7s")]);
-    assert!(sentence.starts_with("coordination.member-lease-ttl (environment variable RSC_"), "{sentence}");
-    assert!(sentence.contains("coordination.heartbeat-interval = 4s (file /"), "{sentence}");
-    assert!(sentence.ends_with("at least 8s is allowed"), "{sentence}");
+    let message =
+        config_error(&["--config", path.to_str().unwrap()], &[("RSC_COORDINATION__MEMBER_LEASE_TTL", "7s")]);
+    assert!(message.starts_with("coordination.member-lease-ttl (environment variable RSC_"), "{message}");
+    assert!(message.contains("coordination.heartbeat-interval = 4s (file /"), "{message}");
+    assert!(message.ends_with("at least 8s is allowed"), "{message}");
 }
 
 #[test]
 fn files_that_cannot_be_used_are_named() {
     let directory = TempDir::new().unwrap();
     let path = file(&directory, "[server]\nworkers = 2\nlisten = \"127.0.0.1:1\n");
-    let sentence = refusal(&["--config", path.to_str().unwrap()], &[]);
+    let message = config_error(&["--config", path.to_str().unwrap()], &[]);
     assert!(
-        sentence.starts_with("configuration file /")
-            && sentence.contains("test.toml, line 3: not valid TOML"),
-        "{sentence}"
+        message.starts_with("configuration file /") && message.contains("test.toml, line 3: not valid TOML"),
+        "{message}"
     );
 
     let path = file(&directory, "[server]\nworkers = 2\nworkers = 3\n");
-    let sentence = refusal(&["--config", path.to_str().unwrap()], &[]);
-    assert!(sentence.contains("test.toml, line 3: not valid TOML: duplicate key"), "{sentence}");
+    let message = config_error(&["--config", path.to_str().unwrap()], &[]);
+    assert!(message.contains("test.toml, line 3: not valid TOML: duplicate key"), "{message}");
 
     let path = file(&directory, "[redis]\n\npassword = \"hunter2");
-    let sentence = refusal(&["--config", path.to_str().unwrap()], &[]);
-    assert!(sentence.contains("line 3") && !sentence.contains("hunter2"), "{sentence}");
+    let message = config_error(&["--config", path.to_str().unwrap()], &[]);
+    assert!(message.contains("line 3") && !message.contains("hunter2"), "{message}");
 
-    let sentence = refusal(&["--config", "/nowhere/rsc.toml"], &[]);
+    let message = config_error(&["--config", "/nowhere/rsc.toml"], &[]);
     assert!(
-        sentence.starts_with("configuration file /nowhere/rsc.toml: cannot be read: No such file"),
-        "{sentence}"
+        message.starts_with("configuration file /nowhere/rsc.toml: cannot be read: No such file"),
+        "{message}"
     );
 
-    let sentence = refusal(&["--config", directory.path().to_str().unwrap()], &[]);
-    assert!(sentence.contains("cannot be read"), "{sentence}");
+    let message = config_error(&["--config", directory.path().to_str().unwrap()], &[]);
+    assert!(message.contains("cannot be read"), "{message}");
 
     let path = directory.path().join("test.toml");
     std::fs::write(&path, b"a = \"\xff\"").unwrap();
-    assert!(refusal(&["--config", path.to_str().unwrap()], &[]).ends_with("is not UTF-8 text"));
+    assert!(config_error(&["--config", path.to_str().unwrap()], &[]).ends_with("is not UTF-8 text"));
 }
 
 #[test]
 fn does_not_start_without_authentication_on_an_address_that_others_can_reach() {
     for address in ["0.0.0.0:0", "[::]:0"] {
-        let sentence = refusal(&["--listen", address, "--insecure"], &[]);
-        assert!(sentence.starts_with("server.listen (flag --listen): "), "{sentence}");
-        assert!(sentence.contains("loopback addresses only"), "{sentence}");
+        let message = config_error(&["--listen", address, "--insecure"], &[]);
+        assert!(message.starts_with("server.listen (flag --listen): "), "{message}");
+        assert!(message.contains("loopback addresses only"), "{message}");
     }
-    let sentence = refusal(&[], &[("RSC_SECURITY__TOKEN_SECRET", "hunter2")]);
-    assert!(sentence.contains("at least 32 are needed"), "{sentence}");
-    assert!(!sentence.contains("hunter2"), "{sentence}");
+    let message = config_error(&[], &[("RSC_SECURITY__TOKEN_SECRET", "hunter2")]);
+    assert!(message.contains("at least 32 are needed"), "{message}");
+    assert!(!message.contains("hunter2"), "{message}");
 }
 
 #[test]
@@ -256,8 +255,8 @@ fn bad_arguments_end_with_2_and_version_and_help_with_0() {
     let version = rsc(&["--version"], &[]);
     assert_eq!(version.status.code(), Some(0));
     // A release names its commit behind it (shipping.rs).
-    let said = text(&version.stdout).split(" (").next().unwrap().trim_end().to_owned();
-    assert_eq!(said, format!("rsc {}", env!("CARGO_PKG_VERSION")));
+    let printed = text(&version.stdout).split(" (").next().unwrap().trim_end().to_owned();
+    assert_eq!(printed, format!("rsc {}", env!("CARGO_PKG_VERSION")));
     assert!(text(&rsc(&["serve", "--help"], &[]).stdout).contains("--redis-url"));
 }
 

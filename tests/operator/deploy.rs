@@ -8,7 +8,7 @@ use serde_json::Value;
 
 const RULES: &str = "deploy/prometheus/rules.yml";
 const TESTS: &str = "deploy/prometheus/rules_test.yml";
-const BOARD: &str = "deploy/grafana/board.json";
+const DASHBOARD: &str = "deploy/grafana/board.json";
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -68,8 +68,8 @@ fn expressions(value: &Value, found: &mut Vec<String>) {
     }
 }
 
-fn board() -> Value {
-    serde_json::from_str(&read(BOARD)).unwrap()
+fn dashboard() -> Value {
+    serde_json::from_str(&read(DASHBOARD)).unwrap()
 }
 
 fn alerts(rules: &str) -> Vec<&str> {
@@ -93,9 +93,9 @@ fn anchors(page: &str) -> BTreeSet<String> {
 fn every_metric_of_rules_and_board_is_documented() {
     let known = documented();
     let mut queries = Vec::new();
-    expressions(&board(), &mut queries);
+    expressions(&dashboard(), &mut queries);
     assert!(queries.len() > 50, "only {} expressions found on the board", queries.len());
-    for (file, text) in [(RULES, read(RULES)), (TESTS, read(TESTS)), (BOARD, queries.join("\n"))] {
+    for (file, text) in [(RULES, read(RULES)), (TESTS, read(TESTS)), (DASHBOARD, queries.join("\n"))] {
         // Groups of rules are called rsc-…, alerts Rsc…; recording rules there are none.
         let used = metrics(&text);
         assert!(used.len() > 30, "only {} metrics found in {file}", used.len());
@@ -116,9 +116,9 @@ fn every_alert_leads_to_a_chapter_of_a_runbook() {
         }
     }
     for url in urls {
-        let (path, chapter) = url.split_once('#').unwrap_or((url, ""));
+        let (path, section) = url.split_once('#').unwrap_or((url, ""));
         let page = read(path);
-        assert!(chapter.is_empty() || anchors(&page).contains(chapter), "{url}: no such chapter");
+        assert!(section.is_empty() || anchors(&page).contains(section), "{url}: no such chapter");
     }
 }
 
@@ -151,11 +151,11 @@ fn chapters_that_runbooks_link_to_exist() {
         let path = entry.unwrap().path();
         let text = std::fs::read_to_string(&path).unwrap();
         for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let Some((page, chapter)) = target.split_once('#') else { continue };
+            let Some((page, section)) = target.split_once('#') else { continue };
             let page = if page.is_empty() { path.clone() } else { path.parent().unwrap().join(page) };
             let page = std::fs::read_to_string(&page).unwrap_or_else(|error| panic!("{target}: {error}"));
             seen += 1;
-            assert!(anchors(&page).contains(chapter), "{}: {target}: no such chapter", path.display());
+            assert!(anchors(&page).contains(section), "{}: {target}: no such chapter", path.display());
         }
     }
     assert!(seen > 20, "only {seen} links found");
@@ -181,9 +181,9 @@ fn every_alert_is_tested_both_ways() {
 
 #[test]
 fn the_board_never_shows_what_is_missing_as_zero() {
-    let board = board();
+    let dashboard = dashboard();
     let mut seen = 0;
-    for panel in board["panels"].as_array().unwrap() {
+    for panel in dashboard["panels"].as_array().unwrap() {
         if panel["type"] == "row" {
             continue;
         }

@@ -24,7 +24,7 @@ fn variables(text: &str) -> Vec<(String, String)> {
 }
 
 /// What stands behind the first `key` of the Deployment.
-fn of_deployment(key: &str) -> String {
+fn deployment_value(key: &str) -> String {
     let text = read(&format!("{BASE}/deployment.yaml"));
     let line = text.lines().map(|line| line.trim_start().trim_start_matches("- "));
     let found = line.filter_map(|line| line.strip_prefix(key)).next();
@@ -51,7 +51,7 @@ fn secrets() -> Vec<(String, String)> {
 }
 
 /// The configuration that a pod of this overlay has.
-fn shown(overlay: &str) -> toml::Table {
+fn effective_config(overlay: &str) -> toml::Table {
     let own = variables(&read(&format!("deploy/kubernetes/overlays/{overlay}/kustomization.yaml")));
     let base = variables(&read(&format!("{BASE}/rsc.env")));
     assert!(base.len() > 5, "{base:?}");
@@ -73,19 +73,19 @@ fn every_overlay_is_a_configuration_whose_times_fit_the_deployment() {
         entries.unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     assert_eq!(overlays.len(), 3, "{overlays:?}");
     for overlay in overlays {
-        let config = shown(&overlay);
+        let config = effective_config(&overlay);
         let server = &config["server"];
-        let grace: u64 = of_deployment("terminationGracePeriodSeconds:").parse().unwrap();
+        let grace: u64 = deployment_value("terminationGracePeriodSeconds:").parse().unwrap();
         let (drain, timeout) =
             (seconds(&server["shutdown-drain-delay"]), seconds(&server["shutdown-timeout"]));
         assert!(drain > 0 && drain < timeout && timeout + 5 <= grace, "{drain} s, {timeout} s, {grace} s");
-        let port = format!(":{}", of_deployment("containerPort:"));
+        let port = format!(":{}", deployment_value("containerPort:"));
         assert!(server["listen"].as_str().unwrap().ends_with(&port), "{server}");
         let mode = if overlay == "redis-cluster" { "cluster" } else { "standalone" };
         assert_eq!(config["redis"]["mode"].as_str(), Some(mode));
     }
     let image = format!("redis-stream-coordinator:{}", env!("CARGO_PKG_VERSION"));
-    assert_eq!(of_deployment("image:"), image, "the Deployment takes the image of this version");
+    assert_eq!(deployment_value("image:"), image, "the Deployment takes the image of this version");
 }
 
 #[tokio::test]
@@ -117,10 +117,10 @@ async fn a_daemon_with_the_configuration_of_a_pod_serves_the_users_of_the_secret
 fn the_alerts_are_those_of_prometheus() {
     let output =
         Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/kubernetes-alerts")).output();
-    let made = String::from_utf8(output.unwrap().stdout).unwrap();
-    assert!(made.matches("- alert: ").count() > 40);
+    let generated = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(generated.matches("- alert: ").count() > 40);
     assert!(
-        made == read("deploy/kubernetes/monitoring/alerts.yaml"),
+        generated == read("deploy/kubernetes/monitoring/alerts.yaml"),
         "run scripts/kubernetes-alerts --write"
     );
 }

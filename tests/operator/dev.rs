@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 /// Long enough for anything that happens, on a slow machine that runs other tests beside this one.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running `rsc dev`, killed when it is dropped.
 struct Demo {
@@ -40,10 +40,10 @@ impl Demo {
         }
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
         let out = BufReader::new(child.stdout.take().unwrap());
-        let (say, lines) = channel();
+        let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in out.lines().map_while(Result::ok) {
-                if say.send(line).is_err() {
+                if sender.send(line).is_err() {
                     break;
                 }
             }
@@ -53,7 +53,7 @@ impl Demo {
 
     /// Reads on until a line contains `text`; returns that line.
     fn until(&mut self, text: &str) -> String {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(line) = self.lines.recv_timeout(left) else {
@@ -89,7 +89,7 @@ fn wait_until_closed(port: u16) {
     });
 }
 
-fn assert_shows_a_hand_over(output: &str) {
+fn assert_shows_handoff(output: &str) {
     for name in ["consumer-a", "consumer-b", "consumer-c"] {
         assert!(output.contains(&format!("{name} joined with epoch")), "{name} in:\n{output}");
         assert!(output.contains(&format!("{name} left, with everything given back")), "{name} in:\n{output}");
@@ -115,7 +115,7 @@ fn with_a_redis_server_on_the_path_it_uses_a_private_one_and_leaves_nothing_behi
     assert!(TcpStream::connect(("127.0.0.1", port)).is_ok());
     let (status, output) = demo.finish();
     assert!(output.contains("store        redis, a private server"), "{output}");
-    assert_shows_a_hand_over(&output);
+    assert_shows_handoff(&output);
     let counts =
         output.lines().filter_map(|line| line.rsplit(' ').next()?.split_once('/')).next_back().unwrap();
     let (read, sent): (u64, u64) = (counts.0.parse().unwrap(), counts.1.parse().unwrap());
@@ -129,7 +129,7 @@ fn without_a_redis_server_it_uses_the_memory_store_and_says_so() {
     let mut demo = Demo::start(&["--seconds", "12"], Some(""));
     let (status, output) = demo.finish();
     assert!(output.contains("store        memory, because there is no redis-server on the PATH"), "{output}");
-    assert_shows_a_hand_over(&output);
+    assert_shows_handoff(&output);
     assert_eq!(status.code(), Some(0));
 }
 
@@ -188,13 +188,13 @@ fn a_taken_port_is_one_clear_sentence() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut out, mut complaint) = (String::new(), String::new());
+    let (mut out, mut stderr) = (String::new(), String::new());
     child.stdout.take().unwrap().read_to_string(&mut out).unwrap();
-    child.stderr.take().unwrap().read_to_string(&mut complaint).unwrap();
+    child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(1));
-    assert_eq!((out.as_str(), complaint.lines().count()), ("", 1), "{complaint}");
-    assert!(complaint.contains(&format!("{address} is taken by another process")), "{complaint}");
-    assert!(complaint.contains("--listen"), "{complaint}");
+    assert_eq!((out.as_str(), stderr.lines().count()), ("", 1), "{stderr}");
+    assert!(stderr.contains(&format!("{address} is taken by another process")), "{stderr}");
+    assert!(stderr.contains("--listen"), "{stderr}");
 }
 
 #[test]

@@ -58,8 +58,8 @@ fn every_error_code_has_a_page_that_says_what_the_table_says() {
             code.http_status()
         );
         assert!(page.starts_with(&head), "{} should begin with:\n{head}", code.as_str());
-        for chapter in ["\n## What the client does\n", "\n## What to look at\n"] {
-            assert!(page.contains(chapter), "{}: {chapter}", code.as_str());
+        for section in ["\n## What the client does\n", "\n## What to look at\n"] {
+            assert!(page.contains(section), "{}: {section}", code.as_str());
         }
     }
 }
@@ -186,8 +186,8 @@ async fn every_request_of_the_readme_works_in_its_order() {
             Some(body) => http.post(&url).header("content-type", "application/json").body(body),
             None => http.get(&url),
         };
-        let answer = request.send().await.unwrap();
-        let (status, text) = (answer.status(), answer.text().await.unwrap());
+        let response = request.send().await.unwrap();
+        let (status, text) = (response.status(), response.text().await.unwrap());
         assert!(status.is_success(), "{words:?}: {status} {text}");
     }
 }
@@ -197,8 +197,9 @@ fn metrics_in_code() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for path in files(&[".rs"]) {
         let relative = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
-        let is_daemon =
-            ["src/", "actors/src/", "store/src/", "link/src/"].iter().any(|room| relative.starts_with(room));
+        let is_daemon = ["src/", "actors/src/", "store/src/", "link/src/"]
+            .iter()
+            .any(|directory| relative.starts_with(directory));
         if !is_daemon || relative.contains("tests") {
             continue;
         }

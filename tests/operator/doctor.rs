@@ -19,7 +19,7 @@ async fn healthy() -> RedisServer {
 }
 
 /// The defaults: nothing can be said against them.
-fn sound(redis: &RedisServer) -> Tool {
+fn default_tool(redis: &RedisServer) -> Tool {
     Tool::on(redis)
 }
 
@@ -29,9 +29,9 @@ async fn nothing_is_found_where_everything_is_as_it_should_be() {
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 4).await;
     let before = redis.dump_all().await;
-    let examined = sound(&redis).doctor().await;
-    assert_eq!(examined.complaints(), [""; 0], "{examined:#?}");
-    let ok: Vec<&str> = examined
+    let report = default_tool(&redis).doctor().await;
+    assert_eq!(report.problems(), [""; 0], "{report:#?}");
+    let ok: Vec<&str> = report
         .findings
         .iter()
         .filter(|finding| finding.level == "ok")
@@ -39,11 +39,11 @@ async fn nothing_is_found_where_everything_is_as_it_should_be() {
         .collect();
     let areas = "connection nodes mode role commands eviction persistence server-timeouts timeouts clock acl index records mutexes shards";
     assert_eq!(ok, areas.split(' ').collect::<Vec<_>>());
-    examined.expect("version", "info", &redis.port().to_string());
-    examined.expect("commands.ack", "info", "XACKDEL");
+    report.expect("version", "info", &redis.port().to_string());
+    report.expect("commands.ack", "info", "XACKDEL");
     assert_eq!(redis.dump_all().await, before, "nothing is written, and nothing left behind");
 
-    let document = &examined.document;
+    let document = &report.document;
     assert_eq!((&document["version"], &document["level"]), (&1.into(), &"info".into()));
     assert_eq!(document["counts"]["ok"], 15, "{}", document["counts"]);
     assert!(document["checkedAt"].as_str().unwrap().ends_with('Z'));
@@ -52,8 +52,8 @@ async fn nothing_is_found_where_everything_is_as_it_should_be() {
         (&"standalone".into(), &"redis-stream:coord".into())
     );
 
-    let text = sound(&redis).run(&["doctor"]).await.expect_success().stdout;
-    assert_eq!(text.lines().count(), examined.findings.len() + 1, "{text}");
+    let text = default_tool(&redis).run(&["doctor"]).await.expect_success().stdout;
+    assert_eq!(text.lines().count(), report.findings.len() + 1, "{text}");
     assert_eq!(text.lines().last(), Some("0 error, 0 warning, 0 unknown, 2 info, 15 ok"));
 }
 
@@ -62,11 +62,11 @@ async fn who_is_out_of_reach_or_lets_nobody_in_is_the_only_finding() {
     let mut redis = RedisServer::start();
     redis.command::<()>(&["ACL", "SETUSER", "anna", "on", ">right", "~*", "+@all"]).await;
     let only = async |url: &str, part: &str| {
-        let examined = Tool::at(url).set("redis", "command-timeout", "300ms").doctor().await;
-        examined.expect("connection", "error", part);
-        assert_eq!(examined.findings.len(), 1, "{examined:#?}");
-        assert!(examined.document["checkedAt"].is_null());
-        examined.findings[0].clone()
+        let report = Tool::at(url).set("redis", "command-timeout", "300ms").doctor().await;
+        report.expect("connection", "error", part);
+        assert_eq!(report.findings.len(), 1, "{report:#?}");
+        assert!(report.document["checkedAt"].is_null());
+        report.findings[0].clone()
     };
     let port = redis.port();
     let wrong = only(&format!("redis://anna:geheim@127.0.0.1:{port}"), "wrong user or password").await;
@@ -101,23 +101,23 @@ async fn bad_configuration_and_arguments_are_code_2() {
 #[tokio::test]
 async fn server_of_another_kind_is_named_and_its_keys_are_left_alone() {
     let redis = RedisServer::start_with(&["--cluster-enabled", "yes"]);
-    let examined = sound(&redis).doctor().await;
-    let finding = examined.expect("mode", "error", "runs as cluster");
-    assert!(finding.remedy.as_ref().unwrap().contains("redis.mode to cluster"), "{finding:?}");
+    let report = default_tool(&redis).doctor().await;
+    let finding = report.expect("mode", "error", "runs as cluster");
+    assert!(finding.hint.as_ref().unwrap().contains("redis.mode to cluster"), "{finding:?}");
     for id in ["acl", "index", "records", "mutexes", "shards"] {
-        examined.expect(id, "unknown", "see mode");
+        report.expect(id, "unknown", "see mode");
     }
 }
 
 #[tokio::test]
 async fn server_that_stops_answering_is_named() {
     let redis = healthy().await;
-    let proxy = Proxy::to(redis.port()).await;
-    let _held = proxy.hold_next("PING");
+    let proxy = Proxy::start(redis.port()).await;
+    let _held = proxy.delay_next("PING");
     let url = format!("redis://127.0.0.1:{}", proxy.port());
-    let examined = Tool::at(&url).set("redis", "command-timeout", "500ms").doctor().await;
-    let finding = examined.expect("nodes", "error", &proxy.port().to_string());
-    assert!(finding.remedy.as_ref().unwrap().contains("redis.node-mappings"), "{finding:?}");
+    let report = Tool::at(&url).set("redis", "command-timeout", "500ms").doctor().await;
+    let finding = report.expect("nodes", "error", &proxy.port().to_string());
+    assert!(finding.hint.as_ref().unwrap().contains("redis.node-mappings"), "{finding:?}");
 }
 
 #[tokio::test]
@@ -128,18 +128,18 @@ async fn replica_configured_as_standalone_and_what_its_master_promises() {
         replica.command::<String>(&["INFO", "replication"]).await.contains("master_link_status:up")
     })
     .await;
-    let examined = sound(&replica).doctor().await;
-    examined.expect("role", "error", "is a replica");
-    examined.expect("writes", "error", "READONLY");
-    examined.expect("acl", "unknown", "writes are refused");
+    let report = default_tool(&replica).doctor().await;
+    report.expect("role", "error", "is a replica");
+    report.expect("writes", "error", "READONLY");
+    report.expect("acl", "unknown", "writes are refused");
 
-    let examined = sound(&master).doctor().await;
-    assert_eq!(examined.complaints(), [""; 0], "{examined:#?}");
-    examined.expect("replicas", "info", "min-replicas-to-write is 0");
+    let report = default_tool(&master).doctor().await;
+    assert_eq!(report.problems(), [""; 0], "{report:#?}");
+    report.expect("replicas", "info", "min-replicas-to-write is 0");
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
-    sound(&master).doctor().await.expect("replicas", "info", "min-replicas-to-write is 1");
+    default_tool(&master).doctor().await.expect("replicas", "info", "min-replicas-to-write is 1");
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "2"]).await;
-    sound(&master).doctor().await.expect("writes", "error", "NOREPLICAS");
+    default_tool(&master).doctor().await.expect("writes", "error", "NOREPLICAS");
 }
 
 /// The cause is told once, by its own name; nobody is sent to look for rights that are there.
@@ -152,17 +152,17 @@ async fn server_that_takes_no_writes_is_not_blamed_on_rights() {
     }
     drop(daemon);
     redis.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "2"]).await;
-    let no_replicas = sound(&redis).doctor().await;
+    let no_replicas = default_tool(&redis).doctor().await;
     redis.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "0"]).await;
     redis.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]).await;
-    let read_only = sound(&redis).doctor().await;
-    for (examined, said) in [(no_replicas, "NOREPLICAS"), (read_only, "READONLY")] {
-        examined.expect("writes", "error", said);
-        examined.expect("shards", "unknown", said);
-        assert_eq!(examined.level("shard.rights"), None, "{examined:#?}");
-        let lines = examined.findings.iter().filter(|finding| finding.id == "shards").count();
-        assert_eq!(lines, 1, "one line for one cause: {examined:#?}");
-        examined.expect("shards", "unknown", "3 streams: bills, mails, orders");
+    let read_only = default_tool(&redis).doctor().await;
+    for (report, message) in [(no_replicas, "NOREPLICAS"), (read_only, "READONLY")] {
+        report.expect("writes", "error", message);
+        report.expect("shards", "unknown", message);
+        assert_eq!(report.level("shard.rights"), None, "{report:#?}");
+        let lines = report.findings.iter().filter(|finding| finding.id == "shards").count();
+        assert_eq!(lines, 1, "one line for one cause: {report:#?}");
+        report.expect("shards", "unknown", "3 streams: bills, mails, orders");
     }
 }
 
@@ -179,17 +179,17 @@ async fn missing_commands_are_named() {
         "XAUTOCLAIM",
         "",
     ]);
-    let examined = Tool::on(&redis).doctor().await;
-    examined.expect("commands", "error", ": XPENDING, UNLINK");
-    examined.expect("commands.consumers", "warning", ": XAUTOCLAIM");
+    let report = Tool::on(&redis).doctor().await;
+    report.expect("commands", "error", ": XPENDING, UNLINK");
+    report.expect("commands.consumers", "warning", ": XAUTOCLAIM");
     // No right gives a command that is not there.
-    assert_eq!(examined.level("acl"), Some("ok"), "{examined:#?}");
+    assert_eq!(report.level("acl"), Some("ok"), "{report:#?}");
     for name in ["EVALSHA", "EVAL"] {
         let redis = RedisServer::start_with(&["--rename-command", name, ""]);
-        let examined = Tool::on(&redis).doctor().await;
-        examined.expect("commands", "error", &format!(": {name}"));
-        let remedies = examined.findings.iter().filter_map(|finding| finding.remedy.as_ref());
-        assert!(!remedies.into_iter().any(|remedy| remedy.contains("ACL SETUSER")), "{examined:#?}");
+        let report = Tool::on(&redis).doctor().await;
+        report.expect("commands", "error", &format!(": {name}"));
+        let hints = report.findings.iter().filter_map(|finding| finding.hint.as_ref());
+        assert!(!hints.into_iter().any(|hint| hint.contains("ACL SETUSER")), "{report:#?}");
     }
 }
 
@@ -198,24 +198,24 @@ async fn memory_that_ends_is_an_error_with_eviction_and_a_warning_without() {
     let redis = healthy().await;
     let set = async |name: &str, value: &str| redis.command::<()>(&["CONFIG", "SET", name, value]).await;
     set("maxmemory-policy", "allkeys-lru").await;
-    sound(&redis).doctor().await.expect("eviction", "warning", "allkeys-lru");
+    default_tool(&redis).doctor().await.expect("eviction", "warning", "allkeys-lru");
     set("maxmemory", "1gb").await;
-    sound(&redis).doctor().await.expect("eviction", "error", "allkeys-lru");
+    default_tool(&redis).doctor().await.expect("eviction", "error", "allkeys-lru");
     set("maxmemory-policy", "noeviction").await;
-    let examined = sound(&redis).doctor().await;
-    assert_eq!((examined.level("eviction"), examined.level("memory")), (Some("ok"), None));
+    let report = default_tool(&redis).doctor().await;
+    assert_eq!((report.level("eviction"), report.level("memory")), (Some("ok"), None));
     set("maxmemory", "1mb").await;
-    let examined = sound(&redis).doctor().await;
-    examined.expect("memory", "warning", "of 1048576 bytes");
-    examined.expect("writes", "error", "OOM");
+    let report = default_tool(&redis).doctor().await;
+    report.expect("memory", "warning", "of 1048576 bytes");
+    report.expect("writes", "error", "OOM");
 }
 
 #[tokio::test]
 async fn persistence_is_told_as_it_is() {
     let redis = RedisServer::start();
-    sound(&redis).doctor().await.expect("persistence", "warning", "neither");
+    default_tool(&redis).doctor().await.expect("persistence", "warning", "neither");
     redis.command::<()>(&["CONFIG", "SET", "save", "3600 1"]).await;
-    sound(&redis).doctor().await.expect("persistence", "info", "save 3600 1");
+    default_tool(&redis).doctor().await.expect("persistence", "info", "save 3600 1");
     // Its directory is gone when the snapshot is to be written.
     let directory: BTreeMap<String, String> = redis.command(&["CONFIG", "GET", "dir"]).await;
     std::fs::remove_dir_all(&directory["dir"]).unwrap();
@@ -225,7 +225,7 @@ async fn persistence_is_told_as_it_is() {
         redis.command::<String>(&["INFO", "persistence"]).await.contains("rdb_last_bgsave_status:err")
     })
     .await;
-    sound(&redis).doctor().await.expect("persistence", "error", "BGSAVE");
+    default_tool(&redis).doctor().await.expect("persistence", "error", "BGSAVE");
 }
 
 #[tokio::test]
@@ -234,9 +234,9 @@ async fn settings_of_the_server_that_close_or_refuse_are_named() {
     for (name, value) in [("timeout", "30"), ("tcp-keepalive", "0"), ("lua-time-limit", "100")] {
         let before: BTreeMap<String, String> = redis.command(&["CONFIG", "GET", name]).await;
         redis.command::<()>(&["CONFIG", "SET", name, value]).await;
-        let examined = sound(&redis).doctor().await;
-        examined.expect("server-timeouts", "warning", name);
-        assert_eq!(examined.complaints(), ["server-timeouts"]);
+        let report = default_tool(&redis).doctor().await;
+        report.expect("server-timeouts", "warning", name);
+        assert_eq!(report.problems(), ["server-timeouts"]);
         redis.command::<()>(&["CONFIG", "SET", name, &before[name]]).await;
     }
 }
@@ -244,15 +244,15 @@ async fn settings_of_the_server_that_close_or_refuse_are_named() {
 #[tokio::test]
 async fn durations_that_do_not_go_together_are_named() {
     let redis = healthy().await;
-    let short = sound(&redis).set("producer", "publish-margin", "4s").doctor().await;
+    let short = default_tool(&redis).set("producer", "publish-margin", "4s").doctor().await;
     short.expect("timeouts", "warning", "producer.publish-margin");
-    let slow = sound(&redis).set("redis", "command-timeout", "1700ms");
+    let slow = default_tool(&redis).set("redis", "command-timeout", "1700ms");
     let finding = slow.doctor().await.expect("timeouts", "warning", "redis.command-timeout").clone();
-    assert!(finding.remedy.unwrap().contains("1666ms"));
+    assert!(finding.hint.unwrap().contains("1666ms"));
 }
 
 /// The last line of a user's rights as docs/operations.md lists them.
-const RIGHTS: &str = "+evalsha +eval +script|load +time +type +get +set +del +pttl +pexpire +persist +hgetall +hmget +hset \
+const PERMISSIONS: &str = "+evalsha +eval +script|load +time +type +get +set +del +pttl +pexpire +persist +hgetall +hmget +hset \
     +hdel +xadd +xrevrange +smembers +sismember +sadd +srem +xgroup|create +xinfo|groups +xinfo|stream +xrange +xpending +xack \
     +unlink";
 
@@ -267,20 +267,20 @@ async fn what_may_not_be_asked_is_unknown_and_never_ok() {
     let redis = healthy().await;
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 2).await;
-    let anna = user(&redis, &format!("~redis-stream:coord:* ~orders:* {RIGHTS}")).await;
-    let examined = anna.doctor().await;
-    assert_eq!(examined.complaints(), [""; 0], "the documented rights are enough: {examined:#?}");
+    let anna = user(&redis, &format!("~redis-stream:coord:* ~orders:* {PERMISSIONS}")).await;
+    let report = anna.doctor().await;
+    assert_eq!(report.problems(), [""; 0], "the documented rights are enough: {report:#?}");
     for id in
         ["mode", "role", "version", "commands", "eviction", "persistence", "replicas", "server-timeouts"]
     {
-        examined.expect(id, "unknown", "NOPERM");
-        assert_eq!(examined.level(id), Some("unknown"));
+        report.expect(id, "unknown", "NOPERM");
+        assert_eq!(report.level(id), Some("unknown"));
     }
-    examined.expect("index", "unknown", "SCAN".to_lowercase().as_str());
-    examined.expect("acl", "ok", "user anna");
-    examined.expect("acl.optional", "info", "CLIENT|SETNAME, MEMORY|USAGE");
-    examined.expect("records", "ok", "1 record");
-    examined.expect("shards", "ok", "2 shards");
+    report.expect("index", "unknown", "SCAN".to_lowercase().as_str());
+    report.expect("acl", "ok", "user anna");
+    report.expect("acl.optional", "info", "CLIENT|SETNAME, MEMORY|USAGE");
+    report.expect("records", "ok", "1 record");
+    report.expect("shards", "ok", "2 shards");
 }
 
 /// What a missing right keeps from being looked at is unknown, never well and never broken.
@@ -290,20 +290,20 @@ async fn what_a_missing_right_hides_is_unknown() {
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 2).await;
     drop(daemon);
-    for (taken, hidden) in
+    for (revoked, hidden) in
         [("-smembers", "index"), ("-hgetall", "records"), ("-pttl", "records"), ("-type", "mutexes")]
     {
-        let anna = user(&redis, &format!("~* +@all {taken}")).await;
-        let examined = anna.doctor().await;
-        assert_eq!(examined.level(hidden), Some("unknown"), "{taken}: {examined:#?}");
+        let anna = user(&redis, &format!("~* +@all {revoked}")).await;
+        let report = anna.doctor().await;
+        assert_eq!(report.level(hidden), Some("unknown"), "{revoked}: {report:#?}");
         if hidden != "index" {
             for id in ["records", "mutexes", "shards"] {
-                assert_eq!(examined.level(id), Some("unknown"), "{taken}, {id}: {examined:#?}");
+                assert_eq!(report.level(id), Some("unknown"), "{revoked}, {id}: {report:#?}");
             }
         }
-        examined.expect("acl", "error", &taken[1..].to_uppercase());
-        let others = examined.complaints().into_iter().filter(|id| !["acl", "shard.rights"].contains(id));
-        assert_eq!(others.count(), 0, "{taken}: {examined:#?}");
+        report.expect("acl", "error", &revoked[1..].to_uppercase());
+        let others = report.problems().into_iter().filter(|id| !["acl", "shard.rights"].contains(id));
+        assert_eq!(others.count(), 0, "{revoked}: {report:#?}");
     }
 }
 
@@ -313,13 +313,14 @@ async fn rights_that_are_missing_are_named() {
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 2).await;
     let all = "~redis-stream:coord:* ~orders:*";
-    let without = |keys: &str, taken: &str| {
-        let taken: Vec<&str> = taken.split(' ').collect();
-        let left: Vec<&str> = RIGHTS.split_whitespace().filter(|right| !taken.contains(right)).collect();
-        assert!(keys != all || left.len() + taken.len() == RIGHTS.split_whitespace().count());
+    let without = |keys: &str, revoked: &str| {
+        let revoked: Vec<&str> = revoked.split(' ').collect();
+        let left: Vec<&str> =
+            PERMISSIONS.split_whitespace().filter(|permission| !revoked.contains(permission)).collect();
+        assert!(keys != all || left.len() + revoked.len() == PERMISSIONS.split_whitespace().count());
         format!("{keys} {}", left.join(" "))
     };
-    for (keys, taken, named) in [
+    for (keys, revoked, named) in [
         (all, "+hset +xadd +xinfo|stream", ": HSET, XADD"),
         (all, "+evalsha +script|load", ": EVALSHA, SCRIPT|LOAD"),
         (all, "+set", ": SET; what else is missing can be tried only"),
@@ -327,9 +328,9 @@ async fn rights_that_are_missing_are_named() {
         (all, "+del +pexpire", ": PEXPIRE, DEL"),
         ("~orders:*", "", ": EVALSHA, EVAL"),
     ] {
-        let examined = user(&redis, &without(keys, taken)).await.doctor().await;
-        let finding = examined.expect("acl", "error", named);
-        assert!(finding.remedy.as_ref().unwrap().contains("ACL SETUSER anna +"), "{finding:?}");
+        let report = user(&redis, &without(keys, revoked)).await.doctor().await;
+        let finding = report.expect("acl", "error", named);
+        assert!(finding.hint.as_ref().unwrap().contains("ACL SETUSER anna +"), "{finding:?}");
     }
     for (keys, named) in [
         ("~redis-stream:coord:{* ~orders:*", "on redis-stream:coord:groups: SMEMBERS"),
@@ -338,9 +339,9 @@ async fn rights_that_are_missing_are_named() {
             "redis-stream:coord:{orders:orders}:metadata: EVALSHA",
         ),
     ] {
-        let examined = user(&redis, &without(keys, "")).await.doctor().await;
-        let finding = examined.expect("acl", "error", named);
-        assert!(finding.remedy.as_ref().unwrap().contains("'~redis-stream:coord:*'"), "{finding:?}");
+        let report = user(&redis, &without(keys, "")).await.doctor().await;
+        let finding = report.expect("acl", "error", named);
+        assert!(finding.hint.as_ref().unwrap().contains("'~redis-stream:coord:*'"), "{finding:?}");
     }
     // Also where the probe may not be deleted it does not stay.
     user(&redis, &without(all, "+del +unlink +pexpire")).await.doctor().await;
@@ -349,23 +350,23 @@ async fn rights_that_are_missing_are_named() {
     })
     .await;
     // What is needed on shards alone is tried there, and the remedy gives it there alone.
-    for (keys, taken, named) in [
+    for (keys, revoked, named) in [
         (all, "+xack +xinfo|stream", "on its shards: XINFO|STREAM, XACK"),
         ("~redis-stream:coord:*", "", "on its shards: EVALSHA, TYPE, XINFO|GROUPS, XINFO|STREAM, XRANGE,"),
     ] {
-        let examined = user(&redis, &without(keys, taken)).await.doctor().await;
-        assert_eq!(examined.level("acl"), Some("ok"), "{examined:#?}");
-        let remedy = examined.expect("shard.rights", "error", named).remedy.clone().unwrap();
-        let rule = remedy.split('\'').nth(1).unwrap();
-        assert!(rule.starts_with("(~orders:* +") && rule.ends_with(')'), "{remedy}");
+        let report = user(&redis, &without(keys, revoked)).await.doctor().await;
+        assert_eq!(report.level("acl"), Some("ok"), "{report:#?}");
+        let hint = report.expect("shard.rights", "error", named).hint.clone().unwrap();
+        let rule = hint.split('\'').nth(1).unwrap();
+        assert!(rule.starts_with("(~orders:* +") && rule.ends_with(')'), "{hint}");
         redis.command::<()>(&["ACL", "SETUSER", "anna", rule]).await;
-        let examined = Tool::at(&format!("redis://anna:pw@127.0.0.1:{}", redis.port())).doctor().await;
-        assert_eq!(examined.complaints(), [""; 0], "the remedy is enough: {examined:#?}");
+        let report = Tool::at(&format!("redis://anna:pw@127.0.0.1:{}", redis.port())).doctor().await;
+        assert_eq!(report.problems(), [""; 0], "the remedy is enough: {report:#?}");
     }
 }
 
 /// Passes everything on to a Redis, whose `TIME` is so many seconds ahead.
-async fn shifted(redis: &RedisServer, seconds: i64) -> String {
+async fn clock_skew_proxy(redis: &RedisServer, seconds: i64) -> String {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let url = format!("redis://{}", listener.local_addr().unwrap());
     let port = redis.port();
@@ -399,12 +400,12 @@ async fn shifted(redis: &RedisServer, seconds: i64) -> String {
 async fn clocks_that_disagree_are_named() {
     let redis = healthy().await;
     for (seconds, part) in [(100, "ms ahead of"), (-100, "ms behind")] {
-        let url = shifted(&redis, seconds).await;
+        let url = clock_skew_proxy(&redis, seconds).await;
         let tool = Tool::at(&url);
-        let examined = tool.doctor().await;
-        examined.expect("clock", "warning", part);
-        assert_eq!(examined.complaints(), ["clock"]);
+        let report = tool.doctor().await;
+        report.expect("clock", "warning", part);
+        assert_eq!(report.problems(), ["clock"]);
     }
-    let url = shifted(&redis, 0).await;
+    let url = clock_skew_proxy(&redis, 0).await;
     assert_eq!(Tool::at(&url).doctor().await.level("clock"), Some("ok"));
 }

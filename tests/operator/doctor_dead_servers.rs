@@ -2,7 +2,7 @@
 //! not be looked at (docs/doctor.md).
 
 use crate::support::redis_topologies::{RedisCluster, RedisSentinel};
-use crate::support::{Examined, Tool, wait_until};
+use crate::support::{DoctorReport, Tool, wait_until};
 use rsc_protocol::keys::Keys;
 
 fn in_cluster(urls: &[String]) -> Tool {
@@ -10,17 +10,17 @@ fn in_cluster(urls: &[String]) -> Tool {
 }
 
 /// Waits until the doctor says of this server that it does not answer: the others have to notice first.
-async fn told_dead(tool: &Tool, port: u16) -> Examined {
+async fn wait_until_reported_down(tool: &Tool, port: u16) -> DoctorReport {
     let mut last = None;
     wait_until("the dead server is named", async || {
-        let examined = tool.doctor().await;
-        let is_it = |subject: &str| subject.ends_with(&format!(":{port}"));
-        let is_told = examined
+        let report = tool.doctor().await;
+        let is_target = |subject: &str| subject.ends_with(&format!(":{port}"));
+        let is_reported = report
             .findings
             .iter()
-            .any(|finding| finding.id == "nodes" && finding.level == "error" && is_it(&finding.subject));
-        last = Some(examined);
-        is_told
+            .any(|finding| finding.id == "nodes" && finding.level == "error" && is_target(&finding.subject));
+        last = Some(report);
+        is_reported
     })
     .await;
     last.unwrap()
@@ -35,8 +35,8 @@ async fn a_master_of_a_cluster_that_died_and_was_replaced_is_named() {
         cluster.indices().filter(|node| *node != dead).map(|node| cluster.node(node).url()).collect();
     cluster.kill(dead);
     cluster.wait_for_failover(slot, dead);
-    let examined = told_dead(&in_cluster(&seeds), cluster.node(dead).port()).await;
-    assert_eq!(examined.level("writes"), None, "the others serve everything: {examined:#?}");
+    let report = wait_until_reported_down(&in_cluster(&seeds), cluster.node(dead).port()).await;
+    assert_eq!(report.level("writes"), None, "the others serve everything: {report:#?}");
     drop(cluster);
 }
 
@@ -55,15 +55,15 @@ async fn a_cluster_that_serves_nothing_has_no_records_that_are_well() {
         cluster.command::<String>(*alive, &["CLUSTER", "INFO"]).contains("cluster_state:fail")
     })
     .await;
-    let examined = tool.doctor().await;
+    let report = tool.doctor().await;
     for id in ["index", "records", "mutexes", "shards"] {
-        let levels: Vec<&str> = examined
+        let levels: Vec<&str> = report
             .findings
             .iter()
             .filter(|finding| finding.id == id)
             .map(|finding| finding.level.as_str())
             .collect();
-        assert!(!levels.is_empty() && levels.iter().all(|level| *level == "unknown"), "{id}: {examined:#?}");
+        assert!(!levels.is_empty() && levels.iter().all(|level| *level == "unknown"), "{id}: {report:#?}");
     }
     drop(cluster);
 }
@@ -77,25 +77,25 @@ async fn dead_servers_and_sentinels_are_named() {
 
     let replica = redis.replicas()[0];
     redis.kill(replica);
-    told_dead(&tool, redis.server(replica).port()).await;
+    wait_until_reported_down(&tool, redis.server(replica).port()).await;
     let master = redis.master();
     redis.kill(master);
     redis.wait_for_promotion(master);
-    let examined = told_dead(&tool, redis.server(master).port()).await;
-    examined.expect("nodes", "error", &redis.server(replica).port().to_string());
+    let report = wait_until_reported_down(&tool, redis.server(master).port()).await;
+    report.expect("nodes", "error", &redis.server(replica).port().to_string());
 
     let (alive, dead) = (redis.sentinel(0), [redis.sentinel(1), redis.sentinel(2)]);
     for sentinel in dead {
         sentinel.kill();
     }
     wait_until("the last sentinel misses the others", async || {
-        let examined = tool.doctor().await;
+        let report = tool.doctor().await;
         for sentinel in dead {
-            examined.expect("sentinels", "error", &format!(":{}", sentinel.port()));
+            report.expect("sentinels", "error", &format!(":{}", sentinel.port()));
         }
-        let is_it = |subject: &str| subject.ends_with(&format!(":{}", alive.port()));
-        examined.findings.iter().any(|finding| {
-            finding.id == "sentinels" && is_it(&finding.subject) && finding.message.contains("NOQUORUM")
+        let is_target = |subject: &str| subject.ends_with(&format!(":{}", alive.port()));
+        report.findings.iter().any(|finding| {
+            finding.id == "sentinels" && is_target(&finding.subject) && finding.message.contains("NOQUORUM")
         })
     })
     .await;

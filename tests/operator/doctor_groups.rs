@@ -1,19 +1,20 @@
 //! `rsc doctor` on the index, records, mutexes and shards (protocol 12; docs/doctor.md).
 
 use crate::support::{
-    Daemon, Examined, Member, Proxy, RedisServer, Stream, Tool, beat_until_stable, group_path, wait_until,
+    Daemon, DoctorReport, Member, Proxy, RedisServer, Stream, Tool, group_path, heartbeat_until_stable,
+    wait_until,
 };
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use serde_json::{Value, json};
 
 /// A stream of four shards with the groups `a` and `b`, the first with two members; nobody changes it any more.
-struct Scene {
+struct Fixture {
     redis: RedisServer,
     groups: Vec<GroupKey>,
 }
 
-impl Scene {
+impl Fixture {
     async fn new() -> Self {
         let redis = RedisServer::start();
         let mut daemon = Daemon::redis(&redis).long_lease().start();
@@ -21,11 +22,11 @@ impl Scene {
         let stream = Stream::create(&api, "orders", 4, &["a", "b"]).await;
         let group = stream.group();
         let mut members = vec![Member::new(&api, group, "m0"), Member::new(&api, group, "m1")];
-        beat_until_stable(&api, group, &mut members).await;
+        heartbeat_until_stable(&api, group, &mut members).await;
         // Killed within a turn it would leave a mutex, which the doctor names.
         daemon.terminate();
         daemon.wait_for_exit();
-        Scene { redis, groups: stream.groups }
+        Fixture { redis, groups: stream.groups }
     }
 
     fn key(&self) -> String {
@@ -43,176 +44,175 @@ impl Scene {
 
     /// Changes its aggregate.
     async fn change(&self, change: impl FnOnce(&mut Value)) {
-        let mut aggregate = self.redis.aggregate(&self.groups[0]).await.unwrap();
+        let mut aggregate = self.redis.snapshot(&self.groups[0]).await.unwrap();
         change(&mut aggregate);
         self.set("aggregate", &aggregate.to_string()).await;
     }
 
-    async fn doctor(&self) -> Examined {
+    async fn doctor(&self) -> DoctorReport {
         Tool::on(&self.redis).set("producer", "publish-margin", "7s").doctor().await
     }
 
     /// Demands one complaint besides the one about persistence.
     async fn expect(&self, id: &str, level: &str, part: &str) {
-        let examined = self.doctor().await;
-        examined.expect(id, level, part);
+        let report = self.doctor().await;
+        report.expect(id, level, part);
         let others = ["persistence", id];
-        let complaints: Vec<&str> =
-            examined.complaints().into_iter().filter(|id| !others.contains(id)).collect();
-        assert_eq!(complaints, [""; 0], "{examined:#?}");
+        let problems: Vec<&str> = report.problems().into_iter().filter(|id| !others.contains(id)).collect();
+        assert_eq!(problems, [""; 0], "{report:#?}");
     }
 
     /// Puts the record of `a` back as it was.
-    async fn with_record(&self, break_it: impl AsyncFnOnce(), look: impl AsyncFnOnce()) {
+    async fn with_corruption(&self, corrupt: impl AsyncFnOnce(), verify: impl AsyncFnOnce()) {
         let dump = self.redis.dump(&self.key()).await.unwrap();
-        break_it().await;
-        look().await;
+        corrupt().await;
+        verify().await;
         self.redis.restore(&self.key(), &dump).await;
     }
 }
 
 #[tokio::test]
 async fn index_and_keys_that_do_not_fit_are_named() {
-    let scene = Scene::new().await;
-    let (key, index) = (scene.key(), Keys::default().groups());
-    scene.run(&["SREM", &index, &key]).await;
-    scene.expect("index.unindexed", "warning", "group orders:a").await;
-    scene.run(&["SADD", &index, &key, "something else"]).await;
-    scene.expect("index.foreign", "warning", "something else").await;
-    scene.run(&["SREM", &index, "something else"]).await;
+    let fixture = Fixture::new().await;
+    let (key, index) = (fixture.key(), Keys::default().groups());
+    fixture.run(&["SREM", &index, &key]).await;
+    fixture.expect("index.unindexed", "warning", "group orders:a").await;
+    fixture.run(&["SADD", &index, &key, "something else"]).await;
+    fixture.expect("index.foreign", "warning", "something else").await;
+    fixture.run(&["SREM", &index, "something else"]).await;
 
-    let dump = scene.redis.dump(&key).await.unwrap();
-    scene.run(&["DEL", &key]).await;
-    scene.expect("index.missing", "error", &key).await;
-    let tombstone = Keys::default().tombstone(&scene.groups[0]);
+    let dump = fixture.redis.dump(&key).await.unwrap();
+    fixture.run(&["DEL", &key]).await;
+    fixture.expect("index.missing", "error", &key).await;
+    let tombstone = Keys::default().tombstone(&fixture.groups[0]);
     let names = ["streamPrefix", "orders", "consumerGroup", "a", "deletedAt", "2026-01-31T12:00:00.000Z"];
-    scene.run(&[&["HSET", &tombstone][..], &names].concat()).await;
-    let examined = scene.doctor().await;
-    examined.expect("index.deleted", "info", "deleted at 2026-01-31T12:00:00.000Z");
-    assert_eq!(examined.complaints(), ["persistence"], "nobody has to do anything");
+    fixture.run(&[&["HSET", &tombstone][..], &names].concat()).await;
+    let report = fixture.doctor().await;
+    report.expect("index.deleted", "info", "deleted at 2026-01-31T12:00:00.000Z");
+    assert_eq!(report.problems(), ["persistence"], "nobody has to do anything");
 
     // The tombstone beside a record that lives again.
-    scene.redis.restore(&key, &dump).await;
-    scene.expect("record.tombstone", "warning", &key).await;
-    scene.run(&["DEL", &tombstone]).await;
+    fixture.redis.restore(&key, &dump).await;
+    fixture.expect("record.tombstone", "warning", &key).await;
+    fixture.run(&["DEL", &tombstone]).await;
 
-    scene.run(&["DEL", &index]).await;
-    scene.run(&["SET", &index, "x"]).await;
-    scene.expect("index.type", "error", &index).await;
-    assert_eq!(scene.doctor().await.level("index"), None, "a broken index is never ok");
+    fixture.run(&["DEL", &index]).await;
+    fixture.run(&["SET", &index, "x"]).await;
+    fixture.expect("index.type", "error", &index).await;
+    assert_eq!(fixture.doctor().await.level("index"), None, "a broken index is never ok");
 }
 
 #[tokio::test]
 async fn redis_that_lost_everything_is_not_as_it_should_be() {
-    let scene = Scene::new().await;
-    scene.run(&["FLUSHALL"]).await;
-    scene.expect("index.empty", "info", "If there were groups, Redis has lost them: rsc restore").await;
-    assert_eq!(scene.doctor().await.level("index"), None, "nothing says that every group is there");
+    let fixture = Fixture::new().await;
+    fixture.run(&["FLUSHALL"]).await;
+    fixture.expect("index.empty", "info", "If there were groups, Redis has lost them: rsc restore").await;
+    assert_eq!(fixture.doctor().await.level("index"), None, "nothing says that every group is there");
 }
 
 #[tokio::test]
 async fn group_that_is_just_being_created_is_no_finding() {
-    let scene = Scene::new().await;
-    let (key, index) = (scene.key(), Keys::default().groups());
-    scene.run(&["SREM", &index, &key]).await;
+    let fixture = Fixture::new().await;
+    let (key, index) = (fixture.key(), Keys::default().groups());
+    fixture.run(&["SREM", &index, &key]).await;
     // It is missing when the doctor reads the index, and there by its second look.
-    let proxy = Proxy::to(scene.redis.port()).await;
-    let mut scan = proxy.hold_next("SCAN");
+    let proxy = Proxy::start(fixture.redis.port()).await;
+    let mut scan = proxy.delay_next("SCAN");
     let tool =
         Tool::at(&format!("redis://127.0.0.1:{}", proxy.port())).set("producer", "publish-margin", "7s");
     let add = async {
         scan.reached().await;
-        scene.run(&["SADD", &index, &key]).await;
-        scan.let_go();
+        fixture.run(&["SADD", &index, &key]).await;
+        scan.release();
     };
-    let (examined, ()) = tokio::join!(tool.doctor(), add);
-    assert_eq!(examined.complaints(), ["persistence"], "{examined:#?}");
+    let (report, ()) = tokio::join!(tool.doctor(), add);
+    assert_eq!(report.problems(), ["persistence"], "{report:#?}");
 }
 
 #[tokio::test]
 async fn records_that_cannot_be_used_are_named_by_what_is_wrong() {
-    let scene = Scene::new().await;
-    let key = scene.key();
-    scene
-        .with_record(
-            async || scene.set("aggregate", "{").await,
+    let fixture = Fixture::new().await;
+    let key = fixture.key();
+    fixture
+        .with_corruption(
+            async || fixture.set("aggregate", "{").await,
             async || {
-                scene.expect("record.unreadable", "error", &key).await;
+                fixture.expect("record.unreadable", "error", &key).await;
             },
         )
         .await;
-    scene
-        .with_record(
-            async || scene.run(&["HDEL", &key, "revision"]).await,
+    fixture
+        .with_corruption(
+            async || fixture.run(&["HDEL", &key, "revision"]).await,
             async || {
-                scene.expect("record.unreadable", "error", "revision is absent").await;
+                fixture.expect("record.unreadable", "error", "revision is absent").await;
             },
         )
         .await;
-    scene
-        .with_record(
-            async || scene.set("schemaVersion", "2").await,
+    fixture
+        .with_corruption(
+            async || fixture.set("schemaVersion", "2").await,
             async || {
-                scene.expect("record.schema", "error", "schemaVersion 2").await;
+                fixture.expect("record.schema", "error", "schemaVersion 2").await;
             },
         )
         .await;
-    scene
-        .with_record(
-            async || scene.set("layoutVersion", "4").await,
+    fixture
+        .with_corruption(
+            async || fixture.set("layoutVersion", "4").await,
             async || {
-                scene.expect("record.layout", "error", "layoutVersion 4").await;
+                fixture.expect("record.layout", "error", "layoutVersion 4").await;
             },
         )
         .await;
-    scene
-        .with_record(
-            async || scene.run(&["HDEL", &key, "layoutVersion"]).await,
+    fixture
+        .with_corruption(
+            async || fixture.run(&["HDEL", &key, "layoutVersion"]).await,
             async || {
-                let examined = scene.doctor().await;
-                examined.expect("record.layout", "info", "absent");
-                assert_eq!(examined.complaints(), ["persistence"]);
+                let report = fixture.doctor().await;
+                report.expect("record.layout", "info", "absent");
+                assert_eq!(report.problems(), ["persistence"]);
             },
         )
         .await;
-    scene
-        .with_record(
-            async || scene.set("revision", "77").await,
+    fixture
+        .with_corruption(
+            async || fixture.set("revision", "77").await,
             async || {
-                scene.expect("record.revision", "error", "revision is 77").await;
+                fixture.expect("record.revision", "error", "revision is 77").await;
             },
         )
         .await;
-    scene
-        .with_record(
-            async || scene.change(|aggregate| aggregate["consumerGroup"] = json!("other")).await,
-            async || scene.expect("record.foreign", "error", "(orders, other)").await,
+    fixture
+        .with_corruption(
+            async || fixture.change(|aggregate| aggregate["consumerGroup"] = json!("other")).await,
+            async || fixture.expect("record.foreign", "error", "(orders, other)").await,
         )
         .await;
-    scene
-        .with_record(
+    fixture
+        .with_corruption(
             async || {
-                scene.run(&["DEL", &key]).await;
-                scene.run(&["RPUSH", &key, "x"]).await;
+                fixture.run(&["DEL", &key]).await;
+                fixture.run(&["RPUSH", &key, "x"]).await;
             },
-            async || scene.expect("record.type", "error", "holds a list").await,
+            async || fixture.expect("record.type", "error", "holds a list").await,
         )
         .await;
-    assert_eq!(scene.doctor().await.complaints(), ["persistence"], "the test puts everything back");
+    assert_eq!(fixture.doctor().await.problems(), ["persistence"], "the test puts everything back");
 }
 
 #[tokio::test]
 async fn records_that_break_rules_are_named_by_the_rule() {
-    let scene = Scene::new().await;
-    let key = scene.key();
-    scene.run(&["PEXPIRE", &key, "600000"]).await;
-    scene.expect("record.ttl", "error", &key).await;
-    scene.run(&["PERSIST", &key]).await;
+    let fixture = Fixture::new().await;
+    let key = fixture.key();
+    fixture.run(&["PEXPIRE", &key, "600000"]).await;
+    fixture.expect("record.ttl", "error", &key).await;
+    fixture.run(&["PERSIST", &key]).await;
 
-    scene
-        .with_record(
+    fixture
+        .with_corruption(
             async || {
-                scene
+                fixture
                     .change(|aggregate| {
                         let shards = aggregate["members"]["m0"]["currentAssignment"].clone();
                         aggregate["members"]["m1"]["currentAssignment"] = shards;
@@ -220,67 +220,68 @@ async fn records_that_break_rules_are_named_by_the_rule() {
                     .await;
             },
             async || {
-                let examined = scene.doctor().await;
-                let held = examined.findings.iter().filter(|finding| finding.id == "invariant.one-holder");
-                assert_eq!(held.count(), 2, "two shards: {examined:#?}");
-                assert!(examined.complaints().iter().all(|id| {
+                let report = fixture.doctor().await;
+                let held = report.findings.iter().filter(|finding| finding.id == "invariant.one-holder");
+                assert_eq!(held.count(), 2, "two shards: {report:#?}");
+                assert!(report.problems().iter().all(|id| {
                     ["persistence", "invariant.one-holder", "invariant.drain-clock"].contains(id)
                 }));
-                assert_eq!(examined.level("records"), None);
+                assert_eq!(report.level("records"), None);
             },
         )
         .await;
-    scene
-        .with_record(
+    fixture
+        .with_corruption(
             async || {
-                scene.change(|aggregate| aggregate["targetAssignments"]["m0"] = json!([])).await;
+                fixture.change(|aggregate| aggregate["targetAssignments"]["m0"] = json!([])).await;
             },
             async || {
-                let examined = scene.doctor().await;
-                examined.expect("invariant.legal-target", "error", "orders:a");
-                examined.expect("invariant.legal-target", "error", "in no target: ");
-                for finding in &examined.findings {
+                let report = fixture.doctor().await;
+                report.expect("invariant.legal-target", "error", "orders:a");
+                report.expect("invariant.legal-target", "error", "in no target: ");
+                for finding in &report.findings {
                     let is_debug = ["{", "[\"", "ShardSet", "Some(", "None"];
-                    let said = finding.message.as_str();
+                    let message = finding.message.as_str();
                     assert!(
-                        !finding.id.starts_with("invariant.") || !is_debug.iter().any(|it| said.contains(it)),
-                        "{said}"
+                        !finding.id.starts_with("invariant.")
+                            || !is_debug.iter().any(|it| message.contains(it)),
+                        "{message}"
                     );
                 }
-                examined.expect("invariant.balanced-target", "error", "orders:a");
+                report.expect("invariant.balanced-target", "error", "orders:a");
             },
         )
         .await;
 
-    scene
-        .with_record(
-            async || scene.set("updatedAt", "2099-01-01T00:00:00.000Z").await,
+    fixture
+        .with_corruption(
+            async || fixture.set("updatedAt", "2099-01-01T00:00:00.000Z").await,
             async || {
-                scene.expect("record.clock", "warning", &key).await;
+                fixture.expect("record.clock", "warning", &key).await;
             },
         )
         .await;
-    scene
-        .with_record(
+    fixture
+        .with_corruption(
             async || {
-                scene
+                fixture
                     .change(|aggregate| {
                         aggregate["metadataCorrection"] = json!({"requestedAt": "2026-01-31T12:00:00.000Z"});
                     })
                     .await;
             },
             async || {
-                let examined = scene.doctor().await;
-                examined.expect("record.correction", "info", "since 2026-01-31T12:00:00.000Z");
-                assert_eq!(examined.complaints(), ["persistence"]);
+                let report = fixture.doctor().await;
+                report.expect("record.correction", "info", "since 2026-01-31T12:00:00.000Z");
+                assert_eq!(report.problems(), ["persistence"]);
             },
         )
         .await;
     // Two groups of a stream that disagree, and nothing on record that would explain it.
-    scene
-        .with_record(
+    fixture
+        .with_corruption(
             async || {
-                scene
+                fixture
                     .change(|aggregate| {
                         aggregate["shardCount"] = json!(3);
                         aggregate["members"] = json!({});
@@ -288,51 +289,51 @@ async fn records_that_break_rules_are_named_by_the_rule() {
                     })
                     .await;
             },
-            async || scene.expect("stream.count", "warning", "orders:a: 3, orders:b: 4").await,
+            async || fixture.expect("stream.count", "warning", "orders:a: 3, orders:b: 4").await,
         )
         .await;
 }
 
 #[tokio::test]
 async fn mutexes_that_nobody_gives_back_are_named() {
-    let scene = Scene::new().await;
+    let fixture = Fixture::new().await;
     let keys = Keys::default();
     let forgotten = GroupKey::new("nobody", "nowhere").unwrap();
-    for mutex in [keys.mutex(&scene.groups[1]), keys.stream_mutex("orders"), keys.mutex(&forgotten)] {
-        scene.run(&["SET", &mutex, "i:token", "PX", "5000"]).await;
-        assert_eq!(scene.doctor().await.complaints(), ["persistence"], "somebody works under it");
-        scene.run(&["SET", &mutex, "i:token", "PX", "3600000"]).await;
-        scene.expect("mutex.ttl", "error", &mutex).await;
-        scene.run(&["SET", &mutex, "i:token"]).await;
-        scene.expect("mutex.ttl", "error", &mutex).await;
-        scene.run(&["DEL", &mutex]).await;
-        scene.run(&["SADD", &mutex, "x"]).await;
-        scene.expect("mutex.type", "error", &mutex).await;
-        scene.run(&["DEL", &mutex]).await;
+    for mutex in [keys.mutex(&fixture.groups[1]), keys.stream_mutex("orders"), keys.mutex(&forgotten)] {
+        fixture.run(&["SET", &mutex, "i:token", "PX", "5000"]).await;
+        assert_eq!(fixture.doctor().await.problems(), ["persistence"], "somebody works under it");
+        fixture.run(&["SET", &mutex, "i:token", "PX", "3600000"]).await;
+        fixture.expect("mutex.ttl", "error", &mutex).await;
+        fixture.run(&["SET", &mutex, "i:token"]).await;
+        fixture.expect("mutex.ttl", "error", &mutex).await;
+        fixture.run(&["DEL", &mutex]).await;
+        fixture.run(&["SADD", &mutex, "x"]).await;
+        fixture.expect("mutex.type", "error", &mutex).await;
+        fixture.run(&["DEL", &mutex]).await;
     }
 }
 
 #[tokio::test]
 async fn shards_that_cannot_be_read_are_named() {
-    let scene = Scene::new().await;
-    scene.run(&["XGROUP", "DESTROY", "orders:1", "a"]).await;
-    scene.run(&["XGROUP", "DESTROY", "orders:2", "a"]).await;
-    scene.expect("shard.group", "error", "consumer group a does not exist on orders:1, orders:2").await;
-    scene.run(&["XGROUP", "CREATE", "orders:1", "a", "0"]).await;
-    scene.run(&["XGROUP", "CREATE", "orders:2", "a", "0"]).await;
-    scene.run(&["DEL", "orders:0", "orders:3"]).await;
-    scene.expect("shard.missing", "error", "orders:0, orders:3").await;
+    let fixture = Fixture::new().await;
+    fixture.run(&["XGROUP", "DESTROY", "orders:1", "a"]).await;
+    fixture.run(&["XGROUP", "DESTROY", "orders:2", "a"]).await;
+    fixture.expect("shard.group", "error", "consumer group a does not exist on orders:1, orders:2").await;
+    fixture.run(&["XGROUP", "CREATE", "orders:1", "a", "0"]).await;
+    fixture.run(&["XGROUP", "CREATE", "orders:2", "a", "0"]).await;
+    fixture.run(&["DEL", "orders:0", "orders:3"]).await;
+    fixture.expect("shard.missing", "error", "orders:0, orders:3").await;
     for group in ["a", "b"] {
-        scene.run(&["XGROUP", "CREATE", "orders:0", group, "0", "MKSTREAM"]).await;
+        fixture.run(&["XGROUP", "CREATE", "orders:0", group, "0", "MKSTREAM"]).await;
     }
-    scene.run(&["SET", "orders:3", "x"]).await;
-    scene.expect("shard.type", "error", "orders:3 (a string)").await;
+    fixture.run(&["SET", "orders:3", "x"]).await;
+    fixture.expect("shard.type", "error", "orders:3 (a string)").await;
 }
 
 #[tokio::test]
 async fn records_that_nobody_will_read_are_named() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(2_000, 4_000).short_caches().start();
+    let daemon = Daemon::redis(&redis).lease(2_000, 4_000).short_routing_ttl().start();
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 4, &["a", "b"]).await;
     stream.scale_with(2, &json!({})).await;
@@ -343,16 +344,16 @@ async fn records_that_nobody_will_read_are_named() {
     })
     .await;
     let tool = Tool::on(&redis).set("producer", "publish-margin", "7s");
-    assert_eq!(tool.doctor().await.complaints(), ["persistence"], "an empty deprecated shard is no news");
+    assert_eq!(tool.doctor().await.problems(), ["persistence"], "an empty deprecated shard is no news");
     let run = async |command: &str| {
         redis.command::<redis::Value>(&command.split(' ').collect::<Vec<_>>()).await;
     };
     // A producer with an old route; and one shard beyond everything on record, of an activation that was lost.
     run("XADD orders:3 7-0 k v").await;
     run("XADD orders:9 8-0 k v").await;
-    let examined = tool.doctor().await;
-    examined.expect("shard.unread", "warning", "orders:3");
-    let finding = examined.expect("shard.unread", "warning", "orders:9");
+    let report = tool.doctor().await;
+    report.expect("shard.unread", "warning", "orders:3");
+    let finding = report.expect("shard.unread", "warning", "orders:9");
     assert!(finding.message.contains("group a: 1 undelivered"), "{finding:?}");
     assert!(finding.message.contains("group b: 1 undelivered"), "{finding:?}");
     // Delivered and not acknowledged is unread too, as long as the record is there.
@@ -363,5 +364,5 @@ async fn records_that_nobody_will_read_are_named() {
     assert!(finding.message.contains("PENDING for group a: 0 undelivered, 1 pending"), "{finding:?}");
     assert!(!finding.message.contains("group b"), "{finding:?}");
     run("XACK orders:3 a 7-0").await;
-    assert_eq!(tool.doctor().await.complaints(), ["persistence"]);
+    assert_eq!(tool.doctor().await.problems(), ["persistence"]);
 }

@@ -1,6 +1,8 @@
 //! Who may call what (protocol 8): users, roles, tokens, limits, and the headers around them; on real daemons.
 
-use crate::support::{Answer, Api, DEADLINE, Daemon, RawConnection, group_path, heartbeat, monitored_path};
+use crate::support::{
+    Api, DEADLINE, Daemon, RawConnection, Response, group_path, join_request, monitoring_path,
+};
 use reqwest::{Method, StatusCode};
 use rsc_protocol::ErrorCode;
 use serde_json::{Value, json};
@@ -31,7 +33,7 @@ fn hashed(password: &str) -> String {
     String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap().trim().to_owned()
 }
 
-async fn as_user(api: &Api, method: Method, path: &str, user: &str, body: Option<&Value>) -> Answer {
+async fn as_user(api: &Api, method: Method, path: &str, user: &str, body: Option<&Value>) -> Response {
     let request = api.request(method, path).basic_auth(user, Some(format!("pw-{user}")));
     api.send(match body {
         Some(body) => request.json(body),
@@ -51,9 +53,9 @@ async fn each_role_may_do_what_protocol_8_says_and_nothing_else() {
         .start();
     let api = daemon.api();
     let group = rsc_protocol::GroupKey::new("orders", "g").unwrap();
-    let (path, monitored) = (group_path(&group), monitored_path(&group));
+    let (path, monitored) = (group_path(&group), monitoring_path(&group));
     assert_eq!(as_user(&api, Method::POST, &path, "ops", Some(&create())).await.status, StatusCode::CREATED);
-    let beat = serde_json::to_value(heartbeat("m")).unwrap();
+    let beat = serde_json::to_value(join_request("m")).unwrap();
     let reads: Vec<String> = ["/health", "/session", "/groups", "/audit"]
         .iter()
         .map(|end| format!("/coord/v1/monitoring{end}"))
@@ -74,7 +76,7 @@ async fn each_role_may_do_what_protocol_8_says_and_nothing_else() {
         (Method::DELETE, path.clone()),
         (Method::DELETE, format!("{path}/members/m")),
     ];
-    for (user, reads_too, writes_too, speaks) in [
+    for (user, can_read, can_write, can_heartbeat) in [
         ("root", true, true, true),
         ("ops", true, true, false),
         ("eye", true, false, false),
@@ -84,22 +86,22 @@ async fn each_role_may_do_what_protocol_8_says_and_nothing_else() {
         for read in &reads {
             for method in [Method::GET, Method::HEAD] {
                 let status = as_user(&api, method, read, user, None).await.status;
-                let expected = if reads_too { StatusCode::OK } else { StatusCode::FORBIDDEN };
+                let expected = if can_read { StatusCode::OK } else { StatusCode::FORBIDDEN };
                 assert_eq!(status, expected, "{user} {read}");
             }
         }
         for (method, write) in &writes {
-            let answer = as_user(&api, method.clone(), write, user, None).await;
-            if writes_too {
-                assert_eq!(answer.status, StatusCode::BAD_REQUEST, "{user} {method} {write}");
+            let response = as_user(&api, method.clone(), write, user, None).await;
+            if can_write {
+                assert_eq!(response.status, StatusCode::BAD_REQUEST, "{user} {method} {write}");
             } else {
-                let message = answer.expect_error(ErrorCode::Forbidden);
+                let message = response.expect_error(ErrorCode::Forbidden);
                 assert!(message.contains(user) && message.contains("ADMIN, WRITE"), "{message}");
             }
         }
         let heartbeat = format!("{path}/members/m/heartbeat");
         let status = as_user(&api, Method::POST, &heartbeat, user, Some(&beat)).await.status;
-        assert_eq!(status, if speaks { StatusCode::OK } else { StatusCode::FORBIDDEN }, "{user}");
+        assert_eq!(status, if can_heartbeat { StatusCode::OK } else { StatusCode::FORBIDDEN }, "{user}");
         let routing = as_user(&api, Method::GET, &format!("{path}/producer-routing"), user, None).await;
         assert_eq!(routing.status, StatusCode::OK, "{user}");
     }
@@ -108,10 +110,14 @@ async fn each_role_may_do_what_protocol_8_says_and_nothing_else() {
         assert_eq!(api.get(open).await.status, StatusCode::OK, "{open}");
     }
     for read in reads.iter().chain([&format!("{path}/producer-routing")]) {
-        let answer = api.get(read).await;
-        answer.expect_error(ErrorCode::Unauthorized);
-        let challenges: Vec<_> =
-            answer.headers.get_all("www-authenticate").iter().map(|value| value.to_str().unwrap()).collect();
+        let response = api.get(read).await;
+        response.expect_error(ErrorCode::Unauthorized);
+        let challenges: Vec<_> = response
+            .headers
+            .get_all("www-authenticate")
+            .iter()
+            .map(|value| value.to_str().unwrap())
+            .collect();
         assert_eq!(challenges, ["Bearer realm=\"rsc\"", "Basic realm=\"rsc\", charset=\"UTF-8\""], "{read}");
     }
     assert_eq!(
@@ -134,7 +140,7 @@ async fn members_and_scrapers_need_nobody_unless_it_is_configured() {
         api.request(Method::GET, &routing),
         api.request(Method::GET, &routing).bearer_auth("over"),
         api.request(Method::GET, "/metrics"),
-        api.request(Method::POST, &format!("{path}/members/m/heartbeat")).json(&heartbeat("m")),
+        api.request(Method::POST, &format!("{path}/members/m/heartbeat")).json(&join_request("m")),
     ] {
         assert_eq!(api.send(request).await.status, StatusCode::OK);
     }
@@ -149,11 +155,11 @@ async fn whoever_logs_in_gets_a_token_that_survives_a_restart_and_ends() {
     let log_in = |api: Api, user: &'static str, password: &'static str| async move {
         api.post("/coord/v1/auth/login", &json!({"username": user, "password": password})).await
     };
-    let answer = log_in(api.clone(), "hashed", "geheim ß").await.success();
-    assert_eq!((&answer["tokenType"], &answer["roles"]), (&json!("Bearer"), &json!(["READ"])));
-    assert_eq!(answer["expiresInSeconds"], 7 * 24 * 3600);
-    assert!(answer["expiresAt"].as_str().unwrap().ends_with('Z'), "{answer}");
-    let token = answer["accessToken"].as_str().unwrap().to_owned();
+    let response = log_in(api.clone(), "hashed", "geheim ß").await.success();
+    assert_eq!((&response["tokenType"], &response["roles"]), (&json!("Bearer"), &json!(["READ"])));
+    assert_eq!(response["expiresInSeconds"], 7 * 24 * 3600);
+    assert!(response["expiresAt"].as_str().unwrap().ends_with('Z'), "{response}");
+    let token = response["accessToken"].as_str().unwrap().to_owned();
     let session = |api: Api, token: String| async move {
         api.send(api.request(Method::GET, "/coord/v1/monitoring/session").bearer_auth(token)).await
     };
@@ -177,8 +183,8 @@ async fn whoever_logs_in_gets_a_token_that_survives_a_restart_and_ends() {
     let daemon = Daemon::memory().secure(&changed).start();
     let expected = json!({"authenticationRequired": true, "user": "eye", "roles": ["WRITE"]});
     assert_eq!(session(daemon.api(), eye).await.success(), expected);
-    let stranger = Daemon::memory().secure(&users("")).start();
-    let message = session(stranger.api(), token).await.expect_error(ErrorCode::Unauthorized);
+    let other_secret = Daemon::memory().secure(&users("")).start();
+    let message = session(other_secret.api(), token).await.expect_error(ErrorCode::Unauthorized);
     assert!(message.contains("security.token-secret"), "{message}");
 }
 
@@ -227,10 +233,10 @@ async fn who_guesses_is_stopped_and_told_when_to_come_back() {
     for _ in 0..3 {
         guess().await.expect_error(ErrorCode::Unauthorized);
     }
-    let refused = guess().await;
-    assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS);
-    assert_eq!(refused.json()["errorCode"], "RATE_LIMIT_EXCEEDED");
-    let seconds: u64 = refused.header("retry-after").parse().unwrap();
+    let rejected = guess().await;
+    assert_eq!(rejected.status, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(rejected.json()["errorCode"], "RATE_LIMIT_EXCEEDED");
+    let seconds: u64 = rejected.header("retry-after").parse().unwrap();
     assert!((1..=60).contains(&seconds), "{seconds}");
     // The right one is not told from a wrong one now, neither by login nor by Basic.
     let right = as_user(&api, Method::GET, "/coord/v1/monitoring/groups", "root", None).await;
@@ -253,9 +259,9 @@ async fn mutations_are_limited_for_each_caller() {
     assert_eq!(make("ops", "a").await.status, StatusCode::CREATED);
     // One that is refused counts, too.
     assert_eq!(make("ops", "a").await.status, StatusCode::CONFLICT);
-    let refused = make("ops", "b").await;
-    assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS);
-    assert!((1..=60).contains(&refused.header("retry-after").parse::<u64>().unwrap()));
+    let rejected = make("ops", "b").await;
+    assert_eq!(rejected.status, StatusCode::TOO_MANY_REQUESTS);
+    assert!((1..=60).contains(&rejected.header("retry-after").parse::<u64>().unwrap()));
     assert_eq!(make("root", "c").await.status, StatusCode::CREATED);
     let groups = as_user(&api, Method::GET, "/coord/v1/monitoring/groups", "ops", None).await.success();
     let names: Vec<_> =
@@ -268,7 +274,7 @@ async fn browsers_are_told_to_do_nothing_with_answers() {
     let daemon = Daemon::memory().secure(&users("")).start();
     let api = daemon.api();
     for path in ["/livez", "/nowhere", "/coord/v1/monitoring/groups", "/metrics"] {
-        let answer = api.get(path).await;
+        let response = api.get(path).await;
         for (name, value) in [
             ("x-content-type-options", "nosniff"),
             ("x-frame-options", "DENY"),
@@ -276,9 +282,9 @@ async fn browsers_are_told_to_do_nothing_with_answers() {
             ("content-security-policy", "default-src 'none'; frame-ancestors 'none'"),
             ("strict-transport-security", ""),
         ] {
-            assert_eq!(answer.header(name), value, "{path} {name}");
+            assert_eq!(response.header(name), value, "{path} {name}");
         }
-        assert!(!answer.header("x-request-id").is_empty());
+        assert!(!response.header("x-request-id").is_empty());
     }
 }
 
@@ -307,14 +313,14 @@ async fn strange_headers_let_nobody_in() {
             "GET /coord/v1/monitoring/groups HTTP/1.1\r\nhost: x\r\nauthorization: {header}\r\nconnection: close\r\n\r\n"
         );
         connection.send(request.as_bytes()).await;
-        assert_eq!(connection.answer(false).await.status, 401, "{header:?}");
+        assert_eq!(connection.read_response(false).await.status, 401, "{header:?}");
     }
     let mut connection = RawConnection::open(daemon.address()).await;
     let twice = "GET /coord/v1/monitoring/groups HTTP/1.1\r\nhost: x\r\nauthorization: Basic cm9vdDpwdy1yb290\r\n\
                  authorization: Basic cm9vdDpwdy1yb290\r\nconnection: close\r\n\r\n";
     connection.send(twice.as_bytes()).await;
-    let answer = connection.answer(false).await;
-    assert!(answer.status == 401 && answer.json()["message"].as_str().unwrap().contains("twice"));
+    let response = connection.read_response(false).await;
+    assert!(response.status == 401 && response.json()["message"].as_str().unwrap().contains("twice"));
     assert_eq!(
         as_user(&daemon.api(), Method::GET, "/coord/v1/monitoring/groups", "root", None).await.status,
         200
@@ -375,10 +381,10 @@ async fn guesses_at_the_same_time_count_like_others() {
         let (api, body) = (api.clone(), json!({"username": "hashed", "password": number.to_string()}));
         async move { api.post("/coord/v1/auth/login", &body).await.status }
     });
-    let answers = futures_util::future::join_all(guesses).await;
-    let wrong = answers.iter().filter(|status| **status == StatusCode::UNAUTHORIZED).count();
+    let responses = futures_util::future::join_all(guesses).await;
+    let wrong = responses.iter().filter(|status| **status == StatusCode::UNAUTHORIZED).count();
     // Two are computed at the same time.
-    assert!((3..=4).contains(&wrong), "{answers:?}");
+    assert!((3..=4).contains(&wrong), "{responses:?}");
 }
 
 #[tokio::test]

@@ -1,8 +1,8 @@
 //! The audit trail (protocol 8): every mutation, refused ones too, to log and Redis; and eviction, which it is told of.
 
 use crate::support::{
-    Api, Daemon, Member, RawConnection, RedisServer, Stream, beat_until_stable, group_path, monitored_path,
-    wait_until,
+    Api, Daemon, Member, RawConnection, RedisServer, Stream, group_path, heartbeat_until_stable,
+    monitoring_path, wait_until,
 };
 use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse};
@@ -16,7 +16,7 @@ const USERS: &str = "[security]\nusers = [\n\
 
 async fn trail(api: &Api) -> AuditResponse {
     let request = api.request(Method::GET, "/coord/v1/monitoring/audit").basic_auth("eye", Some("pw-eye"));
-    api.send(request).await.read()
+    api.send(request).await.parse()
 }
 
 /// What there is, oldest first.
@@ -44,7 +44,7 @@ fn sha256(body: &Value) -> String {
     String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap()[..64].to_owned()
 }
 
-async fn is_told_of_everything(daemon: &Daemon, sink: &str) {
+async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
     let api = daemon.api();
     let create = json!({"initialShardCount": 2, "requestedBy": "anna", "reason": "a new stream"});
     let scale = json!({"targetShardCount": 4, "requestedBy": "anna", "reason": "more load"});
@@ -65,8 +65,8 @@ async fn is_told_of_everything(daemon: &Daemon, sink: &str) {
         assert_eq!(send(&api, method, &path, user, body).await, status, "{path}");
     }
     assert_eq!(trail(&api).await.sink, sink);
-    let told = entries(&api).await;
-    let rows: Vec<_> = told
+    let recorded = entries(&api).await;
+    let rows: Vec<_> = recorded
         .iter()
         .map(|it| (it.action.as_str(), it.user.as_deref(), it.outcome, it.status, it.error_code))
         .collect();
@@ -84,29 +84,29 @@ async fn is_told_of_everything(daemon: &Daemon, sink: &str) {
             ("delete_group", Some("ops"), Done, 200, None),
         ]
     );
-    let scaled = &told[5];
+    let scaled = &recorded[5];
     assert_eq!((scaled.method.as_str(), scaled.path.as_str()), ("POST", "/coord/v1/streams/orders/scale"));
     assert_eq!((scaled.requested_by.as_deref(), scaled.reason.as_deref()), (Some("anna"), Some("more load")));
     assert_eq!((scaled.address.as_deref(), scaled.request_id.as_str()), (Some("127.0.0.1"), "the-request"));
     assert_eq!(scaled.before, Some(json!({"shardCount": 2})));
     assert_eq!(scaled.after.as_ref().unwrap()["shardCount"], 4);
     assert_eq!(scaled.body_sha256, Some(sha256(&scale)));
-    assert_eq!((told[4].dry_run, told[4].after.clone()), (true, None));
+    assert_eq!((recorded[4].dry_run, recorded[4].after.clone()), (true, None));
     // Nobody has read the body of one who may not.
-    assert_eq!((told[2].body_sha256.clone(), told[2].requested_by.clone()), (None, None));
-    assert_eq!(told[7].before.as_ref().unwrap()["consumerGroup"], "orders");
-    assert_eq!(told[7].after, None);
-    for entry in &told {
-        daemon.logged(&format!("action=\"{}\"", entry.action)).await;
+    assert_eq!((recorded[2].body_sha256.clone(), recorded[2].requested_by.clone()), (None, None));
+    assert_eq!(recorded[7].before.as_ref().unwrap()["consumerGroup"], "orders");
+    assert_eq!(recorded[7].after, None);
+    for entry in &recorded {
+        daemon.wait_for_log(&format!("action=\"{}\"", entry.action)).await;
     }
-    let log = daemon.logged("rsc::audit").await;
+    let log = daemon.wait_for_log("rsc::audit").await;
     assert!(!log.contains("pw-ops") && !log.contains("pw-eye"));
 }
 
 #[tokio::test]
 async fn on_the_log_alone_the_newest_can_still_be_read() {
     let daemon = Daemon::memory().secure(USERS).start();
-    is_told_of_everything(&daemon, "log").await;
+    assert_audits_every_mutation(&daemon, "log").await;
 }
 
 #[tokio::test]
@@ -114,7 +114,7 @@ async fn in_redis_all_instances_share_it_and_it_survives_them() {
     let redis = RedisServer::start();
     let file = format!("{USERS}[audit]\nsink = 'redis'\n");
     let daemon = Daemon::redis(&redis).secure(&file).start();
-    is_told_of_everything(&daemon, "redis").await;
+    assert_audits_every_mutation(&daemon, "redis").await;
     let before = entries(&daemon.api()).await;
     drop(daemon);
     let daemon = Daemon::redis(&redis).secure(&file).start();
@@ -126,7 +126,7 @@ async fn in_redis_all_instances_share_it_and_it_survives_them() {
         async move {
             let path = format!("/coord/v1/monitoring/audit?limit=3{query}");
             let request = api.request(Method::GET, &path).basic_auth("eye", Some("pw-eye"));
-            api.send(request).await.read::<AuditResponse>()
+            api.send(request).await.parse::<AuditResponse>()
         }
     };
     let mut seen = Vec::new();
@@ -162,7 +162,7 @@ async fn a_trail_that_cannot_be_written_stops_nobody_and_is_on_the_log_whole() {
         )
         .await;
     assert!(unreadable.expect_error(ErrorCode::RedisUnavailable).contains("not the audit trail"));
-    let log = daemon.logged("lacks this entry").await;
+    let log = daemon.wait_for_log("lacks this entry").await;
     let lost = log.lines().find(|line| line.contains("lacks this entry")).unwrap();
     assert!(lost.contains("WRONGTYPE") && lost.contains("create_stream") && lost.contains("anna"), "{lost}");
     assert!(daemon.api().metric("rsc_audit_write_failures_total").await >= 1.0);
@@ -179,9 +179,9 @@ async fn whoever_may_do_nothing_cannot_wash_the_trail_away() {
         }
     }
     // Five of each, and the first one beyond. Passwords are still taken: none was wrong.
-    let told = entries(&api).await;
-    assert_eq!(told.iter().filter(|entry| entry.user.is_none()).count(), 6);
-    assert_eq!(told.len(), 12);
+    let recorded = entries(&api).await;
+    assert_eq!(recorded.iter().filter(|entry| entry.user.is_none()).count(), 6);
+    assert_eq!(recorded.len(), 12);
 }
 
 /// What cannot be tried is not done instead.
@@ -201,9 +201,9 @@ async fn dry_runs_that_are_not_known_are_refused() {
     // Said twice, the last one counts, and the rest is not lost.
     let twice = r#"{"requestedBy": "anna", "reason": "r", "dryRun": false, "dryRun": true}"#;
     let request = api.request(Method::DELETE, "/coord/v1/streams/orders/groups/orders");
-    let answer = api.send(request.header("content-type", "application/json").body(twice)).await;
-    answer.expect_error(ErrorCode::InvalidRequest);
-    let trail: AuditResponse = api.get("/coord/v1/monitoring/audit").await.read();
+    let response = api.send(request.header("content-type", "application/json").body(twice)).await;
+    response.expect_error(ErrorCode::InvalidRequest);
+    let trail: AuditResponse = api.get("/coord/v1/monitoring/audit").await.parse();
     let newest = trail.entries[0].entry.clone().unwrap();
     assert_eq!((newest.outcome, newest.requested_by.as_deref()), (AuditOutcome::Refused, Some("anna")));
 }
@@ -228,8 +228,8 @@ async fn who_hangs_up_is_told_of_too() {
     drop(connection);
     redis.resume();
     wait_until("the trail is told", async || daemon.log().contains("action=\"create_stream\"")).await;
-    let answer: AuditResponse = daemon.api().get("/coord/v1/monitoring/audit").await.read();
-    let entry = answer.entries[0].entry.clone().unwrap();
+    let response: AuditResponse = daemon.api().get("/coord/v1/monitoring/audit").await.parse();
+    let entry = response.entries[0].entry.clone().unwrap();
     assert_eq!((entry.action.as_str(), entry.requested_by.as_deref()), ("create_stream", Some("anna")));
     assert!(matches!(entry.outcome, AuditOutcome::Done | AuditOutcome::Failed), "{entry:?}");
 }
@@ -242,21 +242,21 @@ async fn an_evicted_member_is_fenced_its_shards_wait_and_the_trail_knows_why() {
     let stream = Stream::create(&api, "orders", 4, &["g"]).await;
     let group = stream.group().clone();
     let mut members = [Member::new(&api, &group, "p"), Member::new(&api, &group, "m")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let path = |member: &str| format!("{}/members/{member}", group_path(&group));
     let body = json!({"requestedBy": "anna", "reason": "it hangs"});
-    for (broken, word) in [
+    for (broken, fragment) in [
         (json!({"reason": "x"}), "requestedBy"),
         (json!({"requestedBy": "a", "reason": " "}), "reason is blank"),
         (json!({"requestedBy": "a"}), "reason"),
     ] {
         let message = api.delete(&path("p"), &broken).await.expect_error(ErrorCode::InvalidRequest);
-        assert!(message.contains(word), "{message}");
+        assert!(message.contains(fragment), "{message}");
     }
     let message = api.delete(&path("q"), &body).await.expect_error(ErrorCode::NotFound);
     assert!(message.contains("has no member q"), "{message}");
-    let nobody = format!("{}/members/p", group_path(&group).replace("orders", "nowhere"));
-    api.delete(&nobody, &body).await.expect_error(ErrorCode::GroupNotFound);
+    let missing = format!("{}/members/p", group_path(&group).replace("orders", "nowhere"));
+    api.delete(&missing, &body).await.expect_error(ErrorCode::GroupNotFound);
     let evicted = api.delete(&path("p"), &body).await.success();
     assert_eq!((&evicted["previousState"], &evicted["state"]), (&json!("ACTIVE"), &json!("FENCED")));
     assert_eq!(evicted["heldShards"].as_array().unwrap().len(), 2);
@@ -264,16 +264,16 @@ async fn an_evicted_member_is_fenced_its_shards_wait_and_the_trail_knows_why() {
     assert_eq!((&again["previousState"], &again["state"]), (&json!("FENCED"), &json!("FENCED")));
     let [mut p, mut m] = members;
     // Its shards are held for as long as it may be reading them.
-    let assignments = api.get(&format!("{}/assignments", monitored_path(&group))).await.success();
+    let assignments = api.get(&format!("{}/assignments", monitoring_path(&group))).await.success();
     assert!(assignments.to_string().contains("EVICTED"), "{assignments}");
-    let told = p.beat().await;
-    assert_eq!(told.status, Status::FencedMemberEpoch);
+    let recorded = p.heartbeat().await;
+    assert_eq!(recorded.status, Status::FencedMemberEpoch);
     wait_until("the other one has everything", async || {
-        m.beat().await;
+        m.heartbeat().await;
         m.owned.len() == 4
     })
     .await;
-    let trail: AuditResponse = api.get("/coord/v1/monitoring/audit").await.read();
+    let trail: AuditResponse = api.get("/coord/v1/monitoring/audit").await.parse();
     let entry = trail.entries.iter().filter_map(|row| row.entry.as_ref()).find(|entry| {
         entry.action == "evict_member"
             && entry.before.as_ref().is_some_and(|before| before["state"] == "ACTIVE")

@@ -1,6 +1,6 @@
 //! Black-box tests of the size of bodies and of how they are sent (issue 2, "Bad input").
 
-use crate::support::{Daemon, RawAnswer, RawConnection, wait_until};
+use crate::support::{Daemon, RawConnection, RawResponse, wait_until};
 use rsc_protocol::ErrorCode;
 use serde_json::json;
 
@@ -27,10 +27,10 @@ fn chunked(body: &str) -> String {
     request + "0\r\n\r\n"
 }
 
-fn expect_too_large(answer: &RawAnswer) {
-    assert_eq!(answer.status, 413, "{answer:?}");
-    assert_eq!(answer.header("content-type"), "application/json");
-    let body = answer.json();
+fn expect_too_large(response: &RawResponse) {
+    assert_eq!(response.status, 413, "{response:?}");
+    assert_eq!(response.header("content-type"), "application/json");
+    let body = response.json();
     assert_eq!(
         (&body["status"], &body["errorCode"]),
         (&json!("PAYLOAD_TOO_LARGE"), &json!("PAYLOAD_TOO_LARGE"))
@@ -50,8 +50,8 @@ async fn the_limit_is_exact() {
     for (bytes, status) in [(LIMIT + 1, 413), (LIMIT, 409), (LIMIT + 1, 413)] {
         let mut raw = RawConnection::open(daemon.address()).await;
         raw.send(chunked(&body_of(bytes)).as_bytes()).await;
-        let answer = raw.answer(false).await;
-        assert_eq!(answer.status, status, "{answer:?}");
+        let response = raw.read_response(false).await;
+        assert_eq!(response.status, status, "{response:?}");
     }
 }
 
@@ -68,9 +68,9 @@ async fn whoever_sends_too_much_can_read_the_answer() {
     for _ in 0..chunks {
         declared.send(&chunk).await;
     }
-    let answer = declared.answer(false).await;
-    expect_too_large(&answer);
-    assert_eq!(answer.header("connection"), "close");
+    let response = declared.read_response(false).await;
+    expect_too_large(&response);
+    assert_eq!(response.header("connection"), "close");
 
     let mut chunked = RawConnection::open(daemon.address()).await;
     chunked
@@ -82,7 +82,7 @@ async fn whoever_sends_too_much_can_read_the_answer() {
         chunked.send(b"\r\n").await;
     }
     chunked.send(b"0\r\n\r\n").await;
-    expect_too_large(&chunked.answer(false).await);
+    expect_too_large(&chunked.read_response(false).await);
     daemon.api().get("/livez").await.success();
 }
 
@@ -94,13 +94,13 @@ async fn an_announced_size_is_refused_before_anything_is_sent() {
         format!("POST {PATH} HTTP/1.1\r\nhost: test\r\ncontent-length: 999999999999\r\n\r\n").as_bytes(),
     )
     .await;
-    expect_too_large(&raw.answer(false).await);
+    expect_too_large(&raw.read_response(false).await);
 
     let mut raw = RawConnection::open(daemon.address()).await;
     let head =
         format!("POST {PATH} HTTP/1.1\r\nhost: test\r\nexpect: 100-continue\r\ncontent-length: 5000\r\n\r\n");
     raw.send(head.as_bytes()).await;
-    expect_too_large(&raw.answer(false).await);
+    expect_too_large(&raw.read_response(false).await);
 }
 
 #[tokio::test]
@@ -113,8 +113,12 @@ async fn a_body_that_ends_early_is_a_bad_request() {
         let mut raw = RawConnection::open(daemon.address()).await;
         raw.send(format!("POST {PATH} HTTP/1.1\r\nhost: test\r\n{head}").as_bytes()).await;
         raw.finish_sending().await;
-        let answer = raw.answer(false).await;
-        assert_eq!((answer.status, &answer.json()["errorCode"]), (400, &json!("INVALID_REQUEST")), "{head}");
+        let response = raw.read_response(false).await;
+        assert_eq!(
+            (response.status, &response.json()["errorCode"]),
+            (400, &json!("INVALID_REQUEST")),
+            "{head}"
+        );
     }
     let mut raw = RawConnection::open(daemon.address()).await;
     raw.send(
@@ -122,7 +126,7 @@ async fn a_body_that_ends_early_is_a_bad_request() {
             .as_bytes(),
     )
     .await;
-    assert_eq!(raw.answer(false).await.status, 400);
+    assert_eq!(raw.read_response(false).await.status, 400);
     daemon.api().get("/livez").await.success();
 }
 
@@ -134,7 +138,7 @@ async fn lengths_that_contradict_each_other_are_refused() {
     {
         let mut raw = RawConnection::open(daemon.address()).await;
         raw.send(format!("POST {PATH} HTTP/1.1\r\nhost: test\r\n{headers}\r\n{{}}").as_bytes()).await;
-        assert_eq!(raw.answer(false).await.status, 400, "{headers}");
+        assert_eq!(raw.read_response(false).await.status, 400, "{headers}");
     }
     assert_eq!(daemon.api().get("/coord/v1/monitoring/groups").await.success()["groups"], json!([]));
 }
@@ -165,7 +169,7 @@ async fn requests_on_one_connection_are_answered_in_order() {
     let bad = "POST /coord/v1/streams/other HTTP/1.1\r\nhost: test\r\ncontent-length: 2\r\n\r\n{}";
     let get = "GET /coord/v1/monitoring/groups HTTP/1.1\r\nhost: test\r\n\r\n";
     raw.send([post.as_str(), bad, get].concat().as_bytes()).await;
-    assert_eq!(raw.answer(false).await.status, 201);
-    assert_eq!(raw.answer(false).await.status, 400);
-    assert_eq!(raw.answer(false).await.json()["groups"][0]["streamPrefix"], "sized");
+    assert_eq!(raw.read_response(false).await.status, 201);
+    assert_eq!(raw.read_response(false).await.status, 400);
+    assert_eq!(raw.read_response(false).await.json()["groups"][0]["streamPrefix"], "sized");
 }

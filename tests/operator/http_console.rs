@@ -1,10 +1,10 @@
 //! `GET /console` (protocol 8): how the page and its files are served. What they do is tested in `tests/console`.
 
-use crate::support::{Answer, Api, Daemon};
+use crate::support::{Api, Daemon, Response};
 use reqwest::{Method, StatusCode};
 use rsc_protocol::ErrorCode;
 
-async fn get_unless(api: &Api, path: &str, etag: &str) -> Answer {
+async fn get_if_none_match(api: &Api, path: &str, etag: &str) -> Response {
     api.send(api.request(Method::GET, path).header("if-none-match", etag)).await
 }
 
@@ -44,8 +44,8 @@ async fn the_page_is_served_under_a_strict_policy_with_everything_that_it_names(
             "svg" => "image/svg+xml; charset=utf-8",
             other => panic!("{other}"),
         };
-        let answer = api.get(&format!("/{target}")).await;
-        assert_eq!((answer.status, answer.header("content-type")), (StatusCode::OK, kind), "{target}");
+        let response = api.get(&format!("/{target}")).await;
+        assert_eq!((response.status, response.header("content-type")), (StatusCode::OK, kind), "{target}");
     }
     assert_eq!(api.get("/coord/v1/monitoring/groups").await.status, StatusCode::UNAUTHORIZED);
 }
@@ -58,11 +58,15 @@ async fn what_a_browser_has_is_not_sent_again() {
         let etag = api.get(path).await.header("etag").to_owned();
         assert!(etag.starts_with('"') && etag.len() > 20, "{etag}");
         for known in [etag.clone(), format!("\"x\", W/{etag}"), "*".to_owned()] {
-            let answer = get_unless(&api, path, &known).await;
-            assert_eq!((answer.status, answer.body.len()), (StatusCode::NOT_MODIFIED, 0), "{path} {known}");
-            assert_eq!(answer.header("etag"), etag);
+            let response = get_if_none_match(&api, path, &known).await;
+            assert_eq!(
+                (response.status, response.body.len()),
+                (StatusCode::NOT_MODIFIED, 0),
+                "{path} {known}"
+            );
+            assert_eq!(response.header("etag"), etag);
         }
-        assert_eq!(get_unless(&api, path, "\"other\"").await.status, StatusCode::OK);
+        assert_eq!(get_if_none_match(&api, path, "\"other\"").await.status, StatusCode::OK);
     }
 }
 

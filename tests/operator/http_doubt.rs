@@ -13,10 +13,10 @@ use serde_json::json;
 /// What only scripts that write a group are given.
 const WRITES: &str = ":history";
 /// A third of a lease (issue 5).
-const AT_ONCE: Duration = Duration::from_secs(5);
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(5);
 
 async fn newest_audit(api: &Api) -> AuditEntry {
-    let trail: AuditResponse = api.get("/coord/v1/monitoring/audit").await.read();
+    let trail: AuditResponse = api.get("/coord/v1/monitoring/audit").await.parse();
     trail.entries.into_iter().next().unwrap().entry.unwrap()
 }
 
@@ -28,50 +28,50 @@ async fn health_reason(api: &Api) -> String {
 #[tokio::test]
 async fn a_deletion_of_which_nobody_knows_whether_it_happened_says_so_and_where_to_look() {
     let redis = RedisServer::start();
-    let proxy = Proxy::to(redis.port()).await;
+    let proxy = Proxy::start(redis.port()).await;
     let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
-    let mut held = proxy.hold_next(WRITES);
-    let asked = Instant::now();
+    let mut held = proxy.delay_next(WRITES);
+    let started = Instant::now();
     let request = json!({"requestedBy": "anna", "reason": "over", "force": true});
     let path = group_path(&group);
-    let (answer, ()) = tokio::join!(api.delete(&path, &request), async {
+    let (response, ()) = tokio::join!(api.delete(&path, &request), async {
         held.reached().await;
-        proxy.swallow(true);
-        held.let_go();
+        proxy.set_partitioned(true);
+        held.release();
     });
-    assert!(asked.elapsed() < AT_ONCE, "{:?}", asked.elapsed());
-    assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);
-    let message = answer.expect_error(ErrorCode::RedisUnavailable);
+    assert!(started.elapsed() < RESPONSE_DEADLINE, "{:?}", started.elapsed());
+    assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
+    let message = response.expect_error(ErrorCode::RedisUnavailable);
     assert!(message.contains("may have been deleted all the same"), "{message}");
     assert!(message.contains("GET /coord/v1/streams/orders/groups/orders"), "{message}");
     assert!(!message.contains("try again"), "{message}");
-    assert_eq!(answer.json()["inDoubt"], true);
+    assert_eq!(response.json()["inDoubt"], true);
     let entry = newest_audit(&api).await;
     assert_eq!((entry.outcome, entry.status), (AuditOutcome::Unknown, 503), "{entry:?}");
     assert_eq!(entry.message.as_deref(), Some(message.as_str()));
-    proxy.swallow(false);
+    proxy.set_partitioned(false);
     wait_until("its log says it too", async || daemon.log().contains("perhaps deleted")).await;
 }
 
 #[tokio::test]
 async fn a_creation_in_a_redis_that_hangs_is_answered_in_time_and_completed_by_itself() {
     let redis = RedisServer::start();
-    let proxy = Proxy::to(redis.port()).await;
+    let proxy = Proxy::start(redis.port()).await;
     let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).start();
     let api = daemon.api();
     let group = GroupKey::new("orders", "orders").unwrap();
-    let mut held = proxy.hold_next(WRITES);
-    let asked = Instant::now();
+    let mut held = proxy.delay_next(WRITES);
+    let started = Instant::now();
     let request = json!({"initialShardCount": 12, "requestedBy": "anna"});
-    let (answer, ()) = tokio::join!(api.post("/coord/v1/streams/orders", &request), async {
+    let (response, ()) = tokio::join!(api.post("/coord/v1/streams/orders", &request), async {
         held.reached().await;
         redis.pause();
-        held.let_go();
+        held.release();
     });
-    assert!(asked.elapsed() < AT_ONCE, "{:?}", asked.elapsed());
-    let message = answer.expect_error(ErrorCode::RedisUnavailable);
+    assert!(started.elapsed() < RESPONSE_DEADLINE, "{:?}", started.elapsed());
+    let message = response.expect_error(ErrorCode::RedisUnavailable);
     assert!(message.contains("group orders:orders may have been created all the same"), "{message}");
     let entry = newest_audit(&api).await;
     assert_eq!((entry.action.as_str(), entry.outcome), ("create_stream", AuditOutcome::Unknown));
@@ -86,16 +86,16 @@ async fn a_creation_in_a_redis_that_hangs_is_answered_in_time_and_completed_by_i
         json!({"targetShardCount": 13, "requestedBy": "anna", "reason": "more"}),
         json!({"requestedBy": "anna", "reason": "over"}),
     );
-    let asked = Instant::now();
-    let answers = tokio::join!(
+    let started = Instant::now();
+    let responses = tokio::join!(
         api.post("/coord/v1/streams/orders/scale", &scale),
         api.post("/coord/v1/streams/other", &request),
         api.delete(&member, &reason),
         api.delete(&path, &reason),
     );
-    assert!(asked.elapsed() < AT_ONCE, "{:?}", asked.elapsed());
-    for answer in [answers.0, answers.1, answers.2, answers.3] {
-        answer.expect_error(ErrorCode::RedisUnavailable);
+    assert!(started.elapsed() < RESPONSE_DEADLINE, "{:?}", started.elapsed());
+    for response in [responses.0, responses.1, responses.2, responses.3] {
+        response.expect_error(ErrorCode::RedisUnavailable);
     }
     redis.resume();
 }
@@ -117,10 +117,10 @@ async fn a_stream_whose_keys_the_user_may_not_touch_degrades_health_until_it_may
     api.create_stream("orders", 1).await;
     assert_eq!(health_reason(&api).await, "");
     let request = json!({"initialShardCount": 1, "requestedBy": "anna"});
-    let answer = api.post("/coord/v1/streams/fresh", &request).await;
-    let message = answer.expect_error(ErrorCode::ProvisioningFailed);
+    let response = api.post("/coord/v1/streams/fresh", &request).await;
+    let message = response.expect_error(ErrorCode::ProvisioningFailed);
     assert!(message.contains("XGROUP CREATE") && message.contains("fresh:*"), "{message}");
-    assert!(!message.contains("try again") && answer.json().get("inDoubt").is_none(), "{answer:?}");
+    assert!(!message.contains("try again") && response.json().get("inDoubt").is_none(), "{response:?}");
     let reason = health_reason(&api).await;
     assert!(reason.contains("fresh:0") && reason.contains("ACL SETUSER"), "{reason}");
     // It stands, though others succeed, until the user may.

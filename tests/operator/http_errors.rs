@@ -1,6 +1,6 @@
 //! Black-box tests of bad requests (protocol 8; issue 2, "Bad input"): status, code, shape, headers.
 
-use crate::support::{Api, Daemon, DaemonBuilder, RawConnection, group_path, heartbeat, monitored_path};
+use crate::support::{Api, Daemon, DaemonBuilder, RawConnection, group_path, join_request, monitoring_path};
 use reqwest::Method;
 use rsc_protocol::{ErrorCode, GroupKey, ShardRef};
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ fn heartbeat_path(group: &GroupKey) -> String {
 }
 
 fn heartbeat_with(pointer: &str, value: Value) -> Value {
-    let mut body = serde_json::to_value(heartbeat("m1")).unwrap();
+    let mut body = serde_json::to_value(join_request("m1")).unwrap();
     body["ownedShards"] = json!([{"shardIndex": 0}, {"shardIndex": 1}]);
     match body.pointer_mut(pointer) {
         Some(place) => *place = value,
@@ -31,7 +31,7 @@ fn heartbeat_with(pointer: &str, value: Value) -> Value {
 #[tokio::test]
 async fn broken_bodies_are_refused_with_field_and_place() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
-    let good = serde_json::to_string(&heartbeat("m1")).unwrap();
+    let good = serde_json::to_string(&join_request("m1")).unwrap();
     let cases: Vec<(Vec<u8>, &str)> = vec![
         (b"".to_vec(), "empty"),
         (b"  \n".to_vec(), "empty"),
@@ -95,8 +95,8 @@ async fn heartbeats_that_break_the_schema_are_refused() {
         ("/runtimeConsumerCapacity", json!({"runtimeMaxConcurrency": 1}), "availableConcurrency"),
         ("/runtimeConsumerCapacity/availableConcurrency", json!(-1), "availableConcurrency"),
     ] {
-        let answer = api.post(&heartbeat_path(&group), &heartbeat_with(pointer, value.clone())).await;
-        let message = answer.expect_error(INVALID);
+        let response = api.post(&heartbeat_path(&group), &heartbeat_with(pointer, value.clone())).await;
+        let message = response.expect_error(INVALID);
         assert!(message.contains(expected), "{pointer} = {value}: {message}");
     }
     // The limits themselves are fine.
@@ -118,16 +118,16 @@ async fn what_the_state_machine_refuses_is_a_200() {
         ("/protocolVersion", json!(-1), "UNSUPPORTED_PROTOCOL"),
         ("/memberEpoch", json!(17), "UNKNOWN_MEMBER_ID"),
     ] {
-        let answer =
+        let response =
             api.post(&heartbeat_path(&group), &heartbeat_with(pointer, value.clone())).await.success();
-        assert_eq!(answer["status"], status, "{pointer} = {value}: {answer}");
-        assert!(!answer["reason"].as_str().unwrap().is_empty(), "{answer}");
+        assert_eq!(response["status"], status, "{pointer} = {value}: {response}");
+        assert!(!response["reason"].as_str().unwrap().is_empty(), "{response}");
     }
-    let nobody = GroupKey::new("orders", "nobody-made-this").unwrap();
-    let answer = api.try_heartbeat(&nobody, &heartbeat("m1")).await.success();
-    assert_eq!(answer["status"], "UNKNOWN_MEMBER_ID");
+    let missing = GroupKey::new("orders", "nobody-made-this").unwrap();
+    let response = api.try_heartbeat(&missing, &join_request("m1")).await.success();
+    assert_eq!(response["status"], "UNKNOWN_MEMBER_ID");
     assert_eq!(
-        (&answer["metadataVersion"], &answer["assignment"]["assignedShards"]),
+        (&response["metadataVersion"], &response["assignment"]["assignedShards"]),
         (&json!(0), &json!([]))
     );
 }
@@ -195,8 +195,8 @@ async fn what_is_kept_for_people_is_plain_text_on_one_line() {
         let mut scale = body.clone();
         scale["targetShardCount"] = json!(8);
         let scaled = api.post("/coord/v1/streams/orders/scale", &scale).await;
-        for answer in [deleted, scaled] {
-            let message = answer.expect_error(ErrorCode::InvalidRequest);
+        for response in [deleted, scaled] {
+            let message = response.expect_error(ErrorCode::InvalidRequest);
             assert!(message.contains(named), "{message}");
         }
     }
@@ -216,7 +216,7 @@ async fn what_is_kept_for_people_is_plain_text_on_one_line() {
 #[tokio::test]
 async fn query_parameters_that_no_one_reads_are_refused() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
-    let (monitored, read) = (monitored_path(&group), group_path(&group));
+    let (monitored, read) = (monitoring_path(&group), group_path(&group));
     for path in [
         format!("{monitored}/migrations"),
         format!("{monitored}/migrations/x"),
@@ -247,7 +247,7 @@ async fn conflicts_and_missing_groups_have_their_codes() {
     let seven = json!({"requestedBy": "test", "initialShardCount": 7});
     api.post(&group_path(&other), &seven).await.expect_error(ErrorCode::ShardCountMismatch);
 
-    api.heartbeat(&group, &heartbeat("m1")).await;
+    api.heartbeat(&group, &join_request("m1")).await;
     let delete = json!({"requestedBy": "test", "reason": "over"});
     api.delete(&group_path(&group), &delete).await.expect_error(ErrorCode::GroupHasActiveMembers);
     let forced = json!({"requestedBy": "test", "reason": "over", "force": true});
@@ -257,14 +257,14 @@ async fn conflicts_and_missing_groups_have_their_codes() {
     for path in [
         group_path(&group),
         format!("{}/producer-routing", group_path(&group)),
-        monitored_path(&group),
-        format!("{}/members", monitored_path(&group)),
-        format!("{}/assignments", monitored_path(&group)),
-        format!("{}/actor", monitored_path(&group)),
-        format!("{}/offsets", monitored_path(&group)),
-        format!("{}/consumption", monitored_path(&group)),
-        format!("{}/shards/0/messages", monitored_path(&group)),
-        format!("{}/history", monitored_path(&group)),
+        monitoring_path(&group),
+        format!("{}/members", monitoring_path(&group)),
+        format!("{}/assignments", monitoring_path(&group)),
+        format!("{}/actor", monitoring_path(&group)),
+        format!("{}/offsets", monitoring_path(&group)),
+        format!("{}/consumption", monitoring_path(&group)),
+        format!("{}/shards/0/messages", monitoring_path(&group)),
+        format!("{}/history", monitoring_path(&group)),
     ] {
         api.get(&path).await.expect_error(ErrorCode::GroupNotFound);
     }
@@ -276,8 +276,8 @@ async fn names_that_share_a_key_collide() {
     let (_daemon, api, _) = daemon_with_stream(Daemon::memory()).await;
     let (one, other) = (GroupKey::new("a:b", "c").unwrap(), GroupKey::new("a", "b:c").unwrap());
     api.create_group(&one, 2).await;
-    let answer = api.post(&group_path(&other), &json!({"requestedBy": "test"})).await;
-    answer.expect_error(ErrorCode::GroupKeyCollision);
+    let response = api.post(&group_path(&other), &json!({"requestedBy": "test"})).await;
+    response.expect_error(ErrorCode::GroupKeyCollision);
     api.get(&group_path(&other)).await.expect_error(ErrorCode::GroupNotFound);
     assert!(api.group(&one).await.healthy);
 }
@@ -285,7 +285,7 @@ async fn names_that_share_a_key_collide() {
 #[tokio::test]
 async fn content_types_other_than_json_are_refused() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
-    let body = || serde_json::to_vec(&heartbeat("m1")).unwrap();
+    let body = || serde_json::to_vec(&join_request("m1")).unwrap();
     let post = || api.request(Method::POST, &heartbeat_path(&group)).body(body());
     for kind in
         ["text/plain", "application/x-www-form-urlencoded", "application/json; charset=utf-16", "json", ""]
@@ -337,9 +337,12 @@ async fn unknown_routes_and_methods_answer_in_the_same_shape() {
         (Method::DELETE, "/coord/v1/monitoring/groups".to_owned(), "GET, HEAD"),
         (Method::GET, "/coord/v1/streams/orders".to_owned(), "POST"),
     ] {
-        let answer = api.send(api.request(method.clone(), &path)).await;
-        let message = answer.expect_error(ErrorCode::MethodNotAllowed);
-        assert!(answer.header("allow") == allow && message.contains(allow), "{method} {path}: {answer:?}");
+        let response = api.send(api.request(method.clone(), &path)).await;
+        let message = response.expect_error(ErrorCode::MethodNotAllowed);
+        assert!(
+            response.header("allow") == allow && message.contains(allow),
+            "{method} {path}: {response:?}"
+        );
     }
     let mut raw = RawConnection::open(daemon.address()).await;
     assert_eq!(raw.request("BREW", "/livez", "").await.status, 405);
@@ -380,22 +383,22 @@ async fn request_ids_are_echoed_or_made_up() {
     let create = api.request(Method::POST, "/coord/v1/streams/logged").header("x-request-id", "mutation-1");
     api.send(create.json(&json!({"requestedBy": "test"}))).await.success();
     let beat = api.request(Method::POST, &heartbeat_path(&group)).header("x-request-id", "beat-1");
-    api.send(beat.json(&heartbeat("m1"))).await.success();
-    let log = daemon.logged("request_id=\"beat-1\"").await;
+    api.send(beat.json(&join_request("m1"))).await.success();
+    let log = daemon.wait_for_log("request_id=\"beat-1\"").await;
     let line = |id: &str| {
         log.lines().find(|line| line.contains(id) && !line.contains("rsc::audit")).unwrap().to_owned()
     };
     let (mutation, beat) = (line("mutation-1"), line("beat-1"));
     assert!(mutation.contains(" INFO ") && beat.contains("DEBUG "), "{mutation}\n{beat}");
-    for fact in ["method=\"POST\"", "path=\"/coord/v1/streams/logged\"", "status=201", "duration_ms="] {
-        assert!(mutation.contains(fact), "{fact}: {mutation}");
+    for field in ["method=\"POST\"", "path=\"/coord/v1/streams/logged\"", "status=201", "duration_ms="] {
+        assert!(mutation.contains(field), "{field}: {mutation}");
     }
 }
 
 #[tokio::test]
 async fn no_answer_tells_how_the_program_is_built() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
-    let mut refused =
+    let mut rejected =
         vec![api.get("/nowhere").await, api.post_bytes(&heartbeat_path(&group), "{\"a\":").await];
     for (pointer, value) in [
         ("/ownedShards", json!(1)),
@@ -406,25 +409,25 @@ async fn no_answer_tells_how_the_program_is_built() {
             json!([{"shard": {"shardIndex": 0}, "streamKey": "k", "pendingCount": 0, "updatedAt": 5}]),
         ),
     ] {
-        refused.push(api.post(&heartbeat_path(&group), &heartbeat_with(pointer, value)).await);
+        rejected.push(api.post(&heartbeat_path(&group), &heartbeat_with(pointer, value)).await);
     }
-    for answer in refused {
-        let text = String::from_utf8(answer.body.clone()).unwrap();
+    for response in rejected {
+        let text = String::from_utf8(response.body.clone()).unwrap();
         for leak in
             [".rs", "::", "struct", "src/", "serde", "actix", "u32", "i64", "panicked", "RUST_BACKTRACE"]
         {
             assert!(!text.contains(leak), "{leak}: {text}");
         }
-        assert_eq!((answer.header("server"), answer.header("x-powered-by")), ("", ""));
+        assert_eq!((response.header("server"), response.header("x-powered-by")), ("", ""));
     }
 }
 
 #[tokio::test]
 async fn shards_a_member_cannot_own_are_no_bad_request() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
-    let mut request = heartbeat("m1");
+    let mut request = join_request("m1");
     request.owned_shards = vec![ShardRef { shard_index: i32::MAX as u32 }];
     // Reported ownership of a join is ignored (protocol 4.1.4).
-    let answer = api.heartbeat(&group, &request).await;
-    assert_eq!(answer.assignment.assigned_shards.len(), 3);
+    let response = api.heartbeat(&group, &request).await;
+    assert_eq!(response.assignment.assigned_shards.len(), 3);
 }

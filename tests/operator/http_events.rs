@@ -1,12 +1,12 @@
 //! `GET /monitoring/events` (protocol 8): what happens to groups, told as it is recorded, by whichever instance.
 
 use crate::support::{
-    Api, DEADLINE, Daemon, Member, Proxy, RawConnection, RedisServer, Stream, group_path, monitored_path,
+    Api, DEADLINE, Daemon, Member, Proxy, RawConnection, RedisServer, Stream, group_path, monitoring_path,
     wait_until,
 };
 use reqwest::Method;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::monitoring::RecordId;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 /// One event as it was sent.
 #[derive(Clone, Debug, PartialEq)]
 struct Event {
-    id: RecordId,
+    id: EntryId,
     data: Value,
 }
 
@@ -25,19 +25,19 @@ impl Event {
         (self.data["streamPrefix"].as_str().unwrap(), self.data["consumerGroup"].as_str().unwrap())
     }
 
-    fn tells(&self, transition: &str) -> bool {
+    fn has_transition(&self, transition: &str) -> bool {
         self.data["transitions"].to_string().contains(transition)
     }
 }
 
 /// A client that listens.
-struct Listener {
+struct Subscriber {
     response: reqwest::Response,
     text: String,
 }
 
-impl Listener {
-    async fn open(api: &Api, query: &str, last: Option<RecordId>) -> Self {
+impl Subscriber {
+    async fn open(api: &Api, query: &str, last: Option<EntryId>) -> Self {
         // Each event has its own deadline; all together take what they take.
         let request = api
             .request(Method::GET, &format!("/coord/v1/monitoring/events{query}"))
@@ -49,10 +49,10 @@ impl Listener {
         let response = request.send().await.unwrap();
         assert_eq!(response.status(), 200);
         assert_eq!(response.headers()["content-type"], "text/event-stream; charset=utf-8");
-        let mut listener = Listener { response, text: String::new() };
+        let mut subscriber = Subscriber { response, text: String::new() };
         // The place among the listeners is taken.
-        listener.read_until(": connected\n\n").await;
-        listener
+        subscriber.read_until(": connected\n\n").await;
+        subscriber
     }
 
     /// Everything up to and with `end`.
@@ -84,7 +84,7 @@ impl Listener {
     async fn until(&mut self, transition: &str) -> Event {
         loop {
             let event = self.next().await;
-            if event.tells(transition) {
+            if event.has_transition(transition) {
                 return event;
             }
         }
@@ -98,8 +98,8 @@ impl Listener {
 }
 
 /// Ids and data of a group's history, oldest first.
-async fn history(api: &Api, group: &GroupKey) -> Vec<(RecordId, Value)> {
-    let found = api.get(&format!("{}/history", monitored_path(group))).await.success();
+async fn history(api: &Api, group: &GroupKey) -> Vec<(EntryId, Value)> {
+    let found = api.get(&format!("{}/history", monitoring_path(group))).await.success();
     let mut entries: Vec<_> = found["entries"]
         .as_array()
         .unwrap()
@@ -115,26 +115,26 @@ async fn whatever_any_instance_records_is_told_with_its_reasons() {
     let redis = RedisServer::start();
     let (one, other) =
         (Daemon::redis(&redis).long_lease().start(), Daemon::redis(&redis).long_lease().start());
-    let mut listener = Listener::open(&one.api(), "", None).await;
+    let mut subscriber = Subscriber::open(&one.api(), "", None).await;
     let stream = Stream::create(&other.api(), "orders", 2, &["billing"]).await;
     let group = stream.group().clone();
-    let created = listener.next().await;
+    let created = subscriber.next().await;
     assert_eq!(created.group(), ("orders", "billing"));
     let mut member = Member::new(&other.api(), &group, "m");
-    member.beat().await;
-    let joined = listener.until("MEMBER_JOINED").await;
+    member.heartbeat().await;
+    let joined = subscriber.until("MEMBER_JOINED").await;
     assert!(joined.id > created.id, "{joined:?} {created:?}");
     assert!(joined.data["metadataVersion"].as_u64() > created.data["metadataVersion"].as_u64(), "{joined:?}");
     // What is told is what the history says.
-    let told = history(&one.api(), &group).await;
-    let (_, entry) = told.iter().find(|(id, _)| *id == joined.id).unwrap();
+    let recorded = history(&one.api(), &group).await;
+    let (_, entry) = recorded.iter().find(|(id, _)| *id == joined.id).unwrap();
     for (name, value) in entry.as_object().unwrap() {
         assert_eq!(&joined.data[name], value, "{name}");
     }
     let delete = json!({"requestedBy": "t", "reason": "r", "force": true});
     one.api().delete(&group_path(&group), &delete).await.success();
     loop {
-        let event = listener.next().await;
+        let event = subscriber.next().await;
         if event.data["deleted"] == true {
             assert_eq!(event.group(), ("orders", "billing"));
             break;
@@ -147,40 +147,40 @@ async fn who_comes_back_misses_nothing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
-    let mut listener = Listener::open(&api, "", None).await;
+    let mut subscriber = Subscriber::open(&api, "", None).await;
     let group = Stream::create(&api, "orders", 2, &["billing"]).await.group().clone();
-    let last = listener.next().await.id;
-    drop(listener);
+    let last = subscriber.next().await.id;
+    drop(subscriber);
     let mut member = Member::new(&api, &group, "m");
-    member.beat().await;
+    member.heartbeat().await;
     member.leave().await;
     let mut missed: Vec<_> = history(&api, &group).await.into_iter().filter(|(id, _)| *id > last).collect();
     assert!(missed.len() >= 2, "{missed:?}");
     for query in ["".to_owned(), format!("?lastEventId={last}")] {
         let header = query.is_empty().then_some(last);
-        let mut listener = Listener::open(&api, &query, header).await;
-        let mut heard = Vec::new();
-        while heard.last().is_none_or(|id| *id < missed.last().unwrap().0) {
-            heard.push(listener.next().await.id);
+        let mut subscriber = Subscriber::open(&api, &query, header).await;
+        let mut received = Vec::new();
+        while received.last().is_none_or(|id| *id < missed.last().unwrap().0) {
+            received.push(subscriber.next().await.id);
         }
         for (id, _) in &missed {
-            assert!(heard.contains(id), "{id} is missing in {heard:?}");
+            assert!(received.contains(id), "{id} is missing in {received:?}");
         }
-        assert!(heard.is_sorted(), "{heard:?}");
+        assert!(received.is_sorted(), "{received:?}");
     }
     missed.clear();
-    let refused = api.get("/coord/v1/monitoring/events?lastEventId=yesterday").await;
-    assert!(refused.expect_error(ErrorCode::InvalidRequest).contains("Last-Event-ID"));
+    let rejected = api.get("/coord/v1/monitoring/events?lastEventId=yesterday").await;
+    assert!(rejected.expect_error(ErrorCode::InvalidRequest).contains("Last-Event-ID"));
 }
 
 #[tokio::test]
 async fn only_what_was_asked_for_is_told() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
-    let mut listener = Listener::open(&api, "?stream=orders&group=b", None).await;
+    let mut subscriber = Subscriber::open(&api, "?stream=orders&group=b", None).await;
     Stream::create(&api, "other", 1, &["b"]).await;
     Stream::create(&api, "orders", 1, &["a", "b"]).await;
-    assert_eq!(listener.next().await.group(), ("orders", "b"));
+    assert_eq!(subscriber.next().await.group(), ("orders", "b"));
 }
 
 #[tokio::test]
@@ -188,14 +188,14 @@ async fn while_nobody_listens_nothing_is_read() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
-    let mut listener = Listener::open(&api, "", None).await;
+    let mut subscriber = Subscriber::open(&api, "", None).await;
     let group = Stream::create(&api, "orders", 1, &["g"]).await.group().clone();
-    listener.next().await;
+    subscriber.next().await;
     assert_eq!(api.metric("rsc_sse_clients").await, 1.0);
-    drop(listener);
+    drop(subscriber);
     wait_until("it is noticed that nobody listens", async || {
         // Something has to be sent before it shows that nobody is there.
-        Member::new(&api, &group, "m").beat().await;
+        Member::new(&api, &group, "m").heartbeat().await;
         Member::new(&api, &group, "m").leave().await;
         api.metric("rsc_sse_clients").await == 0.0
     })
@@ -216,7 +216,7 @@ async fn while_nobody_listens_nothing_is_read() {
 }
 
 /// More than all buffers on the way hold: 40 histories that somebody fills.
-async fn much_happens(redis: &RedisServer, ids: &str) {
+async fn fill_histories(redis: &RedisServer, ids: &str) {
     let keys = Keys::default();
     let mut connection = redis.connection().await;
     let entry = json!({"filler": "x".repeat(2_000)}).to_string();
@@ -239,7 +239,7 @@ async fn who_never_reads_gives_the_place_back() {
     let mut silent = RawConnection::open(daemon.address()).await;
     silent.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: x\r\n\r\n").await;
     wait_until("it listens", async || api.metric("rsc_sse_clients").await == 1.0).await;
-    much_happens(&redis, "*").await;
+    fill_histories(&redis, "*").await;
     wait_until("it is cut off", async || api.metric("rsc_sse_clients").await == 0.0).await;
     assert_eq!(api.metric("rsc_sse_clients_dropped_total").await, 1.0);
     drop(silent);
@@ -253,13 +253,13 @@ async fn who_does_not_keep_up_is_let_go_and_harms_nobody() {
     let mut slow = RawConnection::open(daemon.address()).await;
     slow.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await;
     wait_until("it listens", async || api.metric("rsc_sse_clients").await == 1.0).await;
-    much_happens(&redis, "*").await;
+    fill_histories(&redis, "*").await;
     // Somebody else hears what happens in time.
-    let mut quick = Listener::open(&api, "?stream=orders", None).await;
+    let mut quick = Subscriber::open(&api, "?stream=orders", None).await;
     Stream::create(&api, "orders", 1, &["g"]).await;
     assert_eq!(quick.next().await.group(), ("orders", "g"));
     // What had been sent is read, then it is over, if it was not already.
-    slow.expect_cut_off().await;
+    slow.discard_until_closed().await;
     wait_until("it is counted", async || api.metric("rsc_sse_clients_dropped_total").await == 1.0).await;
 }
 
@@ -288,47 +288,50 @@ async fn head_is_answered_and_takes_no_place() {
     let api = daemon.api();
     let mut connection = RawConnection::open(daemon.address()).await;
     for _ in 0..3 {
-        let answer = connection.request("HEAD", "/coord/v1/monitoring/events?lastEventId=0-0", "").await;
-        assert_eq!((answer.status, answer.header("content-type")), (200, "text/event-stream; charset=utf-8"));
+        let response = connection.request("HEAD", "/coord/v1/monitoring/events?lastEventId=0-0", "").await;
+        assert_eq!(
+            (response.status, response.header("content-type")),
+            (200, "text/event-stream; charset=utf-8")
+        );
     }
     assert_eq!(api.metric("rsc_sse_clients").await, 0.0);
     // The connection goes on, and so does GET.
     assert_eq!(connection.request("GET", "/livez", "").await.status, 200);
-    let mut listener = Listener::open(&api, "", None).await;
+    let mut subscriber = Subscriber::open(&api, "", None).await;
     Stream::create(&api, "orders", 1, &["g"]).await;
-    listener.next().await;
+    subscriber.next().await;
 }
 
 /// Another instance goes on while this one cannot read: those who listen here are told everything afterwards.
 #[tokio::test]
 async fn what_happens_while_redis_cannot_be_read_is_told_afterwards() {
     let redis = RedisServer::start();
-    let line = Proxy::to(redis.port()).await;
+    let line = Proxy::start(redis.port()).await;
     let one = Daemon::redis(&redis).long_lease().start();
     let other = Daemon::builder(&["--redis-url", &line.redis_url()]).long_lease().start();
-    let mut listener = Listener::open(&other.api(), "", None).await;
+    let mut subscriber = Subscriber::open(&other.api(), "", None).await;
     let group = Stream::create(&one.api(), "orders", 2, &["billing"]).await.group().clone();
-    listener.next().await;
-    line.lead_to(None);
+    subscriber.next().await;
+    line.set_upstream(None);
     wait_until("it is known", async || other.api().get("/readyz").await.status != 200).await;
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     // Longer than events are told again in any case, as several may fail in that time.
     for number in 0.. {
         let mut member = Member::new(&one.api(), &group, &format!("m{number}"));
-        member.beat().await;
+        member.heartbeat().await;
         member.leave().await;
-        if begun.elapsed() > std::time::Duration::from_secs(5) {
+        if started.elapsed() > std::time::Duration::from_secs(5) {
             break;
         }
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
-    line.lead_to(Some(redis.port()));
+    line.set_upstream(Some(redis.port()));
     let all = history(&one.api(), &group).await;
-    let mut heard = vec![listener.next().await.id];
-    while heard.last() < all.last().map(|(id, _)| id) {
-        heard.push(listener.next().await.id);
+    let mut received = vec![subscriber.next().await.id];
+    while received.last() < all.last().map(|(id, _)| id) {
+        received.push(subscriber.next().await.id);
     }
-    let missing: Vec<_> = all[1..].iter().filter(|(id, _)| !heard.contains(id)).collect();
+    let missing: Vec<_> = all[1..].iter().filter(|(id, _)| !received.contains(id)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -338,22 +341,22 @@ async fn the_loss_of_the_index_deletes_nothing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
-    let mut listener = Listener::open(&api, "", None).await;
+    let mut subscriber = Subscriber::open(&api, "", None).await;
     let group = Stream::create(&api, "orders", 1, &["billing"]).await.group().clone();
-    let created = listener.next().await;
+    let created = subscriber.next().await;
     assert_eq!(redis.command::<i64>(&["DEL", &Keys::default().groups()]).await, 1);
     // Names have been looked for: another group is known that came later.
     Stream::create(&api, "other", 1, &["g"]).await;
-    assert_eq!(listener.next().await.group(), ("other", "g"));
+    assert_eq!(subscriber.next().await.group(), ("other", "g"));
     let delete = json!({"requestedBy": "t", "reason": "r", "force": true});
-    Member::new(&api, &group, "m").beat().await;
-    let joined = listener.next().await;
+    Member::new(&api, &group, "m").heartbeat().await;
+    let joined = subscriber.next().await;
     assert!(joined.group() == ("orders", "billing") && joined.data["deleted"].is_null(), "{joined:?}");
     assert!(joined.id > created.id);
     api.delete(&group_path(&group), &delete).await.success();
-    let mut event = listener.next().await;
+    let mut event = subscriber.next().await;
     while event.data["deleted"] != true {
-        event = listener.next().await;
+        event = subscriber.next().await;
     }
     assert!(event.group() == ("orders", "billing") && event.id > joined.id, "{event:?}");
 }
@@ -365,14 +368,14 @@ async fn who_comes_back_from_far_away_is_told_everything_in_pieces() {
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     // Long ago: it is no news for anybody.
-    much_happens(&redis, "1000-*").await;
-    let far = Some(RecordId { milliseconds: 0, sequence: 1 });
-    let mut listener = Listener::open(&api, "", far).await;
-    let mut heard = Vec::new();
+    fill_histories(&redis, "1000-*").await;
+    let far = Some(EntryId { milliseconds: 0, sequence: 1 });
+    let mut subscriber = Subscriber::open(&api, "", far).await;
+    let mut received = Vec::new();
     for _ in 0..40 * 500 {
-        heard.push(listener.next().await.id);
+        received.push(subscriber.next().await.id);
     }
-    assert!(heard.is_sorted());
+    assert!(received.is_sorted());
     // No single answer of Redis was larger than some of the histories' parts: 32 MB are all.
     let clients: String = redis.command(&["INFO", "clients"]).await;
     let line = clients.lines().find_map(|line| line.strip_prefix("client_recent_max_output_buffer:"));
@@ -380,14 +383,14 @@ async fn who_comes_back_from_far_away_is_told_everything_in_pieces() {
     assert!(largest < 8 << 20, "{largest}");
     // What happens now follows.
     Stream::create(&api, "orders", 1, &["g"]).await;
-    assert_eq!(listener.next().await.group(), ("orders", "g"));
+    assert_eq!(subscriber.next().await.group(), ("orders", "g"));
 }
 
 #[tokio::test]
 async fn the_end_of_the_process_ends_the_streams_at_once() {
     let mut daemon = Daemon::memory().start();
-    let listener = Listener::open(&daemon.api(), "", None).await;
+    let subscriber = Subscriber::open(&daemon.api(), "", None).await;
     daemon.terminate();
-    listener.ends().await;
+    subscriber.ends().await;
     assert_eq!(daemon.wait_for_exit().code(), Some(0));
 }

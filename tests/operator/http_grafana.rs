@@ -1,6 +1,6 @@
 //! `GET /monitoring/grafana/…` and `/compatibility` (protocol 8): flat rows that say what the other reads say.
 
-use crate::support::{Api, Daemon, Member, RedisServer, Stream, beat_until_stable};
+use crate::support::{Api, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ async fn rows_are_flat_and_say_what_the_records_say() {
     Stream::create(&api, "bills", 3, &["c"]).await;
     let group = GroupKey::new("orders", "a").unwrap();
     let mut members = [Member::new(&api, &group, "m"), Member::new(&api, &group, "n")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
 
     let groups = rows(&api, "groups").await;
     assert_eq!(column(&groups, "consumerGroup"), ["c", "a", "b"]);
@@ -61,15 +61,15 @@ async fn rows_are_flat_and_say_what_the_records_say() {
     assert_eq!(column(&found, "id"), ["7-1"]);
     assert_eq!(column(&found, "at"), ["1970-01-01T00:00:00.007Z"]);
     assert_eq!(column(&found, "fields"), [json!("[[\"name\",\"värde\"]]")]);
-    for (path, word) in [
+    for (path, fragment) in [
         ("messages?stream=orders&group=a", "shard is missing"),
         ("messages?stream=orders&group=a&shard=x", "index of a shard"),
         ("messages?stream=orders&shard=1", "group is missing"),
         ("groups?shard=1", "unknown query parameter"),
     ] {
-        let answer = api.get(&format!("/coord/v1/monitoring/grafana/{path}")).await;
-        let message = answer.expect_error(ErrorCode::InvalidRequest);
-        assert!(message.contains(word), "{message}");
+        let response = api.get(&format!("/coord/v1/monitoring/grafana/{path}")).await;
+        let message = response.expect_error(ErrorCode::InvalidRequest);
+        assert!(message.contains(fragment), "{message}");
     }
 }
 
@@ -80,9 +80,9 @@ async fn a_shard_on_its_way_is_shown_with_both_of_its_members() {
     let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
     let mut first = Member::new(&api, &group, "m");
     first.drains_slowly = true;
-    beat_until_stable(&api, &group, std::slice::from_mut(&mut first)).await;
-    Member::new(&api, &group, "n").beat().await;
-    first.beat().await;
+    heartbeat_until_stable(&api, &group, std::slice::from_mut(&mut first)).await;
+    Member::new(&api, &group, "n").heartbeat().await;
+    first.heartbeat().await;
     let found = rows(&api, "assignments").await;
     let draining: Vec<_> = found.iter().filter(|row| row["state"] == "DRAINING").collect();
     assert_eq!(draining.len(), 1, "{found:?}");

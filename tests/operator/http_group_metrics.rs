@@ -1,6 +1,8 @@
 //! `/metrics` about groups and members (protocol 8): what is recorded, and nothing of what has gone.
 
-use crate::support::{Api, Daemon, Member, RedisServer, Stream, beat_until_stable, group_path, wait_until};
+use crate::support::{
+    Api, Daemon, Member, RedisServer, Stream, group_path, heartbeat_until_stable, wait_until,
+};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use serde_json::json;
@@ -42,10 +44,10 @@ async fn groups_and_members_have_series_as_long_as_they_are_there() {
     let awkward = "a \"b\"\\c ü";
     let first = Member::new(&one.api(), &group, awkward);
     let mut members = [first];
-    beat_until_stable(&one.api(), &group, &mut members).await;
+    heartbeat_until_stable(&one.api(), &group, &mut members).await;
     let [mut first] = members;
-    Member::new(&one.api(), &group, "other").beat().await;
-    first.beat().await;
+    Member::new(&one.api(), &group, "other").heartbeat().await;
+    first.heartbeat().await;
     let of_group = "group=\"billing\",stream=\"orders\"";
     let of_first = "group=\"billing\",member=\"a \\\"b\\\"\\\\c ü\"";
     for api in [one.api(), other.api()] {
@@ -100,7 +102,7 @@ async fn members_have_none_where_that_is_switched_off() {
     let daemon = Daemon::memory().set("telemetry", "per-member-metrics", "false").start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
-    Member::new(&api, &group, "a-member").beat().await;
+    Member::new(&api, &group, "a-member").heartbeat().await;
     expect(&api, "rsc_group_members", "group=\"orders\",state=\"STARTING\",stream=\"orders\"", Some(1.0))
         .await;
     assert!(series(&api, "rsc_member_").await.is_empty());
@@ -136,24 +138,24 @@ async fn a_group_whose_record_is_gone_is_unhealthy_after_a_restart_too() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).start();
     let api = daemon.api();
-    let gone = api.create_stream("gone", 1).await;
+    let deleted = api.create_stream("gone", 1).await;
     let (one, other) = (GroupKey::new("a", "b:c").unwrap(), GroupKey::new("a:b", "c").unwrap());
     api.create_group(&one, 1).await;
     // Whoever serves a group knows its name.
-    Member::new(&api, &one, "m").beat().await;
-    for group in [&gone, &one] {
+    Member::new(&api, &one, "m").heartbeat().await;
+    for group in [&deleted, &one] {
         redis.command::<i64>(&["DEL", &Keys::default().metadata(group)]).await;
     }
     let labels = |group: &GroupKey| {
         format!("group=\"{}\",stream=\"{}\"", group.consumer_group(), group.stream_prefix())
     };
-    expect(&api, "rsc_group_healthy", &labels(&gone), Some(0.0)).await;
+    expect(&api, "rsc_group_healthy", &labels(&deleted), Some(0.0)).await;
     expect(&api, "rsc_group_healthy", &labels(&one), Some(0.0)).await;
     expect(&api, "rsc_group_healthy", &labels(&other), None).await;
     daemon.kill();
     let daemon = Daemon::redis(&redis).start();
     let api = daemon.api();
-    expect(&api, "rsc_group_healthy", &labels(&gone), Some(0.0)).await;
+    expect(&api, "rsc_group_healthy", &labels(&deleted), Some(0.0)).await;
     // Nobody knows any more which of the two names that share the key it was.
     expect(&api, "rsc_group_healthy", &labels(&one), Some(0.0)).await;
     expect(&api, "rsc_group_healthy", &labels(&other), Some(0.0)).await;
@@ -165,7 +167,7 @@ async fn every_family_has_its_help() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
-    Member::new(&api, &group, "m").beat().await;
+    Member::new(&api, &group, "m").heartbeat().await;
     expect(&api, "rsc_group_healthy", "group=\"orders\",stream=\"orders\"", Some(1.0)).await;
     let text = String::from_utf8(api.get("/metrics").await.body).unwrap();
     let of = |line: &str| {
@@ -182,8 +184,8 @@ async fn every_family_has_its_help() {
     let mut lint =
         lint.args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     lint.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
-    let said = lint.wait_with_output().unwrap();
-    assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
+    let output = lint.wait_with_output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// `promtool`, if it is on the PATH or was unpacked beside the build.

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Api, Daemon, DaemonBuilder, RawConnection, RedisServer, group_path, heartbeat, wait_until,
+    Api, Daemon, DaemonBuilder, RawConnection, RedisServer, group_path, join_request, wait_until,
 };
 use reqwest::StatusCode;
 use rsc_protocol::{ErrorCode, GroupKey};
@@ -22,7 +22,7 @@ async fn wait_for_log(daemon: &Daemon, text: &str) {
 }
 
 /// Waits for Redis for 15 s.
-fn patient(daemon: DaemonBuilder) -> DaemonBuilder {
+fn with_long_redis_timeout(daemon: DaemonBuilder) -> DaemonBuilder {
     daemon.set("coordination", "member-lease-ttl", "60s").set("coordination", "mutex-ttl", "20s").set(
         "redis",
         "command-timeout",
@@ -60,7 +60,7 @@ async fn starts_without_redis_and_recovers_by_itself() {
 async fn livez_answers_while_redis_hangs_and_readyz_says_so() {
     let redis = RedisServer::start();
     // Whatever waited for Redis would wait for 15 s.
-    let daemon = patient(Daemon::redis(&redis)).set("server", "workers", "1").start();
+    let daemon = with_long_redis_timeout(Daemon::redis(&redis)).set("server", "workers", "1").start();
     let api = daemon.api();
     wait_until_ready(&api).await;
     let group = api.create_stream("orders", 1).await;
@@ -68,29 +68,29 @@ async fn livez_answers_while_redis_hangs_and_readyz_says_so() {
     let waiting: Vec<_> = (0..100)
         .map(|index| {
             let (api, group) = (api.clone(), group.clone());
-            tokio::spawn(async move { api.try_heartbeat(&group, &heartbeat(&format!("m{index}"))).await })
+            tokio::spawn(async move { api.try_heartbeat(&group, &join_request(&format!("m{index}"))).await })
         })
         .collect();
     for _ in 0..20 {
-        let asked = Instant::now();
+        let started = Instant::now();
         api.get("/livez").await.success();
-        assert!(asked.elapsed() < Duration::from_secs(5), "{:?}", asked.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     }
-    let asked = Instant::now();
+    let started = Instant::now();
     wait_until("readyz notices", async || api.get("/readyz").await.status != StatusCode::OK).await;
     let message = api.get("/readyz").await.expect_error(ErrorCode::RedisUnavailable);
     assert!(!message.is_empty());
     assert_eq!(api.get(HEALTH).await.success()["status"], "DEGRADED");
-    assert!(asked.elapsed() < Duration::from_secs(12), "{:?}", asked.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(12), "{:?}", started.elapsed());
     redis.resume();
     wait_until_ready(&api).await;
-    for answer in waiting {
-        let answer = answer.await.unwrap();
-        assert!(answer.status == 200 || answer.status == 503, "{answer:?}");
+    for response in waiting {
+        let response = response.await.unwrap();
+        assert!(response.status == 200 || response.status == 503, "{response:?}");
     }
     wait_until("heartbeats are taken again", async || {
-        let answer = api.try_heartbeat(&group, &heartbeat("late")).await;
-        answer.status == 200 && answer.json()["status"] == "OK"
+        let response = api.try_heartbeat(&group, &join_request("late")).await;
+        response.status == 200 && response.json()["status"] == "OK"
     })
     .await;
 }
@@ -103,8 +103,8 @@ async fn a_lost_redis_turns_readyz_and_a_new_one_turns_it_back() {
     wait_until_ready(&api).await;
     redis.kill();
     wait_until("readyz notices", async || api.get("/readyz").await.status != StatusCode::OK).await;
-    let answer = api.get("/readyz").await;
-    answer.expect_error(ErrorCode::RedisUnavailable);
+    let response = api.get("/readyz").await;
+    response.expect_error(ErrorCode::RedisUnavailable);
     api.get("/livez").await.success();
     redis.restart_empty();
     wait_until_ready(&api).await;
@@ -129,14 +129,14 @@ async fn sigterm_lets_reads_go_on_and_refuses_work() {
     assert_eq!(api.group(&group).await.shard_count, 1);
     let fresh = Api::new(daemon.address());
     fresh.get(&format!("{}/producer-routing", group_path(&group))).await.success();
-    let beat = fresh.try_heartbeat(&group, &heartbeat("m1")).await;
+    let beat = fresh.try_heartbeat(&group, &join_request("m1")).await;
     beat.expect_error(ErrorCode::CoordinatorTerminating);
     let body = json!({"requestedBy": "test", "reason": "test"});
     api.post("/coord/v1/streams/late", &body).await.expect_error(ErrorCode::CoordinatorTerminating);
     api.delete(&group_path(&group), &body).await.expect_error(ErrorCode::CoordinatorTerminating);
     let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
     assert!(metrics.contains("rsc_terminating 1"), "{metrics}");
-    assert!(!daemon.has_ended());
+    assert!(!daemon.has_exited());
 
     // Whoever does not want to wait asks again.
     daemon.interrupt();
@@ -151,13 +151,17 @@ async fn the_drain_delay_is_kept_and_ends_with_0() {
     let idle = RawConnection::open(daemon.address()).await;
     let mut kept_alive = RawConnection::open(daemon.address()).await;
     assert_eq!(kept_alive.request("GET", "/livez", "").await.status, 200);
-    let asked = Instant::now();
+    let started = Instant::now();
     daemon.interrupt();
     let status = daemon.wait_for_exit();
     assert_eq!(status.code(), Some(0), "{status:?}");
     // Open connections without a request do not hold it up: the timeout is 25 s.
-    assert!(asked.elapsed() >= delay && asked.elapsed() < Duration::from_secs(20), "{:?}", asked.elapsed());
-    kept_alive.expect_end().await;
+    assert!(
+        started.elapsed() >= delay && started.elapsed() < Duration::from_secs(20),
+        "{:?}",
+        started.elapsed()
+    );
+    kept_alive.expect_closed().await;
     drop(idle);
 }
 
@@ -167,7 +171,7 @@ async fn requests_that_run_at_sigterm_are_answered() {
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
     // Half of each request is there before the signal, the rest comes after it.
-    let body = serde_json::to_string(&heartbeat("m1")).unwrap();
+    let body = serde_json::to_string(&join_request("m1")).unwrap();
     let head = format!(
         "POST {}/members/m1/heartbeat HTTP/1.1\r\nhost: test\r\ncontent-length: {}\r\n\r\n",
         group_path(&group),
@@ -188,13 +192,16 @@ async fn requests_that_run_at_sigterm_are_answered() {
     .await;
     daemon.terminate();
     wait_for_log(&daemon, "terminating").await;
-    assert!(!daemon.has_ended());
+    assert!(!daemon.has_exited());
     for mut raw in running {
         raw.send(late.as_bytes()).await;
-        let answer = raw.answer(false).await;
-        assert_eq!((answer.status, &answer.json()["errorCode"]), (503, &json!("COORDINATOR_TERMINATING")));
-        assert_eq!((answer.header("retry-after"), answer.header("connection")), ("1", "close"));
-        raw.expect_end().await;
+        let response = raw.read_response(false).await;
+        assert_eq!(
+            (response.status, &response.json()["errorCode"]),
+            (503, &json!("COORDINATOR_TERMINATING"))
+        );
+        assert_eq!((response.header("retry-after"), response.header("connection")), ("1", "close"));
+        raw.expect_closed().await;
     }
     assert_eq!(daemon.wait_for_exit().code(), Some(0));
 }
@@ -203,15 +210,15 @@ async fn requests_that_run_at_sigterm_are_answered() {
 async fn work_that_has_begun_is_recorded_and_answered_before_the_end() {
     let redis = RedisServer::start();
     // Time enough to see that the requests have begun, also on a slow machine.
-    let mut daemon = patient(Daemon::redis(&redis)).start();
+    let mut daemon = with_long_redis_timeout(Daemon::redis(&redis)).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
-    api.heartbeat(&group, &heartbeat("m0")).await;
+    api.heartbeat(&group, &join_request("m0")).await;
     redis.pause();
-    let begun: Vec<_> = (0..10)
+    let in_flight: Vec<_> = (0..10)
         .map(|index| {
             let (api, group) = (api.clone(), group.clone());
-            tokio::spawn(async move { api.try_heartbeat(&group, &heartbeat(&format!("m{index}"))).await })
+            tokio::spawn(async move { api.try_heartbeat(&group, &join_request(&format!("m{index}"))).await })
         })
         .collect();
     wait_until("the requests have begun", async || {
@@ -222,11 +229,11 @@ async fn work_that_has_begun_is_recorded_and_answered_before_the_end() {
     daemon.terminate();
     wait_for_log(&daemon, "terminating").await;
     redis.resume();
-    for answer in begun {
-        let answer = answer.await.unwrap();
-        match answer.status.as_u16() {
-            200 => assert_eq!(answer.json()["responseTo"].as_str().unwrap().len(), 36),
-            _ => drop(answer.expect_error(ErrorCode::CoordinatorTerminating)),
+    for response in in_flight {
+        let response = response.await.unwrap();
+        match response.status.as_u16() {
+            200 => assert_eq!(response.json()["responseTo"].as_str().unwrap().len(), 36),
+            _ => drop(response.expect_error(ErrorCode::CoordinatorTerminating)),
         }
     }
     assert_eq!(daemon.wait_for_exit().code(), Some(0));
@@ -246,7 +253,7 @@ async fn a_hanging_redis_does_not_hold_up_the_end() {
     redis.pause();
     let waiting = {
         let (api, group) = (api.clone(), group.clone());
-        tokio::spawn(async move { api.try_heartbeat(&group, &heartbeat("m1")).await })
+        tokio::spawn(async move { api.try_heartbeat(&group, &join_request("m1")).await })
     };
     wait_until("the request has begun", async || {
         if waiting.is_finished() {
@@ -258,8 +265,8 @@ async fn a_hanging_redis_does_not_hold_up_the_end() {
     .await;
     daemon.terminate();
     assert_eq!(daemon.wait_for_exit().code(), Some(0), "{}", daemon.log());
-    let answer = waiting.await.unwrap();
-    assert!(answer.status == 200 || answer.status == 503, "{answer:?}");
+    let response = waiting.await.unwrap();
+    assert!(response.status == 200 || response.status == 503, "{response:?}");
 }
 
 #[tokio::test]
@@ -275,8 +282,11 @@ async fn a_body_that_does_not_arrive_delays_no_end() {
     })
     .await;
     daemon.terminate();
-    let answer = stalled.answer(false).await;
-    assert_eq!((answer.status, answer.json()["errorCode"].as_str()), (503, Some("COORDINATOR_TERMINATING")));
+    let response = stalled.read_response(false).await;
+    assert_eq!(
+        (response.status, response.json()["errorCode"].as_str()),
+        (503, Some("COORDINATOR_TERMINATING"))
+    );
     assert_eq!(daemon.wait_for_exit().code(), Some(0), "{}", daemon.log());
 }
 

@@ -1,12 +1,12 @@
 //! Black-box tests of the monitoring reads and of `/metrics` (protocol 8).
 
-use crate::support::{Api, Daemon, Member, RedisServer, beat_until_stable, group_path, monitored_path};
+use crate::support::{Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, RevokingState};
 use serde_json::{Value, json};
 
 async fn view(api: &Api, group: &GroupKey, what: &str) -> Value {
-    api.get(&format!("{}/{what}", monitored_path(group))).await.success()
+    api.get(&format!("{}/{what}", monitoring_path(group))).await.success()
 }
 
 fn shards(indexes: &[u32]) -> Value {
@@ -26,7 +26,7 @@ async fn members_and_assignments_show_a_hand_over() {
 
     let mut first = Member::new(&api, &group, "a");
     first.drains_slowly = true;
-    beat_until_stable(&api, &group, std::slice::from_mut(&mut first)).await;
+    heartbeat_until_stable(&api, &group, std::slice::from_mut(&mut first)).await;
     let stable = view(&api, &group, "assignments").await;
     assert_eq!(stable["state"], "STABLE");
     assert_eq!(stable["targetAssignment"], json!({"a": shards(&[0, 1, 2, 3])}));
@@ -38,29 +38,29 @@ async fn members_and_assignments_show_a_hand_over() {
 
     // A second member joins; the first has not been told to drain yet.
     let mut second = Member::new(&api, &group, "b");
-    second.beat().await;
-    let told_nobody = view(&api, &group, "assignments").await;
+    second.heartbeat().await;
+    let before_revoke = view(&api, &group, "assignments").await;
     let (kept, moved): (Vec<u32>, Vec<u32>) = {
-        let target = told_nobody["targetAssignment"]["a"].as_array().unwrap();
+        let target = before_revoke["targetAssignment"]["a"].as_array().unwrap();
         let kept: Vec<u32> =
             target.iter().map(|row| u32::try_from(row["shardIndex"].as_u64().unwrap()).unwrap()).collect();
         let moved = (0..4).filter(|shard| !kept.contains(shard)).collect();
         (kept, moved)
     };
-    assert_eq!((kept.len(), moved.len()), (2, 2), "{told_nobody}");
-    assert_eq!(told_nobody["state"], "RECONCILING");
-    assert_eq!(told_nobody["pendingShards"].as_array().unwrap().len(), 2);
-    let pending = &told_nobody["pendingShards"][0];
+    assert_eq!((kept.len(), moved.len()), (2, 2), "{before_revoke}");
+    assert_eq!(before_revoke["state"], "RECONCILING");
+    assert_eq!(before_revoke["pendingShards"].as_array().unwrap().len(), 2);
+    let pending = &before_revoke["pendingShards"][0];
     assert_eq!(
         (&pending["memberId"], &pending["waitsFor"], &pending["heldBy"], pending["shardIndex"].as_u64()),
         (&json!("b"), &json!("HOLDER"), &json!("a"), Some(moved[0].into()))
     );
-    assert_eq!(told_nobody["revokeProgress"][0]["state"], Value::Null, "{told_nobody}");
-    assert!(told_nobody["revokeProgress"][0]["deadline"].is_string(), "{told_nobody}");
+    assert_eq!(before_revoke["revokeProgress"][0]["state"], Value::Null, "{before_revoke}");
+    assert!(before_revoke["revokeProgress"][0]["deadline"].is_string(), "{before_revoke}");
 
     // It drains, and says so.
-    first.beat().await;
-    first.beat().await;
+    first.heartbeat().await;
+    first.heartbeat().await;
     assert_eq!(
         first.draining.values().collect::<Vec<_>>(),
         [&RevokingState::Draining, &RevokingState::Draining]
@@ -88,13 +88,13 @@ async fn members_and_assignments_show_a_hand_over() {
 
     // It is done; the other gets them with its next heartbeat.
     first.finish_drains();
-    first.beat().await;
+    first.heartbeat().await;
     let free = view(&api, &group, "assignments").await;
     assert_eq!(free["pendingShards"][0]["waitsFor"], "HEARTBEAT", "{free}");
     let unowned = json!({"shardIndex": moved[0], "targetMemberId": "b", "waitsFor": "HEARTBEAT"});
     assert_eq!(free["unownedShards"][0], unowned);
     let mut both = [first, second];
-    beat_until_stable(&api, &group, &mut both).await;
+    heartbeat_until_stable(&api, &group, &mut both).await;
     let [mut first, _] = both;
 
     // One leaves and stays visible for a while.
@@ -113,8 +113,8 @@ async fn a_superseded_incarnation_shows_as_a_hold() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
-    beat_until_stable(&api, &group, &mut [Member::new(&api, &group, "a")]).await;
-    Member::new(&api, &group, "a").beat().await;
+    heartbeat_until_stable(&api, &group, &mut [Member::new(&api, &group, "a")]).await;
+    Member::new(&api, &group, "a").heartbeat().await;
     let view = view(&api, &group, "assignments").await;
     let hold = &view["holds"][0];
     assert_eq!(
@@ -137,10 +137,10 @@ async fn violated_invariants_are_named() {
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
     let mut members = [Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     assert_eq!(view(&api, &group, "assignments").await["invariantViolations"], json!([]));
     // Somebody writes what no coordinator would: both own everything.
-    let mut aggregate = redis.aggregate(&group).await.unwrap();
+    let mut aggregate = redis.snapshot(&group).await.unwrap();
     for member in ["a", "b"] {
         aggregate["members"][member]["currentAssignment"] = shards(&[0, 1]);
     }
@@ -173,16 +173,16 @@ async fn health_and_groups_show_what_needs_a_person() {
     assert_eq!(daemon.ready_field("store").as_deref(), Some("redis"));
 
     let broken = api.create_stream("broken", 1).await;
-    let gone = api.create_stream("gone", 1).await;
+    let deleted = api.create_stream("gone", 1).await;
     let fine = api.create_stream("fine", 1).await;
     let mut connection = redis.connection().await;
     let keys = Keys::default();
     let damage = redis::cmd("HSET").arg(keys.metadata(&broken)).arg("aggregate").arg("{").to_owned();
     damage.exec_async(&mut connection).await.unwrap();
-    redis::cmd("DEL").arg(keys.metadata(&gone)).exec_async(&mut connection).await.unwrap();
+    redis::cmd("DEL").arg(keys.metadata(&deleted)).exec_async(&mut connection).await.unwrap();
 
     let list = api.get("/coord/v1/monitoring/groups").await.success();
-    assert_eq!(list["missing"], json!([keys.metadata(&gone)]), "{list}");
+    assert_eq!(list["missing"], json!([keys.metadata(&deleted)]), "{list}");
     let groups = list["groups"].as_array().unwrap();
     let find = |name: &str| groups.iter().find(|group| group["streamPrefix"] == name).unwrap();
     assert_eq!((&find("fine")["healthy"], &find("fine")["state"]), (&json!(true), &json!("EMPTY")));
@@ -197,12 +197,12 @@ async fn health_and_groups_show_what_needs_a_person() {
     assert_eq!(degraded["missing"], list["missing"]);
 
     // Reads still show what cannot be worked on; the group's own views need a record.
-    let summary = api.get(&monitored_path(&broken)).await.success();
+    let summary = api.get(&monitoring_path(&broken)).await.success();
     assert_eq!(
         (&summary["healthy"], &summary["errorCode"]),
         (&json!(false), &json!("GROUP_METADATA_CORRUPT"))
     );
-    let members = api.get(&format!("{}/members", monitored_path(&broken))).await;
+    let members = api.get(&format!("{}/members", monitoring_path(&broken))).await;
     members.expect_error(ErrorCode::GroupMetadataCorrupt);
     let actor = view(&api, &fine, "actor").await;
     assert_eq!((&actor["streamPrefix"], &actor["instanceId"]), (&json!("fine"), &json!("named")), "{actor}");
@@ -210,7 +210,7 @@ async fn health_and_groups_show_what_needs_a_person() {
         actor["state"].is_string() && actor["mailboxDepth"].is_u64() && actor["restarts"].is_u64(),
         "{actor}"
     );
-    assert_eq!(api.get(&monitored_path(&fine)).await.json(), api.get(&group_path(&fine)).await.json());
+    assert_eq!(api.get(&monitoring_path(&fine)).await.json(), api.get(&group_path(&fine)).await.json());
 }
 
 #[tokio::test]
@@ -218,11 +218,11 @@ async fn metrics_are_prometheus_text_without_what_clients_make_up() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
-    Member::new(&api, &group, "a-member").beat().await;
+    Member::new(&api, &group, "a-member").heartbeat().await;
     api.get("/coord/v1/made/up").await.expect_error(ErrorCode::NotFound);
-    let answer = api.get("/metrics").await;
-    assert_eq!(answer.header("content-type"), "text/plain; version=0.0.4; charset=utf-8");
-    let text = String::from_utf8(answer.body).unwrap();
+    let response = api.get("/metrics").await;
+    assert_eq!(response.header("content-type"), "text/plain; version=0.0.4; charset=utf-8");
+    let text = String::from_utf8(response.body).unwrap();
     for series in [
         "rsc_http_requests_total{route=\"heartbeat\",method=\"POST\",status=\"200\",error_code=\"\"} 1",
         "rsc_http_requests_total{route=\"unknown\",method=\"GET\",status=\"404\",error_code=\"NOT_FOUND\"} 1",

@@ -1,6 +1,6 @@
 //! Black-box tests of names in paths: percent-encoding, limits, refusals (protocol 1 and 8).
 
-use crate::support::{Daemon, RawConnection, RedisServer, encode, group_path, heartbeat, monitored_path};
+use crate::support::{Daemon, RawConnection, RedisServer, encode, group_path, join_request, monitoring_path};
 use rsc_protocol::keys::{Keys, shard_key};
 use rsc_protocol::names::MAX_NAME_BYTES;
 use rsc_protocol::{ErrorCode, GroupKey};
@@ -44,13 +44,13 @@ async fn names_round_trip_from_the_path_to_the_redis_key() {
         assert_eq!(api.group(&group).await.stream_prefix, name);
 
         let member = if name.len() < 500 { format!("{{{name}}}") } else { name.to_owned() };
-        let answer = api.heartbeat(&group, &heartbeat(&member)).await;
+        let response = api.heartbeat(&group, &join_request(&member)).await;
         assert_eq!(
-            (answer.member_id.as_str(), answer.assignment.assigned_shards.len()),
+            (response.member_id.as_str(), response.assignment.assigned_shards.len()),
             (member.as_str(), 1),
             "{name}"
         );
-        let members = api.get(&format!("{}/members", monitored_path(&group))).await.success();
+        let members = api.get(&format!("{}/members", monitoring_path(&group))).await.success();
         assert_eq!(members["members"][0]["memberId"], *member, "{name}");
         let routing = api.get(&format!("{}/producer-routing", group_path(&group))).await.success();
         assert_eq!(routing["shards"][0]["streamKey"], format!("{name}:0"));
@@ -62,7 +62,7 @@ async fn names_round_trip_from_the_path_to_the_redis_key() {
         let stream: String =
             redis::cmd("TYPE").arg(shard_key(name, 0)).query_async(&mut connection).await.unwrap();
         assert_eq!(stream, "stream", "{name}");
-        assert_eq!(redis.aggregate(&group).await.unwrap()["streamPrefix"], name);
+        assert_eq!(redis.snapshot(&group).await.unwrap()["streamPrefix"], name);
     }
 }
 
@@ -116,7 +116,7 @@ async fn names_that_break_a_rule_are_refused_with_the_rule() {
             assert!(message.contains("consumerGroup") && message.contains(expected), "{path}: {message}");
         }
     }
-    let body = serde_json::to_value(heartbeat("m")).unwrap();
+    let body = serde_json::to_value(join_request("m")).unwrap();
     for (segment, expected) in &bad {
         let path = format!("/coord/v1/streams/p/groups/g/members/{segment}/heartbeat");
         let message = api.post(&path, &body).await.expect_error(ErrorCode::InvalidRequest);
@@ -132,7 +132,7 @@ async fn raw_bytes_in_a_path_are_refused_and_the_daemon_goes_on() {
     {
         let mut raw = RawConnection::open(daemon.address()).await;
         raw.send(&[b"GET ", target, b" HTTP/1.1\r\nhost: test\r\n\r\n"].concat()).await;
-        assert_eq!(raw.answer(false).await.status, 400, "{}", String::from_utf8_lossy(target));
+        assert_eq!(raw.read_response(false).await.status, 400, "{}", String::from_utf8_lossy(target));
     }
     daemon.api().get("/livez").await.success();
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::support::{
-    Answer, Api, Daemon, Member, RedisServer, Stream, beat_until_stable, scale_body, wait_until,
+    Api, Daemon, Member, RedisServer, Response, Stream, heartbeat_until_stable, scale_body, wait_until,
 };
 use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::AuditOutcome;
@@ -13,18 +13,18 @@ use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, HeartbeatRequest};
 use serde_json::{Value, json};
 
 async fn document(api: &Api) -> Value {
-    let answer = api.get("/openapi.json").await;
-    assert_eq!((answer.status, answer.header("content-type")), (StatusCode::OK, "application/json"));
-    answer.json()
+    let response = api.get("/openapi.json").await;
+    assert_eq!((response.status, response.header("content-type")), (StatusCode::OK, "application/json"));
+    response.json()
 }
 
 /// Every operation: method, path, what is said of it.
 fn operations(document: &Value) -> Vec<(Method, String, Value)> {
     let mut found = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
-        for (method, said) in methods.as_object().unwrap() {
+        for (method, operation) in methods.as_object().unwrap() {
             let method = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
-            found.push((method, path.clone(), said.clone()));
+            found.push((method, path.clone(), operation.clone()));
         }
     }
     found
@@ -38,15 +38,15 @@ struct Contract {
 }
 
 /// Lets no object have a field that its schema does not name.
-fn close(schema: &mut Value) {
+fn deny_unknown_fields(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {
             if fields.contains_key("properties") && !fields.contains_key("additionalProperties") {
                 fields.insert("additionalProperties".to_owned(), json!(false));
             }
-            fields.values_mut().for_each(close);
+            fields.values_mut().for_each(deny_unknown_fields);
         }
-        Value::Array(values) => values.iter_mut().for_each(close),
+        Value::Array(values) => values.iter_mut().for_each(deny_unknown_fields),
         _ => {}
     }
 }
@@ -54,23 +54,24 @@ fn close(schema: &mut Value) {
 impl Contract {
     async fn of(api: &Api) -> Self {
         let mut document = document(api).await;
-        close(&mut document["components"]["schemas"]);
+        deny_unknown_fields(&mut document["components"]["schemas"]);
         Contract { document, seen: BTreeSet::new() }
     }
 
     /// What an operation's document promises for a status.
-    fn promised(&mut self, id: &str, status: StatusCode) -> Value {
+    fn documented(&mut self, id: &str, status: StatusCode) -> Value {
         let operations = operations(&self.document);
-        let (_, _, said) = operations.iter().find(|(_, _, said)| said["operationId"] == id).unwrap();
-        let exact = &said["responses"][status.as_str()];
+        let (_, _, operation) =
+            operations.iter().find(|(_, _, operation)| operation["operationId"] == id).unwrap();
+        let exact = &operation["responses"][status.as_str()];
         assert!(!status.is_success() || exact.is_object(), "{id}: {status} is not in the document");
-        let (name, promised) = if exact.is_object() {
+        let (name, documented) = if exact.is_object() {
             (status.as_str(), exact)
         } else {
-            ("default", &said["responses"]["default"])
+            ("default", &operation["responses"]["default"])
         };
         self.seen.insert((id.to_owned(), name.to_owned()));
-        promised.clone()
+        documented.clone()
     }
 
     /// What of a value is not as the schema has it.
@@ -82,42 +83,42 @@ impl Contract {
     }
 
     /// Holds an answer against the document.
-    fn check(&mut self, id: &str, answer: &Answer) {
-        let promised = self.promised(id, answer.status);
-        let media_type = answer.header("content-type").split(';').next().unwrap().to_owned();
-        let Some(content) = promised["content"].as_object() else {
-            assert!(answer.body.is_empty() && media_type.is_empty(), "{id}: {media_type}");
+    fn check(&mut self, id: &str, response: &Response) {
+        let documented = self.documented(id, response.status);
+        let media_type = response.header("content-type").split(';').next().unwrap().to_owned();
+        let Some(content) = documented["content"].as_object() else {
+            assert!(response.body.is_empty() && media_type.is_empty(), "{id}: {media_type}");
             return;
         };
         let content =
             content.get(&media_type).unwrap_or_else(|| panic!("{id}: {media_type} is not promised"));
         if media_type == "application/json" {
-            let errors = self.errors(&content["schema"], &answer.json());
-            assert!(errors.is_empty(), "{id} {}: {errors:#?} {}", answer.status, answer.json());
+            let errors = self.errors(&content["schema"], &response.json());
+            assert!(errors.is_empty(), "{id} {}: {errors:#?} {}", response.status, response.json());
         }
     }
 
     /// The same for an answer that has to have this status.
-    fn check_as(&mut self, id: &str, status: u16, answer: &Answer) -> Value {
-        assert_eq!(answer.status.as_u16(), status, "{id}: {}", String::from_utf8_lossy(&answer.body));
-        self.check(id, answer);
-        answer.json()
+    fn check_as(&mut self, id: &str, status: u16, response: &Response) -> Value {
+        assert_eq!(response.status.as_u16(), status, "{id}: {}", String::from_utf8_lossy(&response.body));
+        self.check(id, response);
+        response.json()
     }
 
     /// Reads whatever can be read, where the placeholders stand for this group and this migration.
     async fn read_everything(&mut self, api: &Api, stream: &str, group: &str, migration: &str) {
-        for (method, path, said) in operations(&self.document) {
-            let id = said["operationId"].as_str().unwrap();
+        for (method, path, operation) in operations(&self.document) {
+            let id = operation["operationId"].as_str().unwrap();
             if method != Method::GET || id == "events" {
                 continue;
             }
             let named =
                 [("{p}", stream), ("{g}", group), ("{id}", migration), ("{i}", "0"), ("{asset}", "icon.svg")];
-            let mut place = named.iter().fold(path, |path, (name, value)| path.replace(name, value));
+            let mut url = named.iter().fold(path, |path, (name, value)| path.replace(name, value));
             if id == "grafana_messages" {
-                place += &format!("?stream={stream}&group={group}&shard=0");
+                url += &format!("?stream={stream}&group={group}&shard=0");
             }
-            self.check(id, &api.get(&place).await);
+            self.check(id, &api.get(&url).await);
         }
     }
 }
@@ -131,26 +132,26 @@ async fn what_is_in_the_document_is_there_and_asks_for_what_it_says() {
     let document = document(&api).await;
     let operations = operations(&document);
     assert!(operations.len() > 35, "{}", operations.len());
-    for (method, path, said) in operations {
-        if said["operationId"] == "events" {
+    for (method, path, operation) in operations {
+        if operation["operationId"] == "events" {
             continue;
         }
-        let place = path.replace("{i}", "0").replace("{asset}", "console.js").replace(['{', '}'], "");
-        let answer = api.send(api.request(method.clone(), &place)).await;
-        let open = said["security"].as_array().unwrap().is_empty();
-        let is_route = !matches!(answer.status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED);
-        assert!(is_route, "{method} {place}: {}", answer.status);
-        assert_eq!(answer.status == StatusCode::UNAUTHORIZED, !open, "{method} {place}: {}", answer.status);
+        let url = path.replace("{i}", "0").replace("{asset}", "console.js").replace(['{', '}'], "");
+        let response = api.send(api.request(method.clone(), &url)).await;
+        let open = operation["security"].as_array().unwrap().is_empty();
+        let is_route = !matches!(response.status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED);
+        assert!(is_route, "{method} {url}: {}", response.status);
+        assert_eq!(response.status == StatusCode::UNAUTHORIZED, !open, "{method} {url}: {}", response.status);
     }
 }
 
 #[tokio::test]
 async fn every_answer_is_as_the_document_says() {
     let mut redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_caches().set("audit", "sink", "redis").start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().set("audit", "sink", "redis").start();
     let api = daemon.api();
     let mut contract = Contract::of(&api).await;
-    let who = json!({"requestedBy": "t", "reason": "r"});
+    let audit_fields = json!({"requestedBy": "t", "reason": "r"});
     let root = "/coord/v1/streams";
 
     // A stream whose group has members that share, drain, are evicted, and a migration that waits for them.
@@ -163,19 +164,19 @@ async fn every_answer_is_as_the_document_says() {
     let group = GroupKey::new("p", "g").unwrap();
     let mut members = [Member::new(&api, &group, "m"), Member::new(&api, &group, "n")];
     members[0].drains_slowly = true;
-    beat_until_stable(&api, &group, &mut members[..1]).await;
+    heartbeat_until_stable(&api, &group, &mut members[..1]).await;
     let script = "redis.call('XADD', KEYS[1], '*', 'name', 'value', string.char(255, 0), string.char(254))";
     redis.command::<()>(&["EVAL", script, "1", "p:0"]).await;
     for member in [1, 0, 1, 0] {
         let request = members[member].request();
-        let answer = api.try_heartbeat(&group, &request).await;
-        contract.check_as("heartbeat", 200, &answer);
-        members[member].apply(&request, &answer.read());
+        let response = api.try_heartbeat(&group, &request).await;
+        contract.check_as("heartbeat", 200, &response);
+        members[member].apply(&request, &response.parse());
         contract.read_everything(&api, "p", "g", "none").await;
     }
-    let stranger = Member::new(&api, &group, "x").request();
-    let stranger = HeartbeatRequest { member_epoch: 9, ..stranger };
-    contract.check_as("heartbeat", 200, &api.try_heartbeat(&group, &stranger).await);
+    let unknown_member = Member::new(&api, &group, "x").request();
+    let unknown_member = HeartbeatRequest { member_epoch: 9, ..unknown_member };
+    contract.check_as("heartbeat", 200, &api.try_heartbeat(&group, &unknown_member).await);
     let mut scale = scale_body(2);
     scale["dryRun"] = json!(true);
     contract.check_as("scale_stream", 200, &api.post(&format!("{root}/p/scale"), &scale).await);
@@ -183,10 +184,10 @@ async fn every_answer_is_as_the_document_says() {
     let scaled = contract.check_as("scale_stream", 202, &api.post(&format!("{root}/p/scale"), &scale).await);
     let migration = scaled["reshardingId"].as_str().unwrap().to_owned();
     contract.check("scale_stream", &api.post(&format!("{root}/p/scale"), &scale_body(9)).await);
-    members[0].beat().await;
+    members[0].heartbeat().await;
     contract.read_everything(&api, "p", "g", &migration).await;
     let member = format!("{root}/p/groups/g/members/m");
-    contract.check_as("evict_member", 200, &api.delete(&member, &who).await);
+    contract.check_as("evict_member", 200, &api.delete(&member, &audit_fields).await);
     contract.read_everything(&api, "p", "g", &migration).await;
     members[1].leave().await;
     contract.read_everything(&api, "p", "g", &migration).await;
@@ -211,7 +212,7 @@ async fn every_answer_is_as_the_document_says() {
     let again = api.send(api.request(Method::GET, &routing).header("if-none-match", tag)).await;
     assert_eq!(again.status, StatusCode::NOT_MODIFIED);
     contract.check("producer_routing", &again);
-    contract.check_as("delete_group", 200, &api.delete(&path, &who).await);
+    contract.check_as("delete_group", 200, &api.delete(&path, &audit_fields).await);
 
     // Groups whose records cannot be read, or are gone; nothing of them is hidden anywhere.
     for name in ["broken", "gone"] {
@@ -222,23 +223,23 @@ async fn every_answer_is_as_the_document_says() {
         redis.command::<i64>(command).await;
         contract.read_everything(&api, name, name, "none").await;
         if name == "gone" {
-            let beat = crate::support::heartbeat("m");
+            let beat = crate::support::join_request("m");
             contract.check_as("heartbeat", 503, &api.try_heartbeat(&group, &beat).await);
         }
     }
-    let said = api.get("/coord/v1/monitoring/groups").await.json().to_string();
-    assert!(said.contains("GROUP_METADATA_CORRUPT"), "{said}");
+    let operation = api.get("/coord/v1/monitoring/groups").await.json().to_string();
+    assert!(operation.contains("GROUP_METADATA_CORRUPT"), "{operation}");
 
     // What every operation refuses.
-    for (method, path, said) in operations(&contract.document.clone()) {
-        let id = said["operationId"].as_str().unwrap();
-        let place = path.replace("{i}", "0").replace("{asset}", "console.js").replace(['{', '}'], "");
-        contract.check(id, &api.send(api.request(method, &format!("{place}?nonsense=1"))).await);
+    for (method, path, operation) in operations(&contract.document.clone()) {
+        let id = operation["operationId"].as_str().unwrap();
+        let url = path.replace("{i}", "0").replace("{asset}", "console.js").replace(['{', '}'], "");
+        contract.check(id, &api.send(api.request(method, &format!("{url}?nonsense=1"))).await);
     }
     let events = api.request(Method::GET, "/coord/v1/monitoring/events").send().await.unwrap();
-    let promised = contract.promised("events", events.status());
+    let documented = contract.documented("events", events.status());
     let media_type = events.headers()["content-type"].to_str().unwrap().split(';').next().unwrap();
-    assert!(promised["content"][media_type].is_object(), "{media_type}: {promised}");
+    assert!(documented["content"][media_type].is_object(), "{media_type}: {documented}");
     drop(events);
     let audit = contract.check_as("audit", 200, &api.get("/coord/v1/monitoring/audit?limit=1000").await);
     for outcome in ["DONE", "PLANNED", "REFUSED"] {
@@ -247,7 +248,7 @@ async fn every_answer_is_as_the_document_says() {
     redis.kill();
     wait_until("no work is taken", async || !api.get("/readyz").await.status.is_success()).await;
     contract.read_everything(&api, "p", "g", &migration).await;
-    contract.check("create_stream", &api.post(&format!("{root}/q"), &who).await);
+    contract.check("create_stream", &api.post(&format!("{root}/q"), &audit_fields).await);
 
     // Somebody who has to say who they are.
     let users = "[security]\nmetrics-require-auth = true\n\
@@ -261,31 +262,31 @@ async fn every_answer_is_as_the_document_says() {
     let token = token["accessToken"].as_str().unwrap();
     let session = api.request(Method::GET, "/coord/v1/monitoring/session").bearer_auth(token);
     contract.check_as("session", 200, &api.send(session).await);
-    let refused = api.request(Method::POST, "/coord/v1/streams/p").bearer_auth(token).json(&new);
-    contract.check_as("create_stream", 403, &api.send(refused).await);
+    let rejected = api.request(Method::POST, "/coord/v1/streams/p").bearer_auth(token).json(&new);
+    contract.check_as("create_stream", 403, &api.send(rejected).await);
     let audit = api.request(Method::GET, "/coord/v1/monitoring/audit").bearer_auth(token);
     let audit = contract.check_as("audit", 200, &api.send(audit).await);
     assert!(audit.to_string().contains("\"errorCode\":\"FORBIDDEN\""), "{audit}");
     contract.read_everything(&api, "p", "g", "none").await;
 
-    for (id, place) in [("console", "/console"), ("console_asset", "/console/icon.svg")] {
-        let known = api.send(api.request(Method::GET, place).header("if-none-match", "*")).await;
+    for (id, url) in [("console", "/console"), ("console_asset", "/console/icon.svg")] {
+        let known = api.send(api.request(Method::GET, url).header("if-none-match", "*")).await;
         assert_eq!(known.status, StatusCode::NOT_MODIFIED, "{id}");
         contract.check(id, &known);
-        contract.check_as(id, 400, &api.get(&format!("{place}?x=1")).await);
+        contract.check_as(id, 400, &api.get(&format!("{url}?x=1")).await);
     }
 
-    let promised: BTreeSet<_> = operations(&contract.document)
+    let documented: BTreeSet<_> = operations(&contract.document)
         .iter()
-        .flat_map(|(_, _, said)| {
-            let id = said["operationId"].as_str().unwrap();
-            let statuses = said["responses"].as_object().unwrap().keys();
+        .flat_map(|(_, _, operation)| {
+            let id = operation["operationId"].as_str().unwrap();
+            let statuses = operation["responses"].as_object().unwrap().keys();
             statuses.map(|status| (id.to_owned(), status.clone())).collect::<Vec<_>>()
         })
         // These are always there, whatever the query says and however Redis is.
         .filter(|(id, status)| id != "livez" || status != "default")
         .collect();
-    let unseen: Vec<_> = promised.difference(&contract.seen).collect();
+    let unseen: Vec<_> = documented.difference(&contract.seen).collect();
     assert!(unseen.is_empty(), "promised, and not held against an answer: {unseen:?}");
 }
 
@@ -318,8 +319,8 @@ async fn parameters_are_described_as_they_are_read() {
     let daemon = Daemon::memory().start();
     let document = document(&daemon.api()).await;
     let mut found = BTreeSet::new();
-    for (_, _, said) in operations(&document) {
-        for parameter in said["parameters"].as_array().unwrap() {
+    for (_, _, operation) in operations(&document) {
+        for parameter in operation["parameters"].as_array().unwrap() {
             assert!(!parameter["description"].as_str().unwrap().is_empty(), "{parameter}");
             let name = parameter["name"].as_str().unwrap();
             found.insert(format!(
@@ -348,13 +349,16 @@ async fn parameters_are_described_as_they_are_read() {
 async fn the_page_shows_every_operation_and_needs_nothing_from_outside() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
-    let answer = api.get("/docs").await;
-    assert_eq!((answer.status, answer.header("content-type")), (StatusCode::OK, "text/html; charset=utf-8"));
-    let policy = answer.header("content-security-policy").to_owned();
+    let response = api.get("/docs").await;
+    assert_eq!(
+        (response.status, response.header("content-type")),
+        (StatusCode::OK, "text/html; charset=utf-8")
+    );
+    let policy = response.header("content-security-policy").to_owned();
     assert!(policy.starts_with("default-src 'none'; style-src 'sha256-"), "{policy}");
-    let page = String::from_utf8(answer.body.clone()).unwrap();
-    for (_, path, said) in operations(&document(&api).await) {
-        let id = said["operationId"].as_str().unwrap();
+    let page = String::from_utf8(response.body.clone()).unwrap();
+    for (_, path, operation) in operations(&document(&api).await) {
+        let id = operation["operationId"].as_str().unwrap();
         assert!(page.contains(&format!("<h3 id=\"{id}\">")) && page.contains(&path), "{id}");
     }
     for outside in ["http://", "https://", "<script", "src=", "@import", "url("] {

@@ -18,7 +18,7 @@ const TASKS: u64 = 16;
 /// Connections one after the other, by each task, in each half of the test.
 const CONNECTIONS: usize = 100;
 /// More than this stays of no input.
-const MOST_GROWTH_KB: u64 = 12 << 10;
+const MAX_GROWTH_KB: u64 = 12 << 10;
 
 /// Requests that would do, to be spoilt; none whose answer has no end.
 const REQUESTS: [&str; 8] = [
@@ -62,47 +62,47 @@ const PIECES: [&[u8]; 22] = [
 ];
 
 /// Almost a request, or several.
-fn input(dice: &mut StdRng) -> Vec<u8> {
+fn input(rng: &mut StdRng) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for _ in 0..dice.random_range(1..4) {
-        bytes.extend(REQUESTS.choose(dice).unwrap().as_bytes());
+    for _ in 0..rng.random_range(1..4) {
+        bytes.extend(REQUESTS.choose(rng).unwrap().as_bytes());
     }
-    for _ in 0..dice.random_range(0..6) {
-        let at = dice.random_range(0..=bytes.len());
-        match dice.random_range(0..7) {
-            0 if at < bytes.len() => bytes[at] ^= 1 << dice.random_range(0..8),
+    for _ in 0..rng.random_range(0..6) {
+        let at = rng.random_range(0..=bytes.len());
+        match rng.random_range(0..7) {
+            0 if at < bytes.len() => bytes[at] ^= 1 << rng.random_range(0..8),
             1 => bytes.truncate(at),
-            2 => drop(bytes.splice(at..at, (0..dice.random_range(1..64)).map(|_| dice.random::<u8>()))),
+            2 => drop(bytes.splice(at..at, (0..rng.random_range(1..64)).map(|_| rng.random::<u8>()))),
             3 => {
-                let header = format!("x-{}: {}\r\n", at, "y".repeat(dice.random_range(0..20_000)));
-                drop(bytes.splice(at..at, header.repeat(dice.random_range(1..8)).into_bytes()));
+                let header = format!("x-{}: {}\r\n", at, "y".repeat(rng.random_range(0..20_000)));
+                drop(bytes.splice(at..at, header.repeat(rng.random_range(1..8)).into_bytes()));
             }
             4 => {
-                let to = dice.random_range(at..=bytes.len());
+                let to = rng.random_range(at..=bytes.len());
                 drop(bytes.drain(at..to));
             }
-            _ => drop(bytes.splice(at..at, PIECES.choose(dice).unwrap().to_vec())),
+            _ => drop(bytes.splice(at..at, PIECES.choose(rng).unwrap().to_vec())),
         }
     }
     bytes
 }
 
 /// Sends it in one piece or two and reads what comes until the daemon closes.
-async fn exchange(address: &str, bytes: &[u8], dice: &mut StdRng) -> Vec<u8> {
+async fn exchange(address: &str, bytes: &[u8], rng: &mut StdRng) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    let (first, second) = bytes.split_at(dice.random_range(0..=bytes.len()));
+    let (first, second) = bytes.split_at(rng.random_range(0..=bytes.len()));
     // It may have closed by now.
     if stream.write_all(first).await.is_ok() {
         let _ = stream.write_all(second).await;
     }
-    if dice.random_range(0..8) == 0 {
+    if rng.random_range(0..8) == 0 {
         return Vec::new();
     }
     let _ = stream.shutdown().await;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // A reset ends it as well as a close.
-    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut answer)).await.expect("it closes");
-    answer
+    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut response)).await.expect("it closes");
+    response
 }
 
 fn resident_kb(pid: u32) -> u64 {
@@ -112,25 +112,25 @@ fn resident_kb(pid: u32) -> u64 {
 }
 
 /// How many answers had a status line.
-async fn half(address: &str, seed: u64) -> usize {
+async fn run_connections(address: &str, seed: u64) -> usize {
     let mut tasks = JoinSet::new();
     for task in 0..TASKS {
         let address = address.to_owned();
         tasks.spawn(async move {
-            let mut dice = StdRng::seed_from_u64(seed ^ task);
-            let mut answered = 0;
+            let mut rng = StdRng::seed_from_u64(seed ^ task);
+            let mut responded = 0;
             for _ in 0..CONNECTIONS {
-                let bytes = input(&mut dice);
-                let answer = exchange(&address, &bytes, &mut dice).await;
-                let (asked, told) = (String::from_utf8_lossy(&bytes), String::from_utf8_lossy(&answer));
-                assert!(answer.is_empty() || told.starts_with("HTTP/1."), "{asked:?}: {told:?}");
+                let bytes = input(&mut rng);
+                let response = exchange(&address, &bytes, &mut rng).await;
+                let (sent, received) = (String::from_utf8_lossy(&bytes), String::from_utf8_lossy(&response));
+                assert!(response.is_empty() || received.starts_with("HTTP/1."), "{sent:?}: {received:?}");
                 assert!(
-                    !told.contains("HTTP/1.1 50") || told.contains("HTTP/1.1 503"),
-                    "{asked:?}: {told:?}"
+                    !received.contains("HTTP/1.1 50") || received.contains("HTTP/1.1 503"),
+                    "{sent:?}: {received:?}"
                 );
-                answered += usize::from(!answer.is_empty());
+                responded += usize::from(!response.is_empty());
             }
-            answered
+            responded
         });
     }
     tasks.join_all().await.into_iter().sum()
@@ -140,13 +140,13 @@ async fn half(address: &str, seed: u64) -> usize {
 async fn bytes_that_are_no_request_are_answered_or_closed_and_leave_nothing() {
     let daemon = Daemon::memory().start();
     let seed = seed();
-    let answered = half(daemon.address(), seed).await;
+    let responded = run_connections(daemon.address(), seed).await;
     // Otherwise nothing was reached.
-    assert!(answered > CONNECTIONS, "{answered}");
+    assert!(responded > CONNECTIONS, "{responded}");
     let before = resident_kb(daemon.pid());
-    half(daemon.address(), seed.wrapping_add(1 << 32)).await;
+    run_connections(daemon.address(), seed.wrapping_add(1 << 32)).await;
     let grown = resident_kb(daemon.pid()).saturating_sub(before);
-    assert!(grown < MOST_GROWTH_KB, "{grown} kB more than {before} kB");
+    assert!(grown < MAX_GROWTH_KB, "{grown} kB more than {before} kB");
     assert!(!daemon.log().contains("panicked"), "{}", daemon.log());
     assert_eq!(daemon.api().get("/livez").await.status, 200);
 }

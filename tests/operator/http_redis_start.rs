@@ -5,12 +5,12 @@ use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{Api, Daemon, RedisServer, heartbeat, monitored_path, wait_until};
+use crate::support::{Api, Daemon, RedisServer, join_request, monitoring_path, wait_until};
 use reqwest::StatusCode;
 use rsc_protocol::ErrorCode;
 
 /// Runs `rsc serve`, which must not start; returns what it says last.
-fn refused(arguments: &[&str], variables: &[(&str, &str)]) -> String {
+fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
     let mut child = Command::new(env!("CARGO_BIN_EXE_rsc"))
         .args(["serve", "--insecure", "--listen", "127.0.0.1:0"])
         .args(arguments)
@@ -60,21 +60,24 @@ async fn what_will_not_get_better_ends_the_start_with_one_sentence() {
         (vec![], vec![("RSC_REDIS__DATABASE", "99")], vec!["redis.database"]),
     ] {
         let arguments = [arguments, vec!["--redis-url", &url]].concat();
-        let said = refused(&arguments, &variables);
-        assert!(words.iter().all(|word| said.contains(word)), "{said}");
+        let output = startup_error(&arguments, &variables);
+        assert!(words.iter().all(|fragment| output.contains(fragment)), "{output}");
     }
     let tls = url.replace("redis://", "rediss://");
-    let said = refused(&["--redis-url", &tls], &[("RSC_REDIS__CONNECT_TIMEOUT", "2s")]);
-    assert!(said.contains("without TLS") && said.contains("redis.urls has to begin with redis://"), "{said}");
-    let said = refused(&["--redis-url", &tls], &[("RSC_REDIS__TLS__CA_FILE", "/nowhere/ca.pem")]);
-    assert!(said.contains("redis.tls.ca-file") && said.contains("/nowhere/ca.pem"), "{said}");
+    let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__CONNECT_TIMEOUT", "2s")]);
+    assert!(
+        output.contains("without TLS") && output.contains("redis.urls has to begin with redis://"),
+        "{output}"
+    );
+    let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__TLS__CA_FILE", "/nowhere/ca.pem")]);
+    assert!(output.contains("redis.tls.ca-file") && output.contains("/nowhere/ca.pem"), "{output}");
 
     command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "+@all", "-hset", "-xadd"]).await;
     let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
-    let said = refused(&["--redis-url", &url], &login);
+    let output = startup_error(&["--redis-url", &url], &login);
     assert!(
-        said.contains("HSET") && said.contains("XADD") && said.contains("redis-stream:coord:*"),
-        "{said}"
+        output.contains("HSET") && output.contains("XADD") && output.contains("redis-stream:coord:*"),
+        "{output}"
     );
 }
 
@@ -97,8 +100,8 @@ async fn a_pattern_that_leaves_out_a_key_is_named_at_the_start() {
     ] {
         let user = ["ACL", "SETUSER", "u", "reset", "on", ">geheim", "~orders:*", "+@all"];
         command(&redis, &[&user, keys].concat()).await;
-        let said = refused(&["--redis-url", &url], variables);
-        assert!(said.contains(named) && said.contains("'~redis-stream:coord:*'"), "{said}");
+        let output = startup_error(&["--redis-url", &url], variables);
+        assert!(output.contains(named) && output.contains("'~redis-stream:coord:*'"), "{output}");
     }
     // The audit trail is nobody's business where it goes to the log.
     let keys = ["~redis-stream:coord:{*", "~redis-stream:coord:groups", "~orders:*"];
@@ -116,18 +119,18 @@ async fn a_pattern_that_leaves_out_a_key_is_named_at_the_start() {
 async fn commands_that_a_server_lacks_are_named() {
     for name in ["EVALSHA", "XINFO", "HSET"] {
         let redis = RedisServer::start_with(&["--rename-command", name, ""]);
-        let said = refused(&["--redis-url", &redis.url()], &[]);
+        let output = startup_error(&["--redis-url", &redis.url()], &[]);
         assert!(
-            said.contains(&format!("has no command {name}:")) && said.contains("rename-command"),
-            "{said}"
+            output.contains(&format!("has no command {name}:")) && output.contains("rename-command"),
+            "{output}"
         );
     }
     // Without the right to ask what there is.
     let redis = RedisServer::start_with(&["--rename-command", "EVALSHA", ""]);
     command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "+@all", "-command"]).await;
     let variables = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
-    let said = refused(&["--redis-url", &redis.url()], &variables);
-    assert!(said.contains("has no command EVALSHA:"), "{said}");
+    let output = startup_error(&["--redis-url", &redis.url()], &variables);
+    assert!(output.contains("has no command EVALSHA:"), "{output}");
     // It comes later: the server is replaced by one that has it not.
     let mut redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
@@ -143,15 +146,15 @@ async fn commands_that_a_server_lacks_are_named() {
     wait_until("metrics say so", async || api.metric("rsc_degraded").await == 1.0).await;
 }
 
-async fn expect_degraded(api: &Api, word: &str) {
+async fn expect_degraded(api: &Api, fragment: &str) {
     let body = serde_json::json!({"initialShardCount": 1, "requestedBy": "test"});
-    let answer = api.post("/coord/v1/streams/other", &body).await;
-    answer.expect_error(ErrorCode::RedisUnavailable);
-    assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(!answer.header("retry-after").is_empty());
+    let response = api.post("/coord/v1/streams/other", &body).await;
+    response.expect_error(ErrorCode::RedisUnavailable);
+    assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
+    assert!(!response.header("retry-after").is_empty());
     let health = api.get("/coord/v1/monitoring/health").await.success();
     assert_eq!(health["status"], "DEGRADED", "{health}");
-    assert!(health["reason"].as_str().unwrap().contains(word), "{health}");
+    assert!(health["reason"].as_str().unwrap().contains(fragment), "{health}");
     api.get("/livez").await.success();
 }
 
@@ -166,7 +169,7 @@ async fn what_goes_wrong_later_degrades_and_heals() {
         .start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
-    let join = heartbeat("m");
+    let join = join_request("m");
     assert_eq!(api.heartbeat(&group, &join).await.status, rsc_protocol::Status::Ok);
 
     // The password is changed, and who is logged in thrown out.
@@ -174,24 +177,24 @@ async fn what_goes_wrong_later_degrades_and_heals() {
     command(&redis, &["CLIENT", "KILL", "USER", "u"]).await;
     expect_degraded(&api, "wrong user or password: see redis.username").await;
     assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
-    daemon.logged("wrong user or password").await;
+    daemon.wait_for_log("wrong user or password").await;
     assert!(!daemon.log().contains("geheim"));
     command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">geheim"]).await;
     wait_until("it works again", async || api.try_heartbeat(&group, &join).await.status.is_success()).await;
 
     // A right is taken away: the log names it.
     command(&redis, &["ACL", "SETUSER", "u", "-hset"]).await;
-    let answer = api.try_heartbeat(&group, &heartbeat("n")).await;
-    answer.expect_error(ErrorCode::RedisUnavailable);
+    let response = api.try_heartbeat(&group, &join_request("n")).await;
+    response.expect_error(ErrorCode::RedisUnavailable);
     wait_until("the log names it", async || daemon.log().to_lowercase().contains("may not run hset")).await;
     command(&redis, &["ACL", "SETUSER", "u", "+hset"]).await;
-    assert_eq!(api.heartbeat(&group, &heartbeat("n")).await.status, rsc_protocol::Status::Ok);
+    assert_eq!(api.heartbeat(&group, &join_request("n")).await.status, rsc_protocol::Status::Ok);
 
     // Full: nothing is written, and it is said.
     command(&redis, &["CONFIG", "SET", "maxmemory", "1"]).await;
-    let answer = api.try_heartbeat(&group, &heartbeat("o")).await;
-    answer.expect_error(ErrorCode::RedisUnavailable);
-    daemon.logged("maxmemory").await;
+    let response = api.try_heartbeat(&group, &join_request("o")).await;
+    response.expect_error(ErrorCode::RedisUnavailable);
+    daemon.wait_for_log("maxmemory").await;
     // (A connection that was refused a moment ago, with the wrong password, stands for a tenth of a second.)
     wait_until("health names it", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
@@ -203,10 +206,10 @@ async fn what_goes_wrong_later_degrades_and_heals() {
     let health = api.get("/coord/v1/monitoring/health").await.success();
     assert_eq!(health["status"], "DEGRADED", "still refused, and ready all the same: {health}");
     // No heartbeat can be recorded: that none is on record must not look as if members were silent.
-    let members = api.get(&format!("{}/members", monitored_path(&group))).await.success();
+    let members = api.get(&format!("{}/members", monitoring_path(&group))).await.success();
     assert_eq!(members["readAt"], members["updatedAt"], "{members}");
     command(&redis, &["CONFIG", "SET", "maxmemory", "0"]).await;
-    assert_eq!(api.heartbeat(&group, &heartbeat("o")).await.status, rsc_protocol::Status::Ok);
+    assert_eq!(api.heartbeat(&group, &join_request("o")).await.status, rsc_protocol::Status::Ok);
     wait_until("health says so", async || {
         api.get("/coord/v1/monitoring/health").await.success()["status"] == "UP"
     })
@@ -231,16 +234,16 @@ async fn what_goes_wrong_later_degrades_and_heals() {
 
     // The master becomes a replica of nobody that is there, and a master again.
     command(&redis, &["REPLICAOF", "127.0.0.1", "1"]).await;
-    let answer = api.try_heartbeat(&group, &heartbeat("p")).await;
-    answer.expect_error(ErrorCode::RedisUnavailable);
-    daemon.logged("READONLY").await;
+    let response = api.try_heartbeat(&group, &join_request("p")).await;
+    response.expect_error(ErrorCode::RedisUnavailable);
+    daemon.wait_for_log("READONLY").await;
     command(&redis, &["REPLICAOF", "NO", "ONE"]).await;
     wait_until("it works again", async || {
-        api.try_heartbeat(&group, &heartbeat("p")).await.status.is_success()
+        api.try_heartbeat(&group, &join_request("p")).await.status.is_success()
     })
     .await;
     command(&redis, &["SCRIPT", "FLUSH"]).await;
-    assert_eq!(api.heartbeat(&group, &heartbeat("q")).await.status, rsc_protocol::Status::Ok);
+    assert_eq!(api.heartbeat(&group, &join_request("q")).await.status, rsc_protocol::Status::Ok);
 }
 
 /// Nothing need be refused to anybody for it: health looks for itself.
@@ -258,7 +261,7 @@ async fn rights_that_are_taken_away_are_told_and_heal() {
     let health = async || api.get("/coord/v1/monitoring/health").await.success();
     let is_up = async || health().await["status"] == "UP";
     assert!(is_up().await, "{}", health().await);
-    for (taken, given, parts) in [
+    for (revoked, granted, parts) in [
         (
             &["-sadd"][..],
             &["+sadd"][..],
@@ -302,21 +305,21 @@ async fn rights_that_are_taken_away_are_told_and_heal() {
             ],
         ),
     ] {
-        command(&redis, &[&["ACL", "SETUSER", "u"], taken].concat()).await;
+        command(&redis, &[&["ACL", "SETUSER", "u"], revoked].concat()).await;
         wait_until("health tells", async || health().await["status"] == "DEGRADED").await;
-        let said = health().await;
-        let reason = said["reason"].as_str().unwrap();
-        assert!(parts.iter().all(|part| reason.contains(part)), "{parts:?}: {said}");
+        let output = health().await;
+        let reason = output["reason"].as_str().unwrap();
+        assert!(parts.iter().all(|part| reason.contains(part)), "{parts:?}: {output}");
         assert!(!reason.contains("log"), "{reason}");
-        if taken != ["-time"] {
+        if revoked != ["-time"] {
             api.get("/readyz").await.success();
         }
-        command(&redis, &[&["ACL", "SETUSER", "u"], given].concat()).await;
+        command(&redis, &[&["ACL", "SETUSER", "u"], granted].concat()).await;
         wait_until("it has healed", is_up).await;
     }
     // A refused commit is forgotten with the right that it lacked; nobody needs to try again.
     command(&redis, &["ACL", "SETUSER", "u", "-hset"]).await;
-    api.try_heartbeat(&group, &heartbeat("m")).await.expect_error(ErrorCode::RedisUnavailable);
+    api.try_heartbeat(&group, &join_request("m")).await.expect_error(ErrorCode::RedisUnavailable);
     wait_until("health names it", async || {
         health().await["reason"].as_str().is_some_and(|reason| reason.contains("may not run HSET"))
     })
@@ -334,9 +337,9 @@ async fn rights_that_are_taken_away_are_told_and_heal() {
 }
 
 /// Whoever has taken the port of a Redis, for as long as this lives.
-struct Successor(std::process::Child);
+struct ReplacementServer(std::process::Child);
 
-impl Drop for Successor {
+impl Drop for ReplacementServer {
     fn drop(&mut self) {
         let _ended_already = self.0.kill();
         let _reaped = self.0.wait();
@@ -346,7 +349,7 @@ impl Drop for Successor {
 /// What is there instead of the configured Redis is said in the words of the start.
 #[tokio::test]
 async fn a_redis_that_is_replaced_by_something_else_is_told_as_that() {
-    for said in [
+    for output in [
         "SSH-2.0-OpenSSH_9.2p1 Debian\r\n",
         "-DENIED Redis is running in protected mode because protected mode is enabled\r\n",
     ] {
@@ -359,10 +362,10 @@ async fn a_redis_that_is_replaced_by_something_else_is_told_as_that() {
         std::thread::spawn(move || {
             for client in listener.incoming() {
                 let Ok(mut client) = client else { return };
-                let _ = client.write_all(said.as_bytes());
+                let _ = client.write_all(output.as_bytes());
             }
         });
-        let words = said.trim_end().trim_start_matches('-');
+        let words = output.trim_end().trim_start_matches('-');
         wait_until("health tells", async || {
             let health = api.get("/coord/v1/monitoring/health").await.success();
             health["reason"].as_str().is_some_and(|reason| reason.contains(&words[..20]))
@@ -381,7 +384,7 @@ async fn a_redis_that_is_replaced_by_something_else_is_told_as_that() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let _successor = Successor(child);
+    let _successor = ReplacementServer(child);
     wait_until("health tells", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
         health["reason"]
@@ -399,18 +402,18 @@ async fn something_else_than_a_redis_ends_the_start_with_one_sentence() {
     std::thread::spawn(move || {
         for client in listener.incoming() {
             let Ok(mut client) = client else { return };
-            let mut asked = [0; 4096];
-            let _ = client.read(&mut asked);
+            let mut request = [0; 4096];
+            let _ = client.read(&mut request);
             let body = "<html>Bad Request</html>";
             let length = body.len();
             let _ = write!(client, "HTTP/1.1 400 Bad Request\r\nContent-Length: {length}\r\n\r\n{body}");
         }
     });
-    let said = refused(&["--redis-url", &format!("redis://{address}")], &[]);
+    let output = startup_error(&["--redis-url", &format!("redis://{address}")], &[]);
     for part in [&address.to_string(), "not in the language of Redis", "redis.urls"] {
-        assert!(said.contains(part), "{said}");
+        assert!(output.contains(part), "{output}");
     }
-    assert!(!said.contains("parse") && !said.contains("Parse"), "{said}");
+    assert!(!output.contains("parse") && !output.contains("Parse"), "{output}");
 }
 
 #[tokio::test]
@@ -426,8 +429,8 @@ async fn a_replica_that_takes_writes_is_warned_of() {
         let daemon = Daemon::redis(redis).fast().start();
         assert_eq!(daemon.log().contains("a replica that takes writes"), is_replica, "{}", daemon.log());
     }
-    let examined = crate::support::Tool::on(&replica).doctor().await;
-    examined.expect("role", "error", "replica-read-only no");
+    let report = crate::support::Tool::on(&replica).doctor().await;
+    report.expect("role", "error", "replica-read-only no");
 }
 
 #[tokio::test]
@@ -437,7 +440,7 @@ async fn a_redis_that_is_away_at_the_start_is_waited_for() {
     let daemon = Daemon::redis(&redis).fast().start();
     let api = daemon.api();
     assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
-    daemon.logged("requests are refused until redis can be used").await;
+    daemon.wait_for_log("requests are refused until redis can be used").await;
     redis.restart_empty();
     wait_until("it is ready", async || api.get("/readyz").await.status.is_success()).await;
     api.create_stream("orders", 2).await;
@@ -453,12 +456,12 @@ async fn health_names_what_is_wrong_now_and_not_a_right_that_was_missing_before(
     let daemon = daemon.long_lease().start();
     let api = daemon.api();
     api.create_stream("orders", 2).await;
-    let says = async |part: &str| {
+    let reason_contains = async |part: &str| {
         let health = api.get("/coord/v1/monitoring/health").await.success();
         health["reason"].as_str().is_some_and(|reason| reason.contains(part))
     };
     command(&redis, &["ACL", "SETUSER", "u", "-time", "-smembers"]).await;
-    wait_until("health names the right", async || says("may not run TIME").await).await;
+    wait_until("health names the right", async || reason_contains("may not run TIME").await).await;
 
     // Nobody looks between the one trouble and the other.
     command(&redis, &["ACL", "SETUSER", "u", "+@all"]).await;
@@ -468,8 +471,8 @@ async fn health_names_what_is_wrong_now_and_not_a_right_that_was_missing_before(
             redis::cmd("EVAL").arg("while true do end").arg(0).query_async(&mut connection).await;
         ended.unwrap_err()
     });
-    wait_until("health names the script", async || says("BUSY").await).await;
-    assert!(!says("may not run").await);
+    wait_until("health names the script", async || reason_contains("BUSY").await).await;
+    assert!(!reason_contains("may not run").await);
     command(&redis, &["SCRIPT", "KILL"]).await;
     assert!(endless.await.unwrap().to_string().contains("killed"));
 }

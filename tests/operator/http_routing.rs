@@ -1,13 +1,13 @@
 //! Black-box tests of producer routing and its ETag (protocol 7).
 
-use crate::support::{Answer, Api, Daemon, Member, RedisServer, group_path};
+use crate::support::{Api, Daemon, Member, RedisServer, Response, group_path};
 use reqwest::Method;
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::json;
 
-async fn routing(api: &Api, group: &GroupKey, if_none_match: &[&str]) -> Answer {
+async fn routing(api: &Api, group: &GroupKey, if_none_match: &[&str]) -> Response {
     let path = format!("{}/producer-routing", group_path(group));
     let mut request = api.request(Method::GET, &path);
     for value in if_none_match {
@@ -21,11 +21,11 @@ async fn routing_says_where_every_shard_is() {
     let daemon = Daemon::memory().set("producer", "routing-cache-ttl", "7s").start();
     let api = daemon.api();
     let group = api.create_stream("orders", 3).await;
-    let answer = routing(&api, &group, &[]).await;
-    assert_eq!(answer.header("cache-control"), "no-cache");
-    let body: ProducerRouting = answer.read();
+    let response = routing(&api, &group, &[]).await;
+    assert_eq!(response.header("cache-control"), "no-cache");
+    let body: ProducerRouting = response.parse();
     assert_eq!(
-        answer.json()["shards"][1],
+        response.json()["shards"][1],
         json!({"shardIndex": 1, "streamKey": "orders:1", "redisSlot": redis_slot("orders:1")})
     );
     assert_eq!((body.shard_count, body.shards.len()), (3, 3));
@@ -48,25 +48,26 @@ async fn the_etag_stands_for_the_body_on_every_instance() {
     let listed = format!("\"x\", {tag} , \"y\"");
     for known in [&[tag.as_str()][..], &[&weak], &[&listed], &["*"], &["\"x\"", &tag]] {
         for api in [&one, &other] {
-            let answer = routing(api, &group, known).await;
-            assert_eq!((answer.status.as_u16(), answer.body.len()), (304, 0), "{known:?}");
-            assert_eq!(answer.header("etag"), tag);
-            assert_eq!(answer.header("cache-control"), "no-cache");
+            let response = routing(api, &group, known).await;
+            assert_eq!((response.status.as_u16(), response.body.len()), (304, 0), "{known:?}");
+            assert_eq!(response.header("etag"), tag);
+            assert_eq!(response.header("cache-control"), "no-cache");
         }
     }
     for unknown in ["\"x\"", tag.trim_matches('"'), "", "W/"] {
-        let answer = routing(&one, &group, &[unknown]).await;
-        assert_eq!((answer.status.as_u16(), &answer.body), (200, &first.body), "{unknown}");
+        let response = routing(&one, &group, &[unknown]).await;
+        assert_eq!((response.status.as_u16(), &response.body), (200, &first.body), "{unknown}");
     }
 
     // A version that one instance made is seen by the other at once: whoever is told "not modified" goes on
     // for another lease.
-    Member::new(&one, &group, "m1").beat().await;
+    Member::new(&one, &group, "m1").heartbeat().await;
     let second = routing(&other, &group, &[&tag]).await;
     assert_eq!(second.status, 200);
     assert_ne!(second.header("etag"), tag);
     assert!(
-        second.read::<ProducerRouting>().metadata_version > first.read::<ProducerRouting>().metadata_version
+        second.parse::<ProducerRouting>().metadata_version
+            > first.parse::<ProducerRouting>().metadata_version
     );
 
     // The same version of another history is another tag.
@@ -75,7 +76,7 @@ async fn the_etag_stands_for_the_body_on_every_instance() {
     routing(&other, &group, &["*"]).await.expect_error(ErrorCode::GroupNotFound);
     one.create_group(&group, 5).await;
     let third = routing(&other, &group, &[&tag, second.header("etag")]).await;
-    assert_eq!((third.status.as_u16(), third.read::<ProducerRouting>().shard_count), (200, 5));
+    assert_eq!((third.status.as_u16(), third.parse::<ProducerRouting>().shard_count), (200, 5));
 }
 
 #[tokio::test]

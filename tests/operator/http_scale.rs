@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::support::{
-    Answer, Api, Daemon, Member, RedisServer, Stream, beat_until_stable, group_path, monitored_path,
+    Api, Daemon, Member, RedisServer, Response, Stream, group_path, heartbeat_until_stable, monitoring_path,
     scale_body, wait_until,
 };
 use reqwest::{Method, StatusCode};
@@ -31,7 +31,7 @@ fn without(body: &Value, field: &str) -> Value {
     body
 }
 
-async fn roll_back_of(api: &Api, group: &GroupKey, id: &str, body: &Value) -> Answer {
+async fn roll_back_of(api: &Api, group: &GroupKey, id: &str, body: &Value) -> Response {
     api.post(&format!("{}/migrations/{id}/rollback", group_path(group)), body).await
 }
 
@@ -128,22 +128,22 @@ async fn what_does_not_exist_is_404_with_its_own_code() {
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 3, &["a", "b"]).await;
     let before = redis.dump_all().await;
-    let nobody = GroupKey::new("nobody", "nobody").unwrap();
+    let missing = GroupKey::new("nobody", "nobody").unwrap();
     let other = GroupKey::new("orders", "c").unwrap();
     let stream_scale = "/coord/v1/streams/nobody/scale";
     for body in [scale_body(5), scale_body(0), with(&scale_body(5), "dryRun", json!(true))] {
         let message = api.post(stream_scale, &body).await.expect_error(ErrorCode::StreamNotFound);
         assert!(message.contains("nobody"), "{message}");
-        for group in [&nobody, &other] {
+        for group in [&missing, &other] {
             let path = format!("{}/scale", group_path(group));
             api.post(&path, &body).await.expect_error(ErrorCode::GroupNotFound);
         }
     }
-    for group in [&nobody, &other] {
-        for path in [group_path(group), monitored_path(group)] {
+    for group in [&missing, &other] {
+        for path in [group_path(group), monitoring_path(group)] {
             api.get(&format!("{path}/migrations/reshard-1")).await.expect_error(ErrorCode::GroupNotFound);
         }
-        api.get(&format!("{}/migrations", monitored_path(group)))
+        api.get(&format!("{}/migrations", monitoring_path(group)))
             .await
             .expect_error(ErrorCode::GroupNotFound);
         roll_back_of(&api, group, "reshard-1", &roll_back_body())
@@ -151,16 +151,16 @@ async fn what_does_not_exist_is_404_with_its_own_code() {
             .expect_error(ErrorCode::GroupNotFound);
     }
     for id in ["reshard-1", "noop", "%20x", "reshard-%EC%A3%BC"] {
-        for path in [group_path(stream.group()), monitored_path(stream.group())] {
-            let answer = api.get(&format!("{path}/migrations/{id}")).await;
-            answer.expect_error(ErrorCode::MigrationNotFound);
+        for path in [group_path(stream.group()), monitoring_path(stream.group())] {
+            let response = api.get(&format!("{path}/migrations/{id}")).await;
+            response.expect_error(ErrorCode::MigrationNotFound);
         }
-        let answer = roll_back_of(&api, stream.group(), id, &roll_back_body()).await;
-        answer.expect_error(ErrorCode::MigrationNotFound);
+        let response = roll_back_of(&api, stream.group(), id, &roll_back_body()).await;
+        response.expect_error(ErrorCode::MigrationNotFound);
     }
     for id in ["", "%20", "%00", &"x".repeat(513)] {
-        let answer = roll_back_of(&api, stream.group(), id, &roll_back_body()).await;
-        answer.expect_error(INVALID);
+        let response = roll_back_of(&api, stream.group(), id, &roll_back_body()).await;
+        response.expect_error(INVALID);
         api.get(&format!("{}/migrations/{id}", group_path(stream.group()))).await.expect_error(INVALID);
     }
     assert_eq!(stream.migrations_of(stream.group()).await.migrations, []);
@@ -196,8 +196,8 @@ async fn scaling_answers_with_every_field_for_every_group_and_reads_show_the_sam
         // The same in each of the reads.
         let listed = stream.migrations_of(group).await;
         assert_eq!(listed.active_resharding_id.as_ref(), Some(&id));
-        for path in [group_path(group), monitored_path(group)] {
-            let one: MigrationResponse = api.get(&format!("{path}/migrations/{id}")).await.read();
+        for path in [group_path(group), monitoring_path(group)] {
+            let one: MigrationResponse = api.get(&format!("{path}/migrations/{id}")).await.parse();
             assert_eq!((&one, std::slice::from_ref(&one)), (row, listed.migrations.as_slice()));
         }
         let shown = api.group(group).await;
@@ -229,7 +229,7 @@ async fn a_second_change_is_refused_the_same_again_goes_on_and_the_present_count
     let dumped = redis.dump_all().await;
     assert_eq!(stream.scale(5).await, id);
     for target in [3, 4, 0, 6] {
-        stream.expect_other_runs(target, &id).await;
+        stream.expect_blocked_by(target, &id).await;
     }
     let through_group = format!("{}/scale", group_path(stream.group()));
     let message = api.post(&through_group, &scale_body(7)).await.expect_error(ErrorCode::ShardCountMismatch);
@@ -239,7 +239,7 @@ async fn a_second_change_is_refused_the_same_again_goes_on_and_the_present_count
     let row = stream.roll_back(&id).await;
     assert_eq!(row.state, MigrationState::RollingBack);
     for target in [5, 3, 4] {
-        stream.expect_other_runs(target, &id).await;
+        stream.expect_blocked_by(target, &id).await;
     }
     // Asking for the way back again is answered the same.
     let again = stream.roll_back(&id).await;
@@ -256,11 +256,11 @@ async fn scaling_through_the_only_group_is_scaling_the_stream() {
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 3, &["a"]).await;
     let path = format!("{}/scale", group_path(stream.group()));
-    let plan: ScalePlan = api.post(&path, &with(&scale_body(2), "dryRun", json!(true))).await.read();
+    let plan: ScalePlan = api.post(&path, &with(&scale_body(2), "dryRun", json!(true))).await.parse();
     assert_eq!((plan.target_shard_count, plan.shards_to_drain), (2, refs(2..3)));
-    let answer = api.post(&path, &scale_body(2)).await;
-    assert_eq!(answer.status, StatusCode::ACCEPTED);
-    let scaled: ScaleResponse = answer.read();
+    let response = api.post(&path, &scale_body(2)).await;
+    assert_eq!(response.status, StatusCode::ACCEPTED);
+    let scaled: ScaleResponse = response.parse();
     assert_eq!(scaled.affected_consumer_groups, ["a"]);
     assert_eq!(stream.scale(2).await, scaled.resharding_id);
     assert_eq!(scaled.migrations[0].draining_shards, refs(2..3));
@@ -269,7 +269,7 @@ async fn scaling_through_the_only_group_is_scaling_the_stream() {
 #[tokio::test]
 async fn rollback_after_the_end_is_422_and_changes_nothing() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_caches().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 3, &["a", "b"]).await;
     for (target, retire) in [(5, "KEEP"), (4, "KEEP"), (2, "DELETE")] {
@@ -301,22 +301,22 @@ async fn rollback_after_the_end_is_422_and_changes_nothing() {
 #[tokio::test]
 async fn a_plan_changes_nothing_and_is_what_then_happens() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_caches().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 6, &["a", "b"]).await;
-    let mut crews = BTreeMap::new();
+    let mut members_by_group = BTreeMap::new();
     for group in &stream.groups {
         let ids = ["m0", "m1", "m2"];
         let mut members: Vec<Member> = ids.iter().map(|id| Member::new(&api, group, id)).collect();
-        beat_until_stable(&api, group, &mut members).await;
-        crews.insert(group.clone(), members);
+        heartbeat_until_stable(&api, group, &mut members).await;
+        members_by_group.insert(group.clone(), members);
     }
     for (from, target, retire) in [(6, 9, "KEEP"), (9, 4, "DELETE"), (4, 0, "KEEP"), (0, 5, "KEEP")] {
         let before = redis.dump_all().await;
         let body = with(&with(&scale_body(target), "dryRun", json!(true)), "retire", json!(retire));
-        let answer = stream.try_scale(&body).await;
-        assert_eq!(answer.status, StatusCode::OK);
-        let plan: ScalePlan = answer.read();
+        let response = stream.try_scale(&body).await;
+        assert_eq!(response.status, StatusCode::OK);
+        let plan: ScalePlan = response.parse();
         assert_eq!(redis.dump_all().await, before, "planning {from} to {target} wrote something");
         let to = u32::try_from(target).unwrap();
         assert!(plan.dry_run && plan.refusals.is_empty(), "{plan:?}");
@@ -335,17 +335,17 @@ async fn a_plan_changes_nothing_and_is_what_then_happens() {
         };
         assert!((plan.keys_changing_shard - share).abs() < 1e-9, "{}", plan.keys_changing_shard);
 
-        let owners = owners(&crews);
+        let owners = owners(&members_by_group);
         let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
         wait_until("the migration is over", async || {
-            for (group, members) in &mut crews {
-                beat_until_stable(&api, group, members).await;
+            for (group, members) in &mut members_by_group {
+                heartbeat_until_stable(&api, group, members).await;
             }
             stream.migration(&id).await.iter().all(|row| row.state == MigrationState::Deprecated)
         })
         .await;
-        for (planned, (group, members)) in plan.groups.iter().zip(&mut crews) {
-            beat_until_stable(&api, group, members).await;
+        for (planned, (group, members)) in plan.groups.iter().zip(&mut members_by_group) {
+            heartbeat_until_stable(&api, group, members).await;
             assert_eq!(planned.consumer_group, group.consumer_group());
             let sizes: BTreeMap<String, usize> =
                 members.iter().map(|member| (member.id().to_owned(), member.owned.len())).collect();
@@ -366,8 +366,8 @@ async fn a_plan_changes_nothing_and_is_what_then_happens() {
     }
     // While one runs, the plan says why it would be refused.
     let id = stream.scale(6).await;
-    let refused = stream.plan(7).await.refusals;
-    assert!(refused.len() == 1 && refused[0].contains(&id), "{refused:?}");
+    let rejected = stream.plan(7).await.refusals;
+    assert!(rejected.len() == 1 && rejected[0].contains(&id), "{rejected:?}");
 }
 
 fn owners_of(members: &[Member]) -> BTreeMap<u32, String> {
@@ -376,14 +376,14 @@ fn owners_of(members: &[Member]) -> BTreeMap<u32, String> {
     owned.collect()
 }
 
-fn owners(crews: &BTreeMap<GroupKey, Vec<Member>>) -> BTreeMap<GroupKey, BTreeMap<u32, String>> {
-    crews.iter().map(|(group, members)| (group.clone(), owners_of(members))).collect()
+fn owners(members_by_group: &BTreeMap<GroupKey, Vec<Member>>) -> BTreeMap<GroupKey, BTreeMap<u32, String>> {
+    members_by_group.iter().map(|(group, members)| (group.clone(), owners_of(members))).collect()
 }
 
 #[tokio::test]
 async fn groups_are_created_and_deleted_around_a_migration_with_the_streams_count() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_caches().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
     let mut stream = Stream::create(&api, "orders", 3, &["a", "b"]).await;
     let late = GroupKey::new("orders", "late").unwrap();
@@ -400,11 +400,11 @@ async fn groups_are_created_and_deleted_around_a_migration_with_the_streams_coun
 
     // A group may go meanwhile, by force; the rest of the stream carries on without it.
     let delete = json!({"requestedBy": "test", "reason": "not needed"});
-    let gone = stream.groups.pop().unwrap();
-    let path = group_path(&gone);
+    let deleted = stream.groups.pop().unwrap();
+    let path = group_path(&deleted);
     let message = api.delete(&path, &delete).await.expect_error(ErrorCode::ActiveMigrationExists);
     assert!(message.contains(&id), "{message}");
-    assert_eq!(api.group(&gone).await.active_migration.as_ref(), Some(&id));
+    assert_eq!(api.group(&deleted).await.active_migration.as_ref(), Some(&id));
     api.delete(&path, &with(&delete, "force", json!(true))).await.success();
     api.get(&format!("{path}/migrations/{id}")).await.expect_error(ErrorCode::GroupNotFound);
     // Its Redis group is left, and is one that nobody coordinates.

@@ -1,7 +1,7 @@
 //! Black-box tests of the monitoring reads of Redis streams (protocol 8): the real binary, real Redis.
 
 use crate::support::{
-    Api, Daemon, Member, RedisServer, beat_until_stable, encode, monitored_path, wait_until,
+    Api, Daemon, Member, RedisServer, encode, heartbeat_until_stable, monitoring_path, wait_until,
 };
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::keys::Keys;
@@ -32,15 +32,15 @@ async fn add(redis: &RedisServer, shard: u32, ids: std::ops::RangeInclusive<u32>
 }
 
 async fn offsets(api: &Api, group: &GroupKey) -> OffsetsResponse {
-    let answer = api.get(&format!("{}/offsets", monitored_path(group))).await;
-    answer.success();
-    answer.read()
+    let response = api.get(&format!("{}/offsets", monitoring_path(group))).await;
+    response.success();
+    response.parse()
 }
 
 async fn messages(api: &Api, group: &GroupKey, shard: u32, query: &str) -> MessagesResponse {
-    let answer = api.get(&format!("{}/shards/{shard}/messages?{query}", monitored_path(group))).await;
-    answer.success();
-    answer.read()
+    let response = api.get(&format!("{}/shards/{shard}/messages?{query}", monitoring_path(group))).await;
+    response.success();
+    response.parse()
 }
 
 fn ids(page: &MessagesResponse) -> Vec<u64> {
@@ -58,7 +58,7 @@ async fn offsets_show_every_shard_and_how_far_each_group_has_read() {
     let audit = GroupKey::new("orders", "audit").unwrap();
     api.create_group(&audit, 4).await;
     let mut members = [Member::new(&api, &group, "a")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     add(&redis, 0, 1..=5).await;
     run(&redis, "XGROUP CREATE orders:0 foreign $").await;
     run(&redis, "XREADGROUP GROUP orders a COUNT 2 STREAMS orders:0 >").await;
@@ -75,7 +75,7 @@ async fn offsets_show_every_shard_and_how_far_each_group_has_read() {
     assert_eq!((first.stream_key.as_str(), first.redis_slot), ("orders:0", redis_slot("orders:0")));
     assert!(first.exists && first.routed && first.consumed, "{first:?}");
     assert_eq!(first.owner.as_deref(), Some("a"));
-    let text = |id: Option<rsc_protocol::monitoring::RecordId>| id.map(|id| id.to_string());
+    let text = |id: Option<rsc_protocol::monitoring::EntryId>| id.map(|id| id.to_string());
     assert_eq!(first.length, Some(4));
     assert_eq!((text(first.first_id), text(first.last_id)), (Some("1-0".into()), Some("4-0".into())));
     assert_eq!(text(first.last_generated_id).as_deref(), Some("5-0"));
@@ -91,8 +91,11 @@ async fn offsets_show_every_shard_and_how_far_each_group_has_read() {
     let second = row(&shown, 1);
     assert_eq!((second.length, second.undelivered, second.lag), (Some(0), Some(0), Some(0)));
 
-    let gone = &serde_json::to_value(row(&shown, 2)).unwrap();
-    assert_eq!((&gone["exists"], &gone["owner"], &gone["groups"]), (&json!(false), &json!("a"), &json!([])));
+    let deleted = &serde_json::to_value(row(&shown, 2)).unwrap();
+    assert_eq!(
+        (&deleted["exists"], &deleted["owner"], &deleted["groups"]),
+        (&json!(false), &json!("a"), &json!([]))
+    );
     let unknown = [
         "keyType",
         "length",
@@ -108,7 +111,7 @@ async fn offsets_show_every_shard_and_how_far_each_group_has_read() {
         "undelivered",
     ];
     for field in unknown {
-        assert_eq!(gone[field], Value::Null, "{field}: {gone}");
+        assert_eq!(deleted[field], Value::Null, "{field}: {deleted}");
     }
     let wrong = row(&shown, 3);
     assert_eq!((wrong.exists, wrong.key_type.as_deref(), wrong.length), (true, Some("list"), None));
@@ -141,8 +144,8 @@ async fn streams_beyond_the_record_are_found_and_what_is_unread_in_them() {
     let wait = &left.unread[0];
     assert_eq!((wait.consumer_group.as_str(), wait.coordinated), ("orders", true));
     assert_eq!((wait.reason.as_str(), wait.undelivered, wait.pending), ("UNDELIVERED", 2, 1));
-    let nobody = &row(&shown, 7).unread[0];
-    assert_eq!((nobody.reason.as_str(), nobody.undelivered), ("GROUP_MISSING", 1));
+    let unowned = &row(&shown, 7).unread[0];
+    assert_eq!((unowned.reason.as_str(), unowned.undelivered), ("GROUP_MISSING", 1));
 }
 
 #[tokio::test]
@@ -157,8 +160,8 @@ async fn removed_shards_stay_visible_and_late_records_in_them_are_named() {
     let group = api.create_stream("orders", 3).await;
     add(&redis, 2, 1..=1).await;
     let scale = json!({"targetShardCount": 2, "requestedBy": "test", "reason": "smaller"});
-    let answer = api.post("/coord/v1/streams/orders/scale", &scale).await;
-    assert_eq!(answer.status.as_u16(), 202, "{:?}", answer.json());
+    let response = api.post("/coord/v1/streams/orders/scale", &scale).await;
+    assert_eq!(response.status.as_u16(), 202, "{:?}", response.json());
     let draining = offsets(&api, &group).await;
     let removed = row(&draining, 2);
     assert!(!removed.routed && removed.consumed, "{removed:?}");
@@ -169,7 +172,7 @@ async fn removed_shards_stay_visible_and_late_records_in_them_are_named() {
     run(&redis, "XREADGROUP GROUP orders a STREAMS orders:2 >").await;
     run(&redis, "XACK orders:2 orders 1-0").await;
     let is_over = async || {
-        let list = api.get(&format!("{}/migrations", monitored_path(&group))).await.success();
+        let list = api.get(&format!("{}/migrations", monitoring_path(&group))).await.success();
         list["migrations"][0]["state"] == "DEPRECATED"
     };
     wait_until("the migration is over", is_over).await;
@@ -201,19 +204,19 @@ async fn removed_shards_stay_visible_and_late_records_in_them_are_named() {
 async fn consumption_shows_what_members_say_and_what_redis_says() {
     let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 3).await;
-    let path = format!("{}/consumption", monitored_path(&group));
-    let nobody: ConsumptionResponse = api.get(&path).await.read();
-    assert_eq!((nobody.members.len(), nobody.unowned_shards.len()), (0, 3));
+    let path = format!("{}/consumption", monitoring_path(&group));
+    let unowned: ConsumptionResponse = api.get(&path).await.parse();
+    assert_eq!((unowned.members.len(), unowned.unowned_shards.len()), (0, 3));
     let totals = ConsumptionTotals { shards: 3, reported_pending: None, redis_pending: Some(0) };
-    assert_eq!(nobody.totals, totals);
+    assert_eq!(unowned.totals, totals);
 
     let mut members = [Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
     // Granted, and not yet reported as read.
-    members[0].beat().await;
-    let granted: ConsumptionResponse = api.get(&path).await.read();
+    members[0].heartbeat().await;
+    let granted: ConsumptionResponse = api.get(&path).await.parse();
     let readings: Vec<bool> = granted.members[0].shards.iter().map(|row| row.reading).collect();
     assert_eq!(readings, [false; 3]);
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let [a, b] = &mut members;
     let (busy, idle) = if a.owned.len() == 2 { (a, b) } else { (b, a) };
     let owned: Vec<u32> = busy.owned.iter().copied().collect();
@@ -232,15 +235,15 @@ async fn consumption_shows_what_members_say_and_what_redis_says() {
         pending_count: 7,
         updated_at: None,
     }];
-    let answer = api.heartbeat(&group, &request).await;
-    busy.apply(&request, &answer);
+    let response = api.heartbeat(&group, &request).await;
+    busy.apply(&request, &response);
 
     let fresh = async || {
-        let shown: ConsumptionResponse = api.get(&path).await.read();
+        let shown: ConsumptionResponse = api.get(&path).await.parse();
         shown.totals.reported_pending.is_some() && shown.totals.redis_pending == Some(3)
     };
     wait_until("the answer is a fresh one", fresh).await;
-    let shown: ConsumptionResponse = api.get(&path).await.read();
+    let shown: ConsumptionResponse = api.get(&path).await.parse();
     assert!(shown.unowned_shards.is_empty(), "{shown:?}");
     let totals = ConsumptionTotals { shards: 3, reported_pending: Some(7), redis_pending: Some(3) };
     assert_eq!(shown.totals, totals);
@@ -259,8 +262,11 @@ async fn consumption_shows_what_members_say_and_what_redis_says() {
         read.redis_consumers.iter().map(|row| (row.consumer.as_str(), row.pending)).collect();
     assert_eq!(consumers, [("one", 1), ("two", 2)]);
     // No stream, nothing reported: unknown, not 0.
-    let gone = &of_busy.shards[1];
-    assert_eq!((gone.redis_pending, gone.reported_pending, gone.redis_consumers.len()), (None, None, 0));
+    let deleted = &of_busy.shards[1];
+    assert_eq!(
+        (deleted.redis_pending, deleted.reported_pending, deleted.redis_consumers.len()),
+        (None, None, 0)
+    );
     let totals = ConsumptionTotals { shards: 1, reported_pending: None, redis_pending: Some(0) };
     assert_eq!(of(idle.id()).totals, totals);
 }
@@ -317,7 +323,7 @@ async fn fields_are_pairs_in_order_and_bytes_are_not_lost() {
         .arg(b"\xff\x00")
         .arg(b"\xfe");
     command.exec_async(&mut redis.connection().await).await.unwrap();
-    let page = api.get(&format!("{}/shards/0/messages", monitored_path(&group))).await.success();
+    let page = api.get(&format!("{}/shards/0/messages", monitoring_path(&group))).await.success();
     let expected = json!([{"id": "1-0", "fields": [
         ["같은", "🚚"], ["같은", ""], [{"base64": "/wA="}, {"base64": "/g=="}],
     ]}]);
@@ -332,12 +338,12 @@ async fn shards_that_do_not_exist_are_not_found_and_missing_keys_are_empty() {
     run(&redis, "DEL orders:1").await;
     add(&redis, 5, 1..=1).await;
     run(&redis, "SET orders:6 x").await;
-    let gone = messages(&api, &group, 1, "").await;
-    assert_eq!((gone.exists, gone.key_type, gone.messages.len()), (false, None, 0));
+    let deleted = messages(&api, &group, 1, "").await;
+    assert_eq!((deleted.exists, deleted.key_type, deleted.messages.len()), (false, None, 0));
     assert_eq!(ids(&messages(&api, &group, 5, "").await), [1]);
     for shard in [2, 6, i32::MAX] {
-        let answer = api.get(&format!("{}/shards/{shard}/messages", monitored_path(&group))).await;
-        let message = answer.expect_error(ErrorCode::NotFound);
+        let response = api.get(&format!("{}/shards/{shard}/messages", monitoring_path(&group))).await;
+        let message = response.expect_error(ErrorCode::NotFound);
         assert!(message.contains(&format!("no shard {shard}")) && message.contains("2 shards"), "{message}");
     }
     run(&redis, "RPUSH orders:1 x").await;
@@ -376,8 +382,8 @@ async fn queries_are_read_strictly() {
         ("shards/x/messages", "shardIndex"),
         ("shards/2147483648/messages", "from 0 to 2147483647"),
     ] {
-        let answer = api.get(&format!("{}/{path}", monitored_path(&group))).await;
-        let message = answer.expect_error(INVALID);
+        let response = api.get(&format!("{}/{path}", monitoring_path(&group))).await;
+        let message = response.expect_error(INVALID);
         assert!(message.contains(expected), "{path}: {message}");
     }
 }
@@ -390,17 +396,17 @@ async fn a_history_is_paged_newest_first_on_redis_and_in_memory() {
         let api = daemon.api();
         let group = api.create_stream("orders", 2).await;
         let mut members = [Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-        beat_until_stable(&api, &group, &mut members).await;
+        heartbeat_until_stable(&api, &group, &mut members).await;
         let version = api.group(&group).await.metadata_version;
-        let path = format!("{}/history", monitored_path(&group));
-        let whole: HistoryResponse = api.get(&path).await.read();
+        let path = format!("{}/history", monitoring_path(&group));
+        let whole: HistoryResponse = api.get(&path).await.parse();
         assert_eq!(whole.next, None);
         assert_eq!(whole.entries[0].entry["metadataVersion"], version);
         assert_eq!(whole.entries.last().unwrap().entry["metadataVersion"], 1);
         assert!(whole.entries[0].entry["transitions"].is_array(), "{whole:?}");
         let (mut seen, mut before) = (Vec::new(), String::new());
         loop {
-            let page: HistoryResponse = api.get(&format!("{path}?limit=2{before}")).await.read();
+            let page: HistoryResponse = api.get(&format!("{path}?limit=2{before}")).await.parse();
             assert!(page.entries.len() <= 2, "{page:?}");
             seen.extend(page.entries);
             let Some(next) = page.next else { break };
@@ -416,11 +422,11 @@ async fn a_history_can_be_read_when_the_record_cannot() {
     let (_daemon, api, group) = daemon_with(&redis, 1).await;
     run(&redis, &format!("HSET {} aggregate {{", Keys::default().metadata(&group))).await;
     run(&redis, &format!("XADD {} * entry no-json", Keys::default().history(&group))).await;
-    let history: HistoryResponse = api.get(&format!("{}/history", monitored_path(&group))).await.read();
+    let history: HistoryResponse = api.get(&format!("{}/history", monitoring_path(&group))).await.parse();
     assert_eq!((history.entries.len(), &history.entries[0].entry), (2, &json!("no-json")));
     for path in ["offsets", "consumption", "shards/0/messages"] {
-        let answer = api.get(&format!("{}/{path}", monitored_path(&group))).await;
-        answer.expect_error(ErrorCode::GroupMetadataCorrupt);
+        let response = api.get(&format!("{}/{path}", monitoring_path(&group))).await;
+        response.expect_error(ErrorCode::GroupMetadataCorrupt);
     }
 }
 
@@ -433,12 +439,12 @@ async fn without_streams_nothing_is_made_up() {
     assert_eq!((shown.shards.len(), shown.shards[1].exists, shown.shards[1].length), (2, false, None));
     assert!(shown.shards[1].routed && shown.shards[1].consumed);
     let consumption: ConsumptionResponse =
-        api.get(&format!("{}/consumption", monitored_path(&group))).await.read();
+        api.get(&format!("{}/consumption", monitoring_path(&group))).await.parse();
     assert_eq!(consumption.totals, ConsumptionTotals { shards: 2, ..ConsumptionTotals::default() });
     let page = messages(&api, &group, 1, "").await;
     assert_eq!((page.exists, page.messages.len(), page.next), (false, 0, None));
-    let answer = api.get(&format!("{}/shards/2/messages", monitored_path(&group))).await;
-    answer.expect_error(ErrorCode::NotFound);
+    let response = api.get(&format!("{}/shards/2/messages", monitoring_path(&group))).await;
+    response.expect_error(ErrorCode::NotFound);
 }
 
 #[tokio::test]
@@ -458,12 +464,12 @@ async fn reading_takes_no_mutex_and_writes_nothing() {
     let before = changes().await;
     let paths = ["offsets", "consumption", "shards/0/messages", "shards/0/messages?id=2-0", "history"];
     for path in paths {
-        api.get(&format!("{}/{path}", monitored_path(&group))).await.success();
+        api.get(&format!("{}/{path}", monitoring_path(&group))).await.success();
     }
     assert_eq!(changes().await, before);
     redis.kill();
     for path in paths {
-        let answer = api.get(&format!("{}/{path}", monitored_path(&group))).await;
-        answer.expect_error(ErrorCode::RedisUnavailable);
+        let response = api.get(&format!("{}/{path}", monitoring_path(&group))).await;
+        response.expect_error(ErrorCode::RedisUnavailable);
     }
 }

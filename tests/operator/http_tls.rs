@@ -13,11 +13,11 @@ use tokio_rustls::TlsConnector;
 
 /// A certificate for localhost in the directory.
 fn write(directory: &Path) -> CertificateDer<'static> {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     // The key first: a look between the two finds a pair that does not fit, and goes on with the former one.
-    std::fs::write(directory.join("key.pem"), made.signing_key.serialize_pem()).unwrap();
-    std::fs::write(directory.join("cert.pem"), made.cert.pem()).unwrap();
-    made.cert.der().clone()
+    std::fs::write(directory.join("key.pem"), generated.signing_key.serialize_pem()).unwrap();
+    std::fs::write(directory.join("cert.pem"), generated.cert.pem()).unwrap();
+    generated.cert.der().clone()
 }
 
 fn daemon(directory: &Path) -> Daemon {
@@ -29,7 +29,7 @@ fn daemon(directory: &Path) -> Daemon {
 }
 
 /// What the daemon answers over TLS to somebody who trusts this certificate alone.
-async fn ask(daemon: &Daemon, trusted: &CertificateDer<'static>) -> std::io::Result<String> {
+async fn get_livez(daemon: &Daemon, trusted: &CertificateDer<'static>) -> std::io::Result<String> {
     let mut roots = RootCertStore::empty();
     roots.add(trusted.clone()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -42,9 +42,9 @@ async fn ask(daemon: &Daemon, trusted: &CertificateDer<'static>) -> std::io::Res
     let name = ServerName::try_from("localhost").unwrap();
     let mut stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await?;
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response)
 }
 
 #[tokio::test]
@@ -52,9 +52,9 @@ async fn answers_leave_through_tls_with_the_newest_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let first = write(directory.path());
     let daemon = daemon(directory.path());
-    let answer = ask(&daemon, &first).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    assert!(answer.to_lowercase().contains("strict-transport-security: max-age=31536000"), "{answer}");
+    let response = get_livez(&daemon, &first).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+    assert!(response.to_lowercase().contains("strict-transport-security: max-age=31536000"), "{response}");
     // Nothing is served in clear.
     let mut clear = TcpStream::connect(daemon.address()).await.unwrap();
     clear.write_all(b"GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
@@ -62,14 +62,14 @@ async fn answers_leave_through_tls_with_the_newest_certificate() {
     let _reset = clear.read_to_end(&mut bytes).await;
     assert!(!bytes.starts_with(b"HTTP"), "{bytes:?}");
     let second = write(directory.path());
-    wait_until("it serves the new certificate", async || ask(&daemon, &second).await.is_ok()).await;
-    assert!(ask(&daemon, &first).await.is_err());
+    wait_until("it serves the new certificate", async || get_livez(&daemon, &second).await.is_ok()).await;
+    assert!(get_livez(&daemon, &first).await.is_err());
     std::fs::write(directory.path().join("cert.pem"), "half a file").unwrap();
     wait_until("it tells that the file is no good", async || {
         daemon.log().contains("still served with the former certificate")
     })
     .await;
-    assert!(ask(&daemon, &second).await.is_ok());
+    assert!(get_livez(&daemon, &second).await.is_ok());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::support::{Daemon, Member, RedisServer, heartbeat, wait_until};
+use crate::support::{Daemon, Member, RedisServer, join_request, wait_until};
 use actix_web::web::{Bytes, Data};
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
@@ -80,7 +80,7 @@ async fn a_collector_sees_the_request_its_turn_and_what_that_asked_of_redis() {
         .request(Method::POST, &path)
         .header("traceparent", format!("00-{}-{}-01", caller.0, caller.1))
         .header("x-request-id", "of-the-test")
-        .json(&heartbeat("m"));
+        .json(&join_request("m"));
     assert!(api.send(request).await.status.is_success());
     api.get("/coord/v1/streams/none/groups/none").await;
     // The end of the process sends what is left.
@@ -97,17 +97,20 @@ async fn a_collector_sees_the_request_its_turn_and_what_that_asked_of_redis() {
     assert_eq!(attribute(request, "http.response.status_code").as_deref(), Some("200"));
     let children =
         |of: &Span| spans.iter().filter(|span| span.parent_span_id == of.span_id).collect::<Vec<_>>();
-    let turn = *children(request).iter().find(|span| span.name == "turn").unwrap();
-    assert_eq!(attribute(turn, "rsc.stream").as_deref(), Some("orders"));
-    assert_eq!(attribute(turn, "rsc.outcome").as_deref(), Some("done"));
-    let asked = children(turn);
+    let txn = *children(request).iter().find(|span| span.name == "turn").unwrap();
+    assert_eq!(attribute(txn, "rsc.stream").as_deref(), Some("orders"));
+    assert_eq!(attribute(txn, "rsc.outcome").as_deref(), Some("done"));
+    let redis_calls = children(txn);
     for name in ["enter", "commit"] {
-        let call = asked.iter().find(|span| span.name == name).unwrap_or_else(|| panic!("{name}: {asked:?}"));
+        let call = redis_calls
+            .iter()
+            .find(|span| span.name == name)
+            .unwrap_or_else(|| panic!("{name}: {redis_calls:?}"));
         assert_eq!(attribute(call, "db.system.name").as_deref(), Some("redis"));
     }
-    let refused =
+    let rejected =
         spans.iter().find(|span| attribute(span, "error.type").as_deref() == Some("GROUP_NOT_FOUND"));
-    assert_eq!(refused.unwrap().name, "GET group");
+    assert_eq!(rejected.unwrap().name, "GET group");
     assert!(collected.services.lock().unwrap().iter().all(|name| name == "redis-stream-coordinator"));
 }
 
@@ -116,7 +119,7 @@ async fn a_collector_that_is_not_there_disturbs_nobody() {
     let mut daemon = Daemon::memory().set("telemetry", "otlp-endpoint", "http://127.0.0.1:9").start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
-    Member::new(&api, &group, "m").beat().await;
+    Member::new(&api, &group, "m").heartbeat().await;
     wait_until("it is said on the log", async || daemon.log().contains("opentelemetry")).await;
     daemon.terminate();
     assert_eq!(daemon.wait_for_exit().code(), Some(0));

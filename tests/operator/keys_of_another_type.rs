@@ -1,7 +1,7 @@
 //! Keys of the coordinator's own that hold something else than they are for: the API, `rsc doctor` and `rsc restore` say which, and
 //! what to do, and nothing claims to have succeeded.
 
-use crate::support::{Daemon, RedisServer, Tool, monitored_path};
+use crate::support::{Daemon, RedisServer, Tool, monitoring_path};
 use reqwest::StatusCode;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::keys::Keys;
@@ -25,19 +25,19 @@ async fn a_history_or_tombstone_of_another_type_is_told() {
     tool.run(&["backup", "--history", file]).await.expect_success();
     run(&redis, &["DEL", &history]).await;
     run(&redis, &["RPUSH", &history, "x"]).await;
-    let answer = api.get(&format!("{}/history", monitored_path(&group))).await;
-    assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);
-    let message = answer.expect_error(ErrorCode::RedisUnavailable);
+    let response = api.get(&format!("{}/history", monitoring_path(&group))).await;
+    assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
+    let message = response.expect_error(ErrorCode::RedisUnavailable);
     assert!(message.contains("holds a list, not a history") && message.contains(&history), "{message}");
     assert!(message.contains(&format!("RENAME '{history}'")) && !message.contains("try again"), "{message}");
 
     run(&redis, &["SET", &tombstone, "x"]).await;
-    let examined = tool.doctor().await;
-    let finding = examined.expect("history.type", "error", "holds a list");
+    let report = tool.doctor().await;
+    let finding = report.expect("history.type", "error", "holds a list");
     assert_eq!(finding.subject, history);
-    let finding = examined.expect("record.tombstone", "warning", "holds a string");
-    assert_eq!((finding.subject.as_str(), examined.level("records")), (tombstone.as_str(), None));
-    assert!(finding.remedy.as_ref().unwrap().ends_with(&format!("DEL '{tombstone}'")), "{finding:?}");
+    let finding = report.expect("record.tombstone", "warning", "holds a string");
+    assert_eq!((finding.subject.as_str(), report.level("records")), (tombstone.as_str(), None));
+    assert!(finding.hint.as_ref().unwrap().ends_with(&format!("DEL '{tombstone}'")), "{finding:?}");
 
     // Nobody is told that all of it was restored.
     let restored = tool.run(&["restore", "--force", file]).await;
@@ -50,7 +50,7 @@ async fn a_history_or_tombstone_of_another_type_is_told() {
     assert!(redis.command::<bool>(&["EXISTS", &keys.metadata(&group)]).await, "the record is back");
     run(&redis, &["DEL", &history]).await;
     tool.run(&["restore", "--force", file]).await.expect_success();
-    api.get(&format!("{}/history", monitored_path(&group))).await.success();
+    api.get(&format!("{}/history", monitoring_path(&group))).await.success();
     assert_eq!(tool.doctor().await.level("history.type"), None);
 }
 
@@ -87,5 +87,5 @@ async fn mutexes_and_an_index_of_another_type_are_named_to_whoever_asks() {
     );
     let health = api.get("/coord/v1/monitoring/health").await.success();
     assert!(health["reason"].as_str().unwrap().contains("rsc repair index"), "{health}");
-    api.get(&monitored_path(&group)).await.success();
+    api.get(&monitoring_path(&group)).await.success();
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::support::{
-    Api, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, beat_until_stable, monitored_path,
+    Api, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, heartbeat_until_stable, monitoring_path,
     wait_until,
 };
 use rsc_protocol::resharding::MigrationState;
@@ -16,10 +16,10 @@ fn read(path: &str) -> String {
 }
 
 /// Rights for what does not happen here: a script that the server has forgotten, a cluster, replicas to wait for.
-const ELSEWHERE: [&str; 4] = ["eval", "cluster|slots", "asking", "wait"];
+const NOT_EXERCISED: [&str; 4] = ["eval", "cluster|slots", "asking", "wait"];
 
 /// The rights of a user, as the file has them.
-fn rights(user: &str) -> String {
+fn permissions(user: &str) -> String {
     let text = read("deploy/redis/users.acl");
     let line = text.lines().find_map(|line| line.strip_prefix(&format!("user {user} off >"))).unwrap();
     line.split_once(' ').unwrap().1.to_owned()
@@ -36,7 +36,7 @@ fn server(directory: &tempfile::TempDir) -> RedisServer {
 
 fn daemon(redis: &RedisServer) -> DaemonBuilder {
     let daemon = Daemon::redis(redis).set("redis", "username", "coordinator");
-    daemon.set("redis", "password", PASSWORD).set("audit", "sink", "redis").long_lease().short_caches()
+    daemon.set("redis", "password", PASSWORD).set("audit", "sink", "redis").long_lease().short_routing_ttl()
 }
 
 /// What was refused for want of a right, with the reason and the command or key.
@@ -48,46 +48,46 @@ async fn refused(redis: &RedisServer) -> Vec<String> {
 /// Commands that the coordinator may use and that nobody has used.
 async fn unused(redis: &RedisServer) -> Vec<String> {
     let used: String = redis.command(&["INFO", "COMMANDSTATS"]).await;
-    let rights = rights("coordinator");
-    let commands = rights.split([' ', '(', ')']).filter_map(|right| right.strip_prefix('+'));
+    let permissions = permissions("coordinator");
+    let commands = permissions.split([' ', '(', ')']).filter_map(|permission| permission.strip_prefix('+'));
     let unused =
-        commands.filter(|name| !ELSEWHERE.contains(name) && !used.contains(&format!("cmdstat_{name}:")));
+        commands.filter(|name| !NOT_EXERCISED.contains(name) && !used.contains(&format!("cmdstat_{name}:")));
     unused.map(str::to_owned).collect()
 }
 
 /// Everything that a coordinator does with Redis.
-async fn live(api: &Api, redis: &RedisServer) {
+async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     let stream = Stream::create(api, "orders", 2, &["billing", "mail"]).await;
-    let mut crews = Vec::new();
+    let mut memberships = Vec::new();
     for group in &stream.groups {
         let mut members: Vec<Member> = ["a", "b"].map(|id| Member::new(api, group, id)).into();
-        beat_until_stable(api, group, &mut members).await;
-        crews.push((group.clone(), members));
+        heartbeat_until_stable(api, group, &mut members).await;
+        memberships.push((group.clone(), members));
     }
     redis.command::<String>(&["XADD", "orders:0", "*", "n", "1"]).await;
     let out = stream.scale(4).await;
     stream.wait_for(&out, MigrationState::Deprecated).await;
-    let taken_back = stream.scale(5).await;
-    stream.roll_back(&taken_back).await;
-    stream.wait_for(&taken_back, MigrationState::RolledBack).await;
+    let rolled_back = stream.scale(5).await;
+    stream.roll_back(&rolled_back).await;
+    stream.wait_for(&rolled_back, MigrationState::RolledBack).await;
     let shrunk = stream.scale_with(1, &json!({"retire": "DELETE"})).await.resharding_id;
     wait_until("the removed shards are gone", async || {
-        for member in crews.iter_mut().flat_map(|(_, members)| members) {
-            member.beat().await;
+        for member in memberships.iter_mut().flat_map(|(_, members)| members) {
+            member.heartbeat().await;
         }
         stream.migration(&shrunk).await.iter().all(|row| row.state == MigrationState::Deprecated)
     })
     .await;
     assert!(!redis.command::<bool>(&["EXISTS", "orders:1"]).await);
     for group in &stream.groups {
-        let path = monitored_path(group);
+        let path = monitoring_path(group);
         for view in
             ["members", "assignments", "consumption", "offsets", "migrations", "history", "shards/0/messages"]
         {
             api.get(&format!("{path}/{view}")).await.success();
         }
     }
-    let (group, members) = &mut crews[0];
+    let (group, members) = &mut memberships[0];
     members.remove(0).leave().await;
     let change = json!({"requestedBy": "test", "reason": "test", "force": true});
     api.delete(&format!("{}/members/b", crate::support::group_path(group)), &change).await.success();
@@ -102,7 +102,7 @@ async fn a_coordinator_is_refused_nothing_with_the_rights_of_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let redis = server(&directory);
     let daemon = daemon(&redis).start();
-    live(&daemon.api(), &redis).await;
+    exercise_all_commands(&daemon.api(), &redis).await;
     assert_eq!(refused(&redis).await, [""; 0]);
     assert_eq!(unused(&redis).await, [""; 0]);
     assert!(!daemon.log().contains("rights are missing"), "{}", daemon.log());
@@ -119,10 +119,10 @@ async fn the_doctor_finds_nothing_wrong_with_the_rights_of_the_file() {
         if has_stream {
             Stream::create(&daemon.api(), "orders", 2, &["billing"]).await;
         }
-        let examined = tool.doctor().await;
-        assert_eq!(examined.document["counts"]["error"], 0, "{examined:#?}");
-        examined.expect("acl", "ok", "user coordinator");
-        examined.expect("shards", "ok", if has_stream { "2 shards" } else { "0 shards" });
-        assert_eq!(examined.level("acl.optional"), None, "{examined:#?}");
+        let report = tool.doctor().await;
+        assert_eq!(report.document["counts"]["error"], 0, "{report:#?}");
+        report.expect("acl", "ok", "user coordinator");
+        report.expect("shards", "ok", if has_stream { "2 shards" } else { "0 shards" });
+        assert_eq!(report.level("acl.optional"), None, "{report:#?}");
     }
 }

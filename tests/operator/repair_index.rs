@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{Api, Daemon, RedisServer, Tool, group_path, heartbeat, wait_until};
+use crate::support::{Api, Daemon, RedisServer, Tool, group_path, join_request, wait_until};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::{Value, json};
@@ -148,15 +148,15 @@ async fn group_without_record_stays_in_the_index_and_closed_unless_somebody_insi
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().start();
     let api = daemon.api();
-    let (lost, gone) = (api.create_stream("lost", 1).await, api.create_stream("gone", 1).await);
-    deleted(&api, &gone).await;
+    let (lost, deleted_group) = (api.create_stream("lost", 1).await, api.create_stream("gone", 1).await);
+    deleted(&api, &deleted_group).await;
     drop(daemon);
     run(&redis, &["DEL", &key_of(&lost)]).await;
-    run(&redis, &["SADD", &Keys::default().groups(), &key_of(&gone), "no key at all"]).await;
+    run(&redis, &["SADD", &Keys::default().groups(), &key_of(&deleted_group), "no key at all"]).await;
 
     let tool = Tool::on(&redis);
     let plan: BTreeSet<(String, String)> =
-        [("keep", key_of(&lost)), ("remove", key_of(&gone)), ("keep", "no key at all".to_owned())]
+        [("keep", key_of(&lost)), ("remove", key_of(&deleted_group)), ("keep", "no key at all".to_owned())]
             .map(|(action, key)| (action.to_owned(), key))
             .into();
     let set = |done: Vec<(String, String)>| done.into_iter().collect::<BTreeSet<_>>();
@@ -165,7 +165,7 @@ async fn group_without_record_stays_in_the_index_and_closed_unless_somebody_insi
     assert_eq!(set(repair(&tool, &[]).await), plan);
     assert_eq!(index(&redis).await, BTreeSet::from([key_of(&lost), "no key at all".to_owned()]));
     let daemon = Daemon::redis(&redis).fast().start();
-    let missing = daemon.api().try_heartbeat(&lost, &heartbeat("m")).await;
+    let missing = daemon.api().try_heartbeat(&lost, &join_request("m")).await;
     missing.expect_error(ErrorCode::GroupMetadataMissing);
 
     let text = tool.run(&["repair", "index", "--remove-missing"]).await.expect_success().stdout;

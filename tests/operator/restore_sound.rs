@@ -1,7 +1,7 @@
 //! `rsc restore` of files that somebody has edited: what is stored is compared field by field, and what no coordinator would have
 //! written is refused. Bad configuration is exit code 2 with every tool.
 
-use crate::support::{Daemon, Member, RedisServer, Run, Tool, beat_until_stable};
+use crate::support::{CommandOutput, Daemon, Member, RedisServer, Tool, heartbeat_until_stable};
 use rsc_protocol::keys::Keys;
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ struct Saved {
 
 impl Saved {
     /// Restores the file with its aggregate changed.
-    async fn restore(&self, tool: &Tool, more: &[&str], change: impl FnOnce(&mut Value)) -> Run {
+    async fn restore(&self, tool: &Tool, more: &[&str], change: impl FnOnce(&mut Value)) -> CommandOutput {
         let mut lines = self.lines.clone();
         let fields = &mut lines[1]["fields"];
         let mut aggregate: Value = serde_json::from_str(fields["aggregate"].as_str().unwrap()).unwrap();
@@ -31,7 +31,7 @@ async fn an_edited_file_is_neither_unchanged_nor_believed() {
     let mut daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 4).await;
-    beat_until_stable(&api, &group, &mut [Member::new(&api, &group, "m")]).await;
+    heartbeat_until_stable(&api, &group, &mut [Member::new(&api, &group, "m")]).await;
     daemon.terminate();
     daemon.wait_for_exit();
     let (key, tool) =
@@ -54,7 +54,7 @@ async fn an_edited_file_is_neither_unchanged_nor_believed() {
     let run =
         saved.restore(&tool, &["--force"], |it| it["members"]["m"]["memberName"] = json!("edited")).await;
     assert!(run.code == 0 && run.stdout.starts_with("restored"), "{run:?}");
-    assert_eq!(redis.aggregate(&group).await.unwrap()["members"]["m"]["memberName"], "edited");
+    assert_eq!(redis.snapshot(&group).await.unwrap()["members"]["m"]["memberName"], "edited");
 
     redis.command::<redis::Value>(&["FLUSHALL"]).await;
     type Edit = fn(&mut Value);

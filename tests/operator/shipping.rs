@@ -17,12 +17,12 @@ fn run(command: &mut Command) -> String {
 }
 
 /// The build script by itself, and places that it could be run in.
-struct Place {
+struct BuildScript {
     directory: TempDir,
     script: PathBuf,
 }
 
-impl Place {
+impl BuildScript {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let script = directory.path().join("build-script");
@@ -30,22 +30,26 @@ impl Place {
             .args(["--edition", "2024", "-o"])
             .arg(&script)
             .arg(root().join("build.rs")));
-        Place { directory, script }
+        BuildScript { directory, script }
     }
 
     fn git(&self, within: &str, arguments: &[&str]) -> String {
-        let who = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"];
-        run(Command::new("git").current_dir(self.directory.path().join(within)).args(who).args(arguments))
+        let identity =
+            ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"];
+        run(Command::new("git")
+            .current_dir(self.directory.path().join(within))
+            .args(identity)
+            .args(arguments))
     }
 
     /// A repository with one commit, whose hash is returned as it is shown.
     fn repository(&self, name: &str) -> String {
-        let place = self.directory.path().join(name);
-        std::fs::create_dir_all(&place).unwrap();
+        let repository = self.directory.path().join(name);
+        std::fs::create_dir_all(&repository).unwrap();
         for file in [".commit", ".gitattributes"] {
-            std::fs::copy(root().join(file), place.join(file)).unwrap();
+            std::fs::copy(root().join(file), repository.join(file)).unwrap();
         }
-        std::fs::write(place.join("Cargo.toml"), "").unwrap();
+        std::fs::write(repository.join("Cargo.toml"), "").unwrap();
         self.git(name, &["init", "-q"]);
         self.git(name, &["add", "."]);
         self.git(name, &["commit", "-q", "-m", name]);
@@ -53,45 +57,46 @@ impl Place {
     }
 
     /// What is appended to the version of a build there.
-    fn shown(&self, within: &str, profile: &str, said: Option<&str>) -> String {
+    fn version_suffix(&self, within: &str, profile: &str, commit: Option<&str>) -> String {
         let mut script = Command::new(&self.script);
         script
             .current_dir(self.directory.path().join(within))
             .env("PROFILE", profile)
             .env_remove("RSC_COMMIT");
-        script.envs(said.map(|said| ("RSC_COMMIT", said)));
+        script.envs(commit.map(|commit| ("RSC_COMMIT", commit)));
         let output = run(&mut script);
-        let shown = output.lines().find_map(|line| line.strip_prefix("cargo::rustc-env=RSC_BUILT_FROM="));
-        shown.unwrap().trim().to_owned()
+        let version_suffix =
+            output.lines().find_map(|line| line.strip_prefix("cargo::rustc-env=RSC_BUILT_FROM="));
+        version_suffix.unwrap().trim().to_owned()
     }
 }
 
 #[test]
 fn a_release_knows_its_commit_from_git_from_an_archive_or_from_whoever_builds_it() {
-    let place = Place::new();
-    let commit = place.repository("tree");
-    assert_eq!(place.shown("tree", "release", None), format!("({commit})"));
-    assert_eq!(place.shown("tree", "release", Some("0123abcd")), "(0123abcd)");
+    let build = BuildScript::new();
+    let commit = build.repository("tree");
+    assert_eq!(build.version_suffix("tree", "release", None), format!("({commit})"));
+    assert_eq!(build.version_suffix("tree", "release", Some("0123abcd")), "(0123abcd)");
     // Else every commit would compile the tests anew.
-    assert_eq!(place.shown("tree", "debug", None), "");
+    assert_eq!(build.version_suffix("tree", "debug", None), "");
 
     // An archive knows it too, also when it is unpacked within another repository.
-    let archive = place.directory.path().join("archive.tar");
-    place.git("tree", &["archive", "-o", archive.to_str().unwrap(), "HEAD"]);
-    place.repository("other");
+    let archive = build.directory.path().join("archive.tar");
+    build.git("tree", &["archive", "-o", archive.to_str().unwrap(), "HEAD"]);
+    build.repository("other");
     for within in ["alone", "other/unpacked"] {
-        let unpacked = place.directory.path().join(within);
+        let unpacked = build.directory.path().join(within);
         std::fs::create_dir_all(&unpacked).unwrap();
         run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&unpacked));
-        assert_eq!(place.shown(within, "release", None), format!("({commit})"), "{within}");
+        assert_eq!(build.version_suffix(within, "release", None), format!("({commit})"), "{within}");
     }
 
-    std::fs::write(place.directory.path().join("tree/Cargo.toml"), "# changed").unwrap();
-    assert_eq!(place.shown("tree", "release", None), format!("({commit}-dirty)"));
+    std::fs::write(build.directory.path().join("tree/Cargo.toml"), "# changed").unwrap();
+    assert_eq!(build.version_suffix("tree", "release", None), format!("({commit}-dirty)"));
     // A copy of the files without either.
-    std::fs::create_dir(place.directory.path().join("copy")).unwrap();
-    std::fs::copy(root().join(".commit"), place.directory.path().join("copy/.commit")).unwrap();
-    assert_eq!(place.shown("copy", "release", None), "");
+    std::fs::create_dir(build.directory.path().join("copy")).unwrap();
+    std::fs::copy(root().join(".commit"), build.directory.path().join("copy/.commit")).unwrap();
+    assert_eq!(build.version_suffix("copy", "release", None), "");
 }
 
 #[test]
@@ -110,9 +115,9 @@ fn every_command_has_a_manual_page() {
         assert!(page.contains(".SH SYNOPSIS"), "{page}");
     }
     assert!(std::fs::read_to_string(pages.join("rsc.1")).unwrap().contains("rsc\\-serve(1)"));
-    let refused = rsc().arg("man-pages").arg("/dev/null/man1").output().unwrap();
-    assert_eq!(refused.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("/dev/null/man1"), "{refused:?}");
+    let failed = rsc().arg("man-pages").arg("/dev/null/man1").output().unwrap();
+    assert_eq!(failed.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&failed.stderr).contains("/dev/null/man1"), "{failed:?}");
 }
 
 #[test]

@@ -13,8 +13,8 @@ fn tool(cluster: &RedisCluster) -> Tool {
 }
 
 /// Complaints besides the one that these servers keep nothing on disk.
-fn complaints(examined: &crate::support::Examined) -> BTreeSet<&str> {
-    examined.complaints().into_iter().filter(|id| *id != "persistence").collect()
+fn problems(report: &crate::support::DoctorReport) -> BTreeSet<&str> {
+    report.problems().into_iter().filter(|id| *id != "persistence").collect()
 }
 
 fn masters_of(cluster: &RedisCluster, keys: impl Iterator<Item = String>) -> BTreeSet<usize> {
@@ -37,19 +37,19 @@ async fn a_cluster_is_examined_repaired_and_restored_on_all_its_masters() {
         "on every master"
     );
 
-    let examined = tool(&cluster).doctor().await;
-    assert_eq!(complaints(&examined), BTreeSet::new(), "{examined:#?}");
-    examined.expect("connection", "ok", "6 servers known");
+    let report = tool(&cluster).doctor().await;
+    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
+    report.expect("connection", "ok", "6 servers known");
     for id in [
         "nodes", "mode", "role", "commands", "eviction", "clock", "acl", "index", "records", "mutexes",
         "shards",
     ] {
-        assert_eq!(examined.level(id), Some("ok"), "{id}: {examined:#?}");
+        assert_eq!(report.level(id), Some("ok"), "{id}: {report:#?}");
     }
-    examined.expect("records", "ok", "9 records");
-    examined.expect("shards", "ok", "18 shards");
+    report.expect("records", "ok", "9 records");
+    report.expect("shards", "ok", "18 shards");
     assert_eq!(
-        examined.findings.iter().filter(|finding| finding.id == "replicas").count(),
+        report.findings.iter().filter(|finding| finding.id == "replicas").count(),
         3,
         "of each master"
     );
@@ -77,9 +77,9 @@ async fn a_cluster_is_examined_repaired_and_restored_on_all_its_masters() {
         let exists: bool = cluster.command_for(&keys.metadata(group), &["EXISTS", &keys.metadata(group)]);
         assert!(exists, "{group}");
     }
-    let examined = tool(&cluster).doctor().await;
-    assert_eq!(complaints(&examined), BTreeSet::from(["shard.missing"]), "the streams are in no backup");
-    assert_eq!(examined.level("records"), Some("ok"));
+    let report = tool(&cluster).doctor().await;
+    assert_eq!(problems(&report), BTreeSet::from(["shard.missing"]), "the streams are in no backup");
+    assert_eq!(report.level("records"), Some("ok"));
     drop(cluster);
 }
 
@@ -96,8 +96,8 @@ async fn replicas_that_have_nothing_yet_and_such_as_are_away_are_nodes_too() {
     })
     .await;
     wait_until("the dead one is named", async || {
-        let examined = tool(&cluster).set("redis", "command-timeout", "500ms").doctor().await;
-        examined.level("nodes") == Some("error")
+        let report = tool(&cluster).set("redis", "command-timeout", "500ms").doctor().await;
+        report.level("nodes") == Some("error")
     })
     .await;
     drop(cluster);
@@ -113,16 +113,16 @@ async fn a_slot_that_is_being_moved_is_unknown_until_it_has_arrived() {
     let key = Keys::default().metadata(&group);
     let from = cluster.master_of(&key);
     let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
-    let moving = cluster.begin_move(cluster.slot_of(&key), to);
+    let moving = cluster.start_slot_move(cluster.slot_of(&key), to);
     // The others of the slot are still there: commands on several of its keys are answered TRYAGAIN.
     moving.move_key(&key);
-    let examined = tool(&cluster).doctor().await;
-    examined.expect("records", "unknown", "TRYAGAIN");
-    assert_eq!(complaints(&examined), BTreeSet::new(), "{examined:#?}");
+    let report = tool(&cluster).doctor().await;
+    report.expect("records", "unknown", "TRYAGAIN");
+    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
     moving.finish();
-    let examined = tool(&cluster).doctor().await;
-    assert_eq!(complaints(&examined), BTreeSet::new(), "{examined:#?}");
-    examined.expect("records", "ok", "1 record");
+    let report = tool(&cluster).doctor().await;
+    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
+    report.expect("records", "ok", "1 record");
     drop(cluster);
 }
 
@@ -153,30 +153,30 @@ async fn one_dead_master_hides_nothing_of_the_others() {
     cluster.kill(cluster.replica_of(dead));
     let seed = cluster.urls()[index].clone();
     cluster.kill(dead);
-    let examined = Tool::at(&seed)
+    let report = Tool::at(&seed)
         .set("redis", "mode", "cluster")
         .set("redis", "command-timeout", "500ms")
         .doctor()
         .await;
-    let connections: Vec<_> = examined.findings.iter().filter(|finding| finding.id == "connection").collect();
-    assert_eq!(connections.len(), 1, "{examined:#?}");
-    examined.expect("connection", "ok", "known");
-    examined.expect("records", "unknown", "could not be read");
-    let found = examined.expect("record.ttl", "error", "will vanish");
-    assert_eq!(found.subject, damaged, "{examined:#?}");
+    let connections: Vec<_> = report.findings.iter().filter(|finding| finding.id == "connection").collect();
+    assert_eq!(connections.len(), 1, "{report:#?}");
+    report.expect("connection", "ok", "known");
+    report.expect("records", "unknown", "could not be read");
+    let found = report.expect("record.ttl", "error", "will vanish");
+    assert_eq!(found.subject, damaged, "{report:#?}");
     // The checks that come after it are made too.
     for id in ["mutexes", "shards"] {
-        assert!(examined.findings.iter().any(|finding| finding.id == id), "{id}: {examined:#?}");
+        assert!(report.findings.iter().any(|finding| finding.id == id), "{id}: {report:#?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_slots_is_told_from_one_that_is_out_of_reach() {
     let node = RedisServer::start_with(&["--cluster-enabled", "yes"]);
-    let examined = Tool::on(&node).set("redis", "mode", "cluster").doctor().await;
-    let finding = examined.expect("connection", "error", "no node that serves slots");
-    let remedy = finding.remedy.as_ref().unwrap();
-    assert!(remedy.contains("--cluster create") && !remedy.contains("start the server"), "{finding:?}");
+    let report = Tool::on(&node).set("redis", "mode", "cluster").doctor().await;
+    let finding = report.expect("connection", "error", "no node that serves slots");
+    let hint = finding.hint.as_ref().unwrap();
+    assert!(hint.contains("--cluster create") && !hint.contains("start the server"), "{finding:?}");
     assert!(!finding.message.contains("did not answer"), "{finding:?}");
 }
 
@@ -195,9 +195,9 @@ async fn what_is_wrong_with_single_nodes_is_named() {
     }
     cluster.command::<redis::Value>(master, &["ACL", "SETUSER", "anna", "-hset"]);
     let anna = tool(&cluster).set("redis", "username", "anna").set("redis", "password", "pw");
-    let examined = anna.doctor().await;
-    examined.expect("acl", "error", &format!("127.0.0.1:{}", port(master)));
-    assert_eq!(complaints(&examined), BTreeSet::from(["acl"]));
+    let report = anna.doctor().await;
+    report.expect("acl", "error", &format!("127.0.0.1:{}", port(master)));
+    assert_eq!(problems(&report), BTreeSet::from(["acl"]));
 
     cluster.command::<redis::Value>(master, &["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
     tool(&cluster).doctor().await.expect("eviction", "warning", &port(master));
@@ -210,10 +210,10 @@ async fn what_is_wrong_with_single_nodes_is_named() {
 
     let replica = cluster.replica_of(master);
     cluster.pause(replica);
-    let examined = tool(&cluster).set("redis", "command-timeout", "500ms").doctor().await;
+    let report = tool(&cluster).set("redis", "command-timeout", "500ms").doctor().await;
     cluster.resume(replica);
-    let finding = examined.expect("nodes", "error", &port(replica));
-    assert!(finding.remedy.as_ref().unwrap().contains("redis.node-mappings"), "{finding:?}");
+    let finding = report.expect("nodes", "error", &port(replica));
+    assert!(finding.hint.as_ref().unwrap().contains("redis.node-mappings"), "{finding:?}");
     drop(cluster);
 }
 
@@ -221,16 +221,16 @@ async fn what_is_wrong_with_single_nodes_is_named() {
 async fn announced_addresses_that_lead_nowhere_are_named_and_can_be_mapped() {
     let settings = ClusterSettings { announced: Announced::Ports, ..ClusterSettings::default() };
     let cluster = RedisCluster::start_with(settings);
-    let examined = tool(&cluster).doctor().await;
+    let report = tool(&cluster).doctor().await;
     let mappings: BTreeMap<String, String> = cluster.mappings();
     let masters = cluster.masters();
     let is_master =
         |real: &String| masters.iter().any(|&index| real.ends_with(&cluster.node(index).port().to_string()));
     for (announced, _) in mappings.iter().filter(|(_, real)| is_master(real)) {
-        let finding = examined.expect("nodes", "error", announced);
-        assert!(finding.remedy.as_ref().unwrap().contains("redis.node-mappings"), "{finding:?}");
+        let finding = report.expect("nodes", "error", announced);
+        assert!(finding.hint.as_ref().unwrap().contains("redis.node-mappings"), "{finding:?}");
     }
-    assert_eq!(examined.findings.iter().filter(|finding| finding.level == "ok").count(), 1, "{examined:#?}");
+    assert_eq!(report.findings.iter().filter(|finding| finding.level == "ok").count(), 1, "{report:#?}");
 
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("rsc.toml");
@@ -247,9 +247,9 @@ async fn the_wrong_kind_of_deployment_is_the_only_finding() {
     for mode in ["cluster", "sentinel"] {
         let tool = Tool::on(&server).set("redis", "mode", mode).set("redis", "sentinel-master", "main");
         let tool = if mode == "cluster" { Tool::on(&server).set("redis", "mode", mode) } else { tool };
-        let examined = tool.doctor().await;
-        examined.expect("mode", "error", "runs as standalone");
-        assert_eq!(examined.findings.len(), 1, "{examined:#?}");
+        let report = tool.doctor().await;
+        report.expect("mode", "error", "runs as standalone");
+        assert_eq!(report.findings.len(), 1, "{report:#?}");
     }
 }
 
@@ -265,20 +265,20 @@ async fn servers_behind_sentinels_are_examined_and_the_master_is_restored() {
     let daemon = daemon.set("redis", "sentinel-master", redis.name()).start();
     let group = daemon.api().create_stream("orders", 2).await;
     drop(daemon);
-    let examined = tool.doctor().await;
-    assert_eq!(complaints(&examined), BTreeSet::new(), "{examined:#?}");
-    examined.expect("connection", "ok", "3 servers known");
-    examined.expect("replicas", "info", "2 connected");
-    examined.expect("shards", "ok", "2 shards");
+    let report = tool.doctor().await;
+    assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
+    report.expect("connection", "ok", "3 servers known");
+    report.expect("replicas", "info", "2 connected");
+    report.expect("shards", "ok", "2 shards");
 
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("backup");
     tool.run(&["backup", file.to_str().unwrap()]).await.expect_success();
     let master = redis.server(redis.master());
     let key = Keys::default().metadata(&group);
-    master.command::<redis::Value>(&["DEL", &key, &shard_key("orders", 0)]);
-    let examined = tool.doctor().await;
-    examined.expect("index.missing", "error", &key);
+    master.query::<redis::Value>(&["DEL", &key, &shard_key("orders", 0)]);
+    let report = tool.doctor().await;
+    report.expect("index.missing", "error", &key);
     let run = tool.run(&["restore", file.to_str().unwrap()]).await.expect_success();
     assert!(run.stdout.starts_with("restored "), "{run:?}");
     tool.doctor().await.expect("shard.missing", "error", "orders:0");

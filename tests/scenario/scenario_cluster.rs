@@ -1,7 +1,7 @@
 //! Scenarios of a Redis Cluster: a group's master dies, slots move, and a stream is resharded over all nodes.
 
 use crate::support::redis_topologies::RedisCluster;
-use crate::support::{Crew, Daemon, DaemonBuilder, Routes, Stream, settle, wait_until};
+use crate::support::{ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Stream, settle, wait_until};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::MigrationState;
 use serde_json::json;
@@ -13,7 +13,7 @@ fn daemon(cluster: &RedisCluster) -> DaemonBuilder {
         // Two of them are enough to find the others.
         .set("redis", "urls", &cluster.urls()[..2].join(","))
         .lease(LEASE_MS, 30_000)
-        .short_caches()
+        .short_routing_ttl()
         .set("redis", "command-timeout", "600ms")
         .set("redis", "connect-timeout", "600ms")
 }
@@ -23,8 +23,8 @@ async fn the_death_of_a_groups_master_is_survived() {
     let cluster = RedisCluster::start();
     let (one, other) = (daemon(&cluster).start(), daemon(&cluster).start());
     let group = one.api().create_stream("orders", 6).await;
-    let crew = Crew::new(&group, &Routes::to(&[&one.api(), &other.api()]));
-    let consumers = crew.start_many(3);
+    let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&one.api(), &other.api()]));
+    let consumers = factory.start_many(3);
     settle(&one.api(), &group, &consumers, 6).await;
     let key = Keys::default().metadata(&group);
     let (slot, master) = (cluster.slot_of(&key), cluster.master_of(&key));
@@ -35,12 +35,13 @@ async fn the_death_of_a_groups_master_is_survived() {
     })
     .await
     .unwrap();
-    let heard: Vec<u64> = consumers.iter().map(|consumer| consumer.answers("OK")).collect();
-    for (consumer, heard) in consumers.iter().zip(heard) {
-        wait_until("everybody is answered again", async || consumer.answers("OK") > heard + 2).await;
+    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
+    for (consumer, ok_count) in consumers.iter().zip(ok_count) {
+        wait_until("everybody is answered again", async || consumer.response_count("OK") > ok_count + 2)
+            .await;
     }
     settle(&one.api(), &group, &consumers, 6).await;
-    let double = crew.journal.double_readings(LEASE_MS * 1_000);
+    let double = factory.journal.overlaps(LEASE_MS * 1_000);
     assert!(double.is_empty(), "{double:?}");
     for consumer in consumers {
         consumer.leave().await;
@@ -53,15 +54,15 @@ async fn a_stream_is_resharded_over_all_nodes_while_slots_move() {
     let cluster = RedisCluster::start();
     let (one, other) = (daemon(&cluster).start(), daemon(&cluster).start());
     let stream = Stream::create(&one.api(), "orders", 6, &["billing", "audit"]).await;
-    let crews: Vec<_> = stream
+    let factories: Vec<_> = stream
         .groups
         .iter()
-        .map(|group| Crew::new(group, &Routes::to(&[&one.api(), &other.api()])))
+        .map(|group| ConsumerFactory::new(group, &LoadBalancer::new(&[&one.api(), &other.api()])))
         .collect();
-    let consumers: Vec<_> = crews.iter().map(|crew| crew.start_many(2)).collect();
+    let consumers: Vec<_> = factories.iter().map(|factory| factory.start_many(2)).collect();
     let settled = async |shards: usize| {
-        for (crew, consumers) in crews.iter().zip(&consumers) {
-            settle(&one.api(), &crew.group, consumers, shards).await;
+        for (factory, consumers) in factories.iter().zip(&consumers) {
+            settle(&one.api(), &factory.group, consumers, shards).await;
         }
     };
     settled(6).await;
@@ -71,7 +72,7 @@ async fn a_stream_is_resharded_over_all_nodes_while_slots_move() {
         let slot = cluster.slot_of(&moved[number]);
         let from = cluster.master_of_slot(slot);
         let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
-        let moving = cluster.begin_move(slot, to);
+        let moving = cluster.start_slot_move(slot, to);
         let body = json!({
             "targetShardCount": target, "requestedBy": "test", "reason": "test", "retire": retire
         });
@@ -80,10 +81,10 @@ async fn a_stream_is_resharded_over_all_nodes_while_slots_move() {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             tokio::task::block_in_place(|| moving.finish());
         };
-        let (answer, ()) = tokio::join!(scaling, finishing);
+        let (response, ()) = tokio::join!(scaling, finishing);
         // In the middle of a move it may be refused; asking again carries it on.
-        let id = if answer.status.is_success() {
-            answer.json()["migrations"][0]["reshardingId"].as_str().unwrap().to_owned()
+        let id = if response.status.is_success() {
+            response.json()["migrations"][0]["reshardingId"].as_str().unwrap().to_owned()
         } else {
             stream.scale_with(target, &json!({"retire": retire})).await.resharding_id
         };
@@ -96,8 +97,8 @@ async fn a_stream_is_resharded_over_all_nodes_while_slots_move() {
         })
         .collect();
     assert_eq!(left, (0..9).collect::<Vec<_>>());
-    for crew in &crews {
-        crew.journal.expect_one_reader_at_a_time();
+    for factory in &factories {
+        factory.journal.expect_no_overlap();
     }
     for consumer in consumers.into_iter().flatten() {
         consumer.leave().await;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use crate::support::{Api, Daemon, Member, RedisServer, beat_until_stable, monitored_path, wait_until};
+use crate::support::{Api, Daemon, Member, RedisServer, heartbeat_until_stable, monitoring_path, wait_until};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};
@@ -41,32 +41,32 @@ impl Usage {
         self.calls
             .iter()
             .map(|(command, calls)| (command.as_str(), since((command, calls))))
-            .filter(|(command, calls)| *calls > 0 && !is_of_looking(command))
+            .filter(|(command, calls)| *calls > 0 && !is_measurement_overhead(command))
             .collect()
     }
 }
 
 /// What [`RedisServer::command`] and its connection call besides the command asked for.
-fn is_of_looking(command: &str) -> bool {
+fn is_measurement_overhead(command: &str) -> bool {
     command == "info" || command.starts_with("client") || command == "hello" || command == "select"
 }
 
 /// What `MONITOR` tells while something happens, a line per command, those from within scripts included.
-async fn lines_of_monitor(redis: &RedisServer, happen: impl AsyncFnOnce()) -> Vec<String> {
+async fn monitor(redis: &RedisServer, action: impl AsyncFnOnce()) -> Vec<String> {
     let stream = TcpStream::connect(("127.0.0.1", redis.port())).await.unwrap();
     let mut stream = BufReader::new(stream);
     stream.write_all(b"MONITOR\r\n").await.unwrap();
     let mut lines = stream.lines();
     assert_eq!(lines.next_line().await.unwrap().unwrap(), "+OK");
-    happen().await;
+    action().await;
     redis.command::<String>(&["ECHO", "it has happened"]).await;
-    let mut told = Vec::new();
+    let mut commands = Vec::new();
     loop {
         let line = lines.next_line().await.unwrap().unwrap();
         if line.contains("it has happened") {
-            return told;
+            return commands;
         }
-        told.push(line);
+        commands.push(line);
     }
 }
 
@@ -81,21 +81,21 @@ async fn steady_heartbeat_costs_two_scripts_and_little_writing_and_moves_nothing
     let group = api.create_stream("orders", 200).await;
     let mut members: Vec<Member> =
         (0..20).map(|index| Member::new(&api, &group, &format!("m{index}"))).collect();
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     for member in &mut members {
-        member.beat().await;
+        member.heartbeat().await;
     }
     let key = Keys::default().metadata(&group);
-    let record: i64 = redis.command(&["HSTRLEN", &key, "aggregate"]).await;
-    assert!(record > 10_000, "{record}");
-    let aggregate = redis.aggregate(&group).await.unwrap();
+    let snapshot_len: i64 = redis.command(&["HSTRLEN", &key, "aggregate"]).await;
+    assert!(snapshot_len > 10_000, "{snapshot_len}");
+    let snapshot = redis.snapshot(&group).await.unwrap();
 
     let before = Usage::of(&redis).await;
     for index in 0..HEARTBEATS {
         let member = &mut members[index as usize % 20];
         let owned = member.owned.clone();
-        let answer = member.beat().await;
-        assert_eq!((answer.status, &member.owned), (Status::Ok, &owned));
+        let response = member.heartbeat().await;
+        assert_eq!((response.status, &member.owned), (Status::Ok, &owned));
     }
     let after = Usage::of(&redis).await;
     let calls = after.calls_since(&before);
@@ -107,15 +107,15 @@ async fn steady_heartbeat_costs_two_scripts_and_little_writing_and_moves_nothing
     let bytes = (after.bytes_received - before.bytes_received) / HEARTBEATS;
     assert!(bytes < 2_048, "a heartbeat sent {bytes} bytes to redis");
 
-    let written = lines_of_monitor(&redis, async || {
-        members[7].beat().await;
+    let written = monitor(&redis, async || {
+        members[7].heartbeat().await;
     })
     .await;
     let written: Vec<String> = written.into_iter().filter(|line| line.contains(r#" lua] "HSET" "#)).collect();
     assert_eq!(written.len(), 1, "{written:?}");
     assert!(written[0].len() < 1_024, "{written:?}");
     // Not a byte of the record itself has changed.
-    assert_eq!(redis.aggregate(&group).await.unwrap(), aggregate);
+    assert_eq!(redis.snapshot(&group).await.unwrap(), snapshot);
 }
 
 #[tokio::test]
@@ -126,15 +126,15 @@ async fn idle_groups_cost_redis_nothing_but_looks_at_the_index() {
     let empty = api.create_stream("orders", 8).await;
     let left = api.create_stream("parcels", 8).await;
     let mut member = Member::new(&api, &left, "a");
-    member.beat().await;
-    member.beat().await;
+    member.heartbeat().await;
+    member.heartbeat().await;
     member.leave().await;
     for group in [&empty, &left] {
         assert_eq!(api.group(group).await.state, GroupState::Empty);
         // A group that nobody has spoken to is looked at once.
         wait_until("the group's actor has looked at it", async || {
-            let shown = api.get(&format!("{}/actor", monitored_path(group))).await.success();
-            shown["turns"].as_u64().is_some_and(|turns| turns > 0) && shown["state"] == "IDLE"
+            let view = api.get(&format!("{}/actor", monitoring_path(group))).await.success();
+            view["turns"].as_u64().is_some_and(|turns| turns > 0) && view["state"] == "IDLE"
         })
         .await;
     }
@@ -143,11 +143,12 @@ async fn idle_groups_cost_redis_nothing_but_looks_at_the_index() {
         let now = Usage::of(&redis).await;
         let calls = now.calls_since(&before);
         // With each look at the index one at each group's stamp.
-        let (looks, stamps) = (calls.get("smembers").unwrap_or(&0), calls.get("hmget").unwrap_or(&0));
+        let (index_polls, version_polls) =
+            (calls.get("smembers").unwrap_or(&0), calls.get("hmget").unwrap_or(&0));
         let others: Vec<_> =
             calls.keys().filter(|command| !["smembers", "hmget"].contains(command)).collect();
-        assert!(others.is_empty() && *stamps <= 2 * (looks + 1), "{calls:?}");
-        *looks >= 10
+        assert!(others.is_empty() && *version_polls <= 2 * (index_polls + 1), "{calls:?}");
+        *index_polls >= 10
     })
     .await;
 }
@@ -196,7 +197,7 @@ async fn heartbeats_until_flushed(api: Api, group: GroupKey, id: String, flushed
     while sent < 60 || flushed.load(Ordering::SeqCst) <= 200 {
         assert!(std::time::Instant::now() < deadline, "waited in vain for 200 flushes");
         sent += 1;
-        let answer = member.beat().await;
-        assert_eq!(answer.status, Status::Ok, "{answer:?}");
+        let response = member.heartbeat().await;
+        assert_eq!(response.status, Status::Ok, "{response:?}");
     }
 }

@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{Crew, Daemon, Member, RedisServer, Routes, settle};
+use crate::support::{ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, settle};
 use rand::RngExt;
 use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
 use serde_json::Value;
 
 /// Numbers that never go back, from the record.
-fn numbers(aggregate: &Value) -> [u64; 4] {
+fn counters(snapshot: &Value) -> [u64; 4] {
     ["metadataVersion", "groupEpoch", "assignmentEpoch", "storeRevision"]
-        .map(|field| aggregate[field].as_u64().unwrap())
+        .map(|field| snapshot[field].as_u64().unwrap())
 }
 
 fn is_one_reader_per_shard(members: &[Member]) -> bool {
@@ -32,15 +32,15 @@ async fn rebalance_goes_on_from_the_record_when_every_heartbeat_meets_a_new_proc
     let mut members: Vec<Member> =
         ["a", "b", "c"].map(|id| Member::new(&daemon.api(), &group, id)).into_iter().collect();
     let mut target = None;
-    let mut before = redis.aggregate(&group).await.unwrap();
+    let mut before = redis.snapshot(&group).await.unwrap();
     for round in 0..5 {
         for index in 0..members.len() {
-            let answer = members[index].beat().await;
-            assert_eq!(answer.status, Status::Ok, "{answer:?}");
+            let response = members[index].heartbeat().await;
+            assert_eq!(response.status, Status::Ok, "{response:?}");
             daemon.kill();
             assert!(is_one_reader_per_shard(&members), "round {round}");
-            let now = redis.aggregate(&group).await.unwrap();
-            for (was, is) in numbers(&before).into_iter().zip(numbers(&now)) {
+            let now = redis.snapshot(&group).await.unwrap();
+            for (was, is) in counters(&before).into_iter().zip(counters(&now)) {
                 assert!(is >= was, "{before} then {now}");
             }
             // Decided once, when the last one has joined.
@@ -49,7 +49,7 @@ async fn rebalance_goes_on_from_the_record_when_every_heartbeat_meets_a_new_proc
             }
             before = now;
             daemon = Daemon::redis(&redis).long_lease().start();
-            members.iter_mut().for_each(|member| member.talk_to(&daemon.api()));
+            members.iter_mut().for_each(|member| member.connect_to(&daemon.api()));
         }
     }
     assert_eq!(daemon.api().group(&group).await.state, GroupState::Stable);
@@ -62,46 +62,46 @@ async fn kills_at_random_moments_under_load_never_give_a_shard_to_two() {
     let start = || Daemon::redis(&redis).lease(1_500, 3_000).start();
     let mut daemon = start();
     let group = daemon.api().create_stream("orders", 24).await;
-    let routes = Routes::to(&[&daemon.api()]);
-    let mut crew = Crew::new(&group, &routes);
+    let balancer = LoadBalancer::new(&[&daemon.api()]);
+    let mut factory = ConsumerFactory::new(&group, &balancer);
     // Many more heartbeats than usual, so that most kills hit a critical section.
-    crew.interval = Duration::from_millis(20);
-    crew.patience = Duration::from_millis(500);
-    let mut consumers = crew.start_many(6);
+    factory.interval = Duration::from_millis(20);
+    factory.request_timeout = Duration::from_millis(500);
+    let mut consumers = factory.start_many(6);
     settle(&daemon.api(), &group, &consumers, 24).await;
 
     let mut rng = rand::rng();
-    let mut going = Vec::new();
+    let mut stopping = Vec::new();
     for kill in 0..10 {
         // Something to rebalance: one comes, one goes.
-        consumers.push(crew.start(&format!("n{kill}")));
-        let gone = consumers.swap_remove(rng.random_range(0..consumers.len()));
+        consumers.push(factory.start(&format!("n{kill}")));
+        let removed = consumers.swap_remove(rng.random_range(0..consumers.len()));
         match kill % 3 {
-            0 => going.push(tokio::spawn(gone.leave())),
-            1 => going.push(tokio::spawn(gone.crash())),
+            0 => stopping.push(tokio::spawn(removed.leave())),
+            1 => stopping.push(tokio::spawn(removed.crash())),
             // Crashed and at once started again under the same name.
             _ => {
-                let id = gone.id().to_owned();
-                gone.crash().await;
-                consumers.push(crew.start(&id));
+                let id = removed.id().to_owned();
+                removed.crash().await;
+                consumers.push(factory.start(&id));
             }
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..300))).await;
         daemon.kill();
         daemon = start();
-        routes.change(&[&daemon.api()]);
+        balancer.set_backends(&[&daemon.api()]);
         // Now and then long enough for a new process to expire who has crashed.
         if kill % 5 == 4 {
             settle(&daemon.api(), &group, &consumers, 24).await;
         }
     }
-    for gone in going {
-        gone.await.unwrap();
+    for removed in stopping {
+        removed.await.unwrap();
     }
     settle(&daemon.api(), &group, &consumers, 24).await;
     for consumer in consumers {
         consumer.leave().await;
     }
-    crew.journal.expect_one_reader_at_a_time();
-    assert!(crew.journal.len() > 24, "{}", crew.journal.len());
+    factory.journal.expect_no_overlap();
+    assert!(factory.journal.len() > 24, "{}", factory.journal.len());
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::support::{
-    Api, Daemon, Member, RedisServer, beat_until_stable, group_path, monitored_path, wait_until,
+    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
 };
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
@@ -39,10 +39,10 @@ fn member(id: &str, state: &str, current: &[u32], now: Timestamp) -> Value {
 }
 
 /// Two members that own two shards each, one that has gone; written straight into Redis.
-async fn write_record(redis: &RedisServer, group: &GroupKey) -> String {
+async fn write_metadata(redis: &RedisServer, group: &GroupKey) -> String {
     let time: (String, String) = redis.command(&["TIME"]).await;
     let now = Timestamp::from_millis(time.0.parse::<i64>().unwrap() * 1_000);
-    let aggregate = json!({
+    let snapshot = json!({
         "streamPrefix": group.stream_prefix(),
         "consumerGroup": group.consumer_group(),
         "schemaVersion": 1,
@@ -66,13 +66,13 @@ async fn write_record(redis: &RedisServer, group: &GroupKey) -> String {
         "ownerTeam": {"name": "payments"},
     });
     let key = Keys::default().metadata(group);
-    let updated_at = aggregate["updatedAt"].as_str().unwrap();
+    let updated_at = snapshot["updatedAt"].as_str().unwrap();
     let fields: i64 = redis
         .command(&[
             "HSET",
             &key,
             "aggregate",
-            &aggregate.to_string(),
+            &snapshot.to_string(),
             "revision",
             "7",
             "schemaVersion",
@@ -90,7 +90,7 @@ async fn write_record(redis: &RedisServer, group: &GroupKey) -> String {
 /// The members of the record, as they were when the other implementation last answered them.
 fn members(api: &Api, group: &GroupKey) -> Vec<Member> {
     let member = |id: &str, owned: [u32; 2]| {
-        let mut member = Member::simple(api, group, id);
+        let mut member = Member::without_instance_id(api, group, id);
         member.epoch = EPOCH;
         member.metadata_version = VERSION;
         member.owned = BTreeSet::from(owned);
@@ -100,41 +100,41 @@ fn members(api: &Api, group: &GroupKey) -> Vec<Member> {
 }
 
 /// The group is served as if it had always been ours, and nothing of the record gets lost.
-async fn goes_on(redis: &RedisServer, api: &Api, group: &GroupKey) {
+async fn expect_served(redis: &RedisServer, api: &Api, group: &GroupKey) {
     let mut members = members(api, group);
     for member in &mut members {
         let owned = member.owned.clone();
-        let answer = member.beat().await;
-        assert_eq!((answer.status, answer.member_epoch), (Status::Ok, EPOCH), "{answer:?}");
+        let response = member.heartbeat().await;
+        assert_eq!((response.status, response.member_epoch), (Status::Ok, EPOCH), "{response:?}");
         assert_eq!(member.owned, owned);
     }
-    let shown = api.group(group).await;
-    assert_eq!((shown.state, shown.shard_count, shown.live_members), (GroupState::Stable, 4, 2));
-    assert_eq!((shown.metadata_version, shown.group_epoch), (VERSION, EPOCH.unsigned_abs()));
+    let view = api.group(group).await;
+    assert_eq!((view.state, view.shard_count, view.live_members), (GroupState::Stable, 4, 2));
+    assert_eq!((view.metadata_version, view.group_epoch), (VERSION, EPOCH.unsigned_abs()));
     let routing = api.get(&format!("{}/producer-routing", group_path(group))).await.success();
     assert_eq!((&routing["shardCount"], &routing["metadataVersion"]), (&json!(4), &json!(VERSION)));
 
     // Life goes on: one joins, one leaves.
     members.push(Member::new(api, group, "c"));
-    beat_until_stable(api, group, &mut members).await;
+    heartbeat_until_stable(api, group, &mut members).await;
     assert!(members.iter().all(|member| !member.owned.is_empty()));
     members.remove(1).leave().await;
-    beat_until_stable(api, group, &mut members).await;
+    heartbeat_until_stable(api, group, &mut members).await;
 
     let key = Keys::default().metadata(group);
-    let aggregate = redis.aggregate(group).await.unwrap();
-    assert_eq!(aggregate["ownerTeam"], json!({"name": "payments"}));
+    let snapshot = redis.snapshot(group).await.unwrap();
+    assert_eq!(snapshot["ownerTeam"], json!({"name": "payments"}));
     for id in ["a", "b", "gone"] {
-        assert_eq!(aggregate["members"][id]["rackName"], "r7", "{id}");
+        assert_eq!(snapshot["members"][id]["rackName"], "r7", "{id}");
     }
-    assert_eq!(aggregate["members"]["gone"]["state"], "EXPIRED");
-    assert!(aggregate["metadataVersion"].as_u64().unwrap() > VERSION);
-    assert!(aggregate["groupEpoch"].as_i64().unwrap() > EPOCH);
-    let stamp: Vec<String> =
+    assert_eq!(snapshot["members"]["gone"]["state"], "EXPIRED");
+    assert!(snapshot["metadataVersion"].as_u64().unwrap() > VERSION);
+    assert!(snapshot["groupEpoch"].as_i64().unwrap() > EPOCH);
+    let version: Vec<String> =
         redis.command(&["HMGET", &key, "revision", "schemaVersion", "layoutVersion"]).await;
-    assert_eq!(stamp[0], aggregate["storeRevision"].to_string());
-    assert_eq!(stamp[1..], ["1", "2"]);
-    let violations = api.get(&format!("{}/assignments", monitored_path(group))).await.success();
+    assert_eq!(version[0], snapshot["storeRevision"].to_string());
+    assert_eq!(version[1..], ["1", "2"]);
+    let violations = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
     assert_eq!(violations["invariantViolations"], json!([]));
 }
 
@@ -144,14 +144,14 @@ async fn record_of_another_implementation_is_found_in_the_index_served_and_kept_
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let group = GroupKey::new("orders", "billing").unwrap();
-    let key = write_record(&redis, &group).await;
+    let key = write_metadata(&redis, &group).await;
     redis.command::<i64>(&["SADD", &Keys::default().groups(), &key]).await;
     wait_until("the index has led to the group", async || {
-        let actor = api.get(&format!("{}/actor", monitored_path(&group))).await;
+        let actor = api.get(&format!("{}/actor", monitoring_path(&group))).await;
         actor.status.is_success() && actor.json()["running"] == true
     })
     .await;
-    goes_on(&redis, &api, &group).await;
+    expect_served(&redis, &api, &group).await;
 }
 
 #[tokio::test]
@@ -160,8 +160,8 @@ async fn record_of_another_implementation_that_the_index_does_not_name_is_served
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let group = GroupKey::new("orders", "billing").unwrap();
-    let key = write_record(&redis, &group).await;
-    goes_on(&redis, &api, &group).await;
+    let key = write_metadata(&redis, &group).await;
+    expect_served(&redis, &api, &group).await;
     wait_until("the group is in the index", async || {
         redis.command::<bool>(&["SISMEMBER", &Keys::default().groups(), &key]).await
     })

@@ -4,7 +4,8 @@
 use std::time::Instant;
 
 use crate::support::{
-    Api, Daemon, Member, RedisServer, beat_until_stable, group_path, heartbeat, monitored_path, wait_until,
+    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, join_request, monitoring_path,
+    wait_until,
 };
 use reqwest::StatusCode;
 use rsc_protocol::admin::GroupState;
@@ -22,33 +23,33 @@ fn metadata_key(group: &GroupKey) -> String {
 async fn two_members(api: &Api, stream_prefix: &str) -> (GroupKey, Vec<Member>) {
     let group = api.create_stream(stream_prefix, 4).await;
     let mut members = vec![Member::new(api, &group, "a"), Member::new(api, &group, "b")];
-    beat_until_stable(api, &group, &mut members).await;
+    heartbeat_until_stable(api, &group, &mut members).await;
     // One more each, so that what follows moves nothing.
     for member in &mut members {
-        member.beat().await;
+        member.heartbeat().await;
     }
     (group, members)
 }
 
 /// Everything that needs the record is refused with `code`; reads say what is wrong.
-async fn expect_closed(api: &Api, group: &GroupKey, members: &mut [Member], code: ErrorCode) {
+async fn expect_fails_closed(api: &Api, group: &GroupKey, members: &mut [Member], code: ErrorCode) {
     for member in members {
         api.try_heartbeat(group, &member.request()).await.expect_error(code);
     }
-    api.try_heartbeat(group, &heartbeat("newcomer")).await.expect_error(code);
+    api.try_heartbeat(group, &join_request("newcomer")).await.expect_error(code);
     let path = group_path(group);
     api.get(&format!("{path}/producer-routing")).await.expect_error(code);
     api.post(&path, &json!({"requestedBy": "test"})).await.expect_error(code);
-    let shown = api.get(&path).await.success();
-    assert_eq!((&shown["healthy"], &shown["errorCode"]), (&json!(false), &json!(code.as_str())), "{shown}");
+    let view = api.get(&path).await.success();
+    assert_eq!((&view["healthy"], &view["errorCode"]), (&json!(false), &json!(code.as_str())), "{view}");
 }
 
 /// The group as before: same members, same numbers, and it works.
 async fn expect_untouched(api: &Api, group: &GroupKey, members: &mut [Member], before: &Value) {
     for member in members {
         let owned = member.owned.clone();
-        let answer = member.beat().await;
-        assert_eq!((answer.status, &member.owned), (Status::Ok, &owned), "{answer:?}");
+        let response = member.heartbeat().await;
+        assert_eq!((response.status, &member.owned), (Status::Ok, &owned), "{response:?}");
     }
     let now = api.get(&group_path(group)).await.success();
     for field in ["state", "groupEpoch", "assignmentEpoch", "metadataVersion", "targetAssignmentSummary"] {
@@ -72,7 +73,7 @@ async fn metadata_key_deleted_fails_closed_rebuilds_nothing_and_goes_on_when_res
     redis.command::<()>(&["DEL", &key]).await;
     // For longer than the members' leases.
     wait_until("more than a lease has passed", async || {
-        expect_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
+        expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
         assert!(redis.dump(&key).await.is_none());
         deleted_at.elapsed().as_millis() > 3_600
     })
@@ -80,7 +81,7 @@ async fn metadata_key_deleted_fails_closed_rebuilds_nothing_and_goes_on_when_res
     assert_eq!(api.get(GROUPS).await.success()["missing"], json!([key]));
     // Who has never seen the record knows from the index that it should be there.
     let newcomer = Daemon::redis(&redis).lease(3_000, 30_000).start();
-    expect_closed(&newcomer.api(), &group, &mut members, ErrorCode::GroupMetadataMissing).await;
+    expect_fails_closed(&newcomer.api(), &group, &mut members, ErrorCode::GroupMetadataMissing).await;
     assert!(redis.dump(&key).await.is_none());
 
     redis.restore(&key, &dump).await;
@@ -88,7 +89,7 @@ async fn metadata_key_deleted_fails_closed_rebuilds_nothing_and_goes_on_when_res
     // Nor is anybody expired once this instance judges again.
     wait_until("the group is in service again", async || {
         expect_untouched(&api, &group, &mut members, &before).await;
-        api.get(&format!("{}/actor", monitored_path(&group))).await.success()["inService"] == true
+        api.get(&format!("{}/actor", monitoring_path(&group))).await.success()["inService"] == true
     })
     .await;
     expect_untouched(&newcomer.api(), &group, &mut members, &before).await;
@@ -105,12 +106,12 @@ async fn redis_restarted_empty_fails_closed_for_known_groups_until_an_operator_d
     redis.restart_empty();
     wait_until("the daemon has found the new server", async || {
         // The group's actor has a connection of its own.
-        let refusal = api.try_heartbeat(&group, &heartbeat("newcomer")).await.json();
-        refusal["errorCode"] != "REDIS_UNAVAILABLE" && api.get("/readyz").await.status == StatusCode::OK
+        let error = api.try_heartbeat(&group, &join_request("newcomer")).await.json();
+        error["errorCode"] != "REDIS_UNAVAILABLE" && api.get("/readyz").await.status == StatusCode::OK
     })
     .await;
     for _ in 0..3 {
-        expect_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
+        expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
     }
     let keys: Vec<String> = redis.command(&["KEYS", "*:metadata"]).await;
     assert!(keys.is_empty(), "{keys:?}");
@@ -118,19 +119,16 @@ async fn redis_restarted_empty_fails_closed_for_known_groups_until_an_operator_d
     // The operator's way out: delete it, create it anew.
     let body = json!({"requestedBy": "test", "reason": "redis was lost"});
     api.delete(&group_path(&group), &body).await.success();
-    let answer = api.heartbeat(&group, &members[0].request()).await;
-    assert_eq!(answer.status, Status::UnknownMemberId);
+    let response = api.heartbeat(&group, &members[0].request()).await;
+    assert_eq!(response.status, Status::UnknownMemberId);
     let created = api.create_group(&group, 4).await;
     assert!(created.metadata_version > before.metadata_version, "{created:?} after {before:?}");
     let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
 }
 
 /// What a test does to a record: given the server, the key, and the aggregate.
-async fn corrupted_record_is_refused_and_kept(
-    corrupt: impl AsyncFnOnce(&RedisServer, &str, Value),
-    told: &str,
-) {
+async fn expect_rejected_and_preserved(corrupt: impl AsyncFnOnce(&RedisServer, &str, Value), expected: &str) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -141,17 +139,17 @@ async fn corrupted_record_is_refused_and_kept(
     let key = metadata_key(&group);
     let healthy = redis.dump(&key).await.unwrap();
 
-    corrupt(&redis, &key, redis.aggregate(&group).await.unwrap()).await;
+    corrupt(&redis, &key, redis.snapshot(&group).await.unwrap()).await;
     let corrupted = redis.dump(&key).await.unwrap();
     assert_ne!(corrupted, healthy);
     for _ in 0..3 {
-        expect_closed(&api, &group, &mut members, ErrorCode::GroupMetadataCorrupt).await;
+        expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataCorrupt).await;
         expect_untouched(&api, &other, &mut others, &other_before).await;
     }
     let body = json!({"requestedBy": "test", "reason": "it is broken"});
     api.delete(&group_path(&group), &body).await.expect_error(ErrorCode::GroupMetadataCorrupt);
-    let shown = api.get(&group_path(&group)).await.success();
-    assert!(shown["message"].as_str().unwrap().contains(told), "{shown}");
+    let view = api.get(&group_path(&group)).await.success();
+    assert!(view["message"].as_str().unwrap().contains(expected), "{view}");
     let listed = api.get(GROUPS).await.success();
     let healths: Vec<_> = listed["groups"].as_array().unwrap().iter().map(|row| &row["healthy"]).collect();
     assert_eq!(healths, [&json!(false), &json!(true)], "{listed}");
@@ -172,31 +170,31 @@ async fn write_fields(redis: &RedisServer, key: &str, fields: &[&str]) {
 
 #[tokio::test]
 async fn aggregate_of_broken_json_is_refused_and_kept() {
-    let corrupt = async |redis: &RedisServer, key: &str, aggregate: Value| {
-        let text = aggregate.to_string();
+    let corrupt = async |redis: &RedisServer, key: &str, snapshot: Value| {
+        let text = snapshot.to_string();
         let half = &text[..text.len() / 2];
         write_fields(redis, key, &["aggregate", half]).await;
     };
-    corrupted_record_is_refused_and_kept(corrupt, "the aggregate cannot be read").await;
+    expect_rejected_and_preserved(corrupt, "the aggregate cannot be read").await;
 }
 
 #[tokio::test]
 async fn aggregate_of_another_revision_is_refused_and_kept() {
-    let corrupt = async |redis: &RedisServer, key: &str, mut aggregate: Value| {
-        aggregate["storeRevision"] = json!(aggregate["storeRevision"].as_u64().unwrap() + 1);
-        write_fields(redis, key, &["aggregate", &aggregate.to_string()]).await;
+    let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
+        snapshot["storeRevision"] = json!(snapshot["storeRevision"].as_u64().unwrap() + 1);
+        write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
     };
-    corrupted_record_is_refused_and_kept(corrupt, "storeRevision").await;
+    expect_rejected_and_preserved(corrupt, "storeRevision").await;
 }
 
 #[tokio::test]
 async fn record_of_a_newer_schema_is_refused_and_kept() {
-    let corrupt = async |redis: &RedisServer, key: &str, mut aggregate: Value| {
-        aggregate["schemaVersion"] = json!(2);
-        aggregate["members"] = json!("what schema 2 makes of it");
-        write_fields(redis, key, &["aggregate", &aggregate.to_string()]).await;
+    let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
+        snapshot["schemaVersion"] = json!(2);
+        snapshot["members"] = json!("what schema 2 makes of it");
+        write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
     };
-    corrupted_record_is_refused_and_kept(corrupt, "schemaVersion 2 is not supported").await;
+    expect_rejected_and_preserved(corrupt, "schemaVersion 2 is not supported").await;
 }
 
 #[tokio::test]
@@ -204,16 +202,16 @@ async fn record_of_a_newer_layout_is_refused_and_kept() {
     let corrupt = async |redis: &RedisServer, key: &str, _: Value| {
         write_fields(redis, key, &["layoutVersion", "4"]).await;
     };
-    corrupted_record_is_refused_and_kept(corrupt, "layoutVersion 4 is not supported").await;
+    expect_rejected_and_preserved(corrupt, "layoutVersion 4 is not supported").await;
 }
 
 #[tokio::test]
 async fn record_of_a_foreign_group_is_refused_and_kept() {
-    let corrupt = async |redis: &RedisServer, key: &str, mut aggregate: Value| {
-        aggregate["streamPrefix"] = json!("invoices");
-        write_fields(redis, key, &["aggregate", &aggregate.to_string()]).await;
+    let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
+        snapshot["streamPrefix"] = json!("invoices");
+        write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
     };
-    corrupted_record_is_refused_and_kept(corrupt, "invoices").await;
+    expect_rejected_and_preserved(corrupt, "invoices").await;
 }
 
 #[tokio::test]
@@ -221,7 +219,7 @@ async fn key_of_another_type_is_refused_and_kept() {
     let corrupt = async |redis: &RedisServer, key: &str, _: Value| {
         redis.command::<()>(&["SET", key, "something of somebody else's"]).await;
     };
-    corrupted_record_is_refused_and_kept(corrupt, "string").await;
+    expect_rejected_and_preserved(corrupt, "string").await;
 }
 
 #[tokio::test]

@@ -4,7 +4,8 @@
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Api, Consumer, Crew, Daemon, Observer, RedisServer, Routes, monitored_path, seed, settle,
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Observer, RedisServer, monitoring_path, seed,
+    settle,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -26,59 +27,59 @@ async fn members_that_come_go_and_crash_converge_through_three_coordinators() {
 }
 
 async fn members_converge_through(coordinators: usize) {
-    let mut chance = StdRng::seed_from_u64(seed());
+    let mut rng = StdRng::seed_from_u64(seed());
     let redis = RedisServer::start();
     let daemons: Vec<Daemon> =
         (0..coordinators).map(|_| Daemon::redis(&redis).lease(1_500, 3_000).start()).collect();
     let apis: Vec<Api> = daemons.iter().map(Daemon::api).collect();
     let group = apis[0].create_stream("orders", SHARDS).await;
-    let routes = Routes::seeded(&apis.iter().collect::<Vec<_>>(), chance.random());
+    let balancer = LoadBalancer::seeded(&apis.iter().collect::<Vec<_>>(), rng.random());
     let observer = Observer::start(&redis, &group).await;
-    let mut crew = Crew::new(&group, &routes);
-    crew.versions = Some(observer.versions());
-    let mut consumers = crew.start_many(MEMBERS);
+    let mut factory = ConsumerFactory::new(&group, &balancer);
+    factory.versions = Some(observer.versions());
+    let mut consumers = factory.start_many(MEMBERS);
     settle(&apis[0], &group, &consumers, SHARDS as usize).await;
 
-    let (mut going, mut started) = (Vec::new(), MEMBERS);
+    let (mut stopping, mut started) = (Vec::new(), MEMBERS);
     let mut start_another = |consumers: &mut Vec<Consumer>| {
-        consumers.push(crew.start(&format!("m{started}")));
+        consumers.push(factory.start(&format!("m{started}")));
         started += 1;
     };
     let churn = Instant::now();
     // Each of the three ways to go comes about as often as the others.
-    for way in (0..3).cycle() {
-        let gone = consumers.swap_remove(chance.random_range(0..consumers.len()));
-        let id = gone.id().to_owned();
-        match way {
-            0 => going.push(tokio::spawn(gone.leave())),
-            1 => going.push(tokio::spawn(gone.crash())),
+    for exit in (0..3).cycle() {
+        let removed = consumers.swap_remove(rng.random_range(0..consumers.len()));
+        let id = removed.id().to_owned();
+        match exit {
+            0 => stopping.push(tokio::spawn(removed.leave())),
+            1 => stopping.push(tokio::spawn(removed.crash())),
             // Crashed and at once started again under the same name.
             _ => {
-                gone.crash().await;
-                consumers.push(crew.start(&id));
+                removed.crash().await;
+                consumers.push(factory.start(&id));
             }
         }
-        if consumers.len() < MEMBERS && chance.random_bool(0.7) || consumers.len() < MEMBERS / 2 {
+        if consumers.len() < MEMBERS && rng.random_bool(0.7) || consumers.len() < MEMBERS / 2 {
             start_another(&mut consumers);
         }
         for api in &apis {
-            let shown = api.get(&format!("{}/assignments", monitored_path(&group))).await;
-            assert_eq!(shown.json()["invariantViolations"], json!([]), "{}", shown.json());
+            let view = api.get(&format!("{}/assignments", monitoring_path(&group))).await;
+            assert_eq!(view.json()["invariantViolations"], json!([]), "{}", view.json());
         }
         if churn.elapsed() > CHURN {
             break;
         }
-        tokio::time::sleep(Duration::from_millis(chance.random_range(20..250))).await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(20..250))).await;
     }
-    for gone in going {
-        gone.await.unwrap();
+    for removed in stopping {
+        removed.await.unwrap();
     }
     while consumers.len() < MEMBERS {
         start_another(&mut consumers);
     }
     for api in &apis {
         settle(api, &group, &consumers, SHARDS as usize).await;
-        let actor = api.get(&format!("{}/actor", monitored_path(&group))).await.success();
+        let actor = api.get(&format!("{}/actor", monitoring_path(&group))).await.success();
         assert!(actor["turns"].as_u64().is_some_and(|turns| turns > 50), "each had its share: {actor}");
     }
     for consumer in consumers {
@@ -86,8 +87,8 @@ async fn members_converge_through(coordinators: usize) {
     }
     let observed = observer.stop().await;
     assert!(observed.changes > 50, "{observed:?}");
-    for way in ["MEMBER_GONE LEFT", "MEMBER_GONE LEASE_EXPIRED", "MEMBER_SUPERSEDED", "RELEASED"] {
-        assert!(observed.replay.count(way) > 0, "{way}: {observed:?}");
+    for exit in ["MEMBER_GONE LEFT", "MEMBER_GONE LEASE_EXPIRED", "MEMBER_SUPERSEDED", "RELEASED"] {
+        assert!(observed.replay.count(exit) > 0, "{exit}: {observed:?}");
     }
-    crew.journal.expect_one_reader_at_a_time();
+    factory.journal.expect_no_overlap();
 }

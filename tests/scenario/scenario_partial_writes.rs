@@ -1,7 +1,8 @@
 //! Scenarios of groups whose changes write what changed and not the whole group (protocol 2, layout 3).
 
 use crate::support::{
-    Api, Daemon, DaemonBuilder, Member, RedisServer, Tool, beat_until_stable, monitored_path, wait_until,
+    Api, Daemon, DaemonBuilder, Member, RedisServer, Tool, heartbeat_until_stable, monitoring_path,
+    wait_until,
 };
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};
@@ -12,16 +13,16 @@ fn daemon(redis: &RedisServer) -> DaemonBuilder {
 }
 
 /// Twelve members of four shards: most of them wait for somebody to go, and change nothing for others when they do.
-async fn many(api: &Api) -> (GroupKey, Vec<Member>) {
+async fn large_group(api: &Api) -> (GroupKey, Vec<Member>) {
     let group = api.create_stream("orders", 4).await;
     let mut members: Vec<Member> =
         (0..12).map(|number| Member::new(api, &group, &format!("m{number:02}"))).collect();
-    beat_until_stable(api, &group, &mut members).await;
+    heartbeat_until_stable(api, &group, &mut members).await;
     (group, members)
 }
 
 /// Fields that lie over the aggregate.
-async fn overlay(redis: &RedisServer, group: &GroupKey) -> Vec<String> {
+async fn delta_fields(redis: &RedisServer, group: &GroupKey) -> Vec<String> {
     let fields: Vec<String> = redis.command(&["HKEYS", &Keys::default().metadata(group)]).await;
     let mut found: Vec<_> =
         fields.into_iter().filter(|field| field == "group" || field.starts_with("member:")).collect();
@@ -29,9 +30,9 @@ async fn overlay(redis: &RedisServer, group: &GroupKey) -> Vec<String> {
     found
 }
 
-async fn expect_sound(api: &Api, group: &GroupKey) {
-    let shown = api.get(&format!("{}/assignments", monitored_path(group))).await.success();
-    assert_eq!((&shown["invariantViolations"], &shown["holds"]), (&json!([]), &json!([])), "{shown}");
+async fn expect_consistent(api: &Api, group: &GroupKey) {
+    let view = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
+    assert_eq!((&view["invariantViolations"], &view["holds"]), (&json!([]), &json!([])), "{view}");
 }
 
 #[tokio::test]
@@ -39,33 +40,33 @@ async fn coordinators_take_turns_at_a_group_and_one_is_killed() {
     let redis = RedisServer::start();
     let mut daemons = [daemon(&redis).start(), daemon(&redis).start()];
     let apis = daemons.each_ref().map(Daemon::api);
-    let (group, mut members) = many(&apis[0]).await;
+    let (group, mut members) = large_group(&apis[0]).await;
     let mut partial = 0;
     for round in 0..8 {
         let api = &apis[round % 2];
         let mut guest = Member::new(api, &group, &format!("guest{round}"));
-        assert_eq!(guest.beat().await.status, Status::Ok);
-        partial += usize::from(!overlay(&redis, &group).await.is_empty());
-        guest.talk_to(&apis[1 - round % 2]);
-        assert_eq!(guest.beat().await.status, Status::Ok, "known to the other one");
+        assert_eq!(guest.heartbeat().await.status, Status::Ok);
+        partial += usize::from(!delta_fields(&redis, &group).await.is_empty());
+        guest.connect_to(&apis[1 - round % 2]);
+        assert_eq!(guest.heartbeat().await.status, Status::Ok, "known to the other one");
         guest.leave().await;
         for member in &mut members {
-            member.talk_to(api);
-            assert_eq!(member.beat().await.status, Status::Ok);
+            member.connect_to(api);
+            assert_eq!(member.heartbeat().await.status, Status::Ok);
         }
-        let seen = [apis[0].group(&group).await, apis[1].group(&group).await];
-        assert_eq!(seen[0].metadata_version, seen[1].metadata_version);
+        let views = [apis[0].group(&group).await, apis[1].group(&group).await];
+        assert_eq!(views[0].metadata_version, views[1].metadata_version);
     }
     assert!(partial >= 4, "{partial} of 8 joins left an overlay");
     daemons[0].kill();
     for member in &mut members {
-        member.talk_to(&apis[1]);
+        member.connect_to(&apis[1]);
     }
     // Whoever read keeps what it reads, whatever the killed one left behind.
     let owned: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
-    beat_until_stable(&apis[1], &group, &mut members).await;
+    heartbeat_until_stable(&apis[1], &group, &mut members).await;
     assert_eq!(members.iter().map(|member| member.owned.clone()).collect::<Vec<_>>(), owned);
-    expect_sound(&apis[1], &group).await;
+    expect_consistent(&apis[1], &group).await;
 }
 
 #[tokio::test]
@@ -73,19 +74,19 @@ async fn tools_read_it_and_a_backup_of_it_is_put_back_whole() {
     let redis = RedisServer::start();
     let mut writes_partially = daemon(&redis).start();
     let api = writes_partially.api();
-    let (group, mut members) = many(&api).await;
+    let (group, mut members) = large_group(&api).await;
     let mut guests = 0;
     wait_until("something lies over the aggregate", async || {
         guests += 1;
-        Member::new(&api, &group, &format!("guest{guests}")).beat().await;
-        !overlay(&redis, &group).await.is_empty()
+        Member::new(&api, &group, &format!("guest{guests}")).heartbeat().await;
+        !delta_fields(&redis, &group).await.is_empty()
     })
     .await;
-    let known = api.group(&group).await;
+    let before = api.group(&group).await;
     assert_eq!(redis.metadata_field(&group, "layoutVersion").await.as_deref(), Some("3"));
-    let examined = Tool::on(&redis).doctor().await;
-    let complaints: Vec<_> = examined.complaints().into_iter().filter(|id| *id != "persistence").collect();
-    assert_eq!(complaints, [""; 0], "{examined:#?}");
+    let report = Tool::on(&redis).doctor().await;
+    let problems: Vec<_> = report.problems().into_iter().filter(|id| *id != "persistence").collect();
+    assert_eq!(problems, [""; 0], "{report:#?}");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("backup");
     let file = file.to_str().unwrap();
@@ -95,17 +96,17 @@ async fn tools_read_it_and_a_backup_of_it_is_put_back_whole() {
     writes_partially.terminate();
     writes_partially.wait_for_exit();
     let writes_whole = Daemon::redis(&redis).long_lease().set("store", "partial-writes-from", "0").start();
-    assert_ne!(overlay(&redis, &group).await, [""; 0]);
-    members[0].talk_to(&writes_whole.api());
-    assert_eq!(members[0].beat().await.status, Status::Ok);
-    assert_eq!(overlay(&redis, &group).await, [""; 0]);
+    assert_ne!(delta_fields(&redis, &group).await, [""; 0]);
+    members[0].connect_to(&writes_whole.api());
+    assert_eq!(members[0].heartbeat().await.status, Status::Ok);
+    assert_eq!(delta_fields(&redis, &group).await, [""; 0]);
     assert_eq!(redis.metadata_field(&group, "layoutVersion").await.as_deref(), Some("2"));
 
     redis.command::<()>(&["DEL", &Keys::default().metadata(&group)]).await;
     Tool::on(&redis).run(&["restore", file]).await.expect_success();
-    assert_eq!(overlay(&redis, &group).await, [""; 0]);
+    assert_eq!(delta_fields(&redis, &group).await, [""; 0]);
     assert_eq!(redis.metadata_field(&group, "layoutVersion").await.as_deref(), Some("2"));
-    let aggregate = redis.aggregate(&group).await.unwrap();
-    assert_eq!(aggregate["members"].as_object().unwrap().len(), 12 + guests);
-    assert_eq!(aggregate["groupEpoch"], known.group_epoch);
+    let snapshot = redis.snapshot(&group).await.unwrap();
+    assert_eq!(snapshot["members"].as_object().unwrap().len(), 12 + guests);
+    assert_eq!(snapshot["groupEpoch"], before.group_epoch);
 }

@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Api, DEADLINE, Daemon, DaemonBuilder, Member, Observer, Proxy, RedisServer, beat_until_stable,
-    monitored_path, wait_until,
+    Api, DEADLINE, Daemon, DaemonBuilder, Member, Observer, Proxy, RedisServer, heartbeat_until_stable,
+    monitoring_path, wait_until,
 };
 use reqwest::StatusCode;
 use rsc_protocol::keys::Keys;
@@ -23,7 +23,7 @@ fn configure(builder: DaemonBuilder) -> DaemonBuilder {
 }
 
 /// A group with two members, and two coordinators, each with a proxy before its Redis.
-struct Scene {
+struct Fixture {
     redis: RedisServer,
     proxies: [Proxy; 2],
     daemons: [Daemon; 2],
@@ -32,24 +32,24 @@ struct Scene {
     observer: Observer,
 }
 
-impl Scene {
+impl Fixture {
     async fn new() -> Self {
         let redis = RedisServer::start();
-        let proxies = [Proxy::to(redis.port()).await, Proxy::to(redis.port()).await];
+        let proxies = [Proxy::start(redis.port()).await, Proxy::start(redis.port()).await];
         let start = |proxy: &Proxy| configure(Daemon::builder(&["--redis-url", &proxy.redis_url()])).start();
         // The proxies run on this thread, too.
         let daemons = tokio::task::block_in_place(|| [start(&proxies[0]), start(&proxies[1])]);
         let api = daemons[0].api();
         let group = api.create_stream("orders", 12).await;
         let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-        beat_until_stable(&api, &group, &mut members).await;
+        heartbeat_until_stable(&api, &group, &mut members).await;
         // Both know the group, so that what either does next is a section of a heartbeat.
         for member in &mut members {
-            member.talk_to(&daemons[1].api());
-            assert_eq!(member.beat().await.status, Status::Ok);
+            member.connect_to(&daemons[1].api());
+            assert_eq!(member.heartbeat().await.status, Status::Ok);
         }
         let observer = Observer::start(&redis, &group).await;
-        Scene { redis, proxies, daemons, group, members, observer }
+        Fixture { redis, proxies, daemons, group, members, observer }
     }
 
     fn keys(&self) -> [String; 3] {
@@ -64,18 +64,18 @@ impl Scene {
         let mut member = Member::new(&api, &group, id);
         let request = member.request();
         tokio::spawn(async move {
-            let asked = Instant::now();
-            while asked.elapsed() < DEADLINE {
-                let answer = api.try_heartbeat(&group, &request).await;
-                if answer.status == StatusCode::OK {
-                    let response: HeartbeatResponse = answer.read();
+            let sent_at = Instant::now();
+            while sent_at.elapsed() < DEADLINE {
+                let http = api.try_heartbeat(&group, &request).await;
+                if http.status == StatusCode::OK {
+                    let response: HeartbeatResponse = http.parse();
                     assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
                     if response.status == Status::Ok {
                         member.apply(&request, &response);
                         return member;
                     }
                 } else {
-                    answer.expect_error(ErrorCode::RedisUnavailable);
+                    http.expect_error(ErrorCode::RedisUnavailable);
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -104,121 +104,123 @@ impl Scene {
     async fn expect_settled(mut self, joined: Vec<Member>) {
         let joins = joined.len();
         self.members.extend(joined);
-        beat_until_stable(&self.daemons[0].api(), &self.group, &mut self.members).await;
+        heartbeat_until_stable(&self.daemons[0].api(), &self.group, &mut self.members).await;
         let live = self.daemons[1].api().group(&self.group).await.live_members;
         assert_eq!(live, self.members.len());
         let observed = self.observer.stop().await;
         assert_eq!(observed.replay.count("MEMBER_JOINED"), joins, "each once: {observed:?}");
-        assert!(observed.replay.thrown_out().is_empty(), "{observed:?}");
+        assert!(observed.replay.forced_removals().is_empty(), "{observed:?}");
     }
 }
 
 /// How often it has decided on a batch again, since the state had moved or an answer was lost.
-async fn decided_anew(api: &Api, group: &GroupKey) -> u64 {
-    let actor = api.get(&format!("{}/actor", monitored_path(group))).await.success();
+async fn retry_count(api: &Api, group: &GroupKey) -> u64 {
+    let actor = api.get(&format!("{}/actor", monitoring_path(group))).await.success();
     ["conflicts", "unknownOutcomes"].iter().map(|count| actor[count].as_u64().unwrap()).sum()
 }
 
 /// Where in its section an instance stands still.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stands {
+enum PausePoint {
     /// It holds the mutex, and has not seen yet what is stored.
-    BeforeItDecides,
+    BeforeLoad,
     /// It has decided, and its commit is on the way.
-    WithItsCommitUnderWay,
+    DuringCommit,
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_instance_that_stood_still_in_its_section_writes_nothing_over_what_the_other_has_done() {
-    let scene = Scene::new().await;
-    let [_, history, mutex] = scene.keys();
+    let fixture = Fixture::new().await;
+    let [_, history, mutex] = fixture.keys();
     let mut joined = Vec::new();
-    for (round, at) in [Stands::BeforeItDecides, Stands::WithItsCommitUnderWay].into_iter().enumerate() {
+    for (round, at) in [PausePoint::BeforeLoad, PausePoint::DuringCommit].into_iter().enumerate() {
         let (late, quick) = (["late0", "late1"][round], ["quick0", "quick1"][round]);
-        let anew_before = decided_anew(&scene.daemons[0].api(), &scene.group).await;
+        let retries_before = retry_count(&fixture.daemons[0].api(), &fixture.group).await;
         // A commit is the only one of the two that names the history.
-        let needle = if at == Stands::BeforeItDecides { &mutex } else { &history };
-        let mut held = scene.proxies[0].hold_next(needle);
-        let answer = scene.join(0, late);
-        held.reached().await;
-        scene.daemons[0].pause();
-        let mut in_the_net = Some(held);
-        if at == Stands::BeforeItDecides {
-            in_the_net.take().into_iter().for_each(crate::support::Held::let_go);
-            wait_until("it holds the mutex", async || scene.mutex().await.is_some()).await;
+        let pattern = if at == PausePoint::BeforeLoad { &mutex } else { &history };
+        let mut delayed = fixture.proxies[0].delay_next(pattern);
+        let response = fixture.join(0, late);
+        delayed.reached().await;
+        fixture.daemons[0].pause();
+        let mut in_flight = Some(delayed);
+        if at == PausePoint::BeforeLoad {
+            in_flight.take().into_iter().for_each(crate::support::Interception::release);
+            wait_until("it holds the mutex", async || fixture.mutex().await.is_some()).await;
         }
-        wait_until("its mutex is over", async || scene.mutex().await.is_none()).await;
-        joined.push(scene.join(1, quick).await.unwrap());
-        let stored = scene.stored().await;
-        if let Some(held) = in_the_net {
-            let run_before = scene.scripts_run().await;
-            held.let_go();
-            wait_until("its commit has come to redis", async || scene.scripts_run().await > run_before).await;
-            assert!(scene.stored().await == stored, "a late commit was written");
+        wait_until("its mutex is over", async || fixture.mutex().await.is_none()).await;
+        joined.push(fixture.join(1, quick).await.unwrap());
+        let stored = fixture.stored().await;
+        if let Some(delayed) = in_flight {
+            let run_before = fixture.scripts_run().await;
+            delayed.release();
+            wait_until("its commit has come to redis", async || fixture.scripts_run().await > run_before)
+                .await;
+            assert!(fixture.stored().await == stored, "a late commit was written");
         }
-        assert!(!answer.is_finished());
-        scene.daemons[0].resume();
-        joined.push(answer.await.unwrap());
-        if at == Stands::WithItsCommitUnderWay {
-            assert!(decided_anew(&scene.daemons[0].api(), &scene.group).await > anew_before);
+        assert!(!response.is_finished());
+        fixture.daemons[0].resume();
+        joined.push(response.await.unwrap());
+        if at == PausePoint::DuringCommit {
+            assert!(retry_count(&fixture.daemons[0].api(), &fixture.group).await > retries_before);
         }
     }
-    scene.expect_settled(joined).await;
+    fixture.expect_settled(joined).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mutex_that_is_taken_away_between_enter_and_commit_costs_no_transition() {
-    let scene = Scene::new().await;
-    let [_, history, mutex] = scene.keys();
+    let fixture = Fixture::new().await;
+    let [_, history, mutex] = fixture.keys();
     // The last one without an end: it gets one.
-    let thefts: [&[&str]; 3] =
+    let takeovers: [&[&str]; 3] =
         [&["DEL", &mutex], &["SET", &mutex, "other:1", "PX", "600"], &["SET", &mutex, "other:2"]];
     let mut joined = Vec::new();
-    for (theft, id) in thefts.into_iter().zip(["c", "d", "e"]) {
-        let anew_before = decided_anew(&scene.daemons[0].api(), &scene.group).await;
-        let mut held = scene.proxies[0].hold_next(&history);
-        let answer = scene.join(0, id);
-        held.reached().await;
-        let stored = scene.stored().await;
-        scene.redis.command::<()>(theft).await;
-        let run_before = scene.scripts_run().await;
-        held.let_go();
-        wait_until("its commit has come to redis", async || scene.scripts_run().await > run_before).await;
-        let then = scene.stored().await;
+    for (takeover, id) in takeovers.into_iter().zip(["c", "d", "e"]) {
+        let retries_before = retry_count(&fixture.daemons[0].api(), &fixture.group).await;
+        let mut delayed = fixture.proxies[0].delay_next(&history);
+        let response = fixture.join(0, id);
+        delayed.reached().await;
+        let stored = fixture.stored().await;
+        fixture.redis.command::<()>(takeover).await;
+        let run_before = fixture.scripts_run().await;
+        delayed.release();
+        wait_until("its commit has come to redis", async || fixture.scripts_run().await > run_before).await;
+        let then = fixture.stored().await;
         // Somebody works in there, as far as anybody can tell.
-        if scene.mutex().await.is_some_and(|holder| holder.starts_with("other")) {
+        if fixture.mutex().await.is_some_and(|holder| holder.starts_with("other")) {
             assert!(then == stored, "written under another's mutex");
         }
-        joined.push(answer.await.unwrap());
-        assert!(decided_anew(&scene.daemons[0].api(), &scene.group).await > anew_before);
+        joined.push(response.await.unwrap());
+        assert!(retry_count(&fixture.daemons[0].api(), &fixture.group).await > retries_before);
     }
-    scene.expect_settled(joined).await;
+    fixture.expect_settled(joined).await;
 }
 
 /// The mutex was deleted while one was in the section, so that the other came in: whoever commits first, it is one.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_in_the_section_at_once_one_commits_and_the_other_decides_anew() {
-    let scene = Scene::new().await;
-    let [_, history, mutex] = scene.keys();
+    let fixture = Fixture::new().await;
+    let [_, history, mutex] = fixture.keys();
     let mut joined = Vec::new();
     for (round, first) in [0, 1].into_iter().enumerate() {
         let ids = [["one0", "two0"], ["one1", "two1"]][round];
-        let mut held = scene.proxies[0].hold_next(&history);
-        let mut answers = vec![Some(scene.join(0, ids[0]))];
-        held.reached().await;
-        scene.redis.command::<()>(&["DEL", &mutex]).await;
-        let mut held_too = scene.proxies[1].hold_next(&history);
-        answers.push(Some(scene.join(1, ids[1])));
-        held_too.reached().await;
-        let mut commits = [Some(held), Some(held_too)];
-        for turn in [first, 1 - first] {
-            let run_before = scene.scripts_run().await;
-            commits[turn].take().into_iter().for_each(crate::support::Held::let_go);
-            wait_until("the commit has come to redis", async || scene.scripts_run().await > run_before).await;
+        let mut delayed = fixture.proxies[0].delay_next(&history);
+        let mut responses = vec![Some(fixture.join(0, ids[0]))];
+        delayed.reached().await;
+        fixture.redis.command::<()>(&["DEL", &mutex]).await;
+        let mut second_commit = fixture.proxies[1].delay_next(&history);
+        responses.push(Some(fixture.join(1, ids[1])));
+        second_commit.reached().await;
+        let mut commits = [Some(delayed), Some(second_commit)];
+        for index in [first, 1 - first] {
+            let run_before = fixture.scripts_run().await;
+            commits[index].take().into_iter().for_each(crate::support::Interception::release);
+            wait_until("the commit has come to redis", async || fixture.scripts_run().await > run_before)
+                .await;
         }
-        for answer in answers.into_iter().flatten() {
-            joined.push(answer.await.unwrap());
+        for response in responses.into_iter().flatten() {
+            joined.push(response.await.unwrap());
         }
     }
-    scene.expect_settled(joined).await;
+    fixture.expect_settled(joined).await;
 }

@@ -4,8 +4,9 @@
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Api, Consumer, Crew, Daemon, Member, Proxy, RawConnection, RedisServer, Replay, Routes,
-    beat_until_stable, group_path, heartbeat, monitored_path, monotonic_us, seed, settle, wait_until,
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Proxy, RawConnection, RedisServer, Replay,
+    group_path, heartbeat_until_stable, join_request, monitoring_path, monotonic_us, seed, settle,
+    wait_until,
 };
 use reqwest::{Method, StatusCode};
 use rsc_protocol::keys::Keys;
@@ -16,10 +17,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Waits until every consumer has been told `OK` some times more.
-async fn are_heard(consumers: &[Consumer]) {
-    let heard: Vec<u64> = consumers.iter().map(|consumer| consumer.answers("OK")).collect();
+async fn wait_for_heartbeats(consumers: &[Consumer]) {
+    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
     wait_until("everybody is heard", async || {
-        consumers.iter().zip(&heard).all(|(consumer, heard)| consumer.answers("OK") > heard + 5)
+        consumers
+            .iter()
+            .zip(&ok_count)
+            .all(|(consumer, ok_count)| consumer.response_count("OK") > ok_count + 5)
     })
     .await;
 }
@@ -32,59 +36,61 @@ async fn ten_restarts_of_redis_in_a_row_under_load_cost_nobody_a_shard() {
         Daemon::redis(&redis).lease(6_000, 60_000).set("redis", "command-timeout", "600ms").start()
     });
     let apis = daemons.each_ref().map(Daemon::api);
-    let [still, moving] =
+    let [steady, churning] =
         [apis[0].create_stream("still", 24).await, apis[0].create_stream("moving", 24).await];
-    let routes = Routes::seeded(&[&apis[0], &apis[1]], seed());
-    let [mut crew, mut movers] = [Crew::new(&still, &routes), Crew::new(&moving, &routes)];
-    (crew.interval, movers.interval) = (Duration::from_millis(20), Duration::from_millis(20));
-    let consumers = crew.start_many(6);
-    let mut moving_ones = movers.start_many(4);
-    settle(&apis[0], &still, &consumers, SHARDS).await;
-    let (before, moved_before) = (apis[0].group(&still).await, crew.journal.len());
+    let balancer = LoadBalancer::seeded(&[&apis[0], &apis[1]], seed());
+    let [mut factory, mut churn_factory] =
+        [ConsumerFactory::new(&steady, &balancer), ConsumerFactory::new(&churning, &balancer)];
+    (factory.interval, churn_factory.interval) = (Duration::from_millis(20), Duration::from_millis(20));
+    let consumers = factory.start_many(6);
+    let mut churn_consumers = churn_factory.start_many(4);
+    settle(&apis[0], &steady, &consumers, SHARDS).await;
+    let (before, moved_before) = (apis[0].group(&steady).await, factory.journal.len());
 
-    let mut figures = Vec::new();
+    let mut timings = Vec::new();
     for round in 0..10 {
         // In the other group there is always something going on.
-        moving_ones.push(movers.start(&format!("n{round}")));
-        let leaves = tokio::spawn(moving_ones.remove(0).leave());
+        churn_consumers.push(churn_factory.start(&format!("n{round}")));
+        let leaves = tokio::spawn(churn_consumers.remove(0).leave());
         // With nothing lost of what was answered, even when it is killed.
         let signal = if round % 2 == 0 { Signal::TERM } else { Signal::KILL };
         tokio::task::block_in_place(|| redis.restart(signal));
         let back_us = monotonic_us();
-        are_heard(&consumers).await;
-        are_heard(&moving_ones).await;
+        wait_for_heartbeats(&consumers).await;
+        wait_for_heartbeats(&churn_consumers).await;
         leaves.await.unwrap();
-        let failed_us = consumers.iter().chain(&moving_ones).map(|consumer| consumer.seen().failed_us).max();
-        figures.push(Duration::from_micros(failed_us.unwrap().saturating_sub(back_us)));
+        let failed_us =
+            consumers.iter().chain(&churn_consumers).map(|consumer| consumer.stats().last_failure_us).max();
+        timings.push(Duration::from_micros(failed_us.unwrap().saturating_sub(back_us)));
     }
-    eprintln!("errors ended so long after redis had answered again: {figures:?}");
+    eprintln!("errors ended so long after redis had answered again: {timings:?}");
     // One of them may meet a moment at which this machine does something else.
-    figures.sort();
-    assert!(figures[4] < Duration::from_secs(2), "{figures:?}");
+    timings.sort();
+    assert!(timings[4] < Duration::from_secs(2), "{timings:?}");
 
-    settle(&apis[1], &still, &consumers, SHARDS).await;
-    settle(&apis[1], &moving, &moving_ones, SHARDS).await;
-    let after = apis[1].group(&still).await;
+    settle(&apis[1], &steady, &consumers, SHARDS).await;
+    settle(&apis[1], &churning, &churn_consumers, SHARDS).await;
+    let after = apis[1].group(&steady).await;
     assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
-    let replay = Replay::whole(&redis, &moving).await;
+    let replay = Replay::from_history(&redis, &churning).await;
     assert_eq!((replay.count("MEMBER_JOINED"), replay.count("MEMBER_GONE LEFT")), (14, 10), "{replay:?}");
-    assert!(replay.thrown_out().is_empty(), "{replay:?}");
-    let mut refused = 0;
-    for consumer in consumers.into_iter().chain(moving_ones) {
-        let seen = consumer.crash().await;
-        assert!(!seen.answers.contains_key("lease over"), "{seen:?}");
-        refused += seen.answers.get("REDIS_UNAVAILABLE").copied().unwrap_or(0);
+    assert!(replay.forced_removals().is_empty(), "{replay:?}");
+    let mut rejected = 0;
+    for consumer in consumers.into_iter().chain(churn_consumers) {
+        let stats = consumer.crash().await;
+        assert!(!stats.responses.contains_key("lease over"), "{stats:?}");
+        rejected += stats.responses.get("REDIS_UNAVAILABLE").copied().unwrap_or(0);
     }
-    assert!(refused > 10, "so often the outages were met: {refused}");
-    assert_eq!(crew.journal.len() - moved_before, SHARDS, "each has read what it read without a gap");
-    crew.journal.expect_one_reader_at_a_time();
-    movers.journal.expect_one_reader_at_a_time();
+    assert!(rejected > 10, "so often the outages were met: {rejected}");
+    assert_eq!(factory.journal.len() - moved_before, SHARDS, "each has read what it read without a gap");
+    factory.journal.expect_no_overlap();
+    churn_factory.journal.expect_no_overlap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mutex_that_outlives_a_restart_of_redis_is_given_back_at_once() {
     let mut redis = RedisServer::start_durable();
-    let proxy = Proxy::to(redis.port()).await;
+    let proxy = Proxy::start(redis.port()).await;
     // The mutex lasts for two minutes, longer than anything is waited for here.
     let start = |url: &str| {
         let builder = Daemon::builder(&["--redis-url", url]).lease(300_000, 300_000);
@@ -95,26 +101,26 @@ async fn a_mutex_that_outlives_a_restart_of_redis_is_given_back_at_once() {
     let apis = daemons.each_ref().map(Daemon::api);
     let group = apis[0].create_stream("orders", 4).await;
     let mut members = [Member::new(&apis[0], &group, "m0"), Member::new(&apis[1], &group, "m1")];
-    beat_until_stable(&apis[0], &group, &mut members).await;
+    heartbeat_until_stable(&apis[0], &group, &mut members).await;
 
     // Redis goes down between a critical section's beginning and its end.
-    let mut commit = proxy.hold_next(&Keys::default().history(&group));
-    let (api, whose, request) = (apis[0].clone(), group.clone(), members[0].request());
-    let cut_short = tokio::spawn(async move { api.try_heartbeat(&whose, &request).await.status });
+    let mut commit = proxy.delay_next(&Keys::default().history(&group));
+    let (api, target, request) = (apis[0].clone(), group.clone(), members[0].request());
+    let interrupted = tokio::spawn(async move { api.try_heartbeat(&target, &request).await.status });
     commit.reached().await;
     redis.kill();
-    commit.let_go();
-    assert_eq!(cut_short.await.unwrap(), StatusCode::SERVICE_UNAVAILABLE);
+    commit.release();
+    assert_eq!(interrupted.await.unwrap(), StatusCode::SERVICE_UNAVAILABLE);
     for _ in 0..20 {
-        let refused = apis[0].try_heartbeat(&group, &members[0].request()).await;
-        assert_eq!(refused.status, StatusCode::SERVICE_UNAVAILABLE);
+        let rejected = apis[0].try_heartbeat(&group, &members[0].request()).await;
+        assert_eq!(rejected.status, StatusCode::SERVICE_UNAVAILABLE);
     }
     tokio::task::block_in_place(|| redis.start_again());
     // The other instance first: nobody asks the one that has left it.
     for (at, member) in members.iter_mut().enumerate().rev() {
         wait_until("the member is told OK", async || {
-            let answer = apis[at].try_heartbeat(&group, &member.request()).await;
-            answer.status == StatusCode::OK && answer.read::<HeartbeatResponse>().status == Status::Ok
+            let response = apis[at].try_heartbeat(&group, &member.request()).await;
+            response.status == StatusCode::OK && response.parse::<HeartbeatResponse>().status == Status::Ok
         })
         .await;
     }
@@ -129,20 +135,18 @@ const BURST: usize = 128;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_that_hangs_keeps_no_request_waiting_for_more_than_a_third_of_a_lease() {
-    requests_are_answered_while(|redis, _| redis.pause(), |redis, _| redis.resume()).await;
+    expect_timely_responses(|redis, _| redis.pause(), |redis, _| redis.resume()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_network_that_swallows_everything_keeps_no_request_waiting_for_more_than_a_third_of_a_lease() {
-    requests_are_answered_while(|_, proxy| proxy.swallow(true), |_, proxy| proxy.swallow(false)).await;
+    expect_timely_responses(|_, proxy| proxy.set_partitioned(true), |_, proxy| proxy.set_partitioned(false))
+        .await;
 }
 
-async fn requests_are_answered_while(
-    begin: impl Fn(&RedisServer, &Proxy),
-    end: impl Fn(&RedisServer, &Proxy),
-) {
+async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl Fn(&RedisServer, &Proxy)) {
     let redis = RedisServer::start();
-    let proxy = Proxy::to(redis.port()).await;
+    let proxy = Proxy::start(redis.port()).await;
     let url = proxy.redis_url();
     let daemon = tokio::task::block_in_place(|| {
         Daemon::builder(&["--redis-url", &url])
@@ -159,55 +163,55 @@ async fn requests_are_answered_while(
     // A group that this instance does not work on yet is looked up first.
     api.create_stream("unheard", 12).await;
     let mut members: Vec<Member> = (0..4).map(|at| Member::new(&api, &group, &format!("m{at}"))).collect();
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let before = api.group(&group).await;
     let owned: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
 
     // It hangs in the middle of whatever there is: a commit, and what people read.
-    let mut commit = proxy.hold_next(&Keys::default().history(&group));
-    let reading = proxy.hold_next("XRANGE");
-    let mut under_way = JoinSet::new();
-    under_way.spawn(ask(api.clone(), 0, 0, heartbeat("late")));
+    let mut commit = proxy.delay_next(&Keys::default().history(&group));
+    let reading = proxy.delay_next("XRANGE");
+    let mut in_flight = JoinSet::new();
+    in_flight.spawn(timed_request(api.clone(), 0, 0, join_request("late")));
     for at in 0..40 {
-        under_way.spawn(read_messages(api.clone(), at));
+        in_flight.spawn(read_messages(api.clone(), at));
     }
     commit.reached().await;
     begin(&redis, &proxy);
     let (stop, stopped) = watch::channel(false);
-    let alive = tokio::spawn(is_alive_until(daemon.address().to_owned(), stopped));
-    let hangs = Instant::now();
+    let alive = tokio::spawn(probe_liveness(daemon.address().to_owned(), stopped));
+    let outage_start = Instant::now();
     // At once, while connections are open, and when none can be made any more.
     for wave in 0..3 {
-        let mut asked = std::mem::take(&mut under_way);
+        let mut requests = std::mem::take(&mut in_flight);
         for at in 0..BURST {
-            let whose = at % members.len();
-            asked.spawn(ask(api.clone(), wave, at, members[whose].request()));
+            let target = at % members.len();
+            requests.spawn(timed_request(api.clone(), wave, at, members[target].request()));
         }
         let ready = Instant::now();
         assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
         assert!(ready.elapsed() < LEASE / 3, "{:?}", ready.elapsed());
-        let slowest = asked.join_all().await.into_iter().max().unwrap();
+        let slowest = requests.join_all().await.into_iter().max().unwrap();
         eprintln!("wave {wave}: the slowest answer took {slowest:?}");
         assert!(slowest < LEASE / 3, "{slowest:?}");
     }
-    wait_until("its mutex is over", async || hangs.elapsed() > MUTEX_TTL).await;
+    wait_until("its mutex is over", async || outage_start.elapsed() > MUTEX_TTL).await;
     let _ = stop.send(true);
     let probes = alive.await.unwrap();
     assert!(probes > 10, "{probes}");
 
     end(&redis, &proxy);
     // Too late: its mutex is long over.
-    commit.let_go();
-    reading.let_go();
+    commit.release();
+    reading.release();
     wait_until("it is ready again", async || api.get("/readyz").await.status == StatusCode::OK).await;
     for (member, owned) in members.iter_mut().zip(&owned) {
         wait_until("the member is told OK", async || {
             let request = member.request();
-            let answer = api.try_heartbeat(&group, &request).await;
-            if answer.status != StatusCode::OK {
+            let http = api.try_heartbeat(&group, &request).await;
+            if http.status != StatusCode::OK {
                 return false;
             }
-            let response = answer.read();
+            let response = http.parse();
             member.apply(&request, &response);
             response.status == Status::Ok
         })
@@ -224,59 +228,59 @@ async fn requests_are_answered_while(
 }
 
 /// One of all kinds of requests; returns how long it took. None of them can succeed.
-async fn ask(api: Api, wave: usize, at: usize, heartbeat: HeartbeatRequest) -> Duration {
+async fn timed_request(api: Api, wave: usize, at: usize, heartbeat: HeartbeatRequest) -> Duration {
     let orders = GroupKey::new("orders", "orders").unwrap();
-    let unheard = GroupKey::new("unheard", "unheard").unwrap();
-    let by = json!({"requestedBy": "test", "reason": "test", "targetShardCount": 20});
+    let idle = GroupKey::new("unheard", "unheard").unwrap();
+    let admin_body = json!({"requestedBy": "test", "reason": "test", "targetShardCount": 20});
     let get = |path: String| api.request(Method::GET, &path);
     let post = |path: String, body: &serde_json::Value| api.request(Method::POST, &path).json(body);
-    let beat = |group, request| {
+    let post_heartbeat = |group, request| {
         post(format!("{}/members/{}/heartbeat", group_path(group), heartbeat.member_id), request)
     };
     let body = serde_json::to_value(&heartbeat).unwrap();
     let request = match at % 16 {
-        0..4 => beat(&orders, &body),
-        4 => beat(&unheard, &body),
+        0..4 => post_heartbeat(&orders, &body),
+        4 => post_heartbeat(&idle, &body),
         5 => get(group_path(&orders)),
         6 => get(format!("{}/producer-routing", group_path(&orders))),
-        7 => get(format!("{}/members", monitored_path(&orders))),
-        8 => get(format!("{}/offsets", monitored_path(&[orders, unheard][at / 16 % 2]))),
-        9 => get(format!("{}/shards/{}/messages", monitored_path(&orders), at / 16 % 12)),
-        10 => get(format!("{}/history?limit={}", monitored_path(&orders), at / 16 + 1)),
+        7 => get(format!("{}/members", monitoring_path(&orders))),
+        8 => get(format!("{}/offsets", monitoring_path(&[orders, idle][at / 16 % 2]))),
+        9 => get(format!("{}/shards/{}/messages", monitoring_path(&orders), at / 16 % 12)),
+        10 => get(format!("{}/history?limit={}", monitoring_path(&orders), at / 16 + 1)),
         11 => get("/coord/v1/monitoring/groups".to_owned()),
         12 => post(format!("/coord/v1/streams/new-{wave}-{at}"), &json!({"requestedBy": "test"})),
-        13 => post("/coord/v1/streams/orders/scale".to_owned(), &by),
-        14 => api.request(Method::DELETE, &group_path(&unheard)).json(&by),
-        _ => get(format!("{}/consumption", monitored_path(&orders))),
+        13 => post("/coord/v1/streams/orders/scale".to_owned(), &admin_body),
+        14 => api.request(Method::DELETE, &group_path(&idle)).json(&admin_body),
+        _ => get(format!("{}/consumption", monitoring_path(&orders))),
     };
-    let asked = Instant::now();
-    let answer = api.send(request).await;
-    let took = asked.elapsed();
-    let told = answer.json();
-    let is_retry = answer.status == StatusCode::OK && told["status"] == "RETRY";
-    assert!(is_retry || answer.status == StatusCode::SERVICE_UNAVAILABLE, "{} {told}", at % 16);
+    let sent_at = Instant::now();
+    let response = api.send(request).await;
+    let took = sent_at.elapsed();
+    let json = response.json();
+    let is_retry = response.status == StatusCode::OK && json["status"] == "RETRY";
+    assert!(is_retry || response.status == StatusCode::SERVICE_UNAVAILABLE, "{} {json}", at % 16);
     took
 }
 
 /// Asks for records of a shard, each time for others.
 async fn read_messages(api: Api, at: usize) -> Duration {
     let orders = GroupKey::new("orders", "orders").unwrap();
-    let path = format!("{}/shards/{}/messages?limit={}", monitored_path(&orders), at % 12, at + 1);
-    let asked = Instant::now();
-    let answer = api.get(&path).await;
+    let path = format!("{}/shards/{}/messages?limit={}", monitoring_path(&orders), at % 12, at + 1);
+    let sent_at = Instant::now();
+    let response = api.get(&path).await;
     // It may have come before.
-    assert!(answer.status == StatusCode::OK || answer.status == StatusCode::SERVICE_UNAVAILABLE);
-    asked.elapsed()
+    assert!(response.status == StatusCode::OK || response.status == StatusCode::SERVICE_UNAVAILABLE);
+    sent_at.elapsed()
 }
 
 /// Asks over a new connection each time, whichever thread takes it, whether the process is alive. Returns how often.
-async fn is_alive_until(address: String, stopped: watch::Receiver<bool>) -> usize {
+async fn probe_liveness(address: String, stopped: watch::Receiver<bool>) -> usize {
     let mut probes = 0;
     while !*stopped.borrow() {
-        let asked = Instant::now();
-        let answer = RawConnection::open(&address).await.request("GET", "/livez", "").await;
-        assert_eq!(answer.status, 200);
-        assert!(asked.elapsed() < LEASE / 3, "{:?}", asked.elapsed());
+        let sent_at = Instant::now();
+        let response = RawConnection::open(&address).await.request("GET", "/livez", "").await;
+        assert_eq!(response.status, 200);
+        assert!(sent_at.elapsed() < LEASE / 3, "{:?}", sent_at.elapsed());
         probes += 1;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

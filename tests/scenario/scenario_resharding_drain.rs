@@ -4,22 +4,22 @@
 use std::collections::BTreeSet;
 
 use crate::support::{
-    Api, Consumer, Crew, Daemon, Ledger, Member, Producer, RedisServer, Refresh, Routes, Source, Stream,
-    beat_until_stable, settle, wait_until,
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, MessageLedger, Producer, RedisServer,
+    Refresh, ShardReader, Stream, heartbeat_until_stable, settle, wait_until,
 };
 use rsc_protocol::GroupKey;
 use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationState};
 use serde_json::json;
 
 /// A stream of two shards with one coordinator that nobody produces to: what is in shard 1 the test puts there.
-struct Obstacles {
+struct Fixture {
     redis: RedisServer,
     daemon: Daemon,
     stream: Stream,
-    ledger: Ledger,
+    ledger: MessageLedger,
 }
 
-impl Obstacles {
+impl Fixture {
     async fn new(groups: &[&str]) -> Self {
         let redis = RedisServer::start();
         let daemon = Daemon::redis(&redis)
@@ -28,7 +28,7 @@ impl Obstacles {
             .set("producer", "publish-margin", "50ms")
             .start();
         let stream = Stream::create(&daemon.api(), "orders", 2, groups).await;
-        Obstacles { redis, daemon, stream, ledger: Ledger::default() }
+        Fixture { redis, daemon, stream, ledger: MessageLedger::default() }
     }
 
     fn api(&self) -> &Api {
@@ -38,7 +38,7 @@ impl Obstacles {
     /// Adds a record to shard 1 and returns its id.
     async fn add(&self) -> String {
         let id: String = self.redis.command(&["XADD", "orders:1", "*", "k", "v"]).await;
-        self.ledger.acknowledged(("orders:1".to_owned(), id.clone()));
+        self.ledger.record_published(("orders:1".to_owned(), id.clone()));
         id
     }
 
@@ -62,10 +62,10 @@ impl Obstacles {
 
     /// Consumers that read, in every group, as they do in production.
     async fn readers(&self) -> Vec<Consumer> {
-        let source = Source::new(&self.redis, &self.ledger).await;
-        let routes = Routes::to(&[self.api()]);
-        let crew = |group: &GroupKey| Crew::reading(group, &routes, &source);
-        self.stream.groups.iter().map(|group| crew(group).start("reader")).collect()
+        let reader = ShardReader::new(&self.redis, &self.ledger).await;
+        let balancer = LoadBalancer::new(&[self.api()]);
+        let factory = |group: &GroupKey| ConsumerFactory::with_reader(group, &balancer, &reader);
+        self.stream.groups.iter().map(|group| factory(group).start("reader")).collect()
     }
 
     /// Begins to remove shard 1.
@@ -82,19 +82,19 @@ impl Obstacles {
     /// Waits until every group's record says that shard 1 waits for exactly this, and checks that it goes on waiting.
     async fn expect_waiting(&self, id: &str, expected: &[Expected<'_>]) {
         let mut last = Vec::new();
-        let says = async || {
+        let reported = async || {
             last = self.rows(id).await;
-            let fits = |row: &DrainRow| {
+            let matches = |row: &DrainRow| {
                 // It drains when producers have stopped writing into it.
                 row.since.is_some()
                     && row.waits_for.len() == expected.len()
-                    && row.waits_for.iter().zip(expected).all(|(wait, expected)| expected.fits(wait))
+                    && row.waits_for.iter().zip(expected).all(|(wait, expected)| expected.matches(wait))
             };
-            last.len() == self.stream.groups.len() && last.iter().all(fits)
+            last.len() == self.stream.groups.len() && last.iter().all(matches)
         };
-        wait_until(&format!("shard 1 waits for {expected:?}"), says).await;
+        wait_until(&format!("shard 1 waits for {expected:?}"), reported).await;
         assert!(last.iter().all(|row| !row.empty), "{last:?}");
-        self.passes(3).await;
+        self.wait_for_passes(3).await;
         for row in self.stream.migration(id).await {
             assert_eq!((row.state, row.draining_shards.len()), (MigrationState::Draining, 1), "{row:?}");
             assert_eq!(row.waits_for, "shard 1 is not proven empty");
@@ -102,7 +102,7 @@ impl Obstacles {
     }
 
     /// Waits until the coordinator has looked so often again.
-    async fn passes(&self, times: u64) {
+    async fn wait_for_passes(&self, times: u64) {
         let passed = async || {
             let metrics = String::from_utf8(self.api().get("/metrics").await.body).unwrap();
             let counter = "rsc_migration_pass_total{outcome=\"done\"} ";
@@ -112,7 +112,7 @@ impl Obstacles {
         wait_until("more passes are made", async || passed().await >= before + times).await;
     }
 
-    async fn expect_end(&self, id: &str) {
+    async fn expect_completed(&self, id: &str) {
         self.stream.wait_for(id, MigrationState::Deprecated).await;
         self.stream.expect_settled_at(1).await;
     }
@@ -129,7 +129,7 @@ struct Expected<'e> {
 }
 
 impl Expected<'_> {
-    fn fits(&self, wait: &DrainWait) -> bool {
+    fn matches(&self, wait: &DrainWait) -> bool {
         (wait.consumer_group.as_str(), wait.coordinated, wait.reason.as_str())
             == (self.group, self.coordinated, self.reason)
             && [wait.undelivered, wait.pending, wait.pending_without_record] == self.counts
@@ -144,151 +144,151 @@ const fn waits<'e>(group: &'e str, reason: &'e str, counts: [u64; 3]) -> Expecte
 
 #[tokio::test]
 async fn undelivered_records_without_any_member_are_waited_for_until_somebody_has_read_them() {
-    let scene = Obstacles::new(&["a", "b"]).await;
-    scene.add().await;
-    scene.add().await;
-    let id = scene.remove("KEEP").await;
-    scene
+    let fixture = Fixture::new(&["a", "b"]).await;
+    fixture.add().await;
+    fixture.add().await;
+    let id = fixture.remove("KEEP").await;
+    fixture
         .expect_waiting(&id, &[waits("a", "UNDELIVERED", [2, 0, 0]), waits("b", "UNDELIVERED", [2, 0, 0])])
         .await;
-    scene.read("a", true).await;
-    scene.expect_waiting(&id, &[waits("b", "UNDELIVERED", [2, 0, 0])]).await;
-    let readers = scene.readers().await;
-    scene.expect_end(&id).await;
-    assert!(scene.rows(&id).await.is_empty());
-    assert_eq!(scene.ledger.unread(&scene.stream.groups[1]), []);
+    fixture.read("a", true).await;
+    fixture.expect_waiting(&id, &[waits("b", "UNDELIVERED", [2, 0, 0])]).await;
+    let readers = fixture.readers().await;
+    fixture.expect_completed(&id).await;
+    assert!(fixture.rows(&id).await.is_empty());
+    assert_eq!(fixture.ledger.unread(&fixture.stream.groups[1]), []);
     drop(readers);
 }
 
 #[tokio::test]
 async fn pending_entries_of_a_dead_consumer_are_waited_for_until_they_are_taken_over() {
-    let scene = Obstacles::new(&["a"]).await;
-    scene.add().await;
-    scene.add().await;
-    scene.read("a", false).await;
-    let id = scene.remove("DELETE").await;
-    scene.expect_waiting(&id, &[waits("a", "PENDING", [0, 2, 0])]).await;
-    scene.add().await;
-    scene.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 2, 0])]).await;
-    let readers = scene.readers().await;
-    scene.expect_end(&id).await;
-    assert_eq!(scene.ledger.unread(scene.stream.group()), []);
-    assert_eq!(scene.stream.shard_keys(&scene.redis).await, BTreeSet::from([0]));
+    let fixture = Fixture::new(&["a"]).await;
+    fixture.add().await;
+    fixture.add().await;
+    fixture.read("a", false).await;
+    let id = fixture.remove("DELETE").await;
+    fixture.expect_waiting(&id, &[waits("a", "PENDING", [0, 2, 0])]).await;
+    fixture.add().await;
+    fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 2, 0])]).await;
+    let readers = fixture.readers().await;
+    fixture.expect_completed(&id).await;
+    assert_eq!(fixture.ledger.unread(fixture.stream.group()), []);
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
     drop(readers);
 }
 
 #[tokio::test]
 async fn records_deleted_or_trimmed_before_delivery_are_not_waited_for() {
     for retire in ["KEEP", "DELETE"] {
-        let scene = Obstacles::new(&["a"]).await;
+        let fixture = Fixture::new(&["a"]).await;
         // Redis does not know the lag any more, and there is nothing to read.
         for _ in 0..3 {
-            scene.add().await;
+            fixture.add().await;
         }
-        scene.read("a", true).await;
-        let last = scene.add().await;
-        scene.redis.command::<u64>(&["XDEL", "orders:1", &last]).await;
-        let id = scene.remove(retire).await;
-        scene.expect_end(&id).await;
+        fixture.read("a", true).await;
+        let last = fixture.add().await;
+        fixture.redis.command::<u64>(&["XDEL", "orders:1", &last]).await;
+        let id = fixture.remove(retire).await;
+        fixture.expect_completed(&id).await;
     }
-    let scene = Obstacles::new(&["a"]).await;
+    let fixture = Fixture::new(&["a"]).await;
     for _ in 0..10 {
-        scene.add().await;
+        fixture.add().await;
     }
     // Past the cursor, which has seen nothing.
-    scene.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "3"]).await;
-    let id = scene.remove("KEEP").await;
-    scene.expect_waiting(&id, &[waits("a", "UNDELIVERED", [3, 0, 0])]).await;
-    scene.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "1"]).await;
-    scene.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 0, 0])]).await;
-    scene.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "0"]).await;
-    scene.expect_end(&id).await;
+    fixture.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "3"]).await;
+    let id = fixture.remove("KEEP").await;
+    fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [3, 0, 0])]).await;
+    fixture.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "1"]).await;
+    fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 0, 0])]).await;
+    fixture.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "0"]).await;
+    fixture.expect_completed(&id).await;
 }
 
 #[tokio::test]
 async fn pending_entries_whose_record_is_gone_are_reported_and_not_waited_for() {
-    let scene = Obstacles::new(&["a"]).await;
-    let (ghost, real) = (scene.add().await, scene.add().await);
-    scene.read("a", false).await;
-    scene.redis.command::<u64>(&["XDEL", "orders:1", &ghost]).await;
-    let id = scene.remove("DELETE").await;
-    scene.expect_waiting(&id, &[waits("a", "PENDING", [0, 1, 1])]).await;
+    let fixture = Fixture::new(&["a"]).await;
+    let (deleted, real) = (fixture.add().await, fixture.add().await);
+    fixture.read("a", false).await;
+    fixture.redis.command::<u64>(&["XDEL", "orders:1", &deleted]).await;
+    let id = fixture.remove("DELETE").await;
+    fixture.expect_waiting(&id, &[waits("a", "PENDING", [0, 1, 1])]).await;
     // By an acknowledgement or by a deletion: nothing real is left.
-    scene.redis.command::<u64>(&["XDEL", "orders:1", &real]).await;
-    scene.expect_end(&id).await;
-    assert_eq!(scene.stream.shard_keys(&scene.redis).await, BTreeSet::from([0]));
+    fixture.redis.command::<u64>(&["XDEL", "orders:1", &real]).await;
+    fixture.expect_completed(&id).await;
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
 }
 
 #[tokio::test]
 async fn a_redis_group_that_nobody_coordinates_counts_too() {
-    let scene = Obstacles::new(&["a"]).await;
-    scene.add().await;
-    scene.redis.command::<()>(&["XGROUP", "CREATE", "orders:1", "reports", "0"]).await;
-    scene.redis.command::<()>(&["XGROUP", "CREATE", "orders:1", "archive", "$"]).await;
-    let readers = scene.readers().await;
-    let id = scene.remove("DELETE").await;
+    let fixture = Fixture::new(&["a"]).await;
+    fixture.add().await;
+    fixture.redis.command::<()>(&["XGROUP", "CREATE", "orders:1", "reports", "0"]).await;
+    fixture.redis.command::<()>(&["XGROUP", "CREATE", "orders:1", "archive", "$"]).await;
+    let readers = fixture.readers().await;
+    let id = fixture.remove("DELETE").await;
     let foreign = Expected { coordinated: false, ..waits("reports", "UNDELIVERED", [1, 0, 0]) };
-    scene.expect_waiting(&id, &[foreign]).await;
-    scene.read("reports", false).await;
+    fixture.expect_waiting(&id, &[foreign]).await;
+    fixture.read("reports", false).await;
     let foreign = Expected { coordinated: false, ..waits("reports", "PENDING", [0, 1, 0]) };
-    scene.expect_waiting(&id, &[foreign]).await;
+    fixture.expect_waiting(&id, &[foreign]).await;
     // An operator does away with it, or it does its work.
-    scene.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", "reports"]).await;
-    scene.expect_end(&id).await;
+    fixture.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", "reports"]).await;
+    fixture.expect_completed(&id).await;
     drop(readers);
 }
 
 #[tokio::test]
 async fn a_destroyed_group_is_provisioned_again_at_the_beginning_and_reads_its_records() {
-    let scene = Obstacles::new(&["a", "b"]).await;
-    scene.add().await;
-    scene.add().await;
-    scene.read("a", true).await;
-    scene.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", "a"]).await;
-    let id = scene.remove("DELETE").await;
+    let fixture = Fixture::new(&["a", "b"]).await;
+    fixture.add().await;
+    fixture.add().await;
+    fixture.read("a", true).await;
+    fixture.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", "a"]).await;
+    let id = fixture.remove("DELETE").await;
     // It may have lost what was not read: its cursor is gone.
-    scene
+    fixture
         .expect_waiting(&id, &[waits("a", "UNDELIVERED", [2, 0, 0]), waits("b", "UNDELIVERED", [2, 0, 0])])
         .await;
     // Again, while it drains; and both at once.
     for groups in [&["a"][..], &["b"], &["b", "a"]] {
         for group in groups {
-            scene.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", group]).await;
+            fixture.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", group]).await;
         }
         wait_until("it is there again", async || {
-            let info: Vec<redis::Value> = scene.redis.command(&["XINFO", "GROUPS", "orders:1"]).await;
+            let info: Vec<redis::Value> = fixture.redis.command(&["XINFO", "GROUPS", "orders:1"]).await;
             info.len() == 2
         })
         .await;
     }
-    let readers = scene.readers().await;
-    scene.expect_end(&id).await;
-    for group in &scene.stream.groups {
-        assert_eq!(scene.ledger.unread(group), [], "{group}");
+    let readers = fixture.readers().await;
+    fixture.expect_completed(&id).await;
+    for group in &fixture.stream.groups {
+        assert_eq!(fixture.ledger.unread(group), [], "{group}");
     }
     drop(readers);
 }
 
 #[tokio::test]
 async fn a_key_that_is_gone_is_read_to_its_end_and_one_of_another_type_is_not() {
-    let scene = Obstacles::new(&["a"]).await;
-    scene.add().await;
-    let id = scene.remove("KEEP").await;
-    scene.redis.command::<()>(&["SET", "orders:1", "not a stream"]).await;
+    let fixture = Fixture::new(&["a"]).await;
+    fixture.add().await;
+    let id = fixture.remove("KEEP").await;
+    fixture.redis.command::<()>(&["SET", "orders:1", "not a stream"]).await;
     wait_until("the type is told", async || {
-        let rows = scene.rows(&id).await;
+        let rows = fixture.rows(&id).await;
         rows.first().is_some_and(|row| row.waits_for.iter().all(|wait| wait.reason == "WRONG_TYPE"))
     })
     .await;
-    scene.passes(3).await;
-    stream_is(&scene, &id, MigrationState::Draining).await;
-    scene.redis.command::<u64>(&["DEL", "orders:1"]).await;
-    scene.expect_end(&id).await;
-    assert_eq!(scene.stream.shard_keys(&scene.redis).await, BTreeSet::from([0]));
+    fixture.wait_for_passes(3).await;
+    expect_state(&fixture, &id, MigrationState::Draining).await;
+    fixture.redis.command::<u64>(&["DEL", "orders:1"]).await;
+    fixture.expect_completed(&id).await;
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
 }
 
-async fn stream_is(scene: &Obstacles, id: &str, state: MigrationState) {
-    for row in scene.stream.migration(id).await {
+async fn expect_state(fixture: &Fixture, id: &str, state: MigrationState) {
+    for row in fixture.stream.migration(id).await {
         assert_eq!(row.state, state, "{row:?}");
     }
 }
@@ -296,100 +296,101 @@ async fn stream_is(scene: &Obstacles, id: &str, state: MigrationState) {
 #[tokio::test]
 async fn a_record_that_slips_into_a_shard_that_was_given_up_is_read_before_the_end() {
     for retire in ["KEEP", "DELETE"] {
-        let scene = Obstacles::new(&["a", "b"]).await;
-        let readers = scene.readers().await;
+        let fixture = Fixture::new(&["a", "b"]).await;
+        let readers = fixture.readers().await;
         // Both steps are far apart: shards are given up, and the end has to wait.
-        let now: (u64, u64) = scene.redis.command(&["TIME"]).await;
+        let now: (u64, u64) = fixture.redis.command(&["TIME"]).await;
         let end = rsc_protocol::Timestamp::from_millis(i64::try_from(now.0).unwrap() * 1_000 + 3_000);
-        let more = json!({"retire": retire, "deprecatedAfter": end});
-        let id = scene.stream.scale_with(1, &more).await.resharding_id;
-        scene
+        let extra = json!({"retire": retire, "deprecatedAfter": end});
+        let id = fixture.stream.scale_with(1, &extra).await.resharding_id;
+        fixture
             .stream
             .wait_until("it is given up", &id, |row| {
                 row.draining_shards.is_empty() && row.retired_shards.len() == 1
             })
             .await;
-        stream_is(&scene, &id, MigrationState::Draining).await;
+        expect_state(&fixture, &id, MigrationState::Draining).await;
         wait_until("it is told what the end waits for", async || {
-            let rows = scene.stream.migration(&id).await;
+            let rows = fixture.stream.migration(&id).await;
             rows.iter().all(|row| row.waits_for.starts_with("it was asked to end at"))
         })
         .await;
-        scene.add().await;
-        scene.expect_end(&id).await;
-        for group in &scene.stream.groups {
-            assert_eq!(scene.ledger.unread(group), [], "{group} {retire}");
+        fixture.add().await;
+        fixture.expect_completed(&id).await;
+        for group in &fixture.stream.groups {
+            assert_eq!(fixture.ledger.unread(group), [], "{group} {retire}");
         }
-        assert_eq!(scene.stream.shard_keys(&scene.redis).await.contains(&1), retire == "KEEP");
+        assert_eq!(fixture.stream.shard_keys(&fixture.redis).await.contains(&1), retire == "KEEP");
         drop(readers);
     }
 }
 
 #[tokio::test]
 async fn a_shard_that_a_member_still_drains_is_waited_for_and_comes_back_to_it_with_a_late_record() {
-    let scene = Obstacles::new(&["a"]).await;
-    let mut member = Member::new(scene.api(), scene.stream.group(), "m");
+    let fixture = Fixture::new(&["a"]).await;
+    let mut member = Member::new(fixture.api(), fixture.stream.group(), "m");
     member.drains_slowly = true;
-    beat_until_stable(scene.api(), scene.stream.group(), std::slice::from_mut(&mut member)).await;
-    let id = scene.remove("DELETE").await;
+    heartbeat_until_stable(fixture.api(), fixture.stream.group(), std::slice::from_mut(&mut member)).await;
+    let id = fixture.remove("DELETE").await;
     wait_until("the member drains shard 1", async || {
-        member.beat().await;
+        member.heartbeat().await;
         member.draining.contains_key(&1)
     })
     .await;
-    scene.passes(3).await;
-    for row in scene.stream.migration(&id).await {
+    fixture.wait_for_passes(3).await;
+    for row in fixture.stream.migration(&id).await {
         assert_eq!(row.state, MigrationState::Draining);
         assert_eq!(row.waits_for, "shard 1 is empty, and still held by members");
     }
-    scene.add().await;
+    fixture.add().await;
     member.finish_drains();
     wait_until("shard 1 is the member's again", async || {
-        member.beat().await;
+        member.heartbeat().await;
         member.owned.contains(&1)
     })
     .await;
-    scene.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 0, 0])]).await;
-    scene.read("a", true).await;
+    fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 0, 0])]).await;
+    fixture.read("a", true).await;
     wait_until("it is over", async || {
-        member.beat().await;
+        member.heartbeat().await;
         member.finish_drains();
-        scene.stream.migration(&id).await[0].state == MigrationState::Deprecated
+        fixture.stream.migration(&id).await[0].state == MigrationState::Deprecated
     })
     .await;
     assert_eq!(member.owned, BTreeSet::from([0]));
-    assert_eq!(scene.stream.shard_keys(&scene.redis).await, BTreeSet::from([0]));
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
 }
 
 #[tokio::test]
 async fn a_producer_that_never_asks_again_loses_nothing_when_shards_are_deleted() {
-    let scene = Obstacles::new(&["a", "b"]).await;
-    let readers = scene.readers().await;
-    for (consumer, group) in readers.iter().zip(&scene.stream.groups) {
-        settle(scene.api(), group, std::slice::from_ref(consumer), 2).await;
+    let fixture = Fixture::new(&["a", "b"]).await;
+    let readers = fixture.readers().await;
+    for (consumer, group) in readers.iter().zip(&fixture.stream.groups) {
+        settle(fixture.api(), group, std::slice::from_ref(consumer), 2).await;
     }
-    let routes = Routes::to(&[scene.api()]);
+    let balancer = LoadBalancer::new(&[fixture.api()]);
     let mut running = Vec::new();
-    for pause in [431, 617, 809] {
+    for interval in [431, 617, 809] {
         let producer =
-            Producer::new(&scene.redis, scene.stream.group(), &routes, &scene.ledger, Refresh::Never).await;
-        running.push(producer.run(std::time::Duration::from_millis(pause)));
+            Producer::new(&fixture.redis, fixture.stream.group(), &balancer, &fixture.ledger, Refresh::Never)
+                .await;
+        running.push(producer.run(std::time::Duration::from_millis(interval)));
     }
-    wait_until("they write", async || scene.ledger.len() > 4).await;
-    let id = scene.remove("DELETE").await;
-    scene.expect_end(&id).await;
-    let written = scene.ledger.len();
-    wait_until("they write on", async || scene.ledger.len() > written + 8).await;
-    let mut refused = 0;
+    wait_until("they write", async || fixture.ledger.len() > 4).await;
+    let id = fixture.remove("DELETE").await;
+    fixture.expect_completed(&id).await;
+    let written = fixture.ledger.len();
+    wait_until("they write on", async || fixture.ledger.len() > written + 8).await;
+    let mut rejected = 0;
     for producer in running {
-        let produced = producer.stop().await;
-        assert_eq!((produced.unpublished, produced.stalled), (0, 0), "{produced:?}");
-        refused += produced.refused;
+        let stats = producer.stop().await;
+        assert_eq!((stats.failed, stats.stalled), (0, 0), "{stats:?}");
+        rejected += stats.rejected;
     }
     // Each of them found the key gone at most once, and asked.
-    assert!((1..=3).contains(&refused), "{refused}");
-    scene.ledger.expect_all_read(&scene.stream.groups).await;
-    assert_eq!(scene.stream.shard_keys(&scene.redis).await, BTreeSet::from([0]));
+    assert!((1..=3).contains(&rejected), "{rejected}");
+    fixture.ledger.expect_all_read(&fixture.stream.groups).await;
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
     drop(readers);
-    drop(scene.daemon);
+    drop(fixture.daemon);
 }

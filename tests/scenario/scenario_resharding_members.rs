@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Consumer, Crew, Daemon, DaemonBuilder, Ledger, Member, Producer, RedisServer, Refresh, Routes, Source,
-    Stream, beat_until_stable, monitored_path, settle, wait_until,
+    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, MessageLedger, Producer,
+    RedisServer, Refresh, ShardReader, Stream, heartbeat_until_stable, monitoring_path, settle, wait_until,
 };
 use rand::RngExt;
 use rsc_protocol::Status;
@@ -14,7 +14,7 @@ use rsc_protocol::resharding::MigrationState;
 use serde_json::json;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
-    daemon.lease(1_000, 2_000).short_caches()
+    daemon.lease(1_000, 2_000).short_routing_ttl()
 }
 
 #[tokio::test]
@@ -23,16 +23,17 @@ async fn members_join_leave_and_crash_through_every_migration_and_nothing_is_los
     let daemons = [configure(Daemon::redis(&redis)).start(), configure(Daemon::redis(&redis)).start()];
     let apis = daemons.each_ref().map(Daemon::api);
     let stream = Stream::create(&apis[0], "orders", 6, &["a", "b"]).await;
-    let (routes, ledger) = (Routes::to(&[&apis[0], &apis[1]]), Ledger::default());
-    let source = Source::new(&redis, &ledger).await;
-    let crews: Vec<Crew> = stream.groups.iter().map(|group| Crew::reading(group, &routes, &source)).collect();
-    let mut consumers: Vec<Vec<Consumer>> = crews.iter().map(|crew| crew.start_many(3)).collect();
+    let (balancer, ledger) = (LoadBalancer::new(&[&apis[0], &apis[1]]), MessageLedger::default());
+    let reader = ShardReader::new(&redis, &ledger).await;
+    let factories: Vec<ConsumerFactory> =
+        stream.groups.iter().map(|group| ConsumerFactory::with_reader(group, &balancer, &reader)).collect();
+    let mut consumers: Vec<Vec<Consumer>> = factories.iter().map(|factory| factory.start_many(3)).collect();
     let mut running = Vec::new();
     for (group, refresh) in stream.groups.iter().zip([Refresh::Early, Refresh::Late]) {
-        let producer = Producer::new(&redis, group, &routes, &ledger, refresh).await;
+        let producer = Producer::new(&redis, group, &balancer, &ledger, refresh).await;
         running.push(producer.run(Duration::from_millis(3)));
     }
-    let mut going = Vec::new();
+    let mut stopping = Vec::new();
     let mut rng = rand::rng();
     let targets = [
         (9, "KEEP", false),
@@ -41,9 +42,9 @@ async fn members_join_leave_and_crash_through_every_migration_and_nothing_is_los
         (3, "KEEP", false),
         (5, "DELETE", false),
     ];
-    for (round, (target, retire, back)) in targets.into_iter().enumerate() {
+    for (round, (target, retire, roll_back)) in targets.into_iter().enumerate() {
         let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
-        if back {
+        if roll_back {
             stream.roll_back(&id).await;
         }
         let mut change = 0;
@@ -51,38 +52,38 @@ async fn members_join_leave_and_crash_through_every_migration_and_nothing_is_los
             // One comes and one goes, in both groups, again and again.
             change += 1;
             if change % 20 == 1 && change < 120 {
-                for (crew, consumers) in crews.iter().zip(&mut consumers) {
-                    consumers.push(crew.start(&format!("n{round}-{change}")));
-                    let gone = consumers.swap_remove(rng.random_range(0..consumers.len()));
-                    going.push(match change % 40 {
-                        1 => tokio::spawn(gone.crash()),
-                        _ => tokio::spawn(gone.leave()),
+                for (factory, consumers) in factories.iter().zip(&mut consumers) {
+                    consumers.push(factory.start(&format!("n{round}-{change}")));
+                    let removed = consumers.swap_remove(rng.random_range(0..consumers.len()));
+                    stopping.push(match change % 40 {
+                        1 => tokio::spawn(removed.crash()),
+                        _ => tokio::spawn(removed.leave()),
                     });
                 }
             }
             let rows = stream.migration(&id).await;
-            rows.iter().all(|row| row.state.is_over())
+            rows.iter().all(|row| row.state.is_terminal())
         })
         .await;
     }
-    for gone in going {
-        gone.await.unwrap_or_default();
+    for removed in stopping {
+        removed.await.unwrap_or_default();
     }
     for producer in running {
-        let produced = producer.stop().await;
-        assert_eq!(produced.unpublished, 0, "{produced:?}");
+        let stats = producer.stop().await;
+        assert_eq!(stats.failed, 0, "{stats:?}");
     }
     stream.expect_settled_at(5).await;
-    for ((crew, consumers), group) in crews.iter().zip(&consumers).zip(&stream.groups) {
+    for ((factory, consumers), group) in factories.iter().zip(&consumers).zip(&stream.groups) {
         settle(&apis[1], group, consumers, 5).await;
-        crew.journal.expect_one_reader_at_a_time();
+        factory.journal.expect_no_overlap();
     }
     ledger.expect_all_read(&stream.groups).await;
     assert!(ledger.len() > 500, "{}", ledger.len());
 }
 
 /// A stream of three shards in which one member holds a removed shard that is empty, and a migration waits for it.
-async fn held_by_a_member(
+async fn migration_blocked_by_owner(
     redis: &RedisServer,
     daemon: &Daemon,
     prefix: &str,
@@ -93,7 +94,7 @@ async fn held_by_a_member(
     members.iter_mut().for_each(|member| member.drains_slowly = true);
     wait_until("everybody has one shard", async || {
         for member in &mut members {
-            member.beat().await;
+            member.heartbeat().await;
             member.finish_drains();
         }
         members.iter().all(|member| member.owned.len() == 1 && member.draining.is_empty())
@@ -102,14 +103,14 @@ async fn held_by_a_member(
     let id = stream.scale_with(2, &json!({"retire": "DELETE"})).await.resharding_id;
     wait_until("one drains the removed shard", async || {
         for member in &mut members {
-            member.beat().await;
+            member.heartbeat().await;
         }
         members.iter().any(|member| member.draining.contains_key(&2))
     })
     .await;
     wait_until("the migration waits for it", async || {
         for member in &mut members {
-            member.beat().await;
+            member.heartbeat().await;
         }
         stream.migration(&id).await[0].waits_for == "shard 2 is empty, and still held by members"
     })
@@ -122,33 +123,33 @@ async fn held_by_a_member(
 async fn a_removed_shard_whose_holder_crashes_leaves_or_is_fenced_is_free_in_the_end() {
     let redis = RedisServer::start();
     let daemon = configure(Daemon::redis(&redis)).start();
-    for way in ["crash", "leave", "fenced", "replaced"] {
-        let (stream, id, mut members) = held_by_a_member(&redis, &daemon, way).await;
+    for exit in ["crash", "leave", "fenced", "replaced"] {
+        let (stream, id, mut members) = migration_blocked_by_owner(&redis, &daemon, exit).await;
         let at = members.iter().position(|member| member.draining.contains_key(&2)).unwrap_or_default();
-        let mut holder = members.swap_remove(at);
-        match way {
-            "leave" => assert_eq!(holder.leave().await.status, Status::Ok),
+        let mut owner = members.swap_remove(at);
+        match exit {
+            "leave" => assert_eq!(owner.leave().await.status, Status::Ok),
             // Another process comes up under its id, and the former one goes on.
             "replaced" => {
-                let mut successor = Member::new(&daemon.api(), stream.group(), holder.id());
-                successor.beat().await;
+                let mut successor = Member::new(&daemon.api(), stream.group(), owner.id());
+                successor.heartbeat().await;
                 members.push(successor);
             }
             _ => {}
         }
-        let mut answers = BTreeSet::new();
-        wait_until(&format!("the migration ends although its holder is gone: {way}"), async || {
+        let mut responses = BTreeSet::new();
+        wait_until(&format!("the migration ends although its holder is gone: {exit}"), async || {
             for member in &mut members {
-                member.beat().await;
+                member.heartbeat().await;
                 member.finish_drains();
             }
-            if way == "fenced" {
-                answers.insert(holder.beat().await.status.as_str());
+            if exit == "fenced" {
+                responses.insert(owner.heartbeat().await.status.as_str());
             }
             stream.migration(&id).await[0].state == MigrationState::Deprecated
         })
         .await;
-        assert_eq!(answers.contains(Status::FencedMemberEpoch.as_str()), way == "fenced", "{answers:?}");
+        assert_eq!(responses.contains(Status::FencedMemberEpoch.as_str()), exit == "fenced", "{responses:?}");
         stream.expect_settled_at(2).await;
         assert_eq!(stream.shard_keys(&redis).await, BTreeSet::from([0, 1]));
     }
@@ -167,15 +168,15 @@ async fn a_stream_without_any_member_is_scaled_by_what_redis_shows() {
         assert_eq!(stream.shard_keys(&redis).await, (0..count).collect());
     }
     // Members that come later read from the beginning.
-    let ledger = Ledger::default();
-    let routes = Routes::to(&[&daemon.api()]);
-    let mut producer = Producer::new(&redis, stream.group(), &routes, &ledger, Refresh::Late).await;
+    let ledger = MessageLedger::default();
+    let balancer = LoadBalancer::new(&[&daemon.api()]);
+    let mut producer = Producer::new(&redis, stream.group(), &balancer, &ledger, Refresh::Late).await;
     for number in 0..30 {
         assert!(producer.publish(&format!("key{number}")).await.is_ok());
     }
-    let source = Source::new(&redis, &ledger).await;
-    let crews = stream.groups.iter().map(|group| Crew::reading(group, &routes, &source));
-    let consumers: Vec<Consumer> = crews.map(|crew| crew.start("late")).collect();
+    let reader = ShardReader::new(&redis, &ledger).await;
+    let factories = stream.groups.iter().map(|group| ConsumerFactory::with_reader(group, &balancer, &reader));
+    let consumers: Vec<Consumer> = factories.map(|factory| factory.start("late")).collect();
     ledger.expect_all_read(&stream.groups).await;
     drop(consumers);
 }
@@ -184,48 +185,48 @@ async fn a_stream_without_any_member_is_scaled_by_what_redis_shows() {
 async fn a_thousand_shards_and_back_with_twenty_members_whose_heartbeats_keep_flowing() {
     let redis = RedisServer::start();
     // Nobody's lease ends, however slow the machine is.
-    let daemon = Daemon::redis(&redis).lease(20_000, 40_000).short_caches().start();
+    let daemon = Daemon::redis(&redis).lease(20_000, 40_000).short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 12, &["a"]).await;
-    let routes = Routes::to(&[&daemon.api()]);
-    let crew = Crew::new(stream.group(), &routes);
-    let consumers = crew.start_many(20);
+    let balancer = LoadBalancer::new(&[&daemon.api()]);
+    let factory = ConsumerFactory::new(stream.group(), &balancer);
+    let consumers = factory.start_many(20);
     settle(&daemon.api(), stream.group(), &consumers, 12).await;
-    let mut figures = Vec::new();
+    let mut timings = Vec::new();
     for (target, retire) in [(1_000, "KEEP"), (12, "DELETE")] {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
-        let answered = asked.elapsed();
+        let accepted = sent_at.elapsed();
         stream.wait_for(&id, MigrationState::Deprecated).await;
-        let ended = asked.elapsed();
+        let ended = sent_at.elapsed();
         settle(&daemon.api(), stream.group(), &consumers, usize::try_from(target).unwrap_or_default()).await;
-        figures.push(format!(
-            "to {target}: answered after {answered:?}, ended after {ended:?}, settled after {:?}",
-            asked.elapsed()
+        timings.push(format!(
+            "to {target}: answered after {accepted:?}, ended after {ended:?}, settled after {:?}",
+            sent_at.elapsed()
         ));
     }
     let mut slowest = Duration::ZERO;
-    let mut answers = 0;
+    let mut responses = 0;
     for consumer in consumers {
         let id = consumer.id().to_owned();
-        let seen = consumer.leave().await;
-        slowest = slowest.max(seen.slowest);
-        answers += seen.answers.values().sum::<u64>();
+        let stats = consumer.leave().await;
+        slowest = slowest.max(stats.slowest);
+        responses += stats.responses.values().sum::<u64>();
         // Whoever is busy is told to try again; nobody is put out, and nothing fails.
         let others: Vec<&String> =
-            seen.answers.keys().filter(|name| !matches!(name.as_str(), "OK" | "RETRY")).collect();
-        assert!(others.is_empty(), "{id}: {:?}", seen.answers);
+            stats.responses.keys().filter(|name| !matches!(name.as_str(), "OK" | "RETRY")).collect();
+        assert!(others.is_empty(), "{id}: {:?}", stats.responses);
     }
-    crew.journal.expect_one_reader_at_a_time();
-    report(&format!("{figures:#?}, the slowest of {answers} heartbeats was answered after {slowest:?}"));
+    factory.journal.expect_no_overlap();
+    report(&format!("{timings:#?}, the slowest of {responses} heartbeats was answered after {slowest:?}"));
     assert_eq!(stream.shard_keys(&redis).await, (0..12).collect());
-    let shown = daemon.api().get(&format!("{}/assignments", monitored_path(stream.group()))).await.success();
-    assert_eq!(shown["invariantViolations"], json!([]));
+    let view = daemon.api().get(&format!("{}/assignments", monitoring_path(stream.group()))).await.success();
+    assert_eq!(view["invariantViolations"], json!([]));
 }
 
 /// Figures for whoever runs this test with `--no-capture`.
 #[expect(clippy::print_stderr, reason = "figures are what is wanted here")]
-fn report(figures: &str) {
-    eprintln!("{figures}");
+fn report(timings: &str) {
+    eprintln!("{timings}");
 }
 
 #[tokio::test]
@@ -237,11 +238,11 @@ async fn a_member_that_joins_while_shards_drain_gets_some_of_them() {
         redis.command::<String>(&["XADD", &stream.key(shard), "*", "k", "v"]).await;
     }
     let mut members = vec![Member::new(&daemon.api(), stream.group(), "m0")];
-    beat_until_stable(&daemon.api(), stream.group(), &mut members).await;
+    heartbeat_until_stable(&daemon.api(), stream.group(), &mut members).await;
     let id = stream.scale(2).await;
     stream.wait_for(&id, MigrationState::Draining).await;
     members.push(Member::new(&daemon.api(), stream.group(), "m1"));
-    beat_until_stable(&daemon.api(), stream.group(), &mut members).await;
+    heartbeat_until_stable(&daemon.api(), stream.group(), &mut members).await;
     assert!(members.iter().all(|member| member.owned.len() == 2), "what drains is shared like the rest");
     for member in &members {
         let owners = stream.migration(&id).await[0].drain.clone();
@@ -253,7 +254,7 @@ async fn a_member_that_joins_while_shards_drain_gets_some_of_them() {
         redis.command::<u64>(&["XTRIM", &stream.key(shard), "MAXLEN", "0"]).await;
     }
     wait_until("it is over", async || {
-        beat_until_stable(&daemon.api(), stream.group(), &mut members).await;
+        heartbeat_until_stable(&daemon.api(), stream.group(), &mut members).await;
         stream.migration(&id).await[0].state == MigrationState::Deprecated
     })
     .await;

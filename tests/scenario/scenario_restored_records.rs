@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Api, Daemon, Member, Proxy, RedisServer, beat_until_stable, group_path, monitored_path, wait_until,
+    Api, Daemon, Member, Proxy, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
 };
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
@@ -23,45 +23,45 @@ fn metadata_key(group: &GroupKey) -> String {
 }
 
 /// Nobody has synchronising to do any more.
-async fn recovers(redis: &RedisServer, api: &Api, group: &GroupKey, members: &mut [Member]) {
+async fn expect_recovery(redis: &RedisServer, api: &Api, group: &GroupKey, members: &mut [Member]) {
     wait_until("the round is over", async || {
-        beat_until_stable(api, group, members).await;
-        redis.aggregate(group).await.unwrap()["metadataCorrection"].is_null()
+        heartbeat_until_stable(api, group, members).await;
+        redis.snapshot(group).await.unwrap()["metadataCorrection"].is_null()
     })
     .await;
-    beat_until_stable(api, group, members).await;
-    let shown = api.get(&format!("{}/assignments", monitored_path(group))).await.success();
-    assert_eq!((&shown["invariantViolations"], &shown["holds"]), (&json!([]), &json!([])), "{shown}");
+    heartbeat_until_stable(api, group, members).await;
+    let view = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
+    assert_eq!((&view["invariantViolations"], &view["holds"]), (&json!([]), &json!([])), "{view}");
     let owned: usize = members.iter().map(|member| member.owned.len()).sum();
-    assert_eq!(shown["shardCount"].as_u64(), Some(owned as u64), "{shown}");
+    assert_eq!(view["shardCount"].as_u64(), Some(owned as u64), "{view}");
 }
 
 #[tokio::test]
 async fn key_that_vanishes_between_enter_and_commit_is_not_written_anew() {
     let redis = RedisServer::start();
-    let proxy = Proxy::to(redis.port()).await;
+    let proxy = Proxy::start(redis.port()).await;
     let url = format!("redis://127.0.0.1:{}", proxy.port());
     let daemon = Daemon::builder(&["--redis-url", &url]).long_lease().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 4).await;
     let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let key = metadata_key(&group);
 
     // A renewal of a lease, and a join, which writes the whole record.
     for newcomer in [false, true] {
         let dump = redis.dump(&key).await.unwrap();
-        let before = redis.aggregate(&group).await.unwrap();
+        let before = redis.snapshot(&group).await.unwrap();
         let mut member = if newcomer { Member::new(&api, &group, "c") } else { members[0].clone() };
         let request = member.request();
-        let mut commit = proxy.hold_next(COMMIT);
+        let mut commit = proxy.delay_next(COMMIT);
         let sending = tokio::spawn({
             let (api, group) = (api.clone(), group.clone());
             async move { api.try_heartbeat(&group, &request).await }
         });
         commit.reached().await;
         redis.command::<()>(&["DEL", &key]).await;
-        commit.let_go();
+        commit.release();
         sending.await.unwrap().expect_error(ErrorCode::GroupMetadataMissing);
         assert!(redis.dump(&key).await.is_none(), "nothing is written anew");
         for member in &mut members {
@@ -72,15 +72,15 @@ async fn key_that_vanishes_between_enter_and_commit_is_not_written_anew() {
         redis.restore(&key, &dump).await;
         for member in &mut members {
             let owned = member.owned.clone();
-            assert_eq!((member.beat().await.status, &member.owned), (Status::Ok, &owned));
+            assert_eq!((member.heartbeat().await.status, &member.owned), (Status::Ok, &owned));
         }
-        let now = redis.aggregate(&group).await.unwrap();
+        let now = redis.snapshot(&group).await.unwrap();
         for field in ["metadataVersion", "groupEpoch", "targetAssignments"] {
             assert_eq!(now[field], before[field], "{field}: what was not committed has not happened");
         }
     }
     members.push(Member::new(&api, &group, "c"));
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
 }
 
 /// The same with a record that is replaced by an older one of itself: nothing that was computed on the lost one is
@@ -88,29 +88,29 @@ async fn key_that_vanishes_between_enter_and_commit_is_not_written_anew() {
 #[tokio::test]
 async fn record_that_falls_back_between_enter_and_commit_is_noticed_before_anything_is_written() {
     let redis = RedisServer::start();
-    let proxy = Proxy::to(redis.port()).await;
+    let proxy = Proxy::start(redis.port()).await;
     let url = format!("redis://127.0.0.1:{}", proxy.port());
     let daemon = Daemon::builder(&["--redis-url", &url]).lease(lease_ms(), 8_000).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 4).await;
     let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let key = metadata_key(&group);
     let dump = redis.dump(&key).await.unwrap();
     members.push(Member::new(&api, &group, "c"));
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
 
     let mut leaver = members.pop().unwrap();
-    let mut commit = proxy.hold_next(COMMIT);
+    let mut commit = proxy.delay_next(COMMIT);
     let sending = tokio::spawn(async move { leaver.leave().await });
     commit.reached().await;
     redis.restore(&key, &dump).await;
-    commit.let_go();
+    commit.release();
     // c's leave was computed on a record that has it; Redis does not know it any more.
     assert_eq!(sending.await.unwrap().status, Status::UnknownMemberId);
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0);
-    assert!(redis.aggregate(&group).await.unwrap()["metadataCorrection"].is_object());
-    recovers(&redis, &api, &group, &mut members).await;
+    assert!(redis.snapshot(&group).await.unwrap()["metadataCorrection"].is_object());
+    expect_recovery(&redis, &api, &group, &mut members).await;
 }
 
 #[tokio::test]
@@ -121,36 +121,35 @@ async fn dump_of_other_members_put_back_gives_nobody_a_shard_that_somebody_reads
     let group = api.create_stream("orders", 4).await;
     let key = metadata_key(&group);
     let mut former = vec![Member::new(&api, &group, "x"), Member::new(&api, &group, "y")];
-    beat_until_stable(&api, &group, &mut former).await;
+    heartbeat_until_stable(&api, &group, &mut former).await;
     let dump = redis.dump(&key).await.unwrap();
     for member in &mut former {
         member.leave().await;
     }
     let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let reached = api.group(&group).await.metadata_version;
 
     redis.restore(&key, &dump).await;
     let restored = Instant::now();
     // The record has only x and y, who are long gone; a and b read on, and a hears nothing of this.
-    let lost = members[0].beat_unheard().await;
+    let lost = members[0].heartbeat_ignoring_response().await;
     assert_eq!(lost.status, Status::UnknownMemberId);
     assert!(lost.metadata_version < reached);
-    assert_eq!(members[1].beat().await.status, Status::UnknownMemberId);
+    assert_eq!(members[1].heartbeat().await.status, Status::UnknownMemberId);
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0);
-    let shown = api.get(&format!("{}/assignments", monitored_path(&group))).await.success();
-    let held =
-        shown["holds"].as_array().unwrap().iter().filter(|hold| hold["cause"] == "LOST_FUTURE").count();
-    assert_eq!(held, 4, "what a and b said to read: {shown}");
+    let view = api.get(&format!("{}/assignments", monitoring_path(&group))).await.success();
+    let held = view["holds"].as_array().unwrap().iter().filter(|hold| hold["cause"] == "LOST_FUTURE").count();
+    assert_eq!(held, 4, "what a and b said to read: {view}");
     wait_until("somebody reads something anew", async || {
-        members[1].beat().await;
+        members[1].heartbeat().await;
         !members[1].owned.is_empty()
     })
     .await;
     assert!(restored.elapsed() >= LEASE, "granted after {:?}", restored.elapsed());
-    assert_eq!(members[0].beat().await.status, Status::UnknownMemberId);
-    recovers(&redis, &api, &group, &mut members).await;
-    let states = redis.aggregate(&group).await.unwrap()["members"].clone();
+    assert_eq!(members[0].heartbeat().await.status, Status::UnknownMemberId);
+    expect_recovery(&redis, &api, &group, &mut members).await;
+    let states = redis.snapshot(&group).await.unwrap()["members"].clone();
     assert_eq!((&states["x"]["state"], &states["y"]["state"]), (&json!("EXPIRED"), &json!("EXPIRED")));
 }
 
@@ -162,7 +161,7 @@ async fn dump_of_a_deleted_group_put_back_over_its_successor_is_a_loss_like_any_
     let group = api.create_stream("orders", 4).await;
     let (key, tombstone) = (metadata_key(&group), Keys::default().tombstone(&group));
     let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let dump = redis.dump(&key).await.unwrap();
     let forced = json!({"requestedBy": "test", "reason": "to begin again", "force": true});
     api.delete(&group_path(&group), &forced).await.success();
@@ -171,11 +170,11 @@ async fn dump_of_a_deleted_group_put_back_over_its_successor_is_a_loss_like_any_
     api.create_group(&group, 4).await;
 
     // Nobody's memory of the deleted one is evidence of anything.
-    let late = members[0].beat_unheard().await;
+    let late = members[0].heartbeat_ignoring_response().await;
     assert_eq!(late.status, Status::UnknownMemberId);
     let mut newcomer = Member::new(&api, &group, "c");
     wait_until("the new group grants", async || {
-        newcomer.beat().await;
+        newcomer.heartbeat().await;
         !newcomer.owned.is_empty()
     })
     .await;
@@ -183,13 +182,13 @@ async fn dump_of_a_deleted_group_put_back_over_its_successor_is_a_loss_like_any_
     assert_eq!(api.metric("rsc_correction_begun_total").await, 0.0);
     assert_eq!(api.metric("rsc_evidence_of_loss_total").await, 0.0);
     newcomer.leave().await;
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
 
     // An operator's mistake: the deleted record comes back over the living one.
     redis.restore(&key, &dump).await;
-    assert_eq!(members[0].beat().await.status, Status::SyncMetadata);
+    assert_eq!(members[0].heartbeat().await.status, Status::SyncMetadata);
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0);
-    recovers(&redis, &api, &group, &mut members).await;
+    expect_recovery(&redis, &api, &group, &mut members).await;
     // And it is a group: should it vanish now, that is a loss and no deletion.
     assert!(redis.dump(&tombstone).await.is_none());
     redis.command::<()>(&["DEL", &key]).await;

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use crate::support::{
-    Api, Consumer, Crew, Daemon, Member, Observer, Proxy, RedisServer, Routes, beat_until_stable,
-    monitored_path, seed, settle, wait_until,
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Observer, Proxy, RedisServer,
+    heartbeat_until_stable, monitoring_path, seed, settle, wait_until,
 };
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
@@ -15,31 +15,31 @@ const TERMINATING: &str = "COORDINATOR_TERMINATING";
 
 /// Heartbeats to the old coordinator until it says that it is terminating, from then on to the new one.
 /// Each must be answered. Returns how many answers each coordinator gave.
-async fn beat_through_the_update(
+async fn heartbeat_through_update(
     mut member: Member,
     old: Api,
     new: Api,
     group: GroupKey,
 ) -> (Member, [usize; 2]) {
-    let mut answers = [0, 0];
+    let mut responses = [0, 0];
     let mut terminating = false;
-    while answers[1] < 20 {
+    while responses[1] < 20 {
         let api = if terminating { &new } else { &old };
         let request = member.request();
-        let answer = api.try_heartbeat(&group, &request).await;
-        answers[usize::from(terminating)] += 1;
-        if answer.status == 200 {
-            let response: HeartbeatResponse = answer.read();
+        let http = api.try_heartbeat(&group, &request).await;
+        responses[usize::from(terminating)] += 1;
+        if http.status == 200 {
+            let response: HeartbeatResponse = http.parse();
             assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
             member.apply(&request, &response);
         } else {
-            assert_eq!((answer.status.as_u16(), &answer.json()["errorCode"]), (503, &TERMINATING.into()));
+            assert_eq!((http.status.as_u16(), &http.json()["errorCode"]), (503, &TERMINATING.into()));
             assert!(!terminating, "the new one does not terminate");
             terminating = true;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    (member, answers)
+    (member, responses)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,18 +53,18 @@ async fn rolling_update_under_load_answers_every_request_and_leaves_no_mutex() {
     for group in &groups {
         let mut of_group: Vec<Member> =
             (0..4).map(|index| Member::new(&old.api(), group, &format!("m{index}"))).collect();
-        beat_until_stable(&old.api(), group, &mut of_group).await;
+        heartbeat_until_stable(&old.api(), group, &mut of_group).await;
         members.extend(of_group.into_iter().map(|member| (member, group.clone())));
     }
     let new = start();
     let mut running = JoinSet::new();
     for (member, group) in members {
-        running.spawn(beat_through_the_update(member, old.api(), new.api(), group));
+        running.spawn(heartbeat_through_update(member, old.api(), new.api(), group));
     }
     // Somebody joins while the one goes and the other comes.
     for group in &groups {
         let late = Member::new(&old.api(), group, "late");
-        running.spawn(beat_through_the_update(late, old.api(), new.api(), group.clone()));
+        running.spawn(heartbeat_through_update(late, old.api(), new.api(), group.clone()));
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
     let instance = old.ready_field("instance_id").unwrap();
@@ -76,8 +76,8 @@ async fn rolling_update_under_load_answers_every_request_and_leaves_no_mutex() {
         assert!(!holder.as_ref().is_some_and(|holder| holder.starts_with(&instance)), "{holder:?}");
     }
     let ended = running.join_all().await;
-    for (member, answers) in &ended {
-        assert!(answers[0] > 0 && answers[1] > 0, "{}: {answers:?}", member.id());
+    for (member, responses) in &ended {
+        assert!(responses[0] > 0 && responses[1] > 0, "{}: {responses:?}", member.id());
     }
     wait_until("no mutex is held", async || {
         let mutexes: Vec<String> = redis.command(&["KEYS", "*mutex"]).await;
@@ -88,26 +88,29 @@ async fn rolling_update_under_load_answers_every_request_and_leaves_no_mutex() {
         let mut of_group = Vec::new();
         for (member, _) in ended.iter().filter(|(member, _)| member.group() == group) {
             let mut member = member.clone();
-            member.talk_to(&new.api());
+            member.connect_to(&new.api());
             of_group.push(member);
         }
-        beat_until_stable(&new.api(), group, &mut of_group).await;
+        heartbeat_until_stable(&new.api(), group, &mut of_group).await;
     }
 }
 
 /// Waits until this coordinator judges members: from now on it would expire whoever it takes for silent.
-async fn judges(api: &Api, group: &GroupKey) {
+async fn wait_for_expiry_enabled(api: &Api, group: &GroupKey) {
     wait_until("it is in service", async || {
-        api.get(&format!("{}/actor", monitored_path(group))).await.success()["inService"] == true
+        api.get(&format!("{}/actor", monitoring_path(group))).await.success()["inService"] == true
     })
     .await;
 }
 
 /// Waits until every consumer has been told `OK` some times more.
-async fn are_heard(consumers: &[Consumer]) {
-    let heard: Vec<u64> = consumers.iter().map(|consumer| consumer.answers("OK")).collect();
+async fn wait_for_heartbeats(consumers: &[Consumer]) {
+    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
     wait_until("everybody is heard", async || {
-        consumers.iter().zip(&heard).all(|(consumer, heard)| consumer.answers("OK") > heard + 5)
+        consumers
+            .iter()
+            .zip(&ok_count)
+            .all(|(consumer, ok_count)| consumer.response_count("OK") > ok_count + 5)
     })
     .await;
 }
@@ -117,33 +120,33 @@ async fn rolling_updates_by_signal_and_by_kill_throw_nobody_out_and_move_no_shar
     const SHARDS: usize = 24;
     let redis = RedisServer::start();
     let port = redis.port();
-    let proxies = [Proxy::to(port).await, Proxy::to(port).await, Proxy::to(port).await];
+    let proxies = [Proxy::start(port).await, Proxy::start(port).await, Proxy::start(port).await];
     let start = |proxy: &Proxy| {
         let builder = Daemon::builder(&["--redis-url", &proxy.redis_url()]).lease(4_000, 40_000);
         tokio::task::block_in_place(|| builder.set("server", "shutdown-drain-delay", "500ms").start())
     };
     let mut running = start(&proxies[0]);
     let group = running.api().create_stream("orders", 24).await;
-    let routes = Routes::seeded(&[&running.api()], seed());
-    let mut crew = Crew::new(&group, &routes);
-    crew.interval = Duration::from_millis(50);
-    crew.patience = Duration::from_secs(2);
-    let consumers = crew.start_many(6);
+    let balancer = LoadBalancer::seeded(&[&running.api()], seed());
+    let mut factory = ConsumerFactory::new(&group, &balancer);
+    factory.interval = Duration::from_millis(50);
+    factory.request_timeout = Duration::from_secs(2);
+    let consumers = factory.start_many(6);
     settle(&running.api(), &group, &consumers, SHARDS).await;
-    let moved_before = crew.journal.len();
+    let moved_before = factory.journal.len();
     let before = running.api().group(&group).await;
-    let targets = redis.aggregate(&group).await.unwrap()["targetAssignments"].clone();
+    let targets = redis.snapshot(&group).await.unwrap()["targetAssignments"].clone();
     let observer = Observer::start(&redis, &group).await;
-    judges(&running.api(), &group).await;
+    wait_for_expiry_enabled(&running.api(), &group).await;
 
     let mut never_sent = None;
     for (is_killed, proxy) in [false, true].into_iter().zip(&proxies[1..]) {
         let next = start(proxy);
-        routes.change(&[&running.api(), &next.api()]);
-        are_heard(&consumers).await;
+        balancer.set_backends(&[&running.api(), &next.api()]);
+        wait_for_heartbeats(&consumers).await;
         if is_killed {
             // In the middle of a section: its mutex stays until its time is over.
-            let mut commit = proxies[1].hold_next(&Keys::default().history(&group));
+            let mut commit = proxies[1].delay_next(&Keys::default().history(&group));
             commit.reached().await;
             running.kill();
             never_sent = Some(commit);
@@ -152,36 +155,36 @@ async fn rolling_updates_by_signal_and_by_kill_throw_nobody_out_and_move_no_shar
             let old = running.api();
             wait_until("the old one says so, or has ended", async || {
                 let ready = old.try_send(old.request(reqwest::Method::GET, "/readyz")).await;
-                ready.map_or(true, |answer| answer.status == 503)
+                ready.map_or(true, |response| response.status == 503)
             })
             .await;
         }
         // As a load balancer does it: a moment later.
-        are_heard(&consumers).await;
-        routes.change(&[&next.api()]);
+        wait_for_heartbeats(&consumers).await;
+        balancer.set_backends(&[&next.api()]);
         if !is_killed {
             assert_eq!(running.wait_for_exit().code(), Some(0), "{}", running.log());
         }
         running = next;
-        are_heard(&consumers).await;
-        judges(&running.api(), &group).await;
-        are_heard(&consumers).await;
+        wait_for_heartbeats(&consumers).await;
+        wait_for_expiry_enabled(&running.api(), &group).await;
+        wait_for_heartbeats(&consumers).await;
     }
 
     drop(never_sent);
     settle(&running.api(), &group, &consumers, SHARDS).await;
     let after = running.api().group(&group).await;
     assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
-    assert_eq!(redis.aggregate(&group).await.unwrap()["targetAssignments"], targets);
+    assert_eq!(redis.snapshot(&group).await.unwrap()["targetAssignments"], targets);
     let observed = observer.stop().await;
     assert_eq!(observed.replay.counts.len(), 0, "{observed:?}");
-    let known = ["OK", "RETRY", TERMINATING, "none"];
+    let expected = ["OK", "RETRY", TERMINATING, "none"];
     for consumer in consumers {
         // Leaving would give its shards to the others.
-        let seen = consumer.crash().await;
-        assert!(seen.answers.keys().all(|answer| known.contains(&answer.as_str())), "{seen:?}");
+        let stats = consumer.crash().await;
+        assert!(stats.responses.keys().all(|response| expected.contains(&response.as_str())), "{stats:?}");
     }
-    crew.journal.expect_one_reader_at_a_time();
+    factory.journal.expect_no_overlap();
     // Each has read what it read without a gap.
-    assert_eq!(crew.journal.len() - moved_before, SHARDS);
+    assert_eq!(factory.journal.len() - moved_before, SHARDS);
 }

@@ -1,7 +1,7 @@
 //! Scenarios of a Redis behind sentinels: the master dies under load, and what it had acknowledged is lost.
 
 use crate::support::redis_topologies::{RedisSentinel, SentinelSettings};
-use crate::support::{Crew, Daemon, DaemonBuilder, Routes, settle, wait_until};
+use crate::support::{ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, settle, wait_until};
 
 const LEASE_MS: u64 = 6_000;
 
@@ -19,20 +19,21 @@ async fn a_failover_that_loses_nothing_moves_no_shard() {
     let redis = RedisSentinel::start();
     let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
     let group = one.api().create_stream("orders", 6).await;
-    let crew = Crew::new(&group, &Routes::to(&[&one.api(), &other.api()]));
-    let consumers = crew.start_many(3);
+    let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&one.api(), &other.api()]));
+    let consumers = factory.start_many(3);
     settle(&one.api(), &group, &consumers, 6).await;
     let before = one.api().group(&group).await;
 
     let failed_over = tokio::task::spawn_blocking(move || {
         let second = redis.fail_over();
-        redis.wait_until_whole();
+        redis.wait_until_healthy();
         (redis, second)
     });
     let (redis, _second) = failed_over.await.unwrap();
-    let heard: Vec<u64> = consumers.iter().map(|consumer| consumer.answers("OK")).collect();
-    for (consumer, heard) in consumers.iter().zip(heard) {
-        wait_until("everybody is answered again", async || consumer.answers("OK") > heard + 2).await;
+    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
+    for (consumer, ok_count) in consumers.iter().zip(ok_count) {
+        wait_until("everybody is answered again", async || consumer.response_count("OK") > ok_count + 2)
+            .await;
     }
     settle(&one.api(), &group, &consumers, 6).await;
     let after = one.api().group(&group).await;
@@ -40,7 +41,7 @@ async fn a_failover_that_loses_nothing_moves_no_shard() {
     if after.metadata_version == before.metadata_version {
         assert_eq!(after.group_epoch, before.group_epoch);
     }
-    crew.journal.expect_one_reader_at_a_time();
+    factory.journal.expect_no_overlap();
     for consumer in consumers {
         consumer.leave().await;
     }
@@ -52,15 +53,15 @@ async fn acknowledged_writes_that_a_failover_loses_begin_a_correction_round() {
     let redis = RedisSentinel::start_with(SentinelSettings { replicas: 1, ..Default::default() });
     let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
     let group = one.api().create_stream("orders", 6).await;
-    let crew = Crew::new(&group, &Routes::to(&[&one.api(), &other.api()]));
-    let mut consumers = crew.start_many(2);
+    let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&one.api(), &other.api()]));
+    let mut consumers = factory.start_many(2);
     settle(&one.api(), &group, &consumers, 6).await;
     let before = one.api().group(&group).await;
-    redis.server(0).write_through(&["SET", "x", "y"], 1);
+    redis.server(0).write_replicated(&["SET", "x", "y"], 1);
 
     // From here on the replica gets nothing: a third member joins, gets shards, and reads.
     redis.cut_replication();
-    consumers.push(crew.start("late"));
+    consumers.push(factory.start("late"));
     settle(&one.api(), &group, &consumers, 6).await;
     let lost = one.api().group(&group).await;
     assert!(lost.metadata_version > before.metadata_version);
@@ -74,13 +75,13 @@ async fn acknowledged_writes_that_a_failover_loses_begin_a_correction_round() {
     .unwrap();
 
     wait_until("the loss is noticed", async || {
-        let shown = one.api().get(&crate::support::monitored_path(&group)).await;
-        shown.status.is_success() && shown.json()["metadataSyncInProgress"] == true
+        let view = one.api().get(&crate::support::monitoring_path(&group)).await;
+        view.status.is_success() && view.json()["metadataSyncInProgress"] == true
     })
     .await;
     settle(&one.api(), &group, &consumers, 6).await;
     // Protocol 5, what remains: a grant between the loss and its first sign, for at most one lease.
-    let double = crew.journal.double_readings(LEASE_MS * 1_000);
+    let double = factory.journal.overlaps(LEASE_MS * 1_000);
     assert!(double.is_empty(), "nobody reads beside another for longer than a lease: {double:?}");
     for consumer in consumers {
         consumer.leave().await;

@@ -4,26 +4,27 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Api, Crew, Daemon, Member, RedisServer, Routes, beat_until_stable, monitored_path, settle, wait_until,
+    Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, heartbeat_until_stable, monitoring_path,
+    settle, wait_until,
 };
 use reqwest::StatusCode;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-async fn more_than_a_lease_passes(lease: Duration) {
+async fn outlast_lease(lease: Duration) {
     let started = Instant::now();
     wait_until("more than a lease has passed", async || started.elapsed() > lease.mul_f64(1.3)).await;
 }
 
 /// Waits until the coordinator judges members again, which is when it would expire them wrongly.
-async fn is_in_service_again(api: &Api, group: &GroupKey) -> bool {
-    let actor = api.get(&format!("{}/actor", monitored_path(group))).await.success();
+async fn expiry_enabled(api: &Api, group: &GroupKey) -> bool {
+    let actor = api.get(&format!("{}/actor", monitoring_path(group))).await.success();
     actor["inService"] == true
 }
 
-fn states(aggregate: &Value) -> BTreeSet<&str> {
-    aggregate["members"]
+fn states(snapshot: &Value) -> BTreeSet<&str> {
+    snapshot["members"]
         .as_object()
         .unwrap()
         .values()
@@ -39,31 +40,31 @@ async fn coordinator_that_stood_still_longer_than_a_lease_expires_nobody_who_com
     let group = api.create_stream("orders", 6).await;
     let mut members: Vec<Member> =
         ["a", "b", "c"].map(|id| Member::new(&api, &group, id)).into_iter().collect();
-    beat_until_stable(&api, &group, &mut members).await;
-    let beat_all = async |members: &mut [Member]| {
+    heartbeat_until_stable(&api, &group, &mut members).await;
+    let heartbeat_all = async |members: &mut [Member]| {
         for member in members {
             let owned = member.owned.clone();
-            let answer = member.beat().await;
-            assert_eq!((answer.status, &member.owned), (Status::Ok, &owned), "{answer:?}");
+            let response = member.heartbeat().await;
+            assert_eq!((response.status, &member.owned), (Status::Ok, &owned), "{response:?}");
         }
     };
     // It judges: without what this is about it would expire them.
     wait_until("it is in service", async || {
-        beat_all(&mut members).await;
-        is_in_service_again(&api, &group).await
+        heartbeat_all(&mut members).await;
+        expiry_enabled(&api, &group).await
     })
     .await;
     let before = api.group(&group).await;
 
     daemon.pause();
-    more_than_a_lease_passes(Duration::from_secs(2)).await;
+    outlast_lease(Duration::from_secs(2)).await;
     daemon.resume();
     wait_until("it is in service again", async || {
-        beat_all(&mut members).await;
-        is_in_service_again(&api, &group).await
+        heartbeat_all(&mut members).await;
+        expiry_enabled(&api, &group).await
     })
     .await;
-    beat_all(&mut members).await;
+    heartbeat_all(&mut members).await;
     let after = api.group(&group).await;
     assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
     let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
@@ -76,42 +77,42 @@ async fn coordinator_that_stood_still_expires_nobody_who_went_on_with_another_on
     let stalled = Daemon::redis(&redis).lease(2_000, 30_000).start();
     let other = Daemon::redis(&redis).lease(2_000, 30_000).start();
     let group = stalled.api().create_stream("orders", 6).await;
-    let routes = Routes::to(&[&stalled.api()]);
-    let crew = Crew::new(&group, &routes);
-    let consumers = crew.start_many(3);
+    let balancer = LoadBalancer::new(&[&stalled.api()]);
+    let factory = ConsumerFactory::new(&group, &balancer);
+    let consumers = factory.start_many(3);
     settle(&stalled.api(), &group, &consumers, 6).await;
     let before = other.api().group(&group).await;
 
-    routes.change(&[&other.api()]);
+    balancer.set_backends(&[&other.api()]);
     // Nobody is in the middle of a conversation with the one that will stand still.
     for consumer in &consumers {
-        let heard = consumer.answers("OK");
-        wait_until("the other one has answered", async || consumer.answers("OK") > heard + 1).await;
+        let ok_count = consumer.response_count("OK");
+        wait_until("the other one has answered", async || consumer.response_count("OK") > ok_count + 1).await;
     }
-    let turns = async || {
-        let shown = stalled.api().get(&format!("{}/actor", monitored_path(&group))).await.success();
-        shown["turns"].as_u64().unwrap()
+    let transactions = async || {
+        let view = stalled.api().get(&format!("{}/actor", monitoring_path(&group))).await.success();
+        view["turns"].as_u64().unwrap()
     };
-    let turns_before = turns().await;
+    let transactions_before = transactions().await;
     stalled.pause();
-    more_than_a_lease_passes(Duration::from_secs(2)).await;
+    outlast_lease(Duration::from_secs(2)).await;
     stalled.resume();
     // By what it knew the members' leases are over. It does not judge them: it stood still, and another one serves.
     wait_until("it has looked at the group again", async || {
         // A read reminds it of what is overdue, if anything seems to be.
         stalled.api().group(&group).await;
-        turns().await > turns_before
+        transactions().await > transactions_before
     })
     .await;
-    routes.change(&[&stalled.api(), &other.api()]);
+    balancer.set_backends(&[&stalled.api(), &other.api()]);
     settle(&stalled.api(), &group, &consumers, 6).await;
     let after = stalled.api().group(&group).await;
     assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
     for consumer in consumers {
-        let seen = consumer.leave().await;
-        assert_eq!(seen.answers.keys().map(String::as_str).collect::<Vec<_>>(), ["OK"], "{seen:?}");
+        let stats = consumer.leave().await;
+        assert_eq!(stats.responses.keys().map(String::as_str).collect::<Vec<_>>(), ["OK"], "{stats:?}");
     }
-    crew.journal.expect_one_reader_at_a_time();
+    factory.journal.expect_no_overlap();
 }
 
 #[tokio::test]
@@ -123,35 +124,35 @@ async fn redis_that_stands_still_gets_quick_refusals_and_costs_nobody_its_member
     let group = api.create_stream("orders", 6).await;
     let mut members: Vec<Member> =
         (0..6).map(|index| Member::new(&api, &group, &format!("m{index}"))).collect();
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     wait_until("it is in service", async || {
         for member in &mut members {
-            member.beat().await;
+            member.heartbeat().await;
         }
-        is_in_service_again(&api, &group).await
+        expiry_enabled(&api, &group).await
     })
     .await;
-    let before = redis.aggregate(&group).await.unwrap();
+    let before = redis.snapshot(&group).await.unwrap();
 
     redis.pause();
     let paused = Instant::now();
     let mut saw_unready = false;
     wait_until("more than a lease has passed", async || {
-        let mut asking = JoinSet::new();
+        let mut requests = JoinSet::new();
         for member in &mut members {
             let (api, group, request) = (api.clone(), group.clone(), member.request());
-            asking.spawn(async move {
-                let asked = Instant::now();
-                let answer = api.try_heartbeat(&group, &request).await;
-                (answer, asked.elapsed())
+            requests.spawn(async move {
+                let sent_at = Instant::now();
+                let response = api.try_heartbeat(&group, &request).await;
+                (response, sent_at.elapsed())
             });
         }
         api.get("/livez").await.success();
-        for (answer, took) in asking.join_all().await {
-            assert!(took < lease / 3, "{took:?}: {answer:?}");
-            match answer.status {
-                StatusCode::OK => assert_eq!(answer.json()["status"], "RETRY"),
-                _ => drop(answer.expect_error(ErrorCode::RedisUnavailable)),
+        for (response, took) in requests.join_all().await {
+            assert!(took < lease / 3, "{took:?}: {response:?}");
+            match response.status {
+                StatusCode::OK => assert_eq!(response.json()["status"], "RETRY"),
+                _ => drop(response.expect_error(ErrorCode::RedisUnavailable)),
             }
         }
         saw_unready |= api.get("/readyz").await.status == StatusCode::SERVICE_UNAVAILABLE;
@@ -163,17 +164,17 @@ async fn redis_that_stands_still_gets_quick_refusals_and_costs_nobody_its_member
     wait_until("it is in service again", async || {
         for member in &mut members {
             let request = member.request();
-            let answer = api.try_heartbeat(&group, &request).await;
-            if answer.status == StatusCode::OK {
-                let response = answer.read();
+            let http = api.try_heartbeat(&group, &request).await;
+            if http.status == StatusCode::OK {
+                let response = http.parse();
                 member.apply(&request, &response);
                 assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
             }
         }
-        api.get("/readyz").await.status == StatusCode::OK && is_in_service_again(&api, &group).await
+        api.get("/readyz").await.status == StatusCode::OK && expiry_enabled(&api, &group).await
     })
     .await;
-    let after = redis.aggregate(&group).await.unwrap();
+    let after = redis.snapshot(&group).await.unwrap();
     assert_eq!(states(&after), BTreeSet::from(["ACTIVE"]));
     for field in ["groupEpoch", "metadataVersion", "targetAssignments"] {
         assert_eq!(after[field], before[field], "{field}");

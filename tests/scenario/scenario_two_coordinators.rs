@@ -4,8 +4,8 @@
 use std::time::Instant;
 
 use crate::support::{
-    Api, Crew, Daemon, Member, RedisServer, Routes, beat_until_stable, group_path, heartbeat, monitored_path,
-    settle, wait_until,
+    Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, group_path, heartbeat_until_stable,
+    join_request, monitoring_path, settle, wait_until,
 };
 use reqwest::StatusCode;
 use rsc_protocol::keys::Keys;
@@ -14,8 +14,8 @@ use serde_json::json;
 
 /// Whether this coordinator has an actor for the group; `None` when it says that there is no such group.
 async fn is_served(api: &Api, group: &GroupKey) -> Option<bool> {
-    let answer = api.get(&format!("{}/actor", monitored_path(group))).await;
-    (answer.status != StatusCode::NOT_FOUND).then(|| answer.success()["running"] == true)
+    let response = api.get(&format!("{}/actor", monitoring_path(group))).await;
+    (response.status != StatusCode::NOT_FOUND).then(|| response.success()["running"] == true)
 }
 
 #[tokio::test]
@@ -33,8 +33,8 @@ async fn group_created_through_one_is_found_and_deleted_through_one_is_let_go_by
         let body = json!({"requestedBy": "test", "reason": "test"});
         here.delete(&group_path(&group), &body).await.success();
         wait_until("the other one has let go", async || is_served(there, &group).await.is_none()).await;
-        let answer = there.heartbeat(&group, &heartbeat("late")).await;
-        assert_eq!(answer.status, rsc_protocol::Status::UnknownMemberId);
+        let response = there.heartbeat(&group, &join_request("late")).await;
+        assert_eq!(response.status, rsc_protocol::Status::UnknownMemberId);
     }
 }
 
@@ -49,8 +49,8 @@ async fn members_of_a_group_whose_only_coordinator_was_killed_are_expired_by_the
         is_served(&other.api(), &group).await == Some(true)
     })
     .await;
-    let crew = Crew::new(&group, &Routes::to(&[&killed.api()]));
-    let consumers = crew.start_many(3);
+    let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&killed.api()]));
+    let consumers = factory.start_many(3);
     settle(&killed.api(), &group, &consumers, 6).await;
     killed.kill();
     for consumer in consumers {
@@ -59,17 +59,17 @@ async fn members_of_a_group_whose_only_coordinator_was_killed_are_expired_by_the
     // Whoever looks at the group reminds the other one: it had heard of no member and had nothing to wait for.
     let api = other.api();
     wait_until("everybody has expired", async || api.group(&group).await.live_members == 0).await;
-    let aggregate = redis.aggregate(&group).await.unwrap();
-    for (id, member) in aggregate["members"].as_object().unwrap() {
+    let snapshot = redis.snapshot(&group).await.unwrap();
+    for (id, member) in snapshot["members"].as_object().unwrap() {
         assert_eq!(
             (&member["state"], &member["termination"]),
             (&json!("EXPIRED"), &json!("LEASE_EXPIRED")),
             "{id}"
         );
     }
-    let successor = Crew::new(&group, &Routes::to(&[&api])).start("successor");
+    let successor = ConsumerFactory::new(&group, &LoadBalancer::new(&[&api])).start("successor");
     settle(&api, &group, &[successor], 6).await;
-    crew.journal.expect_one_reader_at_a_time();
+    factory.journal.expect_no_overlap();
 }
 
 /// Found by an attacker: leases are renewed by lease-only commits, which move no version, so that nobody's report shows
@@ -82,7 +82,7 @@ async fn an_instance_that_only_watched_expires_nobody_after_redis_lost_the_other
     let api = serving.api();
     let group = api.create_stream("orders", 4).await;
     let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    beat_until_stable(&api, &group, &mut members).await;
+    heartbeat_until_stable(&api, &group, &mut members).await;
     let started = Instant::now();
     let key = Keys::default().metadata(&group);
     let mut dump = redis.dump(&key).await.unwrap();
@@ -90,7 +90,7 @@ async fn an_instance_that_only_watched_expires_nobody_after_redis_lost_the_other
     let mut dumped_at = None;
     wait_until("the members were heard for long enough", async || {
         for member in &mut members {
-            assert_eq!(member.beat().await.status, Status::Ok);
+            assert_eq!(member.heartbeat().await.status, Status::Ok);
         }
         if dumped_at.is_none() && started.elapsed().as_millis() > 3_500 {
             dump = redis.dump(&key).await.unwrap();
@@ -103,19 +103,19 @@ async fn an_instance_that_only_watched_expires_nobody_after_redis_lost_the_other
     redis.restore(&key, &dump).await;
     let kept = members[0].owned.clone();
     let (a, b) = members.split_at_mut(1);
-    b[0].talk_to(&watching.api());
-    let answer = b[0].beat().await;
+    b[0].connect_to(&watching.api());
+    let response = b[0].heartbeat().await;
     // It has seen later states than this one: a correction round is on.
-    assert_eq!(answer.status, Status::RevokePending, "an innocent member keeps its place: {answer:?}");
-    let assigned = answer.assignment.assigned_shards.iter().map(|shard| shard.shard_index);
-    assert!(assigned.into_iter().all(|shard| !kept.contains(&shard)), "a still reads {kept:?}: {answer:?}");
-    a[0].talk_to(&watching.api());
-    assert_eq!(a[0].beat().await.status, Status::RevokePending);
+    assert_eq!(response.status, Status::RevokePending, "an innocent member keeps its place: {response:?}");
+    let assigned = response.assignment.assigned_shards.iter().map(|shard| shard.shard_index);
+    assert!(assigned.into_iter().all(|shard| !kept.contains(&shard)), "a still reads {kept:?}: {response:?}");
+    a[0].connect_to(&watching.api());
+    assert_eq!(a[0].heartbeat().await.status, Status::RevokePending);
     assert_eq!(a[0].owned, kept);
     wait_until("the round is over", async || {
         let mut statuses = Vec::new();
         for member in a.iter_mut().chain(b.iter_mut()) {
-            statuses.push(member.beat().await.status);
+            statuses.push(member.heartbeat().await.status);
         }
         statuses.iter().all(|status| *status == Status::Ok)
     })

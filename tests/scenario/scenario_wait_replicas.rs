@@ -2,7 +2,7 @@
 //! on reading.
 
 use crate::support::redis_topologies::{RedisSentinel, SentinelSettings};
-use crate::support::{Api, Daemon, DaemonBuilder, Member, beat_until_stable, wait_until};
+use crate::support::{Api, Daemon, DaemonBuilder, Member, heartbeat_until_stable, wait_until};
 use rsc_protocol::Status;
 
 fn daemon(redis: &RedisSentinel) -> DaemonBuilder {
@@ -30,26 +30,26 @@ async fn nobody_starts_a_shard_that_replicas_may_not_know_of() {
     let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
     let group = one.api().create_stream("orders", 6).await;
     let mut members = vec![Member::new(&one.api(), &group, "a")];
-    beat_until_stable(&one.api(), &group, &mut members).await;
+    heartbeat_until_stable(&one.api(), &group, &mut members).await;
     assert_eq!(members[0].owned.len(), 6);
     assert_eq!(health(&one.api()).await["status"], "UP");
 
     redis.cut_replication();
     let mut newcomer = Member::new(&one.api(), &group, "b");
-    assert_eq!(newcomer.beat().await.status, Status::Ok);
+    assert_eq!(newcomer.heartbeat().await.status, Status::Ok);
     let mut old = members.remove(0);
     // It gives three back. Whichever instance is asked: its own shards stay its, and the newcomer gets none.
     for api in [one.api(), other.api(), one.api(), other.api()] {
-        old.talk_to(&api);
-        newcomer.talk_to(&api);
-        assert_eq!(old.beat().await.status, Status::Ok);
-        let answer = newcomer.beat().await;
-        assert_eq!((answer.status, newcomer.owned.len()), (Status::Ok, 0), "{answer:?}");
+        old.connect_to(&api);
+        newcomer.connect_to(&api);
+        assert_eq!(old.heartbeat().await.status, Status::Ok);
+        let response = newcomer.heartbeat().await;
+        assert_eq!((response.status, newcomer.owned.len()), (Status::Ok, 0), "{response:?}");
     }
     assert_eq!((old.owned.len(), old.draining.len()), (3, 0));
-    let answer = newcomer.beat().await;
-    assert_eq!(answer.assignment.pending_shards.len(), 3, "{answer:?}");
-    assert!(answer.assignment.assigned_shards.is_empty(), "{answer:?}");
+    let response = newcomer.heartbeat().await;
+    assert_eq!(response.assignment.pending_shards.len(), 3, "{response:?}");
+    assert!(response.assignment.assigned_shards.is_empty(), "{response:?}");
     for api in [one.api(), other.api()] {
         let health = health(&api).await;
         assert_eq!(
@@ -60,22 +60,22 @@ async fn nobody_starts_a_shard_that_replicas_may_not_know_of() {
         assert!(health["reason"].as_str().unwrap().contains("redis.wait-replicas"), "{health}");
         assert!(api.metric("rsc_replica_shortfall_total").await > 0.0);
     }
-    one.logged("replicas do not have the last commit").await;
+    one.wait_for_log("replicas do not have the last commit").await;
 
     redis.resume(1);
     wait_until("the newcomer has its shards", async || {
-        newcomer.beat().await;
+        newcomer.heartbeat().await;
         newcomer.owned.len() == 3
     })
     .await;
     for (daemon, member) in [(&one, &mut old), (&other, &mut newcomer)] {
-        member.talk_to(&daemon.api());
-        assert_eq!(member.beat().await.status, Status::Ok);
+        member.connect_to(&daemon.api());
+        assert_eq!(member.heartbeat().await.status, Status::Ok);
         wait_until("the instance has seen that replicas have it", async || {
             // The next commit that is waited behind says so.
-            let mut passer_by = Member::new(&daemon.api(), &group, "c");
-            passer_by.beat().await;
-            passer_by.leave().await;
+            let mut transient = Member::new(&daemon.api(), &group, "c");
+            transient.heartbeat().await;
+            transient.leave().await;
             health(&daemon.api()).await["unreplicatedGroups"] == 0
         })
         .await;
@@ -97,31 +97,31 @@ async fn a_dead_replica_holds_up_no_lease_of_many_groups() {
     for number in 0..24 {
         let group = api.create_stream(&format!("orders{number}"), 4).await;
         let mut one = vec![Member::new(&api, &group, "a")];
-        beat_until_stable(&api, &group, &mut one).await;
+        heartbeat_until_stable(&api, &group, &mut one).await;
         members.append(&mut one);
     }
     redis.cut_replication();
     let joining: Vec<Member> = members.iter().map(|member| Member::new(&api, member.group(), "b")).collect();
     let all = members.into_iter().chain(joining);
-    let beating = all.map(|mut member| {
+    let tasks = all.map(|mut member| {
         tokio::spawn(async move {
             for _ in 0..4 {
-                assert_eq!(member.beat().await.status, Status::Ok);
+                assert_eq!(member.heartbeat().await.status, Status::Ok);
             }
             (member.id().to_owned(), member.owned.len())
         })
     });
-    for beaten in beating.collect::<Vec<_>>() {
-        let (id, owned) = beaten.await.unwrap();
+    for task in tasks.collect::<Vec<_>>() {
+        let (id, owned) = task.await.unwrap();
         // Who reads gives two back, who joins gets nothing.
         assert_eq!(owned, if id == "a" { 2 } else { 0 });
     }
     // Whoever joins starts with nothing, whatever it claims to read.
     let group = rsc_protocol::GroupKey::new("orders0", "orders0").unwrap();
-    let mut claims = crate::support::heartbeat("c");
+    let mut claims = crate::support::join_request("c");
     claims.owned_shards = (0..4).map(|shard_index| rsc_protocol::ShardRef { shard_index }).collect();
-    let answer = api.heartbeat(&group, &claims).await;
-    assert!(answer.assignment.assigned_shards.is_empty(), "{answer:?}");
+    let response = api.heartbeat(&group, &claims).await;
+    assert!(response.assignment.assigned_shards.is_empty(), "{response:?}");
     let body = serde_json::json!({"requestedBy": "test", "reason": "test", "force": true});
     for number in 0..24 {
         let group =

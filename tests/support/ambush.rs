@@ -30,10 +30,10 @@ pub(crate) type Kill = (String, String, Moment);
 
 /// The kills of one test: for each group and each of some steps one before and one after. Clones are the same.
 #[derive(Clone)]
-pub(crate) struct Ambush {
+pub(crate) struct StepFaults {
     groups: Arc<Vec<GroupKey>>,
     steps: Arc<Mutex<Vec<String>>>,
-    kills: Arc<Mutex<Vec<Kill>>>,
+    crashes: Arc<Mutex<Vec<Kill>>>,
     slip: Arc<Mutex<Option<Slip>>>,
 }
 
@@ -50,42 +50,42 @@ struct Slip {
     id: Option<String>,
 }
 
-impl Ambush {
+impl StepFaults {
     /// Nobody is killed before [`Ambush::lay`].
-    pub(crate) fn on(groups: &[GroupKey]) -> Self {
-        Ambush {
+    pub(crate) fn new(groups: &[GroupKey]) -> Self {
+        StepFaults {
             groups: Arc::new(groups.to_vec()),
             steps: Arc::default(),
-            kills: Arc::default(),
+            crashes: Arc::default(),
             slip: Arc::default(),
         }
     }
 
     /// When this group's step has come by, and then so many commands that concern `key`, a record is added to it right
     /// before the next one.
-    pub(crate) fn slip_in(&self, group: &GroupKey, step: &str, key: &str, passes: usize) {
+    pub(crate) fn inject_message(&self, group: &GroupKey, step: &str, key: &str, passes: usize) {
         let (group, step, key) = (group.clone(), step.to_owned(), key.to_owned());
         *self.slip.lock().unwrap() = Some(Slip { group, step, key, armed: false, passes, id: None });
     }
 
     /// The id of the record that was added.
-    pub(crate) fn slipped_in(&self) -> Option<String> {
+    pub(crate) fn injected_id(&self) -> Option<String> {
         self.slip.lock().unwrap().as_ref()?.id.clone()
     }
 
     /// From now on whoever records one of these steps is killed, twice for each group.
-    pub(crate) fn lay(&self, steps: &[&str]) {
-        self.kills.lock().unwrap().clear();
+    pub(crate) fn crash_at(&self, steps: &[&str]) {
+        self.crashes.lock().unwrap().clear();
         *self.steps.lock().unwrap() = steps.iter().map(|&step| step.to_owned()).collect();
     }
 
     /// Every kill so far.
-    pub(crate) fn kills(&self) -> BTreeSet<Kill> {
-        self.kills.lock().unwrap().iter().cloned().collect()
+    pub(crate) fn crashes(&self) -> BTreeSet<Kill> {
+        self.crashes.lock().unwrap().iter().cloned().collect()
     }
 
     /// Every kill there is to be.
-    pub(crate) fn planned(&self) -> BTreeSet<Kill> {
+    pub(crate) fn planned_crashes(&self) -> BTreeSet<Kill> {
         let steps = self.steps.lock().unwrap().clone();
         let kills = |group: &GroupKey, step: &String| {
             [Moment::Before, Moment::After].map(|at| (group.consumer_group().to_owned(), step.clone(), at))
@@ -97,7 +97,7 @@ impl Ambush {
         if !self.steps.lock().unwrap().iter().any(|wanted| wanted == step) {
             return None;
         }
-        let kills = self.kills.lock().unwrap();
+        let kills = self.crashes.lock().unwrap();
         match kills.iter().filter(|(of, at, _)| of == group && at == step).count() {
             0 => Some(Moment::Before),
             1 => Some(Moment::After),
@@ -106,7 +106,7 @@ impl Ambush {
     }
 
     fn note(&self, group: &str, step: &str, moment: Moment) {
-        self.kills.lock().unwrap().push((group.to_owned(), step.to_owned(), moment));
+        self.crashes.lock().unwrap().push((group.to_owned(), step.to_owned(), moment));
     }
 }
 
@@ -119,17 +119,17 @@ pub(crate) struct AmbushProxy {
 
 struct Post {
     redis: u16,
-    ambush: Ambush,
+    faults: StepFaults,
     /// The daemon's process; 0 while there is none to kill.
     victim: AtomicU32,
 }
 
 impl AmbushProxy {
     /// Listens for a daemon; `redis`: the server's port.
-    pub(crate) fn start(redis: u16, ambush: &Ambush) -> Self {
+    pub(crate) fn start(redis: u16, faults: &StepFaults) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let post = Arc::new(Post { redis, ambush: ambush.clone(), victim: AtomicU32::new(0) });
+        let post = Arc::new(Post { redis, faults: faults.clone(), victim: AtomicU32::new(0) });
         let shared = post.clone();
         thread::spawn(move || {
             for daemon in listener.incoming().map_while(Result::ok) {
@@ -159,7 +159,7 @@ impl Post {
             command.iter().find(|argument| argument.starts_with(b"{\"") && contains(argument, MARK))?;
         let text = std::str::from_utf8(entry).ok()?;
         let step = text.split_once(MARK)?.1.split('"').next()?;
-        let group = self.ambush.groups.iter().find(|group| {
+        let group = self.faults.groups.iter().find(|group| {
             let key = Keys::default().metadata(group);
             command.iter().any(|argument| argument == key.as_bytes())
         })?;
@@ -168,7 +168,7 @@ impl Post {
 
     /// Adds the record that is to slip in, if this is its moment.
     fn slip(&self, command: &[Vec<u8>]) {
-        let mut slip = self.ambush.slip.lock().unwrap();
+        let mut slip = self.faults.slip.lock().unwrap();
         let Some(slip) = slip.as_mut() else { return };
         if self.step_of(command).is_some_and(|(group, step, _)| *group == slip.group && step == slip.step) {
             slip.armed = true;
@@ -199,9 +199,9 @@ impl Post {
     /// Waits until this entry stands in the group's history; `false` if it does not come.
     fn has_committed(&self, group: &GroupKey, entry: &[u8]) -> bool {
         let mut connection = self.connection();
-        let (key, asked) = (Keys::default().history(group), Instant::now());
+        let (key, sent_at) = (Keys::default().history(group), Instant::now());
         let entry = redis::Value::BulkString(entry.to_vec());
-        while asked.elapsed() < COMMIT_TAKES {
+        while sent_at.elapsed() < COMMIT_TAKES {
             let mut newest = redis::cmd("XREVRANGE");
             newest.arg(&key).arg("+").arg("-").arg("COUNT").arg(5);
             let found: Vec<(String, Vec<redis::Value>)> = newest.query(&mut connection).unwrap();
@@ -221,11 +221,11 @@ fn contains(text: &[u8], wanted: &str) -> bool {
 fn pass_on(post: &Post, mut daemon: TcpStream) {
     let Ok(mut redis) = TcpStream::connect(("127.0.0.1", post.redis)) else { return };
     let muted = Arc::new(AtomicBool::new(false));
-    let (mut answers, mut to_daemon) = (redis.try_clone().unwrap(), daemon.try_clone().unwrap());
+    let (mut responses, mut to_daemon) = (redis.try_clone().unwrap(), daemon.try_clone().unwrap());
     let is_muted = muted.clone();
     thread::spawn(move || {
         let mut bytes = [0; 65_536];
-        while let Ok(count) = answers.read(&mut bytes) {
+        while let Ok(count) = responses.read(&mut bytes) {
             if count == 0
                 || (!is_muted.load(Ordering::SeqCst) && to_daemon.write_all(&bytes[..count]).is_err())
             {
@@ -245,10 +245,10 @@ fn pass_on(post: &Post, mut daemon: TcpStream) {
                 if post.victim.load(Ordering::SeqCst) == 0 {
                     return None;
                 }
-                Some((group, step, entry, post.ambush.next(group.consumer_group(), step)?))
+                Some((group, step, entry, post.faults.next(group.consumer_group(), step)?))
             });
             if let Some((group, step, _, Moment::Before)) = is_deadly {
-                post.ambush.note(group.consumer_group(), step, Moment::Before);
+                post.faults.note(group.consumer_group(), step, Moment::Before);
                 post.kill();
                 break 'open;
             }
@@ -259,7 +259,7 @@ fn pass_on(post: &Post, mut daemon: TcpStream) {
             }
             if let Some((group, step, entry, Moment::After)) = is_deadly {
                 if post.has_committed(group, entry) {
-                    post.ambush.note(group.consumer_group(), step, Moment::After);
+                    post.faults.note(group.consumer_group(), step, Moment::After);
                     post.kill();
                 }
                 break 'open;

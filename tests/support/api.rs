@@ -23,7 +23,7 @@ pub(crate) fn group_path(group: &GroupKey) -> String {
 }
 
 /// `/coord/v1/monitoring/streams/{p}/groups/{g}`.
-pub(crate) fn monitored_path(group: &GroupKey) -> String {
+pub(crate) fn monitoring_path(group: &GroupKey) -> String {
     group_path(group).replace("/coord/v1/", "/coord/v1/monitoring/")
 }
 
@@ -36,20 +36,20 @@ pub(crate) struct Api {
 
 /// An answer, read to its end.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     /// The body as JSON.
     pub(crate) fn json(&self) -> Value {
-        self.read()
+        self.parse()
     }
 
     /// The body as one of the protocol's types.
-    pub(crate) fn read<T: DeserializeOwned>(&self) -> T {
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> T {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| {
             panic!("{error}: {} {}", self.status, String::from_utf8_lossy(&self.body))
         })
@@ -68,7 +68,7 @@ impl Answer {
 
     /// Checks everything that protocol 8 says about the answer that carries `code`; returns its message.
     pub(crate) fn expect_error(&self, code: ErrorCode) -> String {
-        let body: ErrorBody = self.read();
+        let body: ErrorBody = self.parse();
         assert_eq!(body.error_code, code, "{}", body.message);
         assert_eq!(self.status.as_u16(), code.http_status());
         assert_eq!(body.status, code.status_text());
@@ -98,81 +98,84 @@ impl Api {
     }
 
     /// Sends a request; `Err` when no answer came.
-    pub(crate) async fn try_send(&self, request: reqwest::RequestBuilder) -> reqwest::Result<Answer> {
+    pub(crate) async fn try_send(&self, request: reqwest::RequestBuilder) -> reqwest::Result<Response> {
         let response = request.send().await?;
         let (status, headers) = (response.status(), response.headers().clone());
-        Ok(Answer { status, headers, body: response.bytes().await?.to_vec() })
+        Ok(Response { status, headers, body: response.bytes().await?.to_vec() })
     }
 
     /// Sends a request.
-    pub(crate) async fn send(&self, request: reqwest::RequestBuilder) -> Answer {
+    pub(crate) async fn send(&self, request: reqwest::RequestBuilder) -> Response {
         self.try_send(request).await.unwrap()
     }
 
     /// GET.
-    pub(crate) async fn get(&self, path: &str) -> Answer {
+    pub(crate) async fn get(&self, path: &str) -> Response {
         self.send(self.request(Method::GET, path)).await
     }
 
     /// POST of a JSON body.
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Answer {
+    pub(crate) async fn post(&self, path: &str, body: &Value) -> Response {
         self.send(self.request(Method::POST, path).json(body)).await
     }
 
     /// POST of whatever bytes, declared as JSON.
-    pub(crate) async fn post_bytes(&self, path: &str, body: impl Into<reqwest::Body>) -> Answer {
+    pub(crate) async fn post_bytes(&self, path: &str, body: impl Into<reqwest::Body>) -> Response {
         let request = self.request(Method::POST, path).header("content-type", "application/json");
         self.send(request.body(body)).await
     }
 
     /// DELETE with a JSON body.
-    pub(crate) async fn delete(&self, path: &str, body: &Value) -> Answer {
+    pub(crate) async fn delete(&self, path: &str, body: &Value) -> Response {
         self.send(self.request(Method::DELETE, path).json(body)).await
     }
 
     /// Creates a stream with one group of its name, and demands success.
     pub(crate) async fn create_stream(&self, stream_prefix: &str, shards: u32) -> GroupKey {
         let body = json!({"initialShardCount": shards, "requestedBy": "test"});
-        let answer = self.post(&format!("/coord/v1/streams/{}", encode(stream_prefix)), &body).await;
-        answer.success();
-        assert_eq!(answer.status, StatusCode::CREATED);
+        let response = self.post(&format!("/coord/v1/streams/{}", encode(stream_prefix)), &body).await;
+        response.success();
+        assert_eq!(response.status, StatusCode::CREATED);
         GroupKey::new(stream_prefix, stream_prefix).unwrap()
     }
 
     /// Creates one group, and demands success.
     pub(crate) async fn create_group(&self, group: &GroupKey, shards: u32) -> GroupResponse {
         let body = json!({"initialShardCount": shards, "requestedBy": "test"});
-        let answer = self.post(&group_path(group), &body).await;
-        answer.success();
-        assert_eq!(answer.status, StatusCode::CREATED);
-        answer.read()
+        let response = self.post(&group_path(group), &body).await;
+        response.success();
+        assert_eq!(response.status, StatusCode::CREATED);
+        response.parse()
     }
 
     /// The group at a glance, as stored now.
     pub(crate) async fn group(&self, group: &GroupKey) -> GroupResponse {
-        let answer = self.get(&group_path(group)).await;
-        answer.success();
-        answer.read()
+        let response = self.get(&group_path(group)).await;
+        response.success();
+        response.parse()
     }
 
     /// The sum of a metric's samples; 0 where there is none.
     pub(crate) async fn metric(&self, name: &str) -> f64 {
         let text = String::from_utf8(self.get("/metrics").await.body).unwrap();
         let samples = text.lines().filter_map(|line| line.rsplit_once(' '));
-        let is_of_it = |sample: &str| sample.split('{').next() == Some(name);
-        samples.filter(|(sample, _)| is_of_it(sample)).map(|(_, value)| value.parse::<f64>().unwrap()).sum()
+        let matches_name = |sample: &str| sample.split('{').next() == Some(name);
+        samples
+            .filter(|(sample, _)| matches_name(sample))
+            .map(|(_, value)| value.parse::<f64>().unwrap())
+            .sum()
     }
 
     /// Sends a heartbeat and returns whatever came.
-    pub(crate) async fn try_heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> Answer {
+    pub(crate) async fn try_heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> Response {
         let path = format!("{}/members/{}/heartbeat", group_path(group), encode(&request.member_id));
         self.send(self.request(Method::POST, &path).json(request)).await
     }
 
     /// Sends a heartbeat and demands HTTP 200.
     pub(crate) async fn heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> HeartbeatResponse {
-        let answer = self.try_heartbeat(group, request).await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", String::from_utf8_lossy(&answer.body));
-        answer.read()
+        let response = self.try_heartbeat(group, request).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", String::from_utf8_lossy(&response.body));
+        response.parse()
     }
 }

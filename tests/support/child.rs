@@ -7,12 +7,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::wait::wait_until;
 
 /// A child that ends with the test.
-pub(crate) struct Running(Option<Child>);
+pub(crate) struct ChildGuard(Option<Child>);
 
-impl Running {
+impl ChildGuard {
     /// From now on it ends with this.
     pub(crate) fn new(child: Child) -> Self {
-        Running(Some(child))
+        ChildGuard(Some(child))
     }
 
     fn child(&mut self) -> &mut Child {
@@ -30,7 +30,7 @@ impl Running {
     }
 
     /// Whether the process handles the signal of this number, as `/proc` tells.
-    pub(crate) fn catches(&mut self, number: u32) -> bool {
+    pub(crate) fn handles_signal(&mut self, number: u32) -> bool {
         let path = format!("/proc/{}/status", self.child().id());
         let status = std::fs::read_to_string(path).unwrap_or_default();
         let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
@@ -43,13 +43,13 @@ impl Running {
         self.child().id()
     }
 
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         self.child().try_wait().unwrap().is_some()
     }
 
     /// Waits for its end, while the test's other tasks go on. What it says must fit into a pipe.
-    pub(crate) async fn end(mut self) -> Output {
-        wait_until("it has ended", async || self.has_ended()).await;
+    pub(crate) async fn wait(mut self) -> Output {
+        wait_until("it has ended", async || self.has_exited()).await;
         self.output()
     }
 
@@ -59,7 +59,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         if let Some(child) = &mut self.0 {
             let _ = child.kill();

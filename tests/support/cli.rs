@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 use super::daemon::Daemon;
-use super::tool::Run;
+use super::tool::CommandOutput;
 
 /// Runs `rsc` as one operator.
 pub(crate) struct Cli {
@@ -17,24 +17,24 @@ pub(crate) struct Cli {
 
 impl Cli {
     /// Asks this daemon.
-    pub(crate) fn of(daemon: &Daemon) -> Self {
-        Cli::at(&[&daemon.url()])
+    pub(crate) fn for_daemon(daemon: &Daemon) -> Self {
+        Cli::for_urls(&[&daemon.url()])
     }
 
     /// Asks these, in this order.
-    pub(crate) fn at(urls: &[&str]) -> Self {
+    pub(crate) fn for_urls(urls: &[&str]) -> Self {
         let coordinators = urls.iter().map(|&url| url.to_owned()).collect();
         Cli { home: tempfile::tempdir().unwrap(), coordinators, environment: Vec::new() }
     }
 
     /// One more variable of the environment.
-    pub(crate) fn set(mut self, name: &str, value: &str) -> Self {
+    pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
     /// Where tokens are kept.
-    pub(crate) fn sessions(&self) -> PathBuf {
+    pub(crate) fn sessions_dir(&self) -> PathBuf {
         self.home.path().join("config/rsc/sessions")
     }
 
@@ -54,12 +54,12 @@ impl Cli {
     }
 
     /// Runs `rsc` with these arguments to its end; the test's other tasks go on meanwhile.
-    pub(crate) async fn run(&self, arguments: &[&str]) -> Run {
-        self.run_with(arguments, "").await
+    pub(crate) async fn run(&self, arguments: &[&str]) -> CommandOutput {
+        self.run_with_stdin(arguments, "").await
     }
 
     /// The same with this on standard input.
-    pub(crate) async fn run_with(&self, arguments: &[&str], input: &str) -> Run {
+    pub(crate) async fn run_with_stdin(&self, arguments: &[&str], input: &str) -> CommandOutput {
         let mut command = self.command(&[env!("CARGO_BIN_EXE_rsc")], arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let input = input.to_owned();
@@ -72,6 +72,6 @@ impl Cli {
         let output = output.await.unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
         let (stdout, stderr) = (text(output.stdout), text(output.stderr));
-        Run { code: output.status.code().unwrap(), stdout, stderr }
+        CommandOutput { code: output.status.code().unwrap(), stdout, stderr }
     }
 }

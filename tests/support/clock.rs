@@ -8,15 +8,15 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// A wall clock that processes may be started with. It shows the machine's time until [`Clock::set`].
-pub(crate) struct Clock {
+pub(crate) struct ShiftedClock {
     /// What `shifted_clock.c` reads: nanoseconds to be added.
     shift: File,
     directory: TempDir,
 }
 
-impl Clock {
+impl ShiftedClock {
     /// One that is off by so many seconds.
-    pub(crate) fn off_by(seconds: i64) -> Self {
+    pub(crate) fn with_offset_secs(seconds: i64) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/shifted_clock.c");
         let compiled = Command::new("cc")
@@ -27,13 +27,13 @@ impl Clock {
             .unwrap_or_else(|error| panic!("cc, which links every Rust program, cannot be started: {error}"));
         assert!(compiled.success(), "shifted_clock.c cannot be compiled: {compiled}");
         let shift = File::create(directory.path().join("shift")).unwrap();
-        let clock = Clock { shift, directory };
-        clock.set(seconds * 1_000);
+        let clock = ShiftedClock { shift, directory };
+        clock.set_offset_ms(seconds * 1_000);
         clock
     }
 
     /// It is off by so many milliseconds from now on.
-    pub(crate) fn set(&self, ms: i64) {
+    pub(crate) fn set_offset_ms(&self, ms: i64) {
         // In place: the processes have mapped the file.
         self.shift.write_all_at(&(ms * 1_000_000).to_ne_bytes(), 0).unwrap();
     }

@@ -16,94 +16,94 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::api::{Api, encode, group_path, monitored_path};
-use super::journal::{Journal, Reading, monotonic_us};
+use super::api::{Api, encode, group_path, monitoring_path};
+use super::journal::{OwnershipJournal, ReadInterval, monotonic_us};
 use super::member::Member;
-use super::records::Source;
-use super::replay::Versions;
+use super::records::ShardReader;
+use super::replay::VersionTokens;
 use super::wait::wait_until;
 
 /// The coordinators that consumers may talk to; each heartbeat goes to one of them at random. Clones are the
 /// same.
 #[derive(Clone)]
-pub(crate) struct Routes(Arc<Mutex<(Vec<Api>, StdRng)>>);
+pub(crate) struct LoadBalancer(Arc<Mutex<(Vec<Api>, StdRng)>>);
 
-impl Routes {
+impl LoadBalancer {
     /// These coordinators.
-    pub(crate) fn to(apis: &[&Api]) -> Self {
-        Routes::seeded(apis, rand::random())
+    pub(crate) fn new(apis: &[&Api]) -> Self {
+        LoadBalancer::seeded(apis, rand::random())
     }
 
     /// The same, and this seed decides which one is picked.
     pub(crate) fn seeded(apis: &[&Api], seed: u64) -> Self {
-        let routes = Routes(Arc::new(Mutex::new((Vec::new(), StdRng::seed_from_u64(seed)))));
-        routes.change(apis);
-        routes
+        let balancer = LoadBalancer(Arc::new(Mutex::new((Vec::new(), StdRng::seed_from_u64(seed)))));
+        balancer.set_backends(apis);
+        balancer
     }
 
     /// These from now on.
-    pub(crate) fn change(&self, apis: &[&Api]) {
+    pub(crate) fn set_backends(&self, apis: &[&Api]) {
         self.0.lock().unwrap().0 = apis.iter().map(|&api| api.clone()).collect();
     }
 
     /// One of them, at random.
     pub(crate) fn pick(&self) -> Api {
-        let (apis, chance) = &mut *self.0.lock().unwrap();
-        apis.choose(chance).unwrap().clone()
+        let (apis, rng) = &mut *self.0.lock().unwrap();
+        apis.choose(rng).unwrap().clone()
     }
 }
 
 /// What consumers of one test have in common.
 #[derive(Clone)]
-pub(crate) struct Crew {
+pub(crate) struct ConsumerFactory {
     pub(crate) group: GroupKey,
-    pub(crate) routes: Routes,
-    pub(crate) journal: Journal,
+    pub(crate) balancer: LoadBalancer,
+    pub(crate) journal: OwnershipJournal,
     /// Between the answer to one heartbeat and the next one.
     pub(crate) interval: Duration,
     /// How long an answer is waited for.
-    pub(crate) patience: Duration,
+    pub(crate) request_timeout: Duration,
     /// What they read between heartbeats; `None`: they only say that they do.
-    pub(crate) source: Option<Source>,
+    pub(crate) reader: Option<ShardReader>,
     /// Where they compare what they are told; `None` where Redis may lose what they were told.
-    pub(crate) versions: Option<Versions>,
+    pub(crate) versions: Option<VersionTokens>,
 }
 
-impl Crew {
+impl ConsumerFactory {
     /// Consumers that send a heartbeat every 100 ms.
-    pub(crate) fn new(group: &GroupKey, routes: &Routes) -> Self {
-        Crew {
+    pub(crate) fn new(group: &GroupKey, balancer: &LoadBalancer) -> Self {
+        ConsumerFactory {
             group: group.clone(),
-            routes: routes.clone(),
-            journal: Journal::default(),
+            balancer: balancer.clone(),
+            journal: OwnershipJournal::default(),
             interval: Duration::from_millis(100),
-            patience: Duration::from_secs(5),
-            source: None,
+            request_timeout: Duration::from_secs(5),
+            reader: None,
             versions: None,
         }
     }
 
     /// The same, and they read records.
-    pub(crate) fn reading(group: &GroupKey, routes: &Routes, source: &Source) -> Self {
-        Crew { source: Some(source.clone()), ..Crew::new(group, routes) }
+    pub(crate) fn with_reader(group: &GroupKey, balancer: &LoadBalancer, reader: &ShardReader) -> Self {
+        ConsumerFactory { reader: Some(reader.clone()), ..ConsumerFactory::new(group, balancer) }
     }
 
     /// A consumer starts.
     pub(crate) fn start(&self, id: &str) -> Consumer {
-        let (orders, listen) = watch::channel(Order::Go);
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let member = Member::new(&self.routes.pick(), &self.group, id);
-        let run = member.instance_id.clone().unwrap_or_default();
-        let life = Life {
-            crew: self.clone(),
-            reader: format!("{id}#{run}"),
+        let (commands, receiver) = watch::channel(Command::Run);
+        let stats = Arc::new(Mutex::new(ConsumerStats::default()));
+        let member = Member::new(&self.balancer.pick(), &self.group, id);
+        let instance_id = member.instance_id.clone().unwrap_or_default();
+        let consumer = ConsumerTask {
+            factory: self.clone(),
+            session_id: format!("{id}#{instance_id}"),
             member,
             lease_until_us: 0,
             reading: BTreeMap::new(),
             claimed: BTreeSet::new(),
-            seen: seen.clone(),
+            stats: stats.clone(),
         };
-        Consumer { id: id.to_owned(), orders, seen, task: tokio::spawn(life.live(listen)) }
+        Consumer { id: id.to_owned(), commands, stats, task: tokio::spawn(consumer.run(receiver)) }
     }
 
     /// Starts consumers `m0`, `m1` …
@@ -113,23 +113,23 @@ impl Crew {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Order {
-    Go,
+enum Command {
+    Run,
     Leave,
     Crash,
 }
 
 /// What a test may look at while the consumer lives.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct ConsumerStats {
     /// Shards it reads or drains now.
     pub(crate) reading: BTreeSet<u32>,
     /// How often each answer came: the status of a heartbeat, the error code of a refusal, `none`.
-    pub(crate) answers: BTreeMap<String, u64>,
+    pub(crate) responses: BTreeMap<String, u64>,
     /// The longest time that an answer, whichever, took.
     pub(crate) slowest: Duration,
     /// When last no answer came, or a refusal, in [`monotonic_us`].
-    pub(crate) failed_us: u64,
+    pub(crate) last_failure_us: u64,
     /// Whether it drains nothing and its last answer was `OK`.
     pub(crate) settled: bool,
 }
@@ -137,8 +137,8 @@ pub(crate) struct Seen {
 /// A consumer that runs until it is told to leave or to crash.
 pub(crate) struct Consumer {
     id: String,
-    orders: watch::Sender<Order>,
-    seen: Arc<Mutex<Seen>>,
+    commands: watch::Sender<Command>,
+    stats: Arc<Mutex<ConsumerStats>>,
     task: JoinHandle<()>,
 }
 
@@ -149,30 +149,30 @@ impl Consumer {
     }
 
     /// What it has seen so far.
-    pub(crate) fn seen(&self) -> Seen {
-        self.seen.lock().unwrap().clone()
+    pub(crate) fn stats(&self) -> ConsumerStats {
+        self.stats.lock().unwrap().clone()
     }
 
     /// How often this answer came.
-    pub(crate) fn answers(&self, name: &str) -> u64 {
-        self.seen.lock().unwrap().answers.get(name).copied().unwrap_or(0)
+    pub(crate) fn response_count(&self, name: &str) -> u64 {
+        self.stats.lock().unwrap().responses.get(name).copied().unwrap_or(0)
     }
 
     /// It stops reading, says so, and ends.
-    pub(crate) async fn leave(self) -> Seen {
-        self.end(Order::Leave).await
+    pub(crate) async fn leave(self) -> ConsumerStats {
+        self.stop(Command::Leave).await
     }
 
     /// It says nothing more. It goes on reading until its lease is over, as one does who has lost the network.
-    pub(crate) async fn crash(self) -> Seen {
-        self.end(Order::Crash).await
+    pub(crate) async fn crash(self) -> ConsumerStats {
+        self.stop(Command::Crash).await
     }
 
-    async fn end(self, order: Order) -> Seen {
+    async fn stop(self, command: Command) -> ConsumerStats {
         // When the task has ended by itself it has failed, and says so below.
-        let _ = self.orders.send(order);
+        let _ = self.commands.send(command);
         self.task.await.unwrap();
-        self.seen.lock().unwrap().clone()
+        self.stats.lock().unwrap().clone()
     }
 }
 
@@ -180,28 +180,28 @@ impl Consumer {
 /// shards is read by one of them.
 pub(crate) async fn settle(api: &Api, group: &GroupKey, consumers: &[Consumer], shards: usize) {
     wait_until("everybody has settled", async || {
-        let answer = api.get(&group_path(group)).await;
-        if answer.status != StatusCode::OK {
+        let response = api.get(&group_path(group)).await;
+        if response.status != StatusCode::OK {
             return false;
         }
-        let shown: GroupResponse = answer.read();
-        let seen: Vec<Seen> = consumers.iter().map(Consumer::seen).collect();
-        let read: Vec<u32> = seen.iter().flat_map(|seen| seen.reading.iter().copied()).collect();
-        shown.state == GroupState::Stable
-            && shown.live_members == consumers.len()
-            && seen.iter().all(|seen| seen.settled)
+        let view: GroupResponse = response.parse();
+        let stats: Vec<ConsumerStats> = consumers.iter().map(Consumer::stats).collect();
+        let read: Vec<u32> = stats.iter().flat_map(|stats| stats.reading.iter().copied()).collect();
+        view.state == GroupState::Stable
+            && view.live_members == consumers.len()
+            && stats.iter().all(|stats| stats.settled)
             && read.len() == shards
             && read.iter().collect::<BTreeSet<_>>().len() == shards
     })
     .await;
-    let assignments = api.get(&format!("{}/assignments", monitored_path(group))).await.success();
+    let assignments = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
     assert_eq!(assignments["invariantViolations"], json!([]), "{assignments}");
 }
 
 /// The consumer's own side.
-struct Life {
-    crew: Crew,
-    reader: String,
+struct ConsumerTask {
+    factory: ConsumerFactory,
+    session_id: String,
     member: Member,
     /// Until when it may read, in [`monotonic_us`].
     lease_until_us: u64,
@@ -209,63 +209,65 @@ struct Life {
     reading: BTreeMap<u32, u64>,
     /// Shards whose pending entries of former owners it has taken over.
     claimed: BTreeSet<u32>,
-    seen: Arc<Mutex<Seen>>,
+    stats: Arc<Mutex<ConsumerStats>>,
 }
 
-impl Life {
-    async fn live(mut self, mut orders: watch::Receiver<Order>) {
+impl ConsumerTask {
+    async fn run(mut self, mut commands: watch::Receiver<Command>) {
         self.member.drains_slowly = true;
         loop {
-            self.beat().await;
-            self.read_records().await;
-            let order = match timeout(self.crew.interval, orders.wait_for(|order| *order != Order::Go)).await
-            {
-                Err(_) => Order::Go,
-                // The test has failed and dropped the consumer.
-                Ok(Err(_)) => return,
-                Ok(Ok(order)) => *order,
-            };
-            match order {
-                Order::Go => {}
-                Order::Leave => return self.leave().await,
-                Order::Crash => return self.stop_all(self.lease_until_us),
+            self.heartbeat().await;
+            self.read_messages().await;
+            let command =
+                match timeout(self.factory.interval, commands.wait_for(|command| *command != Command::Run))
+                    .await
+                {
+                    Err(_) => Command::Run,
+                    // The test has failed and dropped the consumer.
+                    Ok(Err(_)) => return,
+                    Ok(Ok(command)) => *command,
+                };
+            match command {
+                Command::Run => {}
+                Command::Leave => return self.leave().await,
+                Command::Crash => return self.stop_all(self.lease_until_us),
             }
         }
     }
 
-    async fn beat(&mut self) {
-        self.keep_lease();
+    async fn heartbeat(&mut self) {
+        self.expire_lease();
         // A drain takes some heartbeats; it is over before it is reported.
         if rand::random_bool(0.5) {
             self.member.finish_drains();
-            self.keep_books();
+            self.update_journal();
         }
         let request = self.member.request();
         let sent_us = monotonic_us();
-        let Some(response) = self.ask(&request).await else { return };
+        let Some(response) = self.send(&request).await else { return };
         // What comes after the lease has run out is not acted upon.
-        if self.keep_lease() {
+        if self.expire_lease() {
             return;
         }
         if matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending) {
             self.lease_until_us = sent_us + response.assignment_lease_ms * 1_000;
         }
         self.member.apply(&request, &response);
-        self.keep_books();
+        self.update_journal();
         let settled = response.status == Status::Ok && self.member.draining.is_empty();
-        self.seen.lock().unwrap().settled = settled;
+        self.stats.lock().unwrap().settled = settled;
     }
 
     /// Reads once whatever there is in the shards that it owns and does not drain, as long as its lease lasts.
-    async fn read_records(&mut self) {
-        let Some(source) = self.crew.source.clone() else { return };
+    async fn read_messages(&mut self) {
+        let Some(reader) = self.factory.reader.clone() else { return };
         self.claimed.retain(|shard| self.member.owned.contains(shard));
         for shard in self.member.owned.clone() {
             if monotonic_us() >= self.lease_until_us {
                 return;
             }
-            let takes_over = !self.claimed.contains(&shard);
-            if source.read(&self.crew.group, shard, self.member.id(), takes_over).await {
+            let claim_pending = !self.claimed.contains(&shard);
+            if reader.read(&self.factory.group, shard, self.member.id(), claim_pending).await {
                 self.claimed.insert(shard);
             }
         }
@@ -279,47 +281,48 @@ impl Life {
         self.member.epoch = rsc_protocol::heartbeat::EPOCH_LEAVE;
         while monotonic_us() < self.lease_until_us {
             let request = self.member.request();
-            if self.ask(&request).await.is_some_and(|response| response.status != Status::Retry) {
+            if self.send(&request).await.is_some_and(|response| response.status != Status::Retry) {
                 return;
             }
-            tokio::time::sleep(self.crew.interval).await;
+            tokio::time::sleep(self.factory.interval).await;
         }
     }
 
     /// Sends a heartbeat and counts what comes.
-    async fn ask(&mut self, request: &HeartbeatRequest) -> Option<HeartbeatResponse> {
-        let api = self.crew.routes.pick();
-        let path = format!("{}/members/{}/heartbeat", group_path(&self.crew.group), encode(self.member.id()));
-        let asked = Instant::now();
+    async fn send(&mut self, request: &HeartbeatRequest) -> Option<HeartbeatResponse> {
+        let api = self.factory.balancer.pick();
+        let path =
+            format!("{}/members/{}/heartbeat", group_path(&self.factory.group), encode(self.member.id()));
+        let sent_at = Instant::now();
         let sending = api.try_send(api.request(Method::POST, &path).json(request));
-        let answer = timeout(self.crew.patience, sending).await.ok().and_then(Result::ok);
+        let outcome = timeout(self.factory.request_timeout, sending).await.ok().and_then(Result::ok);
         let mut response = None;
-        let name = match &answer {
+        let name = match &outcome {
             None => "none".to_owned(),
-            Some(answer) if answer.status == StatusCode::OK => {
-                let read: HeartbeatResponse = answer.read();
-                assert_eq!(read.response_to, request.request_id);
-                let name = read.status.as_str().to_owned();
-                response = Some(read);
+            Some(http) if http.status == StatusCode::OK => {
+                let parsed: HeartbeatResponse = http.parse();
+                assert_eq!(parsed.response_to, request.request_id);
+                let name = parsed.status.as_str().to_owned();
+                response = Some(parsed);
                 name
             }
-            Some(answer) => answer.json()["errorCode"].as_str().unwrap_or("no error code").to_owned(),
+            Some(http) => http.json()["errorCode"].as_str().unwrap_or("no error code").to_owned(),
         };
-        let told = response.as_ref().filter(|response| response.status == Status::Ok);
-        if let (Some(versions), Some(told)) = (&self.crew.versions, told) {
-            versions.note(told.metadata_version, &told.metadata_token);
+        let accepted = response.as_ref().filter(|response| response.status == Status::Ok);
+        if let (Some(versions), Some(accepted)) = (&self.factory.versions, accepted) {
+            versions.record(accepted.metadata_version, &accepted.metadata_token);
         }
-        let mut seen = self.seen.lock().unwrap();
-        *seen.answers.entry(name).or_default() += 1;
-        seen.slowest = seen.slowest.max(asked.elapsed());
+        let mut stats = self.stats.lock().unwrap();
+        *stats.responses.entry(name).or_default() += 1;
+        stats.slowest = stats.slowest.max(sent_at.elapsed());
         if response.is_none() {
-            seen.failed_us = monotonic_us();
+            stats.last_failure_us = monotonic_us();
         }
         response
     }
 
     /// When the lease is over: stop reading and join anew. Returns whether it was.
-    fn keep_lease(&mut self) -> bool {
+    fn expire_lease(&mut self) -> bool {
         let has_joined = self.member.epoch != 0;
         if !has_joined || monotonic_us() < self.lease_until_us {
             return false;
@@ -328,14 +331,14 @@ impl Life {
         self.member.owned.clear();
         self.member.draining.clear();
         self.member.epoch = 0;
-        let mut seen = self.seen.lock().unwrap();
-        *seen.answers.entry("lease over".to_owned()).or_default() += 1;
-        seen.settled = false;
+        let mut stats = self.stats.lock().unwrap();
+        *stats.responses.entry("lease over".to_owned()).or_default() += 1;
+        stats.settled = false;
         true
     }
 
     /// Notes what it reads from now on and what it no longer reads.
-    fn keep_books(&mut self) {
+    fn update_journal(&mut self) {
         let now = monotonic_us();
         let draining = self.member.draining.iter().filter(|(_, state)| **state != RevokingState::Revoked);
         let reads: BTreeSet<u32> =
@@ -347,15 +350,15 @@ impl Life {
         for &shard in &reads {
             self.reading.entry(shard).or_insert(now);
         }
-        self.seen.lock().unwrap().reading = reads;
+        self.stats.lock().unwrap().reading = reads;
     }
 
     fn stop(&mut self, shard: u32, at_us: u64) {
         if let Some(from_us) = self.reading.remove(&shard) {
-            let reader = self.reader.clone();
-            self.crew.journal.note(Reading {
+            let session_id = self.session_id.clone();
+            self.factory.journal.record(ReadInterval {
                 shard,
-                reader,
+                reader: session_id,
                 from_us,
                 until_us: at_us.min(self.lease_until_us),
             });
@@ -366,6 +369,6 @@ impl Life {
         for shard in self.reading.keys().copied().collect::<Vec<_>>() {
             self.stop(shard, at_us);
         }
-        self.seen.lock().unwrap().reading.clear();
+        self.stats.lock().unwrap().reading.clear();
     }
 }

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use super::api::Api;
-use super::clock::Clock;
+use super::clock::ShiftedClock;
 use super::redis_server::RedisServer;
 use super::wait::{wait_until, wait_until_blocking};
 
@@ -68,13 +68,13 @@ impl DaemonBuilder {
     }
 
     /// Its wall clock is this one.
-    pub(crate) fn clock(mut self, clock: &Clock) -> Self {
+    pub(crate) fn clock(mut self, clock: &ShiftedClock) -> Self {
         self.environment.extend(clock.environment());
         self
     }
 
     /// Producers' caches that end quickly: 500 ms, and 300 ms for what is on its way.
-    pub(crate) fn short_caches(self) -> Self {
+    pub(crate) fn short_routing_ttl(self) -> Self {
         self.set("producer", "routing-cache-ttl", "500ms").set("producer", "publish-margin", "300ms")
     }
 
@@ -167,7 +167,7 @@ impl Daemon {
 
     /// Waits until it has logged `text`; returns everything it has logged. A line is written a moment after what it tells: answers do
     /// not wait for the log.
-    pub(crate) async fn logged(&self, text: &str) -> String {
+    pub(crate) async fn wait_for_log(&self, text: &str) -> String {
         wait_until(&format!("{text:?} is logged"), async || self.log().contains(text)).await;
         self.log()
     }
@@ -221,7 +221,7 @@ impl Daemon {
     }
 
     /// Whether the process has ended.
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }
 

@@ -19,7 +19,7 @@ pub(crate) struct Deaf {
 
 impl Deaf {
     /// On the way to this server; it ends with the test's runtime.
-    pub(crate) async fn to(redis: &RedisServer, needle: &'static str) -> Self {
+    pub(crate) async fn to(redis: &RedisServer, pattern: &'static str) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let url = format!("redis://{}", listener.local_addr().unwrap());
         let port = redis.port();
@@ -27,20 +27,20 @@ impl Deaf {
         let (count, opened) = (swallowed.clone(), is_open.subscribe());
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(pass(client, port, needle, count.clone(), opened.clone()));
+                tokio::spawn(pass(client, port, pattern, count.clone(), opened.clone()));
             }
         });
         Deaf { url, swallowed, is_open }
     }
 
     /// Waits until an answer was swallowed: what was asked for is done.
-    pub(crate) async fn swallowed(&self) {
+    pub(crate) async fn reached(&self) {
         let mut swallowed = self.swallowed.subscribe();
         timeout(DEADLINE, swallowed.wait_for(|count| *count > 0)).await.unwrap().unwrap();
     }
 
     /// What waits goes on.
-    pub(crate) fn let_go(&self) {
+    pub(crate) fn release(&self) {
         self.is_open.send_replace(true);
     }
 }
@@ -48,22 +48,22 @@ impl Deaf {
 async fn pass(
     mut client: TcpStream,
     port: u16,
-    needle: &str,
+    pattern: &str,
     swallowed: watch::Sender<u32>,
     mut opened: watch::Receiver<bool>,
 ) {
     let mut server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    let (mut asked, mut answered) = (vec![0; 256 * 1024], vec![0; 256 * 1024]);
+    let (mut sent_at, mut answered) = (vec![0; 256 * 1024], vec![0; 256 * 1024]);
     let mut swallows = false;
     loop {
         tokio::select! {
-            read = client.read(&mut asked) => match read {
+            read = client.read(&mut sent_at) => match read {
                 Ok(length @ 1..) => {
-                    swallows |= String::from_utf8_lossy(&asked[..length]).contains(needle);
+                    swallows |= String::from_utf8_lossy(&sent_at[..length]).contains(pattern);
                     if *swallowed.borrow() > 0 && opened.wait_for(|is_open| *is_open).await.is_err() {
                         return;
                     }
-                    server.write_all(&asked[..length]).await.unwrap();
+                    server.write_all(&sent_at[..length]).await.unwrap();
                 }
                 _ => return,
             },

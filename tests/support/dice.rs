@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 /// Numbers at which something may turn over.
-const EDGES: [u64; 14] = [
+const BOUNDARY_NUMBERS: [u64; 14] = [
     0,
     1,
     2,
@@ -21,7 +21,7 @@ const EDGES: [u64; 14] = [
 ];
 
 /// Texts that something may trip over.
-const WORDS: [&str; 16] = [
+const TRICKY_STRINGS: [&str; 16] = [
     "",
     " ",
     "0",
@@ -41,9 +41,9 @@ const WORDS: [&str; 16] = [
 ];
 
 /// The bytes that are left.
-pub(crate) struct Dice<'b>(pub(crate) &'b [u8]);
+pub(crate) struct FuzzInput<'b>(pub(crate) &'b [u8]);
 
-impl<'b> Dice<'b> {
+impl<'b> FuzzInput<'b> {
     /// Whether nothing is left: every choice is the first one from now on.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -65,8 +65,8 @@ impl<'b> Dice<'b> {
     }
 
     /// Up to `most` of the bytes that are left.
-    pub(crate) fn bytes(&mut self, most: usize) -> &'b [u8] {
-        let count = (usize::from(self.byte()) * 4).min(most).min(self.0.len());
+    pub(crate) fn bytes(&mut self, max_len: usize) -> &'b [u8] {
+        let count = (usize::from(self.byte()) * 4).min(max_len).min(self.0.len());
         let (taken, rest) = self.0.split_at(count);
         self.0 = rest;
         taken
@@ -75,8 +75,10 @@ impl<'b> Dice<'b> {
     pub(crate) fn number(&mut self) -> u64 {
         match self.below(4) {
             0 => u64::from(self.byte()),
-            1 => EDGES[self.below(EDGES.len())].wrapping_add(u64::from(self.byte() % 3)).wrapping_sub(1),
-            2 => self.pick(&EDGES),
+            1 => BOUNDARY_NUMBERS[self.below(BOUNDARY_NUMBERS.len())]
+                .wrapping_add(u64::from(self.byte() % 3))
+                .wrapping_sub(1),
+            2 => self.pick(&BOUNDARY_NUMBERS),
             _ => (0..8).fold(0, |number, _| number << 8 | u64::from(self.byte())),
         }
     }
@@ -85,7 +87,7 @@ impl<'b> Dice<'b> {
         match self.below(4) {
             0 => String::from_utf8_lossy(self.bytes(64)).into_owned(),
             1 => "x".repeat(self.below(256) * self.below(8)),
-            _ => self.pick(&WORDS).to_owned(),
+            _ => self.pick(&TRICKY_STRINGS).to_owned(),
         }
     }
 
@@ -107,18 +109,18 @@ impl<'b> Dice<'b> {
     }
 
     /// Changes something somewhere in `value`.
-    pub(crate) fn edit(&mut self, value: &mut Value) {
-        let goes_deeper = self.below(8) > 1;
+    pub(crate) fn mutate(&mut self, value: &mut Value) {
+        let descend = self.below(8) > 1;
         match value {
-            Value::Object(fields) if goes_deeper && !fields.is_empty() => {
+            Value::Object(fields) if descend && !fields.is_empty() => {
                 let at = self.below(fields.len().min(256));
                 if let Some(child) = fields.values_mut().nth(at) {
-                    self.edit(child);
+                    self.mutate(child);
                 }
             }
-            Value::Array(elements) if goes_deeper && !elements.is_empty() => {
+            Value::Array(elements) if descend && !elements.is_empty() => {
                 let at = self.below(elements.len().min(256));
-                self.edit(&mut elements[at]);
+                self.mutate(&mut elements[at]);
             }
             Value::Object(fields) if self.byte() < 128 && !fields.is_empty() => {
                 let at = self.below(fields.len().min(256));
@@ -144,8 +146,8 @@ impl<'b> Dice<'b> {
                 }
             }
             Value::Number(number) if self.byte() < 128 => {
-                let beside = number.as_i64().unwrap_or_default();
-                *value = json!(beside.wrapping_add(i64::from(self.byte()) - 128));
+                let current = number.as_i64().unwrap_or_default();
+                *value = json!(current.wrapping_add(i64::from(self.byte()) - 128));
             }
             _ => *value = self.value(2),
         }

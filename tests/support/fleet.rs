@@ -6,23 +6,23 @@ use reqwest::StatusCode;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::ambush::{Ambush, AmbushProxy};
+use super::ambush::{AmbushProxy, StepFaults};
 use super::api::{Api, encode};
-use super::consumer::Routes;
+use super::consumer::LoadBalancer;
 use super::daemon::{Daemon, DaemonBuilder};
 use super::redis_server::RedisServer;
 use super::wait::wait_until;
 
 /// How long an answer is waited for: its coordinator may be dead.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Coordinators on one Redis. Whoever dies is replaced by [`Fleet::tend`].
 pub(crate) struct Fleet {
     configure: fn(DaemonBuilder) -> DaemonBuilder,
-    berths: Vec<(AmbushProxy, Daemon)>,
-    routes: Routes,
+    instances: Vec<(AmbushProxy, Daemon)>,
+    balancer: LoadBalancer,
     /// Replaced so far.
-    pub(crate) replaced: usize,
+    pub(crate) restarts: usize,
 }
 
 async fn start(configure: fn(DaemonBuilder) -> DaemonBuilder, url: String) -> Daemon {
@@ -37,59 +37,61 @@ impl Fleet {
     pub(crate) async fn start(
         redis: &RedisServer,
         count: usize,
-        ambush: &Ambush,
-        routes: &Routes,
+        faults: &StepFaults,
+        balancer: &LoadBalancer,
         configure: fn(DaemonBuilder) -> DaemonBuilder,
     ) -> Self {
-        let mut berths = Vec::new();
+        let mut instances = Vec::new();
         for _ in 0..count {
-            let proxy = AmbushProxy::start(redis.port(), ambush);
+            let proxy = AmbushProxy::start(redis.port(), faults);
             let daemon = start(configure, proxy.url()).await;
             proxy.aim_at(daemon.pid());
-            berths.push((proxy, daemon));
+            instances.push((proxy, daemon));
         }
-        let fleet = Fleet { configure, berths, routes: routes.clone(), replaced: 0 };
-        fleet.publish();
+        let fleet = Fleet { configure, instances, balancer: balancer.clone(), restarts: 0 };
+        fleet.update_balancer();
         fleet
     }
 
-    fn publish(&self) {
-        let apis: Vec<Api> = self.berths.iter().map(|(_, daemon)| daemon.api()).collect();
-        self.routes.change(&apis.iter().collect::<Vec<_>>());
+    fn update_balancer(&self) {
+        let apis: Vec<Api> = self.instances.iter().map(|(_, daemon)| daemon.api()).collect();
+        self.balancer.set_backends(&apis.iter().collect::<Vec<_>>());
     }
 
     /// One that lives, as far as is known.
     pub(crate) fn api(&self) -> Api {
-        self.routes.pick()
+        self.balancer.pick()
     }
 
     /// Replaces whoever has died.
-    pub(crate) async fn tend(&mut self) {
-        for index in 0..self.berths.len() {
-            let (proxy, daemon) = &mut self.berths[index];
-            if daemon.has_ended() {
+    pub(crate) async fn restart_crashed(&mut self) {
+        for index in 0..self.instances.len() {
+            let (proxy, daemon) = &mut self.instances[index];
+            if daemon.has_exited() {
                 let url = proxy.url();
                 let successor = start(self.configure, url).await;
-                let (proxy, daemon) = &mut self.berths[index];
+                let (proxy, daemon) = &mut self.instances[index];
                 *daemon = successor;
                 proxy.aim_at(daemon.pid());
-                self.replaced += 1;
-                self.publish();
+                self.restarts += 1;
+                self.update_balancer();
             }
         }
     }
 
     /// Asks again and again, whoever is there, until the answer is 202; meanwhile whoever dies is replaced.
-    pub(crate) async fn ask(&mut self, path: &str, body: &Value) -> Value {
+    pub(crate) async fn post_until_accepted(&mut self, path: &str, body: &Value) -> Value {
         let mut accepted = None;
         wait_until(&format!("POST {path} is answered 202"), async || {
-            self.tend().await;
+            self.restart_crashed().await;
             let api = self.api();
-            let answer =
-                timeout(PATIENCE, api.try_send(api.request(reqwest::Method::POST, path).json(body))).await;
-            let answer = answer.ok().and_then(Result::ok);
-            accepted =
-                answer.filter(|answer| answer.status == StatusCode::ACCEPTED).map(|answer| answer.json());
+            let response =
+                timeout(REQUEST_TIMEOUT, api.try_send(api.request(reqwest::Method::POST, path).json(body)))
+                    .await;
+            let response = response.ok().and_then(Result::ok);
+            accepted = response
+                .filter(|response| response.status == StatusCode::ACCEPTED)
+                .map(|response| response.json());
             accepted.is_some()
         })
         .await;
@@ -98,23 +100,27 @@ impl Fleet {
 
     /// Changes a stream's count.
     pub(crate) async fn scale(&mut self, prefix: &str, body: &Value) -> Value {
-        self.ask(&format!("/coord/v1/streams/{}/scale", encode(prefix)), body).await
+        self.post_until_accepted(&format!("/coord/v1/streams/{}/scale", encode(prefix)), body).await
     }
 
     /// Waits until as many have died and been replaced since the start.
-    pub(crate) async fn tend_until_replaced(&mut self, times: usize) {
+    pub(crate) async fn wait_for_restarts(&mut self, times: usize) {
         wait_until(&format!("{times} have been replaced"), async || {
-            self.tend().await;
-            self.replaced >= times
+            self.restart_crashed().await;
+            self.restarts >= times
         })
         .await;
-        assert_eq!(self.replaced, times);
+        assert_eq!(self.restarts, times);
     }
 
     /// Replaces whoever dies until the condition holds.
-    pub(crate) async fn tend_until(&mut self, what: &str, mut condition: impl AsyncFnMut() -> bool) {
-        wait_until(what, async || {
-            self.tend().await;
+    pub(crate) async fn supervise_until(
+        &mut self,
+        description: &str,
+        mut condition: impl AsyncFnMut() -> bool,
+    ) {
+        wait_until(description, async || {
+            self.restart_crashed().await;
             condition().await
         })
         .await;

@@ -11,7 +11,7 @@ pub(crate) fn monotonic_us() -> u64 {
 
 /// One stretch of time in which one run of a consumer read one shard.
 #[derive(Clone, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct ReadInterval {
     pub(crate) shard: u32,
     /// Member and run: a restarted consumer is another reader.
     pub(crate) reader: String,
@@ -21,54 +21,50 @@ pub(crate) struct Reading {
 
 /// Two readers of one shard at the same time.
 #[derive(Clone, Debug)]
-pub(crate) struct DoubleReading {
-    pub(crate) first: Reading,
-    pub(crate) second: Reading,
+pub(crate) struct Overlap {
+    pub(crate) first: ReadInterval,
+    pub(crate) second: ReadInterval,
     pub(crate) overlap_us: u64,
 }
 
 /// Everything that was read in a test. Clones are the same journal.
 #[derive(Clone, Default)]
-pub(crate) struct Journal(Arc<Mutex<Vec<Reading>>>);
+pub(crate) struct OwnershipJournal(Arc<Mutex<Vec<ReadInterval>>>);
 
-impl Journal {
-    fn readings(&self) -> MutexGuard<'_, Vec<Reading>> {
+impl OwnershipJournal {
+    fn intervals(&self) -> MutexGuard<'_, Vec<ReadInterval>> {
         self.0.lock().unwrap()
     }
 
     /// Notes that a stretch of reading has come to its end.
-    pub(crate) fn note(&self, reading: Reading) {
-        if reading.until_us > reading.from_us {
-            self.readings().push(reading);
+    pub(crate) fn record(&self, interval: ReadInterval) {
+        if interval.until_us > interval.from_us {
+            self.intervals().push(interval);
         }
     }
 
     /// How many stretches were noted.
     pub(crate) fn len(&self) -> usize {
-        self.readings().len()
+        self.intervals().len()
     }
 
     /// Every pair that overlaps by more than `tolerated_us`.
-    pub(crate) fn double_readings(&self, tolerated_us: u64) -> Vec<DoubleReading> {
-        let mut by_shard: BTreeMap<u32, Vec<Reading>> = BTreeMap::new();
-        for reading in self.readings().iter() {
-            by_shard.entry(reading.shard).or_default().push(reading.clone());
+    pub(crate) fn overlaps(&self, tolerated_us: u64) -> Vec<Overlap> {
+        let mut by_shard: BTreeMap<u32, Vec<ReadInterval>> = BTreeMap::new();
+        for interval in self.intervals().iter() {
+            by_shard.entry(interval.shard).or_default().push(interval.clone());
         }
         let mut found = Vec::new();
-        for readings in by_shard.values_mut() {
-            readings.sort_by_key(|reading| (reading.from_us, reading.until_us));
-            for (index, first) in readings.iter().enumerate() {
-                for second in &readings[index + 1..] {
+        for intervals in by_shard.values_mut() {
+            intervals.sort_by_key(|interval| (interval.from_us, interval.until_us));
+            for (index, first) in intervals.iter().enumerate() {
+                for second in &intervals[index + 1..] {
                     if second.from_us >= first.until_us {
                         break;
                     }
                     let overlap_us = first.until_us.min(second.until_us) - second.from_us;
                     if first.reader != second.reader && overlap_us > tolerated_us {
-                        found.push(DoubleReading {
-                            first: first.clone(),
-                            second: second.clone(),
-                            overlap_us,
-                        });
+                        found.push(Overlap { first: first.clone(), second: second.clone(), overlap_us });
                     }
                 }
             }
@@ -78,8 +74,8 @@ impl Journal {
 
     /// Fails when a shard was read by two at once. Redis tells time in whole milliseconds: that much is
     /// nobody's fault.
-    pub(crate) fn expect_one_reader_at_a_time(&self) {
-        let found = self.double_readings(1_000);
+    pub(crate) fn expect_no_overlap(&self) {
+        let found = self.overlaps(1_000);
         assert!(found.is_empty(), "{} shards were read by two at once: {found:#?}", found.len());
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rsc_client::consumer::{BoxError, Builder, Consumer, Message, Shard};
+use rsc_client::consumer::{BoxError, Consumer, ConsumerBuilder, Message, Shard};
 
 use super::daemon::Daemon;
 use super::redis_server::RedisServer;
@@ -12,7 +12,7 @@ use super::wait::wait_until;
 
 /// What a consumer did.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Happened {
+pub(crate) enum ConsumerEvent {
     Assigned {
         member: String,
         shard: u32,
@@ -27,7 +27,7 @@ pub(crate) enum Happened {
         shard: u32,
     },
     /// A handler was given a record.
-    Given {
+    Delivered {
         member: String,
         stream: String,
         id: String,
@@ -38,20 +38,20 @@ pub(crate) enum Happened {
 
 /// Everything that consumers did, in order.
 #[derive(Clone, Default)]
-pub(crate) struct Log(Arc<Mutex<Vec<Happened>>>);
+pub(crate) struct EventLog(Arc<Mutex<Vec<ConsumerEvent>>>);
 
-impl Log {
-    pub(crate) fn add(&self, what: Happened) {
-        self.0.lock().unwrap().push(what);
+impl EventLog {
+    pub(crate) fn push(&self, event: ConsumerEvent) {
+        self.0.lock().unwrap().push(event);
     }
 
-    pub(crate) fn all(&self) -> Vec<Happened> {
+    pub(crate) fn all(&self) -> Vec<ConsumerEvent> {
         self.0.lock().unwrap().clone()
     }
 
     /// Writes down that a handler was given this.
-    pub(crate) fn given(&self, message: &Message) {
-        self.add(Happened::Given {
+    pub(crate) fn record_delivery(&self, message: &Message) {
+        self.push(ConsumerEvent::Delivered {
             member: message.member_id().to_owned(),
             stream: message.stream_key().to_owned(),
             id: message.id().to_owned(),
@@ -62,26 +62,26 @@ impl Log {
 
     /// The numbers of the records that handlers were given, in order.
     pub(crate) fn numbers(&self) -> Vec<u64> {
-        let number = |what: Happened| match what {
-            Happened::Given { number, .. } => Some(number),
+        let number = |event: ConsumerEvent| match event {
+            ConsumerEvent::Delivered { number, .. } => Some(number),
             _ => None,
         };
         self.all().into_iter().filter_map(number).collect()
     }
 
     /// Assigned, revoked and lost shards, in order: `+3`, `-3`, `!3`.
-    pub(crate) fn shards(&self) -> Vec<String> {
-        let shard = |what: Happened| match what {
-            Happened::Assigned { shard, .. } => Some(format!("+{shard}")),
-            Happened::Revoked { shard, .. } => Some(format!("-{shard}")),
-            Happened::Lost { shard, .. } => Some(format!("!{shard}")),
-            Happened::Given { .. } => None,
+    pub(crate) fn shard_events(&self) -> Vec<String> {
+        let shard = |event: ConsumerEvent| match event {
+            ConsumerEvent::Assigned { shard, .. } => Some(format!("+{shard}")),
+            ConsumerEvent::Revoked { shard, .. } => Some(format!("-{shard}")),
+            ConsumerEvent::Lost { shard, .. } => Some(format!("!{shard}")),
+            ConsumerEvent::Delivered { .. } => None,
         };
         self.all().into_iter().filter_map(shard).collect()
     }
 
     /// Waits until handlers were given so many records.
-    pub(crate) async fn wait_for_records(&self, count: usize) {
+    pub(crate) async fn wait_for_messages(&self, count: usize) {
         wait_until(&format!("{count} records were given to handlers"), async || {
             self.numbers().len() >= count
         })
@@ -90,16 +90,26 @@ impl Log {
 }
 
 /// A consumer of group `g` of `orders` with quick timing that writes down what it is told.
-pub(crate) fn quick(daemon: &Daemon, redis: &RedisServer, log: &Log, id: &str) -> Builder {
-    quick_at(daemon.url(), redis, log, id)
+pub(crate) fn consumer_builder(
+    daemon: &Daemon,
+    redis: &RedisServer,
+    log: &EventLog,
+    id: &str,
+) -> ConsumerBuilder {
+    consumer_builder_at(daemon.url(), redis, log, id)
 }
 
 /// The same with its coordinator at this address.
-pub(crate) fn quick_at(coordinator: String, redis: &RedisServer, log: &Log, id: &str) -> Builder {
-    let told = |make: fn(&Shard) -> Happened| {
+pub(crate) fn consumer_builder_at(
+    coordinator: String,
+    redis: &RedisServer,
+    log: &EventLog,
+    id: &str,
+) -> ConsumerBuilder {
+    let callback = |make: fn(&Shard) -> ConsumerEvent| {
         let log = log.clone();
         move |shard: Shard| {
-            log.add(make(&shard));
+            log.push(make(&shard));
             async {}
         }
     };
@@ -109,32 +119,35 @@ pub(crate) fn quick_at(coordinator: String, redis: &RedisServer, log: &Log, id: 
         .stream("orders")
         .group("g")
         .member_id(id)
-        .retry_pause(Duration::from_millis(50))
-        .on_assigned(told(|shard| Happened::Assigned {
+        .retry_backoff(Duration::from_millis(50))
+        .on_assigned(callback(|shard| ConsumerEvent::Assigned {
             member: shard.member_id().to_owned(),
             shard: shard.index(),
             fencing: shard.fencing_token().unwrap_or_default(),
         }))
-        .on_revoked(told(|shard| Happened::Revoked {
+        .on_revoked(callback(|shard| ConsumerEvent::Revoked {
             member: shard.member_id().to_owned(),
             shard: shard.index(),
         }))
-        .on_lost(told(|shard| Happened::Lost { member: shard.member_id().to_owned(), shard: shard.index() }))
+        .on_lost(callback(|shard| ConsumerEvent::Lost {
+            member: shard.member_id().to_owned(),
+            shard: shard.index(),
+        }))
 }
 
 /// A handler that writes down what it is given.
-pub(crate) fn writing(
-    log: &Log,
+pub(crate) fn recording_handler(
+    log: &EventLog,
 ) -> impl Fn(Message) -> std::future::Ready<Result<(), BoxError>> + Send + Sync + 'static {
     let log = log.clone();
     move |message| {
-        log.given(&message);
+        log.record_delivery(&message);
         std::future::ready(Ok(()))
     }
 }
 
 /// Waits until the coordinator has recorded so many more heartbeats of the consumer's first member.
-pub(crate) async fn heartbeats(consumer: &Consumer, count: usize) {
+pub(crate) async fn wait_for_heartbeats(consumer: &Consumer, count: usize) {
     let age = || async { consumer.health().await.members[0].since_heartbeat.unwrap_or(Duration::MAX) };
     for _ in 0..count {
         let mut oldest = age().await;
@@ -149,7 +162,7 @@ pub(crate) async fn heartbeats(consumer: &Consumer, count: usize) {
 }
 
 /// Waits until each of the consumer's members has one of so many shards: until then shards move between them.
-pub(crate) async fn each_has_one(consumer: &Consumer, shards: usize) {
+pub(crate) async fn wait_for_one_shard_each(consumer: &Consumer, shards: usize) {
     wait_until("each member has a shard", async || {
         let owned = consumer.health().await.shards;
         let members: BTreeSet<&str> = owned.iter().map(|shard| shard.member_id.as_str()).collect();
@@ -160,17 +173,17 @@ pub(crate) async fn each_has_one(consumer: &Consumer, shards: usize) {
 }
 
 /// Adds a record with this number.
-pub(crate) async fn add(redis: &RedisServer, shard: u32, number: u64) -> String {
+pub(crate) async fn add_message(redis: &RedisServer, shard: u32, number: u64) -> String {
     redis.command(&["XADD", &format!("orders:{shard}"), "*", "number", &number.to_string()]).await
 }
 
 /// Adds records with these numbers, one after the other over all shards.
-pub(crate) async fn add_many(redis: &RedisServer, shards: u32, numbers: std::ops::Range<u64>) {
+pub(crate) async fn add_messages(redis: &RedisServer, shards: u32, numbers: std::ops::Range<u64>) {
     let mut connection = redis.connection().await;
     let all: Vec<u64> = numbers.collect();
-    for some in all.chunks(1_000) {
+    for chunk in all.chunks(1_000) {
         let mut pipeline = ::redis::pipe();
-        for number in some {
+        for number in chunk {
             let shard = number % u64::from(shards);
             pipeline.cmd("XADD").arg(format!("orders:{shard}")).arg("*").arg("number").arg(number).ignore();
         }
@@ -179,10 +192,10 @@ pub(crate) async fn add_many(redis: &RedisServer, shards: u32, numbers: std::ops
 }
 
 /// Waits until nothing is pending in these shards.
-pub(crate) async fn nothing_is_pending(redis: &RedisServer, shards: u32) {
+pub(crate) async fn wait_until_acked(redis: &RedisServer, shards: u32) {
     wait_until("everything is acknowledged", async || {
         for shard in 0..shards {
-            if !pending(redis, shard).await.is_empty() {
+            if !pending_entries(redis, shard).await.is_empty() {
                 return false;
             }
         }
@@ -192,7 +205,7 @@ pub(crate) async fn nothing_is_pending(redis: &RedisServer, shards: u32) {
 }
 
 /// What is pending in a shard: id, consumer and delivery count.
-pub(crate) async fn pending(redis: &RedisServer, shard: u32) -> Vec<(String, String, u64)> {
+pub(crate) async fn pending_entries(redis: &RedisServer, shard: u32) -> Vec<(String, String, u64)> {
     let rows: Vec<(String, String, u64, u64)> =
         redis.command(&["XPENDING", &format!("orders:{shard}"), "g", "-", "+", "1000"]).await;
     rows.into_iter().map(|(id, consumer, _, count)| (id, consumer, count)).collect()

@@ -12,7 +12,7 @@ use super::api::Api;
 use super::wait::wait_until;
 
 /// The first heartbeat of a member that sends no `instanceId`; change what the test is about.
-pub(crate) fn heartbeat(member_id: &str) -> HeartbeatRequest {
+pub(crate) fn join_request(member_id: &str) -> HeartbeatRequest {
     HeartbeatRequest {
         protocol_version: rsc_protocol::PROTOCOL_VERSION,
         request_id: uuid::Uuid::new_v4().to_string(),
@@ -70,7 +70,7 @@ impl Member {
     }
 
     /// The same for a client that knows nothing of `instanceId`.
-    pub(crate) fn simple(api: &Api, group: &GroupKey, id: &str) -> Self {
+    pub(crate) fn without_instance_id(api: &Api, group: &GroupKey, id: &str) -> Self {
         Member { instance_id: None, ..Member::new(api, group, id) }
     }
 
@@ -85,7 +85,7 @@ impl Member {
     }
 
     /// Talks to another coordinator from now on.
-    pub(crate) fn talk_to(&mut self, api: &Api) {
+    pub(crate) fn connect_to(&mut self, api: &Api) {
         self.api = api.clone();
     }
 
@@ -106,12 +106,12 @@ impl Member {
             revoking_shards: self.draining.iter().map(report).collect(),
             sequence: self.instance_id.as_ref().map(|_| self.sequence),
             instance_id: self.instance_id.clone(),
-            ..heartbeat(&self.id)
+            ..join_request(&self.id)
         }
     }
 
     /// One heartbeat, and what follows from its answer.
-    pub(crate) async fn beat(&mut self) -> HeartbeatResponse {
+    pub(crate) async fn heartbeat(&mut self) -> HeartbeatResponse {
         let request = self.request();
         self.send(&request).await
     }
@@ -125,7 +125,7 @@ impl Member {
     }
 
     /// One heartbeat whose answer gets lost.
-    pub(crate) async fn beat_unheard(&mut self) -> HeartbeatResponse {
+    pub(crate) async fn heartbeat_ignoring_response(&mut self) -> HeartbeatResponse {
         let request = self.request();
         self.api.heartbeat(&self.group, &request).await
     }
@@ -194,10 +194,10 @@ impl Member {
 
 /// Lets every member send heartbeats in turn until the group is `STABLE` and nobody drains; checks after
 /// each answer that no shard is read by two.
-pub(crate) async fn beat_until_stable(api: &Api, group: &GroupKey, members: &mut [Member]) {
+pub(crate) async fn heartbeat_until_stable(api: &Api, group: &GroupKey, members: &mut [Member]) {
     wait_until("the group is stable", async || {
         for index in 0..members.len() {
-            members[index].beat().await;
+            members[index].heartbeat().await;
             expect_one_reader(members);
         }
         let state = api.group(group).await.state;

@@ -38,31 +38,31 @@ mod stream;
 mod tool;
 mod wait;
 
-pub(crate) use ambush::{Ambush, AmbushProxy, Moment};
-pub(crate) use api::{Answer, Api, encode, group_path, monitored_path};
+pub(crate) use ambush::{AmbushProxy, Moment, StepFaults};
+pub(crate) use api::{Api, Response, encode, group_path, monitoring_path};
 pub(crate) use chance::seed;
-pub(crate) use child::Running;
+pub(crate) use child::ChildGuard;
 pub(crate) use cli::Cli;
-pub(crate) use clock::Clock;
-pub(crate) use consumer::{Consumer, Crew, Routes, Seen, settle};
+pub(crate) use clock::ShiftedClock;
+pub(crate) use consumer::{Consumer, ConsumerFactory, ConsumerStats, LoadBalancer, settle};
 pub(crate) use daemon::{Daemon, DaemonBuilder};
 pub(crate) use deaf::Deaf;
 pub(crate) use fleet::Fleet;
-pub(crate) use journal::{DoubleReading, Journal, Reading, monotonic_us};
+pub(crate) use journal::{Overlap, OwnershipJournal, ReadInterval, monotonic_us};
 pub(crate) use library::{
-    Happened, Log, add, add_many, each_has_one, heartbeats, nothing_is_pending, pending, quick, quick_at,
-    writing,
+    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, consumer_builder_at,
+    pending_entries, recording_handler, wait_for_heartbeats, wait_for_one_shard_each, wait_until_acked,
 };
-pub(crate) use member::{Member, beat_until_stable, heartbeat};
+pub(crate) use member::{Member, heartbeat_until_stable, join_request};
 pub(crate) use observer::{Observed, Observer};
-pub(crate) use old_client::OldClient;
-pub(crate) use producer::{Produced, Producer, Refresh, Unpublished};
-pub(crate) use proxy::{Held, Proxy};
-pub(crate) use raw::{RawAnswer, RawConnection, heartbeat_unheard};
-pub(crate) use records::{Ledger, Record, Source};
+pub(crate) use old_client::LegacyClient;
+pub(crate) use producer::{Producer, ProducerStats, PublishError, Refresh};
+pub(crate) use proxy::{Interception, Proxy};
+pub(crate) use raw::{RawConnection, RawResponse, heartbeat_and_disconnect};
+pub(crate) use records::{MessageLedger, MessageRef, ShardReader};
 pub(crate) use redis_server::RedisServer;
-pub(crate) use replay::{Replay, Versions};
-pub(crate) use scene::Scene;
+pub(crate) use replay::{Replay, VersionTokens};
+pub(crate) use scene::StreamFixture;
 pub(crate) use stream::{Stream, scale_body};
-pub(crate) use tool::{Examined, Finding, Run, Tool};
+pub(crate) use tool::{CommandOutput, DoctorReport, Finding, Tool};
 pub(crate) use wait::{DEADLINE, wait_until, wait_until_blocking};

@@ -10,11 +10,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tempfile::TempDir;
 
-use super::journal::{Journal, Reading};
+use super::journal::{OwnershipJournal, ReadInterval};
 use super::wait::wait_until_blocking;
 
 /// A running old client. It is killed when this is dropped.
-pub(crate) struct OldClient {
+pub(crate) struct LegacyClient {
     child: Child,
     member_id: String,
     log: PathBuf,
@@ -30,7 +30,7 @@ pub(crate) struct LogLine {
     pub(crate) reading: BTreeSet<u32>,
 }
 
-impl OldClient {
+impl LegacyClient {
     /// Starts one that would go on for a minute, with a lease of its own.
     pub(crate) fn start(url: &str, group: &GroupKey, member_id: &str, lease_seconds: f64) -> Self {
         let directory = tempfile::tempdir().unwrap();
@@ -45,7 +45,7 @@ impl OldClient {
             .stdin(Stdio::null())
             .spawn()
             .unwrap_or_else(|error| panic!("python3 cannot be started: {error}"));
-        OldClient { child, member_id: member_id.to_owned(), log, _directory: directory }
+        LegacyClient { child, member_id: member_id.to_owned(), log, _directory: directory }
     }
 
     /// Everything it has noted so far; a line that is still being written is left out.
@@ -56,7 +56,7 @@ impl OldClient {
     }
 
     /// What it reads now, as far as it has noted; nothing unless its last answer was `OK`.
-    pub(crate) fn settled_on(&self) -> BTreeSet<u32> {
+    pub(crate) fn settled_shards(&self) -> BTreeSet<u32> {
         self.lines().pop().filter(|line| line.event == "OK").map(|line| line.reading).unwrap_or_default()
     }
 
@@ -73,24 +73,24 @@ impl OldClient {
     }
 
     /// Enters into the journal what it has read when. It must have ended.
-    pub(crate) fn note_in(&self, journal: &Journal) {
+    pub(crate) fn record_in(&self, journal: &OwnershipJournal) {
         let us = |ms: f64| (ms * 1_000.0) as u64;
         let reader = format!("{}#{}", self.member_id, self.child.id());
-        let note = |shard: u32, from_us: u64, until_us: u64| {
-            journal.note(Reading { shard, reader: reader.clone(), from_us, until_us });
+        let record = |shard: u32, from_us: u64, until_us: u64| {
+            journal.record(ReadInterval { shard, reader: reader.clone(), from_us, until_us });
         };
         let mut reading: BTreeMap<u32, u64> = BTreeMap::new();
         let mut until = 0.0;
         for line in self.lines() {
             let lease_ran_out = line.at > until;
-            let over: Vec<u32> = reading
+            let stopped: Vec<u32> = reading
                 .keys()
                 .copied()
                 .filter(|shard| lease_ran_out || !line.reading.contains(shard))
                 .collect();
-            for shard in over {
+            for shard in stopped {
                 let from_us = reading.remove(&shard).unwrap();
-                note(shard, from_us, us(line.at.min(until)));
+                record(shard, from_us, us(line.at.min(until)));
             }
             if line.at < line.until {
                 for &shard in &line.reading {
@@ -100,12 +100,12 @@ impl OldClient {
             until = line.until;
         }
         for (shard, from_us) in reading {
-            note(shard, from_us, us(until));
+            record(shard, from_us, us(until));
         }
     }
 }
 
-impl Drop for OldClient {
+impl Drop for LegacyClient {
     fn drop(&mut self) {
         self.kill();
     }

@@ -13,20 +13,20 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::api::group_path;
-use super::consumer::Routes;
-use super::records::{Ledger, Record};
+use super::consumer::LoadBalancer;
+use super::records::{MessageLedger, MessageRef};
 use super::redis_server::RedisServer;
 
 /// How long an answer about routing is waited for; a slow machine takes its time.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a running producer tries to publish one record before it gives it up.
-const GIVES_UP_AFTER: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// What a machine may take from handing a command over until it has the answer, so that the publish margin of the
 /// tests (300 ms) is kept. A producer that is stalled for longer breaks what the protocol asks of it.
-const ON_ITS_WAY: Duration = Duration::from_millis(250);
+const MAX_IN_FLIGHT: Duration = Duration::from_millis(250);
 
 /// Longer than any test.
-const FOR_EVER: Duration = Duration::from_secs(3_600);
+const FOREVER: Duration = Duration::from_secs(3_600);
 
 /// When the cache is refreshed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,24 +41,24 @@ pub(crate) enum Refresh {
 
 /// Why a record was not published.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Unpublished {
+pub(crate) enum PublishError {
     /// No valid routing.
     NoRouting,
     /// The stream has no shards.
     NoShards,
     /// The shard's key is gone, twice.
-    Gone,
+    ShardDeleted,
 }
 
 /// What a producer has come to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Produced {
+pub(crate) struct ProducerStats {
     /// Records that Redis has taken.
     pub(crate) acknowledged: usize,
     /// `XADD` that `NOMKSTREAM` refused.
-    pub(crate) refused: usize,
+    pub(crate) rejected: usize,
     /// Records not published, whatever the reason.
-    pub(crate) unpublished: usize,
+    pub(crate) failed: usize,
     /// Records left out of the ledger because this process was stalled while it sent them.
     pub(crate) stalled: usize,
 }
@@ -72,12 +72,12 @@ struct Cached {
 /// One producer, a record at a time or [running](Producer::run).
 pub(crate) struct Producer {
     group: GroupKey,
-    routes: Routes,
+    balancer: LoadBalancer,
     redis: MultiplexedConnection,
-    ledger: Ledger,
+    ledger: MessageLedger,
     refresh: Refresh,
     cached: Option<Cached>,
-    pub(crate) produced: Produced,
+    pub(crate) stats: ProducerStats,
 }
 
 impl Producer {
@@ -85,87 +85,88 @@ impl Producer {
     pub(crate) async fn new(
         redis: &RedisServer,
         group: &GroupKey,
-        routes: &Routes,
-        ledger: &Ledger,
+        balancer: &LoadBalancer,
+        ledger: &MessageLedger,
         refresh: Refresh,
     ) -> Self {
         Producer {
             group: group.clone(),
-            routes: routes.clone(),
+            balancer: balancer.clone(),
             redis: redis.connection().await,
             ledger: ledger.clone(),
             refresh,
             cached: None,
-            produced: Produced::default(),
+            stats: ProducerStats::default(),
         }
     }
 
     /// How many shards it routes to; `None` without valid routing.
-    pub(crate) fn routes_to(&self) -> Option<u32> {
+    pub(crate) fn shard_count(&self) -> Option<u32> {
         self.cached.as_ref().filter(|cached| Instant::now() < cached.until).map(|it| it.routing.shard_count)
     }
 
     /// How long its routing is valid still; zero without any.
-    pub(crate) fn lease_left(&self) -> Duration {
+    pub(crate) fn lease_remaining(&self) -> Duration {
         let until = self.cached.as_ref().map(|cached| cached.until);
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
     /// Publishes one record.
-    pub(crate) async fn publish(&mut self, partition_key: &str) -> Result<Record, Unpublished> {
+    pub(crate) async fn publish(&mut self, partition_key: &str) -> Result<MessageRef, PublishError> {
         let result = self.try_publish(partition_key).await;
         match &result {
-            Ok(_) => self.produced.acknowledged += 1,
-            Err(_) => self.produced.unpublished += 1,
+            Ok(_) => self.stats.acknowledged += 1,
+            Err(_) => self.stats.failed += 1,
         }
         result
     }
 
-    async fn try_publish(&mut self, partition_key: &str) -> Result<Record, Unpublished> {
+    async fn try_publish(&mut self, partition_key: &str) -> Result<MessageRef, PublishError> {
         if self.cached.as_ref().is_none_or(|cached| Instant::now() >= cached.refresh_at) {
-            self.ask().await;
+            self.refresh_routing().await;
         }
         for attempt in 0..2 {
             if attempt > 0 {
-                self.produced.refused += 1;
-                self.ask().await;
+                self.stats.rejected += 1;
+                self.refresh_routing().await;
             }
-            let Some(cached) = &self.cached else { return Err(Unpublished::NoRouting) };
+            let Some(cached) = &self.cached else { return Err(PublishError::NoRouting) };
             let until = cached.until;
             let count = cached.routing.shard_count;
             let Some(shard) = shard_of(partition_key.as_bytes(), count) else {
-                return Err(Unpublished::NoShards);
+                return Err(PublishError::NoShards);
             };
             let key = shard_key(self.group.stream_prefix(), shard);
             let mut add = redis::cmd("XADD");
             add.arg(&key).arg("NOMKSTREAM").arg("*").arg("key").arg(partition_key);
             if Instant::now() >= until {
-                return Err(Unpublished::NoRouting);
+                return Err(PublishError::NoRouting);
             }
             let id: Option<String> = add.query_async(&mut self.redis).await.unwrap();
             if let Some(id) = id {
-                if Instant::now() < until + ON_ITS_WAY {
-                    self.ledger.acknowledged((key.clone(), id.clone()));
+                if Instant::now() < until + MAX_IN_FLIGHT {
+                    self.ledger.record_published((key.clone(), id.clone()));
                 } else {
-                    self.produced.stalled += 1;
+                    self.stats.stalled += 1;
                 }
                 return Ok((key, id));
             }
         }
-        self.produced.refused += 1;
-        Err(Unpublished::Gone)
+        self.stats.rejected += 1;
+        Err(PublishError::ShardDeleted)
     }
 
     /// Asks for routing; without an answer the cache stays as long as it is valid.
-    async fn ask(&mut self) {
-        let api = self.routes.pick();
+    async fn refresh_routing(&mut self) {
+        let api = self.balancer.pick();
         let path = format!("{}/producer-routing", group_path(&self.group));
         // The lease counts from here.
         let sent = Instant::now();
-        let answer = timeout(PATIENCE, api.try_send(api.request(Method::GET, &path))).await;
-        let answer = answer.ok().and_then(Result::ok).filter(|answer| answer.status == StatusCode::OK);
-        if let Some(answer) = answer {
-            let routing: ProducerRouting = answer.read();
+        let response = timeout(ROUTING_TIMEOUT, api.try_send(api.request(Method::GET, &path))).await;
+        let response =
+            response.ok().and_then(Result::ok).filter(|response| response.status == StatusCode::OK);
+        if let Some(response) = response {
+            let routing: ProducerRouting = response.parse();
             let is_older = self.cached.as_ref().is_some_and(|cached| {
                 routing.metadata_version < cached.routing.metadata_version
                     && routing.metadata_token == cached.routing.metadata_token
@@ -175,7 +176,7 @@ impl Producer {
                 let (refresh_after, lease) = match self.refresh {
                     Refresh::Early => (lease / 2, lease),
                     Refresh::Late => (lease, lease),
-                    Refresh::Never => (FOR_EVER, FOR_EVER),
+                    Refresh::Never => (FOREVER, FOREVER),
                 };
                 let (refresh_at, until) = (sent + refresh_after, sent + lease);
                 self.cached = Some(Cached { routing, refresh_at, until });
@@ -188,39 +189,39 @@ impl Producer {
 
     /// Publishes one record after the other from now on, each with another key, until [`Running::stop`]. What could not
     /// be published is tried again, as an application does; only what was given up counts as unpublished.
-    pub(crate) fn run(mut self, pause: Duration) -> Running {
+    pub(crate) fn run(mut self, interval: Duration) -> ProducerHandle {
         let (stop, stopped) = watch::channel(false);
         let task = tokio::spawn(async move {
             let mut number = 0_u64;
-            let mut give_up_at = Instant::now() + GIVES_UP_AFTER;
+            let mut deadline = Instant::now() + RETRY_TIMEOUT;
             while !*stopped.borrow() {
                 if self.try_publish(&format!("key{number}")).await.is_ok() {
-                    self.produced.acknowledged += 1;
-                } else if Instant::now() < give_up_at {
-                    tokio::time::sleep(pause).await;
+                    self.stats.acknowledged += 1;
+                } else if Instant::now() < deadline {
+                    tokio::time::sleep(interval).await;
                     continue;
                 } else {
-                    self.produced.unpublished += 1;
+                    self.stats.failed += 1;
                 }
                 number += 1;
-                tokio::time::sleep(pause).await;
-                give_up_at = Instant::now() + GIVES_UP_AFTER;
+                tokio::time::sleep(interval).await;
+                deadline = Instant::now() + RETRY_TIMEOUT;
             }
-            self.produced
+            self.stats
         });
-        Running { stop, task }
+        ProducerHandle { stop, task }
     }
 }
 
 /// A producer that publishes by itself.
-pub(crate) struct Running {
+pub(crate) struct ProducerHandle {
     stop: watch::Sender<bool>,
-    task: JoinHandle<Produced>,
+    task: JoinHandle<ProducerStats>,
 }
 
-impl Running {
+impl ProducerHandle {
     /// Ends it.
-    pub(crate) async fn stop(self) -> Produced {
+    pub(crate) async fn stop(self) -> ProducerStats {
         let _ = self.stop.send(true);
         self.task.await.unwrap()
     }

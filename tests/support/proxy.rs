@@ -55,32 +55,32 @@ impl Line {
 const PIECE: usize = 2 * 1024;
 
 struct Trap {
-    needle: Vec<u8>,
+    pattern: Vec<u8>,
     reached: oneshot::Sender<()>,
-    let_go: oneshot::Receiver<()>,
+    release: oneshot::Receiver<()>,
 }
 
 /// A message to come that is held back until [`Held::let_go`].
-pub(crate) struct Held {
+pub(crate) struct Interception {
     reached: oneshot::Receiver<()>,
-    let_go: oneshot::Sender<()>,
+    release: oneshot::Sender<()>,
 }
 
-impl Held {
+impl Interception {
     /// Waits until the message is there.
     pub(crate) async fn reached(&mut self) {
         timeout(DEADLINE, &mut self.reached).await.unwrap().unwrap();
     }
 
     /// It goes on.
-    pub(crate) fn let_go(self) {
-        let _ = self.let_go.send(());
+    pub(crate) fn release(self) {
+        let _ = self.release.send(());
     }
 }
 
 impl Proxy {
     /// One that leads to `port`.
-    pub(crate) async fn to(port: u16) -> Self {
+    pub(crate) async fn start(port: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let own_port = listener.local_addr().unwrap().port();
         let (target, leads_to) = watch::channel(Some(port));
@@ -114,33 +114,33 @@ impl Proxy {
     }
 
     /// Leads to another port from now on, or nowhere; present connections end.
-    pub(crate) fn lead_to(&self, port: Option<u16>) {
+    pub(crate) fn set_upstream(&self, port: Option<u16>) {
         self.target.send_replace(port);
     }
 
     /// From now on every connection is accepted and kept, and nothing comes through; or again as usual, and what was
     /// under way comes late, as with a network that was cut.
-    pub(crate) fn swallow(&self, swallows: bool) {
+    pub(crate) fn set_partitioned(&self, swallows: bool) {
         self.black_hole.send_replace(swallows);
     }
 
     /// From now on answers share a line that carries so many bytes in a second; 0 for as many as go.
-    pub(crate) fn limit(&self, bytes_per_second: u32) {
+    pub(crate) fn limit_bandwidth(&self, bytes_per_second: u32) {
         self.line.rate.store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// From now on a connection ends on which the server has said nothing for so long.
-    pub(crate) fn lose_patience_after(&self, duration: Duration) {
+    pub(crate) fn set_idle_timeout(&self, duration: Duration) {
         self.line.patience_ms.store(u32::try_from(duration.as_millis()).unwrap(), Ordering::Relaxed);
     }
 
     /// The next message of a client that contains `needle` is held back.
-    pub(crate) fn hold_next(&self, needle: &str) -> Held {
+    pub(crate) fn delay_next(&self, pattern: &str) -> Interception {
         let (reached, is_reached) = oneshot::channel();
-        let (let_go, is_let_go) = oneshot::channel();
-        let trap = Trap { needle: needle.as_bytes().to_vec(), reached, let_go: is_let_go };
+        let (release, is_let_go) = oneshot::channel();
+        let trap = Trap { pattern: pattern.as_bytes().to_vec(), reached, release: is_let_go };
         self.traps.lock().unwrap().push(trap);
-        Held { reached: is_reached, let_go }
+        Interception { reached: is_reached, release }
     }
 }
 
@@ -166,7 +166,7 @@ async fn pass(
             let trap = sprung(&mut traps.lock().unwrap(), &mut seen, &buffer[..count]);
             if let Some(trap) = trap {
                 let _ = trap.reached.send(());
-                let _ = trap.let_go.await;
+                let _ = trap.release.await;
             }
             let Ok(_) = black_hole.wait_for(|swallows| !swallows).await else { return };
             if to_server.write_all(&buffer[..count]).await.is_err() {
@@ -174,7 +174,7 @@ async fn pass(
             }
         }
     };
-    let answers = async {
+    let responses = async {
         // A slow line reads on when it has written: what is under way waits at the server.
         let mut buffer = vec![0; 64 * 1024];
         while let Ok(count @ 1..) = line.hear(&mut from_server, &mut buffer).await {
@@ -189,7 +189,7 @@ async fn pass(
     };
     tokio::select! {
         () = requests => {}
-        () = answers => {}
+        () = responses => {}
         _ = leads_to.changed() => {}
     }
 }
@@ -197,7 +197,7 @@ async fn pass(
 /// The trap that waits for what these bytes complete. `seen`: what has come since one was set, as far as it matters.
 fn sprung(traps: &mut Vec<Trap>, seen: &mut Vec<u8>, bytes: &[u8]) -> Option<Trap> {
     seen.extend(bytes);
-    let is_seen = |trap: &Trap| seen.windows(trap.needle.len()).any(|part| part == trap.needle);
+    let is_seen = |trap: &Trap| seen.windows(trap.pattern.len()).any(|part| part == trap.pattern);
     let trap = traps.iter().position(is_seen).map(|at| traps.remove(at));
     if trap.is_some() || traps.is_empty() {
         seen.clear();

@@ -12,11 +12,11 @@ use super::wait::DEADLINE;
 /// A connection that sends exactly what it is given.
 pub(crate) struct RawConnection {
     stream: TcpStream,
-    unread: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 /// Sends a heartbeat and hangs up without waiting for the answer: whatever it is, nobody hears it.
-pub(crate) async fn heartbeat_unheard(address: &str, group: &GroupKey, request: &HeartbeatRequest) {
+pub(crate) async fn heartbeat_and_disconnect(address: &str, group: &GroupKey, request: &HeartbeatRequest) {
     let path = format!("{}/members/{}/heartbeat", group_path(group), encode(&request.member_id));
     let body = serde_json::to_string(request).unwrap();
     let head = format!(
@@ -28,14 +28,14 @@ pub(crate) async fn heartbeat_unheard(address: &str, group: &GroupKey, request: 
 
 /// An answer as it came.
 #[derive(Debug)]
-pub(crate) struct RawAnswer {
+pub(crate) struct RawResponse {
     pub(crate) status: u16,
     /// Status line and headers, in lower case.
     pub(crate) head: String,
     pub(crate) body: Vec<u8>,
 }
 
-impl RawAnswer {
+impl RawResponse {
     /// A header's value; empty when it is absent.
     pub(crate) fn header(&self, name: &str) -> &str {
         let mut headers = self.head.lines().skip(1).filter_map(|line| line.split_once(':'));
@@ -51,7 +51,7 @@ impl RawAnswer {
 impl RawConnection {
     /// Connects to a daemon.
     pub(crate) async fn open(address: &str) -> Self {
-        RawConnection { stream: TcpStream::connect(address).await.unwrap(), unread: Vec::new() }
+        RawConnection { stream: TcpStream::connect(address).await.unwrap(), buffer: Vec::new() }
     }
 
     /// Sends bytes as they are.
@@ -70,27 +70,27 @@ impl RawConnection {
     }
 
     /// Sends a request line and body with the headers that are needed, and reads the answer.
-    pub(crate) async fn request(&mut self, method: &str, target: &str, body: &str) -> RawAnswer {
+    pub(crate) async fn request(&mut self, method: &str, target: &str, body: &str) -> RawResponse {
         let mut request = format!("{method} {target} HTTP/1.1\r\nhost: test\r\n");
         if !body.is_empty() {
             request += &format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
         }
         self.send(format!("{request}\r\n{body}").as_bytes()).await;
-        self.answer(method == "HEAD").await
+        self.read_response(method == "HEAD").await
     }
 
     /// Reads one answer; `head_only` when it is one to HEAD.
-    pub(crate) async fn answer(&mut self, head_only: bool) -> RawAnswer {
+    pub(crate) async fn read_response(&mut self, head_only: bool) -> RawResponse {
         loop {
             let head = loop {
-                if let Some(at) = find(&self.unread, b"\r\n\r\n") {
-                    let rest = self.unread.split_off(at + 4);
-                    break std::mem::replace(&mut self.unread, rest);
+                if let Some(at) = find(&self.buffer, b"\r\n\r\n") {
+                    let rest = self.buffer.split_off(at + 4);
+                    break std::mem::replace(&mut self.buffer, rest);
                 }
                 assert!(
                     self.read().await > 0,
                     "the connection ended: {}",
-                    String::from_utf8_lossy(&self.unread)
+                    String::from_utf8_lossy(&self.buffer)
                 );
             };
             let head = String::from_utf8(head).unwrap().to_lowercase();
@@ -98,31 +98,31 @@ impl RawConnection {
             if status == 100 {
                 continue;
             }
-            let mut answer = RawAnswer { status, head, body: Vec::new() };
-            let length: usize = answer.header("content-length").parse().unwrap_or(0);
+            let mut response = RawResponse { status, head, body: Vec::new() };
+            let length: usize = response.header("content-length").parse().unwrap_or(0);
             let length = if head_only { 0 } else { length };
-            while self.unread.len() < length {
-                assert!(self.read().await > 0, "the connection ended within {answer:?}");
+            while self.buffer.len() < length {
+                assert!(self.read().await > 0, "the connection ended within {response:?}");
             }
-            answer.body = self.unread.drain(..length).collect();
-            return answer;
+            response.body = self.buffer.drain(..length).collect();
+            return response;
         }
     }
 
     /// Waits until the other side closes; fails when it sends something instead.
-    pub(crate) async fn expect_end(&mut self) {
-        assert_eq!(self.read().await, 0, "{}", String::from_utf8_lossy(&self.unread));
+    pub(crate) async fn expect_closed(&mut self) {
+        assert_eq!(self.read().await, 0, "{}", String::from_utf8_lossy(&self.buffer));
     }
 
     /// Reads, and forgets what it reads, until the other side closes.
-    pub(crate) async fn expect_cut_off(&mut self) {
+    pub(crate) async fn discard_until_closed(&mut self) {
         while self.read().await > 0 {
-            self.unread.clear();
+            self.buffer.clear();
         }
     }
 
     async fn read(&mut self) -> usize {
-        let reading = self.stream.read_buf(&mut self.unread);
+        let reading = self.stream.read_buf(&mut self.buffer);
         timeout(DEADLINE, reading).await.unwrap().unwrap_or(0)
     }
 }

@@ -16,60 +16,60 @@ use super::wait::{DEADLINE, wait_until};
 const BATCH: usize = 500;
 
 /// Stream key and id.
-pub(crate) type Record = (String, String);
+pub(crate) type MessageRef = (String, String);
 
 #[derive(Default)]
-struct Books {
-    acknowledged: BTreeSet<Record>,
-    read: BTreeMap<String, BTreeSet<Record>>,
+struct Messages {
+    published: BTreeSet<MessageRef>,
+    read: BTreeMap<String, BTreeSet<MessageRef>>,
 }
 
 /// Every record that Redis acknowledged to a producer, and every one that a group has read. Clones are the same ledger.
 #[derive(Clone, Default)]
-pub(crate) struct Ledger(Arc<Mutex<Books>>);
+pub(crate) struct MessageLedger(Arc<Mutex<Messages>>);
 
-impl Ledger {
-    fn books(&self) -> MutexGuard<'_, Books> {
+impl MessageLedger {
+    fn messages(&self) -> MutexGuard<'_, Messages> {
         self.0.lock().unwrap()
     }
 
     /// Redis has taken this record.
-    pub(crate) fn acknowledged(&self, record: Record) {
-        self.books().acknowledged.insert(record);
+    pub(crate) fn record_published(&self, message: MessageRef) {
+        self.messages().published.insert(message);
     }
 
     /// How many Redis has taken.
     pub(crate) fn len(&self) -> usize {
-        self.books().acknowledged.len()
+        self.messages().published.len()
     }
 
-    fn read(&self, group: &GroupKey, record: Record) {
-        self.books().read.entry(group.consumer_group().to_owned()).or_default().insert(record);
+    fn record_read(&self, group: &GroupKey, message: MessageRef) {
+        self.messages().read.entry(group.consumer_group().to_owned()).or_default().insert(message);
     }
 
     /// Whether the group has read this record.
-    pub(crate) fn has_read(&self, group: &GroupKey, record: &Record) -> bool {
-        self.books().read.get(group.consumer_group()).is_some_and(|read| read.contains(record))
+    pub(crate) fn has_read(&self, group: &GroupKey, message: &MessageRef) -> bool {
+        self.messages().read.get(group.consumer_group()).is_some_and(|read| read.contains(message))
     }
 
     /// What was acknowledged and not read by the group.
-    pub(crate) fn unread(&self, group: &GroupKey) -> Vec<Record> {
-        let books = self.books();
-        let read = books.read.get(group.consumer_group());
-        let is_unread = |record: &&Record| read.is_none_or(|read| !read.contains(*record));
-        books.acknowledged.iter().filter(is_unread).cloned().collect()
+    pub(crate) fn unread(&self, group: &GroupKey) -> Vec<MessageRef> {
+        let messages = self.messages();
+        let read = messages.read.get(group.consumer_group());
+        let is_unread = |message: &&MessageRef| read.is_none_or(|read| !read.contains(*message));
+        messages.published.iter().filter(is_unread).cloned().collect()
     }
 
     /// Waits until each group has read every record that was acknowledged.
     pub(crate) async fn expect_all_read(&self, groups: &[GroupKey]) {
         for group in groups {
-            let mut asked = 0_u32;
+            let mut polls = 0_u32;
             wait_until("every record is read", async || {
-                asked += 1;
+                polls += 1;
                 let unread = self.unread(group);
                 // The polls come every 10 ms: say what is missing shortly before the wait is given up.
                 assert!(
-                    unread.is_empty() || u128::from(asked) * 20 < DEADLINE.as_millis(),
+                    unread.is_empty() || u128::from(polls) * 20 < DEADLINE.as_millis(),
                     "{} of {} records are not read by {group}: {unread:?}",
                     unread.len(),
                     self.len()
@@ -83,16 +83,16 @@ impl Ledger {
 
 /// Where consumers read from, and where they note it. Clones are the same.
 #[derive(Clone)]
-pub(crate) struct Source {
+pub(crate) struct ShardReader {
     redis: MultiplexedConnection,
-    pub(crate) ledger: Ledger,
+    pub(crate) ledger: MessageLedger,
     keeps_pending: Arc<AtomicBool>,
 }
 
-impl Source {
+impl ShardReader {
     /// Consumers of this Redis; what they read is noted in the ledger.
-    pub(crate) async fn new(redis: &RedisServer, ledger: &Ledger) -> Self {
-        Source { redis: redis.connection().await, ledger: ledger.clone(), keeps_pending: Arc::default() }
+    pub(crate) async fn new(redis: &RedisServer, ledger: &MessageLedger) -> Self {
+        ShardReader { redis: redis.connection().await, ledger: ledger.clone(), keeps_pending: Arc::default() }
     }
 
     /// From now on consumers read without acknowledging, as one does who hangs in a handler; or again as usual.
@@ -107,12 +107,18 @@ impl Source {
 
     /// Reads and acknowledges once what there is; `takes_over`: first what others had read and not acknowledged. Returns
     /// whether the group exists on the shard.
-    pub(crate) async fn read(&self, group: &GroupKey, shard: u32, consumer: &str, takes_over: bool) -> bool {
+    pub(crate) async fn read(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        consumer: &str,
+        claim_pending: bool,
+    ) -> bool {
         let key = shard_key(group.stream_prefix(), shard);
-        let mut records = Vec::new();
-        if takes_over {
+        let mut messages = Vec::new();
+        if claim_pending {
             match self.claim(group, &key, consumer).await {
-                Some(claimed) => records.extend(claimed),
+                Some(claimed) => messages.extend(claimed),
                 None => return false,
             }
         }
@@ -121,26 +127,26 @@ impl Source {
         read.arg("STREAMS").arg(&key).arg(">");
         match read.query_async::<Option<StreamReadReply>>(&mut self.redis.clone()).await {
             Ok(reply) => {
-                records.extend(reply.into_iter().flat_map(|reply| reply.keys).flat_map(|key| key.ids))
+                messages.extend(reply.into_iter().flat_map(|reply| reply.keys).flat_map(|key| key.ids))
             }
             Err(error) if error.code() == Some("NOGROUP") => return false,
             Err(error) => panic!("{key}: {error}"),
         }
-        if records.is_empty() || self.keeps_pending() {
+        if messages.is_empty() || self.keeps_pending() {
             return true;
         }
         let mut acknowledge = redis::cmd("XACK");
         acknowledge.arg(&key).arg(group.consumer_group());
-        for record in records {
-            acknowledge.arg(&record.id);
-            self.ledger.read(group, (key.clone(), record.id));
+        for message in messages {
+            acknowledge.arg(&message.id);
+            self.ledger.record_read(group, (key.clone(), message.id));
         }
         let _: u64 = acknowledge.query_async(&mut self.redis.clone()).await.unwrap();
         true
     }
 
     async fn claim(&self, group: &GroupKey, key: &str, consumer: &str) -> Option<Vec<StreamId>> {
-        let (mut from, mut records) = ("0-0".to_owned(), Vec::new());
+        let (mut from, mut messages) = ("0-0".to_owned(), Vec::new());
         loop {
             let mut claim = redis::cmd("XAUTOCLAIM");
             claim
@@ -153,14 +159,14 @@ impl Source {
                 .arg(BATCH);
             match claim.query_async::<StreamAutoClaimReply>(&mut self.redis.clone()).await {
                 Ok(reply) => {
-                    records.extend(reply.claimed);
+                    messages.extend(reply.claimed);
                     from = reply.next_stream_id;
                 }
                 Err(error) if error.code() == Some("NOGROUP") => return None,
                 Err(error) => panic!("{key}: {error}"),
             }
             if from == "0-0" {
-                return Some(records);
+                return Some(messages);
             }
         }
     }

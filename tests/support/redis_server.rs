@@ -11,7 +11,7 @@ use rsc_protocol::keys::Keys;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::clock::Clock;
+use super::clock::ShiftedClock;
 use super::wait::{DEADLINE, wait_until_blocking};
 
 /// A running server with nothing in it. It is killed, and its directory removed, when this is dropped.
@@ -44,7 +44,7 @@ impl RedisServer {
     }
 
     /// One of each version that there is: the server on the `PATH`, and those that `RSC_TEST_REDIS_SERVERS` names.
-    pub(crate) fn start_each() -> Vec<Self> {
+    pub(crate) fn start_each_version() -> Vec<Self> {
         let named = std::env::var(SERVERS).unwrap_or_default();
         let paths: Vec<&str> = named.split(':').filter(|path| !path.is_empty()).collect();
         if paths.is_empty() {
@@ -65,7 +65,7 @@ impl RedisServer {
     }
 
     /// Whether it has this command.
-    pub(crate) async fn has(&self, command: &str) -> bool {
+    pub(crate) async fn has_command(&self, command: &str) -> bool {
         let known: Vec<redis::Value> = self.command(&["COMMAND", "INFO", command]).await;
         known.first().is_some_and(|known| *known != redis::Value::Nil)
     }
@@ -82,7 +82,7 @@ impl RedisServer {
     }
 
     /// One whose `TIME` is this clock's.
-    pub(crate) fn start_with_clock(clock: &Clock) -> Self {
+    pub(crate) fn start_with_clock(clock: &ShiftedClock) -> Self {
         RedisServer::start_as(&Options { environment: clock.environment(), ..Options::default() })
     }
 
@@ -105,7 +105,7 @@ impl RedisServer {
         let directory = tempfile::tempdir().unwrap();
         let mut child = spawn(port, &directory, options);
         let options = options.clone();
-        answers(&mut child, port).then_some(RedisServer { child, directory, port, options })
+        responses(&mut child, port).then_some(RedisServer { child, directory, port, options })
     }
 
     /// What follows `--redis-url`.
@@ -135,7 +135,7 @@ impl RedisServer {
     }
 
     /// A group's aggregate, as stored.
-    pub(crate) async fn aggregate(&self, group: &GroupKey) -> Option<serde_json::Value> {
+    pub(crate) async fn snapshot(&self, group: &GroupKey) -> Option<serde_json::Value> {
         let text = self.metadata_field(group, "aggregate").await?;
         Some(serde_json::from_str(&text).unwrap())
     }
@@ -176,7 +176,7 @@ impl RedisServer {
     }
 
     /// The ports of the clients of this name, as `CLIENT LIST` tells.
-    pub(crate) async fn ports_of(&self, client: &str) -> Vec<u16> {
+    pub(crate) async fn client_ports(&self, client: &str) -> Vec<u16> {
         let clients: String = self.command(&["CLIENT", "LIST"]).await;
         let named = clients.lines().filter(|line| line.contains(&format!(" name={client} ")));
         let port =
@@ -185,7 +185,7 @@ impl RedisServer {
     }
 
     /// Whether something that came from this port has not been read by the server yet, as the kernel tells.
-    pub(crate) fn has_unread(&self, from: u16) -> bool {
+    pub(crate) fn has_unread_bytes(&self, from: u16) -> bool {
         let ends = format!(":{:04X}", self.port);
         let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
         table.lines().any(|line| {
@@ -219,7 +219,7 @@ impl RedisServer {
     pub(crate) fn start_again(&mut self) {
         wait_until_blocking("the port of the ended server is free again", || {
             let mut child = spawn(self.port, &self.directory, &self.options);
-            let up = answers(&mut child, self.port);
+            let up = responses(&mut child, self.port);
             self.child = child;
             up.then_some(())
         });
@@ -266,7 +266,7 @@ fn spawn(port: u16, directory: &TempDir, options: &Options) -> Child {
 }
 
 /// Waits until this very child answers on the port; `false` when it ended instead.
-fn answers(child: &mut Child, port: u16) -> bool {
+fn responses(child: &mut Child, port: u16) -> bool {
     let client = redis::Client::open(format!("redis://127.0.0.1:{port}")).unwrap();
     wait_until_blocking("redis-server answers", || {
         if child.try_wait().unwrap().is_some() {

@@ -11,7 +11,7 @@ use super::redis_server::RedisServer;
 
 /// A live member as far as the history tells.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Holder {
+pub(crate) struct ReplayedMember {
     pub(crate) is_leaving: bool,
     pub(crate) shards: BTreeSet<u64>,
 }
@@ -22,37 +22,37 @@ pub(crate) struct Holder {
 pub(crate) struct Replay {
     pub(crate) version: u64,
     pub(crate) group_epoch: u64,
-    pub(crate) live: BTreeMap<String, Holder>,
+    pub(crate) members: BTreeMap<String, ReplayedMember>,
     /// How often each transition came: `GRANTED`, `MEMBER_GONE LEASE_EXPIRED` …
     pub(crate) counts: BTreeMap<String, usize>,
 }
 
 impl Replay {
     /// Begins in the middle, with a state that was read.
-    pub(crate) fn from_record(aggregate: &Value) -> Self {
-        let number = |field: &str| aggregate[field].as_u64().unwrap();
+    pub(crate) fn from_snapshot(snapshot: &Value) -> Self {
+        let number = |field: &str| snapshot[field].as_u64().unwrap();
         Replay {
             version: number("metadataVersion"),
             group_epoch: number("groupEpoch"),
-            live: live_members(aggregate),
+            members: active_members(snapshot),
             counts: BTreeMap::new(),
         }
     }
 
     /// Reads the whole history, which must not have been trimmed yet, and demands that it comes to the record.
-    pub(crate) async fn whole(redis: &RedisServer, group: &GroupKey) -> Self {
+    pub(crate) async fn from_history(redis: &RedisServer, group: &GroupKey) -> Self {
         let keys = Keys::default();
         let (metadata, history) = (keys.metadata(group), keys.history(group));
-        let mut look = redis::pipe();
-        look.atomic().cmd("HGET").arg(metadata).arg("aggregate");
-        look.cmd("XRANGE").arg(history).arg("-").arg("+");
-        let (aggregate, entries): (String, Entries) =
-            look.query_async(&mut redis.connection().await).await.unwrap();
+        let mut pipeline = redis::pipe();
+        pipeline.atomic().cmd("HGET").arg(metadata).arg("aggregate");
+        pipeline.cmd("XRANGE").arg(history).arg("-").arg("+");
+        let (snapshot, entries): (String, Entries) =
+            pipeline.query_async(&mut redis.connection().await).await.unwrap();
         let mut replay = Replay::default();
         for (_, fields) in &entries {
             replay.apply(&entry(fields));
         }
-        replay.expect_is(&serde_json::from_str(&aggregate).unwrap());
+        replay.expect_matches(&serde_json::from_str(&snapshot).unwrap());
         replay
     }
 
@@ -62,11 +62,11 @@ impl Replay {
     }
 
     /// Whoever went otherwise than by leaving, and how.
-    pub(crate) fn thrown_out(&self) -> BTreeMap<&str, usize> {
-        let gone = self.counts.iter().filter(|(name, _)| {
+    pub(crate) fn forced_removals(&self) -> BTreeMap<&str, usize> {
+        let removed = self.counts.iter().filter(|(name, _)| {
             (name.starts_with("MEMBER_GONE") && *name != "MEMBER_GONE LEFT") || *name == "MEMBER_SUPERSEDED"
         });
-        gone.map(|(name, count)| (name.as_str(), *count)).collect()
+        removed.map(|(name, count)| (name.as_str(), *count)).collect()
     }
 
     /// The next entry.
@@ -74,18 +74,19 @@ impl Replay {
         let number = |field: &str| entry[field].as_u64().unwrap();
         let transitions = entry["transitions"].as_array().unwrap();
         // Alone these move no version.
-        let is_note = |row: &Value| {
+        let keeps_version = |row: &Value| {
             matches!(
                 row["type"].as_str(),
                 Some("GROUP_STABLE" | "CORRECTION_BEGUN" | "CORRECTION_ENDED" | "WARNING")
             )
         };
-        let step = u64::from(!transitions.iter().all(is_note));
+        let step = u64::from(!transitions.iter().all(keeps_version));
         assert_eq!(number("metadataVersion"), self.version + step, "after version {}: {entry}", self.version);
         assert!(number("groupEpoch") >= self.group_epoch, "epoch {} came before: {entry}", self.group_epoch);
         (self.version, self.group_epoch) = (number("metadataVersion"), number("groupEpoch"));
         for transition in transitions {
-            self.transition(transition).unwrap_or_else(|why| panic!("{why}: {entry} on {:?}", self.live));
+            self.transition(transition)
+                .unwrap_or_else(|reason| panic!("{reason}: {entry} on {:?}", self.members));
         }
     }
 
@@ -99,7 +100,7 @@ impl Replay {
         *self.counts.entry(name).or_default() += 1;
         match kind {
             "MEMBER_JOINED" | "MEMBER_REJOINED" => {
-                let before = self.live.insert(text("memberId").to_owned(), Holder::default());
+                let before = self.members.insert(text("memberId").to_owned(), ReplayedMember::default());
                 before.is_none().then_some(()).ok_or("it was a live member already")
             }
             "MEMBER_LEAVING" => {
@@ -108,7 +109,7 @@ impl Replay {
                 (!was_leaving).then_some(()).ok_or("it was leaving already")
             }
             "MEMBER_RESTARTED" => {
-                *self.member(transition)? = Holder::default();
+                *self.member(transition)? = ReplayedMember::default();
                 Ok(())
             }
             "MEMBER_SUPERSEDED" => {
@@ -116,7 +117,7 @@ impl Replay {
                 (before.shards == shards(text("held"))).then_some(()).ok_or("it held something else")
             }
             "MEMBER_GONE" => {
-                let before = self.live.remove(text("memberId")).ok_or("no live member")?;
+                let before = self.members.remove(text("memberId")).ok_or("no live member")?;
                 (before.shards == shards(text("held"))).then_some(()).ok_or("it held something else")
             }
             "RELEASED" => {
@@ -126,7 +127,7 @@ impl Replay {
             }
             "GRANTED" => {
                 let granted = shards(text("shards"));
-                let others = self.live.iter().filter(|(id, _)| *id != text("memberId"));
+                let others = self.members.iter().filter(|(id, _)| *id != text("memberId"));
                 if others.flat_map(|(_, other)| &other.shards).any(|held| granted.contains(held)) {
                     return Err("somebody else holds one of them");
                 }
@@ -137,16 +138,16 @@ impl Replay {
         }
     }
 
-    fn member(&mut self, transition: &Value) -> Result<&mut Holder, &'static str> {
-        self.live.get_mut(transition["memberId"].as_str().unwrap()).ok_or("no live member")
+    fn member(&mut self, transition: &Value) -> Result<&mut ReplayedMember, &'static str> {
+        self.members.get_mut(transition["memberId"].as_str().unwrap()).ok_or("no live member")
     }
 
     /// Demands that this is what the record says.
-    pub(crate) fn expect_is(&self, aggregate: &Value) {
-        let record = Replay::from_record(aggregate);
+    pub(crate) fn expect_matches(&self, snapshot: &Value) {
+        let stored = Replay::from_snapshot(snapshot);
         assert_eq!(
-            (self.version, self.group_epoch, &self.live),
-            (record.version, record.group_epoch, &record.live),
+            (self.version, self.group_epoch, &self.members),
+            (stored.version, stored.group_epoch, &stored.members),
             "what the history comes to, and the record"
         );
     }
@@ -160,19 +161,19 @@ pub(crate) fn entry(fields: &BTreeMap<String, String>) -> Value {
     serde_json::from_str(&fields["entry"]).unwrap()
 }
 
-fn live_members(aggregate: &Value) -> BTreeMap<String, Holder> {
+fn active_members(snapshot: &Value) -> BTreeMap<String, ReplayedMember> {
     let index = |row: &Value| row["shardIndex"].as_u64().or_else(|| row["shard"]["shardIndex"].as_u64());
-    let mut live = BTreeMap::new();
-    for (id, member) in aggregate["members"].as_object().unwrap() {
+    let mut members = BTreeMap::new();
+    for (id, member) in snapshot["members"].as_object().unwrap() {
         let state = member["state"].as_str().unwrap();
         if matches!(state, "STARTING" | "ACTIVE" | "LEAVING") {
             let rows = ["currentAssignment", "grantedAssignment", "revoking"];
             let rows = rows.into_iter().flat_map(|field| member[field].as_array().into_iter().flatten());
             let shards = rows.map(|row| index(row).unwrap()).collect();
-            live.insert(id.clone(), Holder { is_leaving: state == "LEAVING", shards });
+            members.insert(id.clone(), ReplayedMember { is_leaving: state == "LEAVING", shards });
         }
     }
-    live
+    members
 }
 
 /// `0-2,5`.
@@ -189,11 +190,11 @@ fn shards(ranges: &str) -> BTreeSet<u64> {
 /// Which token each version was told with, whoever told it: two tokens for one version are two histories. Clones are
 /// the same.
 #[derive(Clone, Default)]
-pub(crate) struct Versions(Arc<Mutex<BTreeMap<u64, String>>>);
+pub(crate) struct VersionTokens(Arc<Mutex<BTreeMap<u64, String>>>);
 
-impl Versions {
+impl VersionTokens {
     /// Somebody was told, or has read, this version.
-    pub(crate) fn note(&self, version: u64, token: &str) {
+    pub(crate) fn record(&self, version: u64, token: &str) {
         let first = self.0.lock().unwrap().entry(version).or_insert_with(|| token.to_owned()).clone();
         assert_eq!(first, token, "version {version} was told with two tokens");
     }

@@ -1,25 +1,25 @@
 //! A stream with groups `a` and `b`, one coordinator, and consumers that read, for tests that change the shard count.
 
-use super::consumer::{Consumer, Crew, Routes, settle};
+use super::consumer::{Consumer, ConsumerFactory, LoadBalancer, settle};
 use super::daemon::{Daemon, DaemonBuilder};
 use super::producer::{Producer, Refresh};
-use super::records::{Ledger, Source};
+use super::records::{MessageLedger, ShardReader};
 use super::redis_server::RedisServer;
 use super::stream::Stream;
 
 /// All there is; the coordinator is killed when this is dropped.
-pub(crate) struct Scene {
+pub(crate) struct StreamFixture {
     pub(crate) redis: RedisServer,
     pub(crate) daemon: Daemon,
     pub(crate) stream: Stream,
-    pub(crate) routes: Routes,
-    pub(crate) ledger: Ledger,
-    pub(crate) source: Source,
+    pub(crate) balancer: LoadBalancer,
+    pub(crate) ledger: MessageLedger,
+    pub(crate) reader: ShardReader,
     /// For each group its consumers.
-    pub(crate) crews: Vec<(Crew, Vec<Consumer>)>,
+    pub(crate) factories: Vec<(ConsumerFactory, Vec<Consumer>)>,
 }
 
-impl Scene {
+impl StreamFixture {
     /// So many shards, and consumers in each group, which have settled.
     pub(crate) async fn new(
         shards: u32,
@@ -29,38 +29,38 @@ impl Scene {
         let redis = RedisServer::start();
         let daemon = configure(Daemon::redis(&redis)).start();
         let stream = Stream::create(&daemon.api(), "orders", shards, &["a", "b"]).await;
-        let (routes, ledger) = (Routes::to(&[&daemon.api()]), Ledger::default());
-        let source = Source::new(&redis, &ledger).await;
-        let mut crews = Vec::new();
+        let (balancer, ledger) = (LoadBalancer::new(&[&daemon.api()]), MessageLedger::default());
+        let reader = ShardReader::new(&redis, &ledger).await;
+        let mut factories = Vec::new();
         for group in &stream.groups {
-            let crew = Crew::reading(group, &routes, &source);
-            let consumers = crew.start_many(members);
+            let factory = ConsumerFactory::with_reader(group, &balancer, &reader);
+            let consumers = factory.start_many(members);
             settle(&daemon.api(), group, &consumers, shards as usize).await;
-            crews.push((crew, consumers));
+            factories.push((factory, consumers));
         }
-        Scene { redis, daemon, stream, routes, ledger, source, crews }
+        StreamFixture { redis, daemon, stream, balancer, ledger, reader, factories }
     }
 
     /// A producer that has just started.
     pub(crate) async fn producer(&self, refresh: Refresh) -> Producer {
-        Producer::new(&self.redis, self.stream.group(), &self.routes, &self.ledger, refresh).await
+        Producer::new(&self.redis, self.stream.group(), &self.balancer, &self.ledger, refresh).await
     }
 
     /// A new life for every consumer: it takes over what the former one has left pending.
     pub(crate) async fn restart_consumers(&mut self) {
-        for (crew, consumers) in &mut self.crews {
+        for (factory, consumers) in &mut self.factories {
             for consumer in std::mem::take(consumers) {
                 let name = consumer.id().to_owned();
                 consumer.crash().await;
-                consumers.push(crew.start(&name));
+                consumers.push(factory.start(&name));
             }
         }
     }
 
     /// Waits until each shard of the count is read by one consumer of each group.
     pub(crate) async fn settle(&self, shards: u32) {
-        for (crew, consumers) in &self.crews {
-            settle(&self.stream.api, &crew.group, consumers, shards as usize).await;
+        for (factory, consumers) in &self.factories {
+            settle(&self.stream.api, &factory.group, consumers, shards as usize).await;
         }
     }
 
@@ -69,8 +69,8 @@ impl Scene {
         self.stream.expect_settled_at(shards).await;
         self.settle(shards).await;
         self.ledger.expect_all_read(&self.stream.groups).await;
-        for (crew, _) in &self.crews {
-            crew.journal.expect_one_reader_at_a_time();
+        for (factory, _) in &self.factories {
+            factory.journal.expect_no_overlap();
         }
     }
 }

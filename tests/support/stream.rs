@@ -10,7 +10,7 @@ use rsc_protocol::resharding::{
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::{Value, json};
 
-use super::api::{Answer, Api, encode, group_path, monitored_path};
+use super::api::{Api, Response, encode, group_path, monitoring_path};
 use super::redis_server::RedisServer;
 use super::wait::wait_until;
 
@@ -39,7 +39,7 @@ impl Stream {
     }
 
     /// Asks another coordinator from now on.
-    pub(crate) fn talk_to(&mut self, api: &Api) {
+    pub(crate) fn connect_to(&mut self, api: &Api) {
         self.api = api.clone();
     }
 
@@ -49,27 +49,32 @@ impl Stream {
     }
 
     /// `POST …/scale` with this body.
-    pub(crate) async fn try_scale(&self, body: &Value) -> Answer {
+    pub(crate) async fn try_scale(&self, body: &Value) -> Response {
         self.api.post(&format!("/coord/v1/streams/{}/scale", encode(&self.prefix)), body).await
     }
 
     /// Changes the count, and demands that the change is under way; `more` goes into the request's body.
-    pub(crate) async fn scale_with(&self, target: i64, more: &Value) -> ScaleResponse {
+    pub(crate) async fn scale_with(&self, target: i64, extra: &Value) -> ScaleResponse {
         let mut body = scale_body(target);
-        for (field, value) in more.as_object().unwrap() {
+        for (field, value) in extra.as_object().unwrap() {
             body[field] = value.clone();
         }
-        self.accepted(async || self.try_scale(&body).await).await.read()
+        self.retry_until_accepted(async || self.try_scale(&body).await).await.parse()
     }
 
     /// Asks until it is accepted. With leases of a second a machine that stands still for a moment costs a coordinator the
     /// stream's lock: it says so, and that it goes on by itself; who asks again is told how it is.
-    async fn accepted(&self, ask: impl AsyncFn() -> Answer) -> Answer {
+    async fn retry_until_accepted(&self, send: impl AsyncFn() -> Response) -> Response {
         for _ in 0..20 {
-            let answer = ask().await;
-            if answer.status != StatusCode::SERVICE_UNAVAILABLE {
-                assert_eq!(answer.status, StatusCode::ACCEPTED, "{}", String::from_utf8_lossy(&answer.body));
-                return answer;
+            let response = send().await;
+            if response.status != StatusCode::SERVICE_UNAVAILABLE {
+                assert_eq!(
+                    response.status,
+                    StatusCode::ACCEPTED,
+                    "{}",
+                    String::from_utf8_lossy(&response.body)
+                );
+                return response;
             }
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
@@ -85,37 +90,37 @@ impl Stream {
     pub(crate) async fn plan(&self, target: i64) -> ScalePlan {
         let mut body = scale_body(target);
         body["dryRun"] = json!(true);
-        let answer = self.try_scale(&body).await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", String::from_utf8_lossy(&answer.body));
-        answer.read()
+        let response = self.try_scale(&body).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", String::from_utf8_lossy(&response.body));
+        response.parse()
     }
 
     /// `POST …/rollback`.
-    pub(crate) async fn try_roll_back(&self, id: &str) -> Answer {
+    pub(crate) async fn try_roll_back(&self, id: &str) -> Response {
         let path = format!("{}/migrations/{}/rollback", group_path(self.group()), encode(id));
         self.api.post(&path, &json!({"requestedBy": "test", "reason": "thought better of it"})).await
     }
 
     /// Takes a migration back, and demands that the count before is in force.
     pub(crate) async fn roll_back(&self, id: &str) -> MigrationResponse {
-        self.accepted(async || self.try_roll_back(id).await).await.read()
+        self.retry_until_accepted(async || self.try_roll_back(id).await).await.parse()
     }
 
     /// Every migration as this group records it.
     pub(crate) async fn migrations_of(&self, group: &GroupKey) -> MigrationsResponse {
-        let answer = self.api.get(&format!("{}/migrations", monitored_path(group))).await;
-        answer.success();
-        answer.read()
+        let response = self.api.get(&format!("{}/migrations", monitoring_path(group))).await;
+        response.success();
+        response.parse()
     }
 
     /// One migration as each group records it; groups that do not are left out.
     pub(crate) async fn migration(&self, id: &str) -> Vec<MigrationResponse> {
         let mut rows = Vec::new();
         for group in &self.groups {
-            let answer = self.api.get(&format!("{}/migrations/{}", group_path(group), encode(id))).await;
-            if answer.status != StatusCode::NOT_FOUND {
-                answer.success();
-                rows.push(answer.read());
+            let response = self.api.get(&format!("{}/migrations/{}", group_path(group), encode(id))).await;
+            if response.status != StatusCode::NOT_FOUND {
+                response.success();
+                rows.push(response.parse());
             }
         }
         rows
@@ -129,39 +134,39 @@ impl Stream {
     /// Waits until `condition` holds of the migration in every group.
     pub(crate) async fn wait_until(
         &self,
-        what: &str,
+        description: &str,
         id: &str,
         condition: impl Fn(&MigrationResponse) -> bool,
     ) {
         let mut last = Vec::new();
-        let shown = async || {
+        let reached = async || {
             last = self.migration(id).await;
             last.len() == self.groups.len() && last.iter().all(&condition)
         };
-        wait_until(what, shown).await;
+        wait_until(description, reached).await;
     }
 
     /// What every group's record says about the count and the running migration.
     pub(crate) async fn counts(&self) -> Vec<(u32, Option<String>)> {
         let mut counts = Vec::new();
         for group in &self.groups {
-            let shown = self.api.group(group).await;
-            counts.push((shown.shard_count, shown.active_migration));
+            let view = self.api.group(group).await;
+            counts.push((view.shard_count, view.active_migration));
         }
         counts
     }
 
     /// Demands that every group has this count and no migration runs.
     pub(crate) async fn expect_settled_at(&self, count: u32) {
-        for (group, (shown, running)) in self.groups.iter().zip(self.counts().await) {
-            assert_eq!((shown, running), (count, None), "{group}");
+        for (group, (view, running)) in self.groups.iter().zip(self.counts().await) {
+            assert_eq!((view, running), (count, None), "{group}");
         }
     }
 
     /// Waits until every group has this count and no migration runs.
     pub(crate) async fn settle_at(&self, count: u32) {
         wait_until("the stream has settled", async || {
-            self.counts().await.iter().all(|shown| *shown == (count, None))
+            self.counts().await.iter().all(|view| *view == (count, None))
         })
         .await;
     }
@@ -178,7 +183,7 @@ impl Stream {
     }
 
     /// Demands that a second change is refused and names the running one.
-    pub(crate) async fn expect_other_runs(&self, target: i64, id: &str) {
+    pub(crate) async fn expect_blocked_by(&self, target: i64, id: &str) {
         let message =
             self.try_scale(&scale_body(target)).await.expect_error(ErrorCode::ActiveMigrationExists);
         assert!(message.contains(id), "{message}");

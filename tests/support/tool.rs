@@ -15,13 +15,13 @@ pub(crate) struct Tool {
 
 /// What came of a run.
 #[derive(Clone, Debug)]
-pub(crate) struct Run {
+pub(crate) struct CommandOutput {
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl Run {
+impl CommandOutput {
     /// The document on standard output.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
@@ -58,7 +58,7 @@ impl Tool {
     }
 
     /// Runs `rsc` with these arguments. Whatever else the test does goes on meanwhile.
-    pub(crate) async fn run(&self, arguments: &[&str]) -> Run {
+    pub(crate) async fn run(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("RSC_")) {
             command.env_remove(name);
@@ -69,11 +69,11 @@ impl Tool {
         let output: Output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
         let (stdout, stderr) = (text(output.stdout), text(output.stderr));
-        Run { code: output.status.code().unwrap(), stdout, stderr }
+        CommandOutput { code: output.status.code().unwrap(), stdout, stderr }
     }
 
     /// Runs `rsc doctor`.
-    pub(crate) async fn doctor(&self) -> Examined {
+    pub(crate) async fn doctor(&self) -> DoctorReport {
         let run = self.run(&["doctor", "--output", "json"]).await;
         let document = run.json();
         let finding = |finding: &Value| {
@@ -83,13 +83,13 @@ impl Tool {
                 level: text("level").unwrap(),
                 subject: text("subject").unwrap(),
                 message: text("message").unwrap(),
-                remedy: text("remedy"),
+                hint: text("remedy"),
             }
         };
         let findings: Vec<Finding> = document["findings"].as_array().unwrap().iter().map(finding).collect();
         let has_errors = findings.iter().any(|finding| finding.level == "error");
         assert_eq!(run.code, i32::from(has_errors), "{run:?}");
-        Examined { findings, document }
+        DoctorReport { findings, document }
     }
 }
 
@@ -100,17 +100,17 @@ pub(crate) struct Finding {
     pub(crate) level: String,
     pub(crate) subject: String,
     pub(crate) message: String,
-    pub(crate) remedy: Option<String>,
+    pub(crate) hint: Option<String>,
 }
 
 /// Everything that the doctor found.
 #[derive(Clone, Debug)]
-pub(crate) struct Examined {
+pub(crate) struct DoctorReport {
     pub(crate) findings: Vec<Finding>,
     pub(crate) document: Value,
 }
 
-impl Examined {
+impl DoctorReport {
     /// The level of the one finding with this id; `None` where there is none.
     pub(crate) fn level(&self, id: &str) -> Option<&str> {
         let found: Vec<&Finding> = self.findings.iter().filter(|finding| finding.id == id).collect();
@@ -120,23 +120,23 @@ impl Examined {
 
     /// Demands one finding with this id and level, whose subject or message contains `part`; what is wrong has a remedy.
     pub(crate) fn expect(&self, id: &str, level: &str, part: &str) -> &Finding {
-        let is_it = |finding: &&Finding| {
+        let matches = |finding: &&Finding| {
             finding.id == id
                 && finding.level == level
                 && (finding.message.contains(part) || finding.subject.contains(part))
         };
-        let found: Vec<&Finding> = self.findings.iter().filter(is_it).collect();
+        let found: Vec<&Finding> = self.findings.iter().filter(matches).collect();
         let [finding] = found[..] else {
             panic!("{} findings {id} ({level}) about {part:?} among {:#?}", found.len(), self.findings)
         };
-        let is_wrong = ["warning", "error"].contains(&level);
-        assert_eq!(finding.remedy.is_some(), is_wrong, "{finding:?}");
+        let is_problem = ["warning", "error"].contains(&level);
+        assert_eq!(finding.hint.is_some(), is_problem, "{finding:?}");
         finding
     }
 
     /// The ids of what is a warning or an error, in their order.
-    pub(crate) fn complaints(&self) -> Vec<&str> {
-        let is_wrong = |finding: &&Finding| ["warning", "error"].contains(&finding.level.as_str());
-        self.findings.iter().filter(is_wrong).map(|finding| finding.id.as_str()).collect()
+    pub(crate) fn problems(&self) -> Vec<&str> {
+        let is_problem = |finding: &&Finding| ["warning", "error"].contains(&finding.level.as_str());
+        self.findings.iter().filter(is_problem).map(|finding| finding.id.as_str()).collect()
     }
 }

@@ -9,22 +9,22 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(55);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Asks again and again until the condition holds; fails with `what` after [`DEADLINE`].
-pub(crate) async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let started = Instant::now();
     while !condition().await {
-        assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain until {what}");
+        assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain until {description}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The same for code that does not wait asynchronously; returns what was waited for.
-pub(crate) fn wait_until_blocking<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_until_blocking<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
         if let Some(found) = condition() {
             return found;
         }
-        assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain until {what}");
+        assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain until {description}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -16,40 +16,40 @@ use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use tokio::sync::{Notify, Semaphore};
 
-use crate::refusal::Refusal;
-use crate::shared::Shared;
+use crate::refusal::CoordinatorError;
+use crate::shared::Services;
 use crate::streams;
-use pass::Progress;
-use standstill::Standstills;
+use pass::PassResult;
+use standstill::StallTracker;
 
-pub(crate) use reads::{Proofs, drain_wait, migration, migrations};
-pub use requests::Scaled;
+pub(crate) use reads::{DrainCheckCache, drain_wait, migration, migrations};
+pub use requests::ScaleOutcome;
 pub(crate) use requests::{roll_back, scale};
 
 /// Streams that one process works on at a time.
-const STREAMS_AT_A_TIME: usize = 4;
+const MAX_CONCURRENT_STREAMS: usize = 4;
 /// The longest pause between two looks at a stream that only members or records can move on.
-const LONGEST_POLL: Duration = Duration::from_secs(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest.
-const SHORTEST_POLL: Duration = Duration::from_millis(50);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest pause after failures.
-const LONGEST_RETRY: Duration = Duration::from_secs(30);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The streams that this process watches.
-pub(crate) struct Resharding {
+pub(crate) struct Resharder {
     watched: DashMap<String, Arc<Watch>>,
     permits: Semaphore,
-    pub(crate) proofs: Proofs,
-    standstills: Standstills,
+    pub(crate) drain_checks: DrainCheckCache,
+    stalls: StallTracker,
 }
 
-impl Default for Resharding {
+impl Default for Resharder {
     fn default() -> Self {
-        let permits = Semaphore::new(STREAMS_AT_A_TIME);
-        Resharding {
+        let permits = Semaphore::new(MAX_CONCURRENT_STREAMS);
+        Resharder {
             watched: DashMap::new(),
             permits,
-            proofs: Proofs::default(),
-            standstills: Standstills::default(),
+            drain_checks: DrainCheckCache::default(),
+            stalls: StallTracker::default(),
         }
     }
 }
@@ -60,12 +60,12 @@ struct Watch {
     asked: AtomicBool,
     wake: Notify,
     /// What the last look came to.
-    told: Mutex<String>,
+    reported: Mutex<String>,
 }
 
-impl Resharding {
+impl Resharder {
     /// Watches a stream until its groups agree and no migration runs. `now`: look at once, also if it is watched.
-    pub(crate) fn watch(&self, shared: &Arc<Shared>, prefix: &str, now: bool) {
+    pub(crate) fn watch(&self, services: &Arc<Services>, prefix: &str, now: bool) {
         if !now && self.watched.contains_key(prefix) {
             return;
         }
@@ -79,8 +79,8 @@ impl Resharding {
             Entry::Vacant(entry) => {
                 let watch = Arc::new(Watch::default());
                 entry.insert(Arc::clone(&watch));
-                let (shared_by_task, prefix) = (Arc::clone(shared), prefix.to_owned());
-                shared.workers.spawn(async move {
+                let (shared_by_task, prefix) = (Arc::clone(services), prefix.to_owned());
+                services.arbiters.spawn(async move {
                     watching(&shared_by_task, &prefix, &watch).await;
                 });
             }
@@ -88,10 +88,10 @@ impl Resharding {
     }
 
     /// What this process was last held up by on the stream; empty when it was not, or does not watch it.
-    pub(crate) fn held_up_by(&self, prefix: &str) -> String {
+    pub(crate) fn last_blocker(&self, prefix: &str) -> String {
         let watch = self.watched.get(prefix).map(|entry| Arc::clone(entry.value()));
         watch
-            .map(|watch| watch.told.lock().unwrap_or_else(PoisonError::into_inner).clone())
+            .map(|watch| watch.reported.lock().unwrap_or_else(PoisonError::into_inner).clone())
             .unwrap_or_default()
     }
 
@@ -103,33 +103,33 @@ impl Resharding {
     }
 }
 
-async fn watching(shared: &Arc<Shared>, prefix: &str, watch: &Watch) {
+async fn watching(services: &Arc<Services>, prefix: &str, watch: &Watch) {
     let mut failures = 0;
     loop {
         watch.asked.store(false, Ordering::SeqCst);
-        let Some(running) = shared.gate.enter() else { break };
-        let result = one_pass(shared, prefix).await;
+        let Some(running) = services.shutdown.enter() else { break };
+        let result = one_pass(services, prefix).await;
         drop(running);
         let pause = match result {
-            Ok(Some(progress)) if progress.next.has_settled() => {
+            Ok(Some(pass)) if pass.next.is_settled() => {
                 // Asked meanwhile: look again. Under the entry's lock, so that nobody's question is lost.
                 let ended = |_: &String, watch: &Arc<Watch>| !watch.asked.load(Ordering::SeqCst);
-                if shared.resharding.watched.remove_if(prefix, ended).is_some() {
+                if services.resharding.watched.remove_if(prefix, ended).is_some() {
                     return;
                 }
-                SHORTEST_POLL
+                MIN_POLL_INTERVAL
             }
-            Ok(Some(progress)) => {
+            Ok(Some(pass)) => {
                 failures = 0;
-                tell(prefix, watch, &progress.next.waits_for);
-                pause_until(shared, &progress)
+                tell(prefix, watch, &pass.next.waits_for);
+                pause_until(services, &pass)
             }
             // Another instance works on it.
-            Ok(None) => poll(shared),
-            Err(refusal) => {
+            Ok(None) => poll(services),
+            Err(error) => {
                 failures += 1;
-                tell(prefix, watch, &refusal.message);
-                (poll(shared) * 2_u32.saturating_pow(failures.min(10))).min(LONGEST_RETRY)
+                tell(prefix, watch, &error.message);
+                (poll(services) * 2_u32.saturating_pow(failures.min(10))).min(MAX_RETRY_DELAY)
             }
         };
         tokio::select! {
@@ -137,36 +137,36 @@ async fn watching(shared: &Arc<Shared>, prefix: &str, watch: &Watch) {
             () = watch.wake.notified() => {}
         }
     }
-    shared.resharding.watched.remove(prefix);
+    services.resharding.watched.remove(prefix);
 }
 
 /// The same news once.
 fn tell(prefix: &str, watch: &Watch, news: &str) {
-    let mut told = watch.told.lock().unwrap_or_else(PoisonError::into_inner);
-    if *told != news {
+    let mut reported = watch.reported.lock().unwrap_or_else(PoisonError::into_inner);
+    if *reported != news {
         tracing::info!(prefix, waits_for = news, "a migration waits");
-        news.clone_into(&mut told);
+        news.clone_into(&mut reported);
     }
 }
 
-fn poll(shared: &Shared) -> Duration {
-    shared.settings.tick_interval.clamp(SHORTEST_POLL, LONGEST_POLL)
+fn poll(services: &Services) -> Duration {
+    services.settings.tick_interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
 /// Until an instant that is known, but no longer than it takes at most to notice what other instances do: they may have
 /// been asked to take the migration back, and died.
-fn pause_until(shared: &Shared, progress: &Progress) -> Duration {
-    let Some(wake_at) = progress.next.wake_at else { return poll(shared) };
-    let left = u64::try_from(wake_at.since(progress.now)).unwrap_or(0);
-    let longest = shared.settings.index_refresh_interval.max(SHORTEST_POLL);
-    Duration::from_millis(left).clamp(SHORTEST_POLL, longest)
+fn pause_until(services: &Services, pass: &PassResult) -> Duration {
+    let Some(wake_at) = pass.next.wake_at else { return poll(services) };
+    let left = u64::try_from(wake_at.since(pass.now)).unwrap_or(0);
+    let longest = services.settings.index_refresh_interval.max(MIN_POLL_INTERVAL);
+    Duration::from_millis(left).clamp(MIN_POLL_INTERVAL, longest)
 }
 
 /// One look at a stream, and everything that can be done now; `None` while somebody else does it.
-async fn one_pass(shared: &Arc<Shared>, prefix: &str) -> Result<Option<Progress>, Refusal> {
-    let Ok(_permit) = shared.resharding.permits.acquire().await else { return Ok(None) };
-    let Some(token) = streams::try_lock(shared, prefix).await? else { return Ok(None) };
-    let result = pass::drive(shared, prefix, &token).await;
-    streams::unlock(shared, prefix, token).await;
+async fn one_pass(services: &Arc<Services>, prefix: &str) -> Result<Option<PassResult>, CoordinatorError> {
+    let Ok(_permit) = services.resharding.permits.acquire().await else { return Ok(None) };
+    let Some(token) = streams::try_lock(services, prefix).await? else { return Ok(None) };
+    let result = pass::reconcile(services, prefix, &token).await;
+    streams::unlock(services, prefix, token).await;
     result.map(Some)
 }

@@ -7,26 +7,26 @@ use rsc_core::{Group, ShardSet};
 use rsc_protocol::ShardRef;
 use rsc_protocol::resharding::{ScalePlan, ScaleRequest};
 
-use super::pass::proofs;
-use super::reads::unread;
-use super::requests::{carried_on, names, refuse_in_a_round, running};
-use crate::refusal::Refusal;
-use crate::shared::Shared;
+use super::pass::check_drained;
+use super::reads::unconsumed_groups;
+use super::requests::{check_no_correction, check_resumable, group_names, running_migration};
+use crate::refusal::CoordinatorError;
+use crate::shared::Services;
 
 /// What the change would do, and why it would be refused: by the same checks.
 pub(super) async fn plan(
-    shared: &Shared,
+    services: &Services,
     prefix: &str,
     groups: &[Group],
     target: u32,
     request: &ScaleRequest,
-) -> Result<ScalePlan, Refusal> {
-    let running = running(groups);
-    let refusal = match running {
-        Some(running) => carried_on(prefix, running, target, request),
-        None => refuse_in_a_round(groups),
+) -> Result<ScalePlan, CoordinatorError> {
+    let running = running_migration(groups);
+    let error = match running {
+        Some(running) => check_resumable(prefix, running, target, request),
+        None => check_no_correction(groups),
     };
-    let continued = running.filter(|_| refusal.is_ok());
+    let continued = running.filter(|_| error.is_ok());
     let from = match continued {
         Some(running) => running.from_shard_count,
         None => groups.first().map_or(0, |group| group.shard_count),
@@ -42,7 +42,7 @@ pub(super) async fn plan(
     // Without anything to be drained nobody is asked.
     let found = match to_drain.is_empty() {
         true => BTreeMap::new(),
-        false => proofs(shared, prefix, &to_drain, groups).await?,
+        false => check_drained(services, prefix, &to_drain, groups).await?,
     };
     let lease = groups.iter().map(|group| group.max_routing_cache_ttl_ms).max().unwrap_or(0);
     Ok(ScalePlan {
@@ -50,14 +50,14 @@ pub(super) async fn plan(
         stream_prefix: prefix.to_owned(),
         from_shard_count: from,
         target_shard_count: target,
-        affected_consumer_groups: names(groups),
+        affected_consumer_groups: group_names(groups),
         added_shards: refs(wanted.minus(&read)),
         shards_to_drain: refs(to_drain),
         keys_changing_shard: planning::share_of_keys_moved(from, target),
         retire: request.retire.or(continued.map(|running| running.retire)).unwrap_or_default(),
-        producer_cache_wait_ms: lease.saturating_add(shared.settings.timing.publish_margin_ms),
-        groups: groups.iter().map(|group| planning::of_group(group, target)).collect(),
-        held_up_by: unread(groups, &found),
-        refusals: refusal.err().into_iter().map(|refusal| refusal.message).collect(),
+        producer_cache_wait_ms: lease.saturating_add(services.settings.timing.publish_margin_ms),
+        groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
+        held_up_by: unconsumed_groups(groups, &found),
+        refusals: error.err().into_iter().map(|error| error.message).collect(),
     })
 }

@@ -5,156 +5,164 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use moka::future::Cache;
-use rsc_core::migration::stream::{ShardFacts, StreamView, next};
+use rsc_core::migration::stream::{DrainCheck, StreamView, plan_next};
 use rsc_core::{Group, Migration, ShardSet};
 use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationResponse, MigrationsResponse, UnreadGroup};
 use rsc_protocol::{ErrorCode, GroupKey, ShardRef};
-use rsc_store::{ShardProof, Waiting};
+use rsc_store::{DrainBlocker, DrainStatus};
 
-use super::pass::{facts_of, proofs, redis_time};
-use super::requests::waits_for;
-use crate::refusal::Refusal;
-use crate::shared::Shared;
+use super::pass::{check_drained, redis_time, shard_state};
+use super::requests::describe_next_step;
+use crate::refusal::CoordinatorError;
+use crate::shared::Services;
 use crate::{reads, streams};
 
 /// How long what was found in shards is shown again without another look.
-const SHOWN_FOR: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Streams whose last look is remembered.
-const STREAMS_REMEMBERED: u64 = 1_000;
+const MAX_CACHED_STREAMS: u64 = 1_000;
 
-type Found = Arc<BTreeMap<u32, ShardProof>>;
+type DrainChecks = Arc<BTreeMap<u32, DrainStatus>>;
 
 /// What was last found in removed shards, by stream: who watches a screen must not keep Redis busy.
-pub(crate) struct Proofs(Cache<String, Found>);
+pub(crate) struct DrainCheckCache(Cache<String, DrainChecks>);
 
-impl Default for Proofs {
+impl Default for DrainCheckCache {
     fn default() -> Self {
-        Proofs(Cache::builder().max_capacity(STREAMS_REMEMBERED).time_to_live(SHOWN_FOR).build())
+        DrainCheckCache(Cache::builder().max_capacity(MAX_CACHED_STREAMS).time_to_live(CACHE_TTL).build())
     }
 }
 
-impl Proofs {
-    async fn of(
+impl DrainCheckCache {
+    async fn get_or_fetch(
         &self,
-        shared: &Shared,
+        services: &Services,
         prefix: &str,
         shards: &ShardSet,
         groups: &[Group],
-    ) -> Result<Found, Refusal> {
-        let look = async { proofs(shared, prefix, shards, groups).await.map(Arc::new) };
-        self.0.try_get_with(prefix.to_owned(), look).await.map_err(|refusal| (*refusal).clone())
+    ) -> Result<DrainChecks, CoordinatorError> {
+        let fetch = async { check_drained(services, prefix, shards, groups).await.map(Arc::new) };
+        self.0.try_get_with(prefix.to_owned(), fetch).await.map_err(|error| (*error).clone())
     }
 }
 
 /// Every migration of a group, oldest first.
-pub(crate) async fn migrations(shared: &Arc<Shared>, key: &GroupKey) -> Result<MigrationsResponse, Refusal> {
-    let group = reads::group(shared, key).await?;
+pub(crate) async fn migrations(
+    services: &Arc<Services>,
+    key: &GroupKey,
+) -> Result<MigrationsResponse, CoordinatorError> {
+    let group = reads::group(services, key).await?;
     let mut rows: Vec<MigrationResponse> =
         group.migrations_by_age().into_iter().map(|migration| migration.response(key)).collect();
     if let Some(active) = group.active_migration()
         && let Some(row) = rows.iter_mut().find(|row| row.resharding_id == active.resharding_id)
     {
-        explain(shared, &group, active, row).await?;
+        explain(services, &group, active, row).await?;
     }
     Ok(MigrationsResponse { active_resharding_id: group.active_resharding_id.clone(), migrations: rows })
 }
 
 /// One migration of a group.
 pub(crate) async fn migration(
-    shared: &Arc<Shared>,
+    services: &Arc<Services>,
     key: &GroupKey,
     id: &str,
-) -> Result<MigrationResponse, Refusal> {
-    let group = reads::group(shared, key).await?;
+) -> Result<MigrationResponse, CoordinatorError> {
+    let group = reads::group(services, key).await?;
     let Some(migration) = group.migration(id) else {
         let message =
             format!("group {key} has no migration {id}: GET …/migrations lists those that are remembered");
-        return Err(Refusal::new(ErrorCode::MigrationNotFound, message));
+        return Err(CoordinatorError::new(ErrorCode::MigrationNotFound, message));
     };
     let mut row = migration.response(key);
-    if !migration.state.is_over() {
-        explain(shared, &group, migration, &mut row).await?;
+    if !migration.state.is_terminal() {
+        explain(services, &group, migration, &mut row).await?;
     }
     Ok(row)
 }
 
 /// Adds what the migration waits for, by the same decision that drives it.
 async fn explain(
-    shared: &Shared,
+    services: &Services,
     group: &Group,
     migration: &Migration,
     row: &mut MigrationResponse,
-) -> Result<(), Refusal> {
+) -> Result<(), CoordinatorError> {
     let prefix = group.key.stream_prefix();
-    let groups = match streams::groups(shared, prefix).await {
+    let groups = match streams::load_stream_groups(services, prefix).await {
         Ok(groups) => groups,
-        Err(refusal) => {
-            row.waits_for = refusal.message;
+        Err(error) => {
+            row.waits_for = error.message;
             return Ok(());
         }
     };
     let removed = migration.removed();
     let found = match removed.is_empty() {
-        true => Found::default(),
-        false => shared.resharding.proofs.of(shared, prefix, &removed, &groups).await?,
+        true => DrainChecks::default(),
+        false => services.resharding.drain_checks.get_or_fetch(services, prefix, &removed, &groups).await?,
     };
-    let facts: BTreeMap<u32, ShardFacts> =
-        found.iter().map(|(shard, proof)| (*shard, facts_of(proof))).collect();
-    let now = redis_time(shared, prefix).await?;
-    let view =
-        StreamView { groups: &groups, now, settings: &shared.settings.timing, facts: &facts, fresh_id: "" };
-    let next = next(&view);
-    row.waits_for = waits_for(&next);
+    let shard_states: BTreeMap<u32, DrainCheck> =
+        found.iter().map(|(shard, check)| (*shard, shard_state(check))).collect();
+    let now = redis_time(services, prefix).await?;
+    let view = StreamView {
+        groups: &groups,
+        now,
+        settings: &services.settings.timing,
+        checks: &shard_states,
+        fresh_id: "",
+    };
+    let next = plan_next(&view);
+    row.waits_for = describe_next_step(&next);
     // What is to be done next has been tried, and something was in the way.
-    let held_up_by = shared.resharding.held_up_by(prefix);
-    if !next.todo.is_empty() && !held_up_by.is_empty() {
-        row.waits_for = format!("{}; when it was last tried: {held_up_by}", row.waits_for);
+    let last_blocker = services.resharding.last_blocker(prefix);
+    if !next.actions.is_empty() && !last_blocker.is_empty() {
+        row.waits_for = format!("{}; when it was last tried: {last_blocker}", row.waits_for);
     }
-    let holders = group.holders();
+    let holders = group.owners();
     // What is proven empty is no more assigned, and may still be held by a member that does not give it back.
-    let is_there = |shard: &u32| migration.draining().contains(*shard) || holders.contains_key(shard);
+    let is_listed = |shard: &u32| migration.draining().contains(*shard) || holders.contains_key(shard);
     row.drain = removed
         .iter()
-        .filter(is_there)
+        .filter(is_listed)
         .filter_map(|shard| {
             let owner = holders.get(&shard).copied();
             Some(drain_row(group, &groups, shard, owner, found.get(&shard)?, migration.draining_since))
         })
         .collect();
     // A reader may have a long record in hand.
-    let timing = &shared.settings.timing;
-    let least = Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
+    let timing = &services.settings.timing;
+    let threshold = Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
     for shard in row.drain.iter_mut().filter(|shard| shard.since.is_some()) {
         for wait in &mut shard.waits_for {
             let (index, name) = (shard.shard_index, wait.consumer_group.as_str());
-            wait.still_since = shared.resharding.standstills.since(prefix, index, name, least, now);
+            wait.still_since = services.resharding.stalls.stalled_since(prefix, index, name, threshold, now);
         }
     }
     let added = ShardSet::from(migration.from_shard_count..migration.to_shard_count);
-    let has_way_back = !migration.state.is_back() && row.can_be_rolled_back;
+    let can_roll_back = !migration.state.is_rollback() && row.can_be_rolled_back;
     // Where everybody reads nothing can be in the way: Redis is not asked.
-    if has_way_back && !added.is_empty() && !groups.iter().all(is_read) {
-        let found = shared.resharding.proofs.of(shared, prefix, &added, &groups).await?;
-        row.way_back_held_up_by = unread(&groups, &found);
+    if can_roll_back && !added.is_empty() && !groups.iter().all(has_active_members) {
+        let found = services.resharding.drain_checks.get_or_fetch(services, prefix, &added, &groups).await?;
+        row.way_back_held_up_by = unconsumed_groups(&groups, &found);
     }
     Ok(())
 }
 
-fn is_read(group: &Group) -> bool {
+fn has_active_members(group: &Group) -> bool {
     group.live_members().next().is_some()
 }
 
 /// Consumer groups that have something left in shards, as these were found, and that no member reads for.
-pub(super) fn unread(groups: &[Group], found: &BTreeMap<u32, ShardProof>) -> Vec<UnreadGroup> {
-    let mut unread: BTreeMap<&str, UnreadGroup> = BTreeMap::new();
-    for (shard, proof) in found {
-        let ShardProof::NotEmpty { waits } = proof else { continue };
+pub(super) fn unconsumed_groups(groups: &[Group], found: &BTreeMap<u32, DrainStatus>) -> Vec<UnreadGroup> {
+    let mut unconsumed_groups: BTreeMap<&str, UnreadGroup> = BTreeMap::new();
+    for (shard, check) in found {
+        let DrainStatus::NotEmpty { blockers: waits } = check else { continue };
         for wait in waits.iter().filter(|wait| wait.undelivered > 0 || wait.pending > 0) {
             let coordinated = groups.iter().find(|group| group.key.consumer_group() == wait.consumer_group);
-            if coordinated.is_some_and(is_read) {
+            if coordinated.is_some_and(has_active_members) {
                 continue;
             }
-            let row = unread.entry(&wait.consumer_group).or_insert_with(|| UnreadGroup {
+            let row = unconsumed_groups.entry(&wait.consumer_group).or_insert_with(|| UnreadGroup {
                 consumer_group: wait.consumer_group.clone(),
                 coordinated: coordinated.is_some(),
                 shards: Vec::new(),
@@ -163,10 +171,10 @@ pub(super) fn unread(groups: &[Group], found: &BTreeMap<u32, ShardProof>) -> Vec
             });
             row.shards.push(ShardRef { shard_index: *shard });
             row.records = row.records.saturating_add(wait.undelivered).saturating_add(wait.pending);
-            row.records_is_at_least |= wait.undelivered_is_at_least;
+            row.records_is_at_least |= wait.undelivered_is_lower_bound;
         }
     }
-    unread.into_values().collect()
+    unconsumed_groups.into_values().collect()
 }
 
 fn drain_row(
@@ -174,21 +182,23 @@ fn drain_row(
     groups: &[Group],
     shard_index: u32,
     owner: Option<&str>,
-    proof: &ShardProof,
+    check: &DrainStatus,
     since: Option<rsc_protocol::Timestamp>,
 ) -> DrainRow {
     let next = group.targets.iter().find(|(_, target)| target.contains(shard_index));
     let next = next.map(|(id, _)| id.as_str()).filter(|id| Some(*id) != owner);
-    let facts = facts_of(proof);
-    let waits_for = match proof {
-        ShardProof::Empty { .. } => Vec::new(),
-        ShardProof::NotEmpty { waits } => waits.iter().map(|wait| drain_wait(groups, wait)).collect(),
+    let shard_states = shard_state(check);
+    let waits_for = match check {
+        DrainStatus::Empty { .. } => Vec::new(),
+        DrainStatus::NotEmpty { blockers: waits } => {
+            waits.iter().map(|wait| drain_wait(groups, wait)).collect()
+        }
     };
     DrainRow {
         shard_index,
         stream_key: rsc_protocol::keys::shard_key(group.key.stream_prefix(), shard_index),
-        empty: facts.is_empty,
-        exists: facts.exists,
+        empty: shard_states.is_empty,
+        exists: shard_states.exists,
         owner: owner.map(str::to_owned),
         next_owner: next.map(str::to_owned),
         since,
@@ -197,16 +207,16 @@ fn drain_row(
 }
 
 /// What one Redis consumer group has left, as it is shown.
-pub(crate) fn drain_wait(groups: &[Group], wait: &Waiting) -> DrainWait {
+pub(crate) fn drain_wait(groups: &[Group], wait: &DrainBlocker) -> DrainWait {
     DrainWait {
         consumer_group: wait.consumer_group.clone(),
         coordinated: groups.iter().any(|group| group.key.consumer_group() == wait.consumer_group),
         reason: wait.reason.as_str().to_owned(),
         undelivered: wait.undelivered,
-        undelivered_is_at_least: wait.undelivered_is_at_least,
+        undelivered_is_at_least: wait.undelivered_is_lower_bound,
         pending: wait.pending,
-        pending_is_at_most: wait.pending_is_at_most,
-        pending_without_record: wait.ghosts,
+        pending_is_at_most: wait.pending_is_upper_bound,
+        pending_without_record: wait.dangling,
         still_since: None,
     }
 }

@@ -9,77 +9,81 @@ use rsc_protocol::resharding::{
     MigrationResponse, MigrationState, NOOP, Retire, RollbackNote, RollbackRequest, ScalePlan, ScaleRequest,
     ScaleResponse,
 };
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp, counted};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
 use rsc_store::MutexToken;
 
-use super::pass::{self, ensure_streams, fresh_id, record, redis_time};
+use super::pass::{self, commit_step, ensure_streams, new_migration_id, redis_time};
 use crate::blocked;
 use crate::creation::check_reason;
 use crate::doubt::{self, Progress};
 use crate::meter;
-use crate::refusal::Refusal;
-use crate::shared::Shared;
+use crate::refusal::CoordinatorError;
+use crate::shared::Services;
 use crate::streams;
 
 /// What a scale request came to.
 #[derive(Debug)]
-pub enum Scaled {
+pub enum ScaleOutcome {
     /// Done, or under way by itself.
     Done(ScaleResponse),
     /// It was only asked what would happen.
     Planned(ScalePlan),
 }
 
-fn check_target(shared: &Shared, asked: i64) -> Result<u32, Refusal> {
-    let most = shared.settings.max_shard_count;
-    match u32::try_from(asked) {
-        Ok(count) if count <= most => Ok(count),
-        _ => Err(Refusal::invalid(format!("targetShardCount is {asked}: 0 to {most} are allowed"))),
+fn check_target(services: &Services, requested: i64) -> Result<u32, CoordinatorError> {
+    let max = services.settings.max_shard_count;
+    match u32::try_from(requested) {
+        Ok(count) if count <= max => Ok(count),
+        _ => {
+            Err(CoordinatorError::invalid(format!("targetShardCount is {requested}: 0 to {max} are allowed")))
+        }
     }
 }
 
 /// Runs a piece of work on the pool, whoever waits for it or not, counted at the gate. `doubt`: what may have become of it
 /// when nobody waits for its end any more.
 async fn detached<T: Send + 'static>(
-    shared: &Arc<Shared>,
-    doubt: Option<String>,
-    work: impl Future<Output = Result<T, Refusal>> + Send + 'static,
-) -> Result<T, Refusal> {
-    let Some(running) = shared.gate.enter() else { return Err(Refusal::terminating()) };
+    services: &Arc<Services>,
+    in_doubt: Option<String>,
+    work: impl Future<Output = Result<T, CoordinatorError>> + Send + 'static,
+) -> Result<T, CoordinatorError> {
+    let Some(running) = services.shutdown.enter() else { return Err(CoordinatorError::terminating()) };
     let (reply, answer) = tokio::sync::oneshot::channel();
-    let progress = Progress::new();
-    let told = progress.clone();
-    shared.workers.spawn(async move {
-        let _caller_gone = reply.send(told.of(work).await);
+    let pass = Progress::new();
+    let reported = pass.clone();
+    services.arbiters.spawn(async move {
+        let _caller_gone = reply.send(reported.of(work).await);
         drop(running);
     });
-    doubt::answered(shared.lease(), &progress, answer, doubt.as_deref()).await
+    doubt::answered(services.lease(), &pass, answer, in_doubt.as_deref()).await
 }
 
 /// Changes the shard count of a stream, in all of its groups. `only_group`: asked for through one group, which must be
 /// the only one.
 pub(crate) async fn scale(
-    shared: &Arc<Shared>,
+    services: &Arc<Services>,
     prefix: &str,
     only_group: Option<&GroupKey>,
     request: ScaleRequest,
-) -> Result<Scaled, Refusal> {
-    check_stream_prefix(prefix).map_err(|error| Refusal::invalid(error.to_string()))?;
+) -> Result<ScaleOutcome, CoordinatorError> {
+    check_stream_prefix(prefix).map_err(|error| CoordinatorError::invalid(error.to_string()))?;
     check_reason(&request.requested_by, &request.reason, "the shard count is changed")?;
-    let target = check_target(shared, request.target_shard_count)?;
-    let (task, prefix, only_group) = (Arc::clone(shared), prefix.to_owned(), only_group.cloned());
-    let doubt = (!request.dry_run).then(|| doubt::migration(&prefix));
-    detached(shared, doubt, async move {
-        let groups = streams::groups(&task, &prefix).await?;
+    let target = check_target(services, request.target_shard_count)?;
+    let (task, prefix, only_group) = (Arc::clone(services), prefix.to_owned(), only_group.cloned());
+    let in_doubt = (!request.dry_run).then(|| doubt::migration(&prefix));
+    detached(services, in_doubt, async move {
+        let groups = streams::load_stream_groups(&task, &prefix).await?;
         check_groups(&prefix, &groups, only_group.as_ref())?;
         if request.dry_run {
-            blocked::check(&task, &groups).await?;
-            return super::plan::plan(&task, &prefix, &groups, target, &request).await.map(Scaled::Planned);
+            blocked::ensure_writable(&task, &groups).await?;
+            return super::plan::plan(&task, &prefix, &groups, target, &request)
+                .await
+                .map(ScaleOutcome::Planned);
         }
         let token = streams::lock(&task, &prefix).await?;
         let result = scale_locked(&task, &prefix, only_group.as_ref(), target, &request, &token).await;
         streams::unlock(&task, &prefix, token).await;
-        meter::lifecycle("scale", result.as_ref().map_or_else(meter::refused_as, |_| "done"));
+        meter::lifecycle("scale", result.as_ref().map_or_else(meter::error_outcome, |_| "done"));
         match &result {
             Ok(response) => {
                 let id = &response.resharding_id;
@@ -93,134 +97,137 @@ pub(crate) async fn scale(
                 );
                 task.resharding.watch(&task, &prefix, true);
             }
-            Err(refusal) => {
-                let (code, why, requested_by) =
-                    (refusal.code.as_str(), refusal.text(), &request.requested_by);
-                match refusal.in_doubt {
+            Err(error) => {
+                let (code, why, requested_by) = (error.code.as_str(), error.text(), &request.requested_by);
+                match error.in_doubt {
                     None => tracing::info!(prefix, target, requested_by, code, why, "not scaled"),
                     Some(_) => tracing::warn!(prefix, target, requested_by, code, why, "not scaled yet"),
                 }
             }
         }
-        result.map(Scaled::Done)
+        result.map(ScaleOutcome::Done)
     })
     .await
 }
 
-fn check_groups(prefix: &str, groups: &[Group], only_group: Option<&GroupKey>) -> Result<(), Refusal> {
+fn check_groups(
+    prefix: &str,
+    groups: &[Group],
+    only_group: Option<&GroupKey>,
+) -> Result<(), CoordinatorError> {
     if let Some(group) = only_group {
         if groups.iter().all(|found| found.key != *group) {
-            return Err(Refusal::not_found(group));
+            return Err(CoordinatorError::not_found(group));
         }
         if groups.len() > 1 {
             let message = format!(
                 "stream {prefix} has {} groups, which have one shard count: scale the stream with POST /coord/v1/streams/{prefix}/scale",
                 groups.len()
             );
-            return Err(Refusal::new(ErrorCode::ShardCountMismatch, message));
+            return Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message));
         }
     } else if groups.is_empty() {
         let message = format!("no group exists on stream {prefix}: create it first, or check its name");
-        return Err(Refusal::new(ErrorCode::StreamNotFound, message));
+        return Err(CoordinatorError::new(ErrorCode::StreamNotFound, message));
     }
     Ok(())
 }
 
 async fn scale_locked(
-    shared: &Arc<Shared>,
+    services: &Arc<Services>,
     prefix: &str,
     only_group: Option<&GroupKey>,
     target: u32,
     request: &ScaleRequest,
     token: &MutexToken,
-) -> Result<ScaleResponse, Refusal> {
-    let mut groups = streams::groups(shared, prefix).await?;
+) -> Result<ScaleResponse, CoordinatorError> {
+    let mut groups = streams::load_stream_groups(services, prefix).await?;
     check_groups(prefix, &groups, only_group)?;
-    let running = running(&groups).cloned();
+    let running = running_migration(&groups).cloned();
     let id = match running {
         Some(running) => {
-            carried_on(prefix, &running, target, request)?;
+            check_resumable(prefix, &running, target, request)?;
             running.resharding_id
         }
         None => {
-            refuse_in_a_round(&groups)?;
+            check_no_correction(&groups)?;
             if groups.iter().any(|group| group.shard_count != groups[0].shard_count) {
-                groups = pass::drive(shared, prefix, token).await?.groups;
-                if let Some(running) = self::running(&groups) {
-                    return Err(other_runs(prefix, running));
+                groups = pass::reconcile(services, prefix, token).await?.groups;
+                if let Some(running) = self::running_migration(&groups) {
+                    return Err(migration_conflict(prefix, running));
                 }
             }
             if groups.iter().all(|group| group.shard_count == target) {
                 return Ok(noop(prefix, target, &groups));
             }
-            prepare(shared, prefix, &groups, target, request).await?
+            prepare(services, prefix, &groups, target, request).await?
         }
     };
     let recorded = groups.first().map(|group| doubt::recorded_migration(&id, &group.key));
-    let on_record = |refusal: Refusal| Refusal { in_doubt: recorded.clone(), ..refusal };
-    let progress = pass::drive(shared, prefix, token).await.map_err(on_record)?;
+    let mark_in_doubt = |error: CoordinatorError| CoordinatorError { in_doubt: recorded.clone(), ..error };
+    let pass = pass::reconcile(services, prefix, token).await.map_err(mark_in_doubt)?;
     let is_behind = |group: &&Group| {
         let state = group.migration(&id).map(|migration| migration.state);
         !matches!(state, Some(MigrationState::Active | MigrationState::Draining | MigrationState::Deprecated))
     };
-    if let Some(group) = progress.groups.iter().find(is_behind) {
-        return Err(on_record(not_yet(group, &progress)));
+    if let Some(group) = pass.groups.iter().find(is_behind) {
+        return Err(mark_in_doubt(group_not_ready(group, &pass)));
     }
-    let mut response = response(prefix, &id, target, &progress.groups);
-    for row in response.migrations.iter_mut().filter(|row| !row.state.is_over()) {
-        row.waits_for = waits_for(&progress.next);
+    let mut response = response(prefix, &id, target, &pass.groups);
+    for row in response.migrations.iter_mut().filter(|row| !row.state.is_terminal()) {
+        row.waits_for = describe_next_step(&pass.next);
     }
     Ok(response)
 }
 
 /// The migration that is under way in any group of the stream.
-pub(super) fn running(groups: &[Group]) -> Option<&Migration> {
+pub(super) fn running_migration(groups: &[Group]) -> Option<&Migration> {
     let running = groups.iter().filter_map(Group::active_migration);
     running.max_by_key(|migration| (migration.created_at, migration.resharding_id.as_str()))
 }
 
 /// Refuses a request that is another than the running migration came from.
-pub(super) fn carried_on(
+pub(super) fn check_resumable(
     prefix: &str,
     running: &Migration,
     target: u32,
     request: &ScaleRequest,
-) -> Result<(), Refusal> {
-    if running.to_shard_count != target || running.state.is_back() {
-        return Err(other_runs(prefix, running));
+) -> Result<(), CoordinatorError> {
+    if running.to_shard_count != target || running.state.is_rollback() {
+        return Err(migration_conflict(prefix, running));
     }
     if request.retire.is_some_and(|retire| retire != running.retire) {
-        return Err(retires_otherwise(prefix, running));
+        return Err(retire_conflict(prefix, running));
     }
     Ok(())
 }
 
-fn other_runs(prefix: &str, running: &Migration) -> Refusal {
-    Refusal::new(ErrorCode::ActiveMigrationExists, running.in_the_way(prefix))
+fn migration_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
+    CoordinatorError::new(ErrorCode::ActiveMigrationExists, running.in_the_way(prefix))
 }
 
 /// The same target, and another `retire` than the migration began with.
-fn retires_otherwise(prefix: &str, running: &Migration) -> Refusal {
+fn retire_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
     let (id, to) = (&running.resharding_id, running.to_shard_count);
     let retire = match running.retire {
         Retire::Keep => "KEEP",
         Retire::Delete => "DELETE",
     };
-    let to = counted(to, "shard");
-    let way_back = if running.has_way_back() { ", or roll it back first" } else { "" };
+    let to = pluralize(to, "shard");
+    let rollback_hint = if running.can_roll_back() { ", or roll it back first" } else { "" };
     let message = format!(
         "migration {id} of stream {prefix} to {to} is running with retire {retire}, which cannot be changed on the way: ask \
-         without retire to carry it on{way_back}"
+         without retire to carry it on{rollback_hint}"
     );
-    Refusal::new(ErrorCode::ActiveMigrationExists, message)
+    CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
 }
 
-fn not_yet(group: &Group, progress: &pass::Progress) -> Refusal {
-    let message = format!("group {} has not come so far yet: {}", group.key, progress.next.waits_for);
-    Refusal::new(ErrorCode::MutexUnavailable, message)
+fn group_not_ready(group: &Group, pass: &pass::PassResult) -> CoordinatorError {
+    let message = format!("group {} has not come so far yet: {}", group.key, pass.next.waits_for);
+    CoordinatorError::new(ErrorCode::MutexUnavailable, message)
 }
 
-pub(super) fn refuse_in_a_round(groups: &[Group]) -> Result<(), Refusal> {
+pub(super) fn check_no_correction(groups: &[Group]) -> Result<(), CoordinatorError> {
     match groups.iter().find(|group| group.metadata_correction.is_some()) {
         None => Ok(()),
         Some(group) => {
@@ -228,22 +235,22 @@ pub(super) fn refuse_in_a_round(groups: &[Group]) -> Result<(), Refusal> {
                 "redis has lost writes of group {}, its members are being brought back: try again later",
                 group.key
             );
-            Err(Refusal::new(ErrorCode::MetadataSyncInProgress, message))
+            Err(CoordinatorError::new(ErrorCode::MetadataSyncInProgress, message))
         }
     }
 }
 
 /// Records the migration in every group, or in none.
 async fn prepare(
-    shared: &Arc<Shared>,
+    services: &Arc<Services>,
     prefix: &str,
     groups: &[Group],
     target: u32,
     request: &ScaleRequest,
-) -> Result<String, Refusal> {
-    let id = fresh_id();
+) -> Result<String, CoordinatorError> {
+    let id = new_migration_id();
     let newest = groups.iter().flat_map(|group| group.migrations.values()).map(|it| it.created_at).max();
-    let now = redis_time(shared, prefix).await?;
+    let now = redis_time(services, prefix).await?;
     let spec = MigrationSpec {
         resharding_id: id.clone(),
         from_shard_count: groups.first().map_or(0, |group| group.shard_count),
@@ -257,11 +264,11 @@ async fn prepare(
         repairs: false,
     };
     for group in groups {
-        let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), compare: false };
-        if let Err(refusal) = record(shared, &group.key, &id, step).await {
-            let is_taken_back = unprepare(shared, groups, &id, now, &refusal).await;
-            let doubt = (!is_taken_back).then(|| doubt::migration(prefix));
-            return Err(Refusal { in_doubt: doubt, ..refusal });
+        let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
+        if let Err(error) = commit_step(services, &group.key, &id, step).await {
+            let is_undone = undo_prepare(services, groups, &id, now, &error).await;
+            let in_doubt = (!is_undone).then(|| doubt::migration(prefix));
+            return Err(CoordinatorError { in_doubt, ..error });
         }
     }
     Ok(id)
@@ -269,32 +276,33 @@ async fn prepare(
 
 /// One group refused, or could not be asked: what was recorded in others is taken back. The refusing one is asked too:
 /// its answer may have been lost. Returns whether nothing of it is left.
-async fn unprepare(
-    shared: &Arc<Shared>,
+async fn undo_prepare(
+    services: &Arc<Services>,
     groups: &[Group],
     id: &str,
     now: Timestamp,
-    refusal: &Refusal,
+    error: &CoordinatorError,
 ) -> bool {
-    let mut is_taken_back = true;
+    let mut is_undone = true;
     let note = RollbackNote {
         requested_by: "coordinator".to_owned(),
-        reason: format!("one group refused it: {}", refusal.message),
+        reason: format!("one group refused it: {}", error.message),
         requested_at: now,
     };
     for group in groups {
-        let step = MigrationStep::Rollback { note: Box::new(note.clone()), whole: false, compare: false };
-        match record(shared, &group.key, id, step).await {
+        let step =
+            MigrationStep::Rollback { note: Box::new(note.clone()), published: false, catch_up: false };
+        match commit_step(services, &group.key, id, step).await {
             Ok(()) => {}
-            Err(refusal) if refusal.code == ErrorCode::MigrationNotFound => {}
-            Err(refusal) => {
-                let (group, reason) = (&group.key, &refusal.message);
+            Err(error) if error.code == ErrorCode::MigrationNotFound => {}
+            Err(error) => {
+                let (group, reason) = (&group.key, &error.message);
                 tracing::warn!(%group, resharding_id = id, reason, "a migration that another group refused could not be taken back here; it goes on by itself");
-                is_taken_back = false;
+                is_undone = false;
             }
         }
     }
-    is_taken_back
+    is_undone
 }
 
 fn response(prefix: &str, id: &str, target: u32, groups: &[Group]) -> ScaleResponse {
@@ -303,12 +311,12 @@ fn response(prefix: &str, id: &str, target: u32, groups: &[Group]) -> ScaleRespo
         stream_prefix: prefix.to_owned(),
         resharding_id: id.to_owned(),
         target_shard_count: target,
-        affected_consumer_groups: names(groups),
+        affected_consumer_groups: group_names(groups),
         migrations: rows.collect(),
     }
 }
 
-pub(super) fn names(groups: &[Group]) -> Vec<String> {
+pub(super) fn group_names(groups: &[Group]) -> Vec<String> {
     groups.iter().map(|group| group.key.consumer_group().to_owned()).collect()
 }
 
@@ -340,35 +348,35 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         stream_prefix: prefix.to_owned(),
         resharding_id: NOOP.to_owned(),
         target_shard_count: count,
-        affected_consumer_groups: names(groups),
+        affected_consumer_groups: group_names(groups),
         migrations: groups.iter().map(row).collect(),
     }
 }
 
 /// Takes a migration back, in all groups of the stream.
 pub(crate) async fn roll_back(
-    shared: &Arc<Shared>,
+    services: &Arc<Services>,
     group: &GroupKey,
     resharding_id: &str,
     request: RollbackRequest,
-) -> Result<MigrationResponse, Refusal> {
+) -> Result<MigrationResponse, CoordinatorError> {
     check_reason(&request.requested_by, &request.reason, "the migration is rolled back")?;
-    let (task, group, id) = (Arc::clone(shared), group.clone(), resharding_id.to_owned());
-    let doubt = Some(doubt::rollback(&id, &group));
-    detached(shared, doubt, async move {
+    let (task, group, id) = (Arc::clone(services), group.clone(), resharding_id.to_owned());
+    let in_doubt = Some(doubt::rollback(&id, &group));
+    detached(services, in_doubt, async move {
         let prefix = group.stream_prefix();
         let token = streams::lock(&task, prefix).await?;
         let result = roll_back_locked(&task, &group, &id, &request, &token).await;
         streams::unlock(&task, prefix, token).await;
-        meter::lifecycle("rollback", result.as_ref().map_or_else(meter::refused_as, |_| "done"));
+        meter::lifecycle("rollback", result.as_ref().map_or_else(meter::error_outcome, |_| "done"));
         match &result {
             Ok(row) => {
                 tracing::info!(%group, resharding_id = id, state = ?row.state, requested_by = request.requested_by, reason = request.reason, "rolled back");
                 task.resharding.watch(&task, prefix, true);
             }
-            Err(refusal) => {
-                let (code, why, requested_by) = (refusal.code.as_str(), refusal.text(), &request.requested_by);
-                match refusal.in_doubt {
+            Err(error) => {
+                let (code, why, requested_by) = (error.code.as_str(), error.text(), &request.requested_by);
+                match error.in_doubt {
                     None => tracing::info!(%group, resharding_id = id, requested_by, code, why, "not rolled back"),
                     Some(_) => tracing::warn!(%group, resharding_id = id, requested_by, code, why, "not rolled back yet"),
                 }
@@ -380,67 +388,70 @@ pub(crate) async fn roll_back(
 }
 
 async fn roll_back_locked(
-    shared: &Arc<Shared>,
+    services: &Arc<Services>,
     group: &GroupKey,
     id: &str,
     request: &RollbackRequest,
     token: &MutexToken,
-) -> Result<MigrationResponse, Refusal> {
+) -> Result<MigrationResponse, CoordinatorError> {
     let prefix = group.stream_prefix();
-    let groups = streams::groups(shared, prefix).await?;
+    let groups = streams::load_stream_groups(services, prefix).await?;
     if groups.iter().all(|found| found.key != *group) {
-        return Err(Refusal::not_found(group));
+        return Err(CoordinatorError::not_found(group));
     }
-    let records = || groups.iter().filter_map(|group| Some((group, group.migration(id)?)));
-    if records().next().is_none() {
-        return Err(unknown(group, id));
+    let migrations = || groups.iter().filter_map(|group| Some((group, group.migration(id)?)));
+    if migrations().next().is_none() {
+        return Err(migration_not_found(group, id));
     }
-    refuse_in_a_round(&groups)?;
-    let is_back = records().any(|(_, migration)| migration.state.is_back());
-    if !is_back {
-        let whole = records().any(|(_, migration)| migration.activated_at.is_some());
+    check_no_correction(&groups)?;
+    let is_rolling_back = migrations().any(|(_, migration)| migration.state.is_rollback());
+    if !is_rolling_back {
+        let whole = migrations().any(|(_, migration)| migration.activated_at.is_some());
         let note = RollbackNote {
             requested_by: request.requested_by.clone(),
             reason: request.reason.clone(),
-            requested_at: redis_time(shared, prefix).await?,
+            requested_at: redis_time(services, prefix).await?,
         };
         // Every record is asked before any is changed: none may have gone too far.
-        if let Some((_, migration)) = records().find(|(_, migration)| migration.has_gone_too_far()) {
-            return Err(too_late(migration));
+        if let Some((_, migration)) = migrations().find(|(_, migration)| migration.is_irreversible()) {
+            return Err(rollback_not_allowed(migration));
         }
-        let (first, migration) = records().next().ok_or_else(|| unknown(group, id))?;
+        let (first, migration) = migrations().next().ok_or_else(|| migration_not_found(group, id))?;
         if whole {
             let known = migration.from_shard_count.max(migration.to_shard_count);
-            ensure_streams(shared, &first.key, &ShardSet::from(0..known)).await?;
+            ensure_streams(services, &first.key, &ShardSet::from(0..known)).await?;
         }
-        let step = MigrationStep::Rollback { note: Box::new(note), whole, compare: false };
+        let step = MigrationStep::Rollback { note: Box::new(note), published: whole, catch_up: false };
         let rollback = doubt::rollback(id, group);
         // Its words for a doubt are about one step; this is what was asked for.
-        let doubtful = |refusal: Refusal| Refusal { in_doubt: refusal.in_doubt.map(|_| rollback), ..refusal };
-        record(shared, &first.key, id, step).await.map_err(doubtful)?;
+        let doubtful = |error: CoordinatorError| CoordinatorError {
+            in_doubt: error.in_doubt.map(|_| rollback),
+            ..error
+        };
+        commit_step(services, &first.key, id, step).await.map_err(doubtful)?;
     }
     let recorded = Some(doubt::rollback(id, group));
-    let on_record = |refusal: Refusal| Refusal { in_doubt: recorded.clone(), ..refusal };
-    let progress = pass::drive(shared, prefix, token).await.map_err(on_record)?;
+    let mark_in_doubt = |error: CoordinatorError| CoordinatorError { in_doubt: recorded.clone(), ..error };
+    let pass = pass::reconcile(services, prefix, token).await.map_err(mark_in_doubt)?;
     let is_behind = |group: &&Group| {
         let migration = group.migration(id);
         migration.is_some_and(|migration| {
             !(migration.count_restored || migration.state == MigrationState::RolledBack)
         })
     };
-    if let Some(group) = progress.groups.iter().find(is_behind) {
-        return Err(on_record(not_yet(group, &progress)));
+    if let Some(group) = pass.groups.iter().find(is_behind) {
+        return Err(mark_in_doubt(group_not_ready(group, &pass)));
     }
-    let found = progress.groups.iter().find(|found| found.key == *group);
+    let found = pass.groups.iter().find(|found| found.key == *group);
     let row = found.and_then(|found| Some(found.migration(id)?.response(&found.key)));
-    let mut row = row.ok_or_else(|| unknown(group, id))?;
-    if !row.state.is_over() {
-        row.waits_for = waits_for(&progress.next);
+    let mut row = row.ok_or_else(|| migration_not_found(group, id))?;
+    if !row.state.is_terminal() {
+        row.waits_for = describe_next_step(&pass.next);
     }
     Ok(row)
 }
 
-fn too_late(migration: &Migration) -> Refusal {
+fn rollback_not_allowed(migration: &Migration) -> CoordinatorError {
     let id = &migration.resharding_id;
     let why = if migration.repairs {
         "it brings the stream's groups, whose records differ, to one count".to_owned()
@@ -449,22 +460,25 @@ fn too_late(migration: &Migration) -> Refusal {
             true => "keys of its removed shards are being deleted",
             false => "it is finished",
         };
-        format!("{stage}: scale to {} instead", counted(migration.from_shard_count, "shard"))
+        format!("{stage}: scale to {} instead", pluralize(migration.from_shard_count, "shard"))
     };
-    Refusal::new(ErrorCode::RollbackNotAllowed, format!("migration {id} cannot be rolled back: {why}"))
+    CoordinatorError::new(
+        ErrorCode::RollbackNotAllowed,
+        format!("migration {id} cannot be rolled back: {why}"),
+    )
 }
 
-fn unknown(group: &GroupKey, id: &str) -> Refusal {
+fn migration_not_found(group: &GroupKey, id: &str) -> CoordinatorError {
     let message =
         format!("group {group} has no migration {id}: GET …/migrations lists those that are remembered");
-    Refusal::new(ErrorCode::MigrationNotFound, message)
+    CoordinatorError::new(ErrorCode::MigrationNotFound, message)
 }
 
 /// What comes next for a stream, in a sentence.
-pub(crate) fn waits_for(next: &stream::Next) -> String {
-    match next.todo.first() {
+pub(crate) fn describe_next_step(next: &stream::Plan) -> String {
+    match next.actions.first() {
         None => next.waits_for.clone(),
-        Some(stream::Todo::Step { group, step, .. }) => {
+        Some(stream::Action::Step { group, step, .. }) => {
             let what = match step {
                 MigrationStep::Prepare { .. } => "record the migration",
                 MigrationStep::Provisioned => "record that the streams exist",
@@ -479,10 +493,12 @@ pub(crate) fn waits_for(next: &stream::Next) -> String {
             };
             format!("next step, in group {group}: {what}")
         }
-        Some(stream::Todo::Provision { group, .. }) => {
+        Some(stream::Action::Provision { group, .. }) => {
             format!("next step: create what is missing of the streams of group {group}")
         }
-        Some(stream::Todo::Prove(_)) => "next step: look whether the removed shards are empty".to_owned(),
-        Some(stream::Todo::Delete(_)) => "next step: delete the removed shards' keys".to_owned(),
+        Some(stream::Action::CheckDrained(_)) => {
+            "next step: look whether the removed shards are empty".to_owned()
+        }
+        Some(stream::Action::Delete(_)) => "next step: delete the removed shards' keys".to_owned(),
     }
 }

@@ -10,13 +10,13 @@ use rsc_protocol::monitoring::{
     ConsumerPending, ConsumptionResponse, ConsumptionTotals, GroupOffsets, MemberConsumption,
     OffsetsResponse, ShardConsumption, ShardOffsets,
 };
-use rsc_store::{ShardView, StreamView, WaitReason, Waiting};
+use rsc_store::{BlockReason, DrainBlocker, ShardView, StreamView};
 
 use super::Pending;
 use crate::resharding::drain_wait;
 
 /// Every shard that the record names: what consumers read, and what its migrations have removed.
-pub(super) fn on_record(group: &Group) -> ShardSet {
+pub(super) fn known_shards(group: &Group) -> ShardSet {
     let mut shards = group.read_set().to_set();
     for migration in group.migrations.values() {
         shards.extend(migration.removed().iter());
@@ -25,27 +25,27 @@ pub(super) fn on_record(group: &Group) -> ShardSet {
 }
 
 /// Every shard that somebody reads or is to read.
-pub(super) fn consumed(group: &Group) -> ShardSet {
+pub(super) fn consumed_shards(group: &Group) -> ShardSet {
     let mut shards = group.read_set().to_set();
-    shards.extend(group.holders().into_keys());
+    shards.extend(group.owners().into_keys());
     shards
 }
 
 /// A missing group has nothing to read in an empty stream; that is no news about a shard nobody reads.
-fn is_unread(wait: &Waiting) -> bool {
-    wait.reason != WaitReason::GroupMissing || wait.undelivered > 0
+fn has_backlog(wait: &DrainBlocker) -> bool {
+    wait.reason != BlockReason::GroupMissing || wait.undelivered > 0
 }
 
 /// Whether any shard that producers are not told of has something unread.
-pub(super) fn anything_unread(views: &BTreeMap<u32, ShardView>) -> bool {
-    let has_unread =
-        |view: &ShardView| matches!(view, ShardView::Stream(view) if view.unread.iter().any(is_unread));
-    views.values().any(has_unread)
+pub(super) fn any_backlog(views: &BTreeMap<u32, ShardView>) -> bool {
+    let shard_has_backlog =
+        |view: &ShardView| matches!(view, ShardView::Stream(view) if view.backlog.iter().any(has_backlog));
+    views.values().any(shard_has_backlog)
 }
 
 /// The answer of `/offsets`. `groups`: those that are coordinated on the stream, as far as it is known.
 pub(super) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, ShardView>) -> OffsetsResponse {
-    let (read_set, holders) = (group.read_set(), group.holders());
+    let (read_set, holders) = (group.read_set(), group.owners());
     let row = |(&shard_index, view): (&u32, &ShardView)| {
         let mut row = empty_row(group, shard_index);
         row.routed = shard_index < group.shard_count;
@@ -62,8 +62,8 @@ pub(super) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, Sha
         row
     };
     let shards: Vec<ShardOffsets> = views.iter().map(row).collect();
-    let is_unread = |row: &&ShardOffsets| !row.consumed && !row.unread.is_empty();
-    let unread = shards.iter().filter(is_unread).map(|row| ShardRef { shard_index: row.shard_index });
+    let has_backlog = |row: &&ShardOffsets| !row.consumed && !row.unread.is_empty();
+    let unread = shards.iter().filter(has_backlog).map(|row| ShardRef { shard_index: row.shard_index });
     OffsetsResponse {
         stream_prefix: group.key.stream_prefix().to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),
@@ -119,7 +119,7 @@ fn fill(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
         row.lag = own.lag;
         row.entries_read = own.entries_read;
         row.undelivered = Some(undelivered.count);
-        row.undelivered_is_at_least = undelivered.is_at_least;
+        row.undelivered_is_at_least = undelivered.is_lower_bound;
     }
     let group_row = |group: &rsc_store::GroupView| GroupOffsets {
         consumer_group: group.consumer_group.clone(),
@@ -129,7 +129,7 @@ fn fill(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
         consumers: group.consumers,
     };
     row.groups = view.groups.iter().map(group_row).collect();
-    let unread = view.unread.iter().filter(|wait| is_unread(wait));
+    let unread = view.backlog.iter().filter(|wait| has_backlog(wait));
     row.unread = unread.map(|wait| drain_wait(groups, wait)).collect();
 }
 
@@ -138,22 +138,23 @@ pub(super) fn consumption(group: &Group, pending: &Pending) -> ConsumptionRespon
     let mut totals = ConsumptionTotals::default();
     let mut members = Vec::new();
     for (id, member) in group.live_members() {
-        let holding = member.holding();
+        let holding = member.ownership();
         let shards: Vec<ShardConsumption> =
             holding.iter().map(|shard| shard_row(group, Some(member), shard, pending)).collect();
-        let of_member = sums(&shards);
-        totals = sum_of(totals, of_member);
+        let member_totals = sums(&shards);
+        totals = sum_of(totals, member_totals);
         members.push(MemberConsumption {
             member_id: id.clone(),
             member_name: member.member_name.clone(),
             state: member.state,
-            last_heartbeat_at: member.live.last_heartbeat_at,
+            last_heartbeat_at: member.lease.last_heartbeat_at,
             shards,
-            totals: of_member,
+            totals: member_totals,
         });
     }
-    let holders = group.holders();
-    let unowned = consumed(group).iter().filter(|shard| !holders.contains_key(shard)).collect::<ShardSet>();
+    let holders = group.owners();
+    let unowned =
+        consumed_shards(group).iter().filter(|shard| !holders.contains_key(shard)).collect::<ShardSet>();
     let unowned_shards: Vec<ShardConsumption> =
         unowned.iter().map(|shard| shard_row(group, None, shard, pending)).collect();
     ConsumptionResponse {
@@ -175,7 +176,7 @@ fn shard_row(
     pending: &Pending,
 ) -> ShardConsumption {
     let reported = member.and_then(|member| {
-        member.live.shard_progress.iter().find(|row| row.shard.shard_index == shard_index)
+        member.lease.shard_progress.iter().find(|row| row.shard.shard_index == shard_index)
     });
     let by_consumer = pending.get(&shard_index).and_then(Option::as_ref);
     let consumer =
@@ -195,12 +196,12 @@ fn shard_row(
 
 fn sums(rows: &[ShardConsumption]) -> ConsumptionTotals {
     rows.iter().fold(ConsumptionTotals::default(), |totals, row| {
-        let of_row = ConsumptionTotals {
+        let row_totals = ConsumptionTotals {
             shards: 1,
             reported_pending: row.reported_pending,
             redis_pending: row.redis_pending,
         };
-        sum_of(totals, of_row)
+        sum_of(totals, row_totals)
     })
 }
 

@@ -39,14 +39,14 @@ impl Actor for Recorder {
     type Context = Context<Self>;
 
     fn stopped(&mut self, _: &mut Self::Context) {
-        let _gone = self.seen.send("stopped".to_owned());
+        let _closed = self.seen.send("stopped".to_owned());
     }
 }
 
 impl Handler<Note> for Recorder {
     type Result = ();
     fn handle(&mut self, Note(number): Note, _: &mut Self::Context) {
-        let _gone = self.seen.send(format!("note {number}"));
+        let _closed = self.seen.send(format!("note {number}"));
     }
 }
 
@@ -61,31 +61,31 @@ impl Handler<StartWork> for Recorder {
     type Result = ();
     fn handle(&mut self, StartWork(work): StartWork, ctx: &mut Self::Context) {
         ctx.spawn(work.into_actor(self).map(|_, actor, ctx| {
-            let _gone = actor.seen.send("work done".to_owned());
+            let _closed = actor.seen.send("work done".to_owned());
             ctx.stop();
         }));
     }
 }
 
 fn recorder(arbiter: &Arbiter) -> (actix::Addr<Recorder>, mpsc::UnboundedReceiver<String>, Arc<AtomicUsize>) {
-    let (seen, sees) = mpsc::unbounded_channel();
+    let (seen, events) = mpsc::unbounded_channel();
     let ended = Arc::new(AtomicUsize::new(0));
     let mine = ended.clone();
     let actor = Recorder::start_in_arbiter(&arbiter.handle(), move |_| Recorder { seen, ended: mine });
-    (actor, sees, ended)
+    (actor, events, ended)
 }
 
 #[test]
 fn a_spawned_future_leaves_the_actor_free_and_ends_in_the_actor() {
     in_system(async {
-        let (actor, mut sees, _) = recorder(&Arbiter::new());
+        let (actor, mut events, _) = recorder(&Arbiter::new());
         let (done, work) = oneshot::channel();
         actor.do_send(StartWork(work));
         actor.do_send(Note(1));
-        assert_eq!(sees.recv().await.unwrap(), "note 1", "while the work is under way");
+        assert_eq!(events.recv().await.unwrap(), "note 1", "while the work is under way");
         done.send(()).unwrap();
-        assert_eq!(sees.recv().await.unwrap(), "work done");
-        assert_eq!(sees.recv().await.unwrap(), "stopped");
+        assert_eq!(events.recv().await.unwrap(), "work done");
+        assert_eq!(events.recv().await.unwrap(), "stopped");
     });
 }
 
@@ -93,16 +93,16 @@ fn a_spawned_future_leaves_the_actor_free_and_ends_in_the_actor() {
 fn a_flooded_mailbox_goes_ahead_of_completions() {
     in_system(async {
         let arbiter = Arbiter::new();
-        let (actor, mut sees, _) = recorder(&arbiter);
+        let (actor, mut events, _) = recorder(&arbiter);
         let (done, work) = oneshot::channel();
         actor.do_send(StartWork(work));
         actor.do_send(Note(0));
-        assert_eq!(sees.recv().await.unwrap(), "note 0");
+        assert_eq!(events.recv().await.unwrap(), "note 0");
         // The arbiter is kept busy while the completion becomes ready first and the notes come after it.
         let (release, held) = std::sync::mpsc::channel::<()>();
         let (blocked, is_blocked) = oneshot::channel();
         arbiter.spawn_fn(move || {
-            let _told = blocked.send(());
+            let _sent = blocked.send(());
             let _released = held.recv();
         });
         is_blocked.await.unwrap();
@@ -112,9 +112,9 @@ fn a_flooded_mailbox_goes_ahead_of_completions() {
         }
         release.send(()).unwrap();
         for number in 1..=100 {
-            assert_eq!(sees.recv().await.unwrap(), format!("note {number}"));
+            assert_eq!(events.recv().await.unwrap(), format!("note {number}"));
         }
-        assert_eq!(sees.recv().await.unwrap(), "work done", "this is why commands are kept outside");
+        assert_eq!(events.recv().await.unwrap(), "work done", "this is why commands are kept outside");
     });
 }
 
@@ -122,7 +122,7 @@ fn a_flooded_mailbox_goes_ahead_of_completions() {
 fn do_send_ignores_the_capacity_that_try_send_respects() {
     in_system(async {
         let arbiter = Arbiter::new();
-        let (actor, mut sees, _) = recorder(&arbiter);
+        let (actor, mut events, _) = recorder(&arbiter);
         let (release, held) = std::sync::mpsc::channel::<()>();
         let (blocked, is_blocked) = oneshot::channel();
         arbiter.spawn_fn(move || {
@@ -138,7 +138,7 @@ fn do_send_ignores_the_capacity_that_try_send_respects() {
         actor.do_send(Note(taken));
         release.send(()).unwrap();
         for number in 0..=taken {
-            assert_eq!(sees.recv().await.unwrap(), format!("note {number}"));
+            assert_eq!(events.recv().await.unwrap(), format!("note {number}"));
         }
     });
 }
@@ -147,16 +147,16 @@ fn do_send_ignores_the_capacity_that_try_send_respects() {
 fn a_panic_ends_the_actor_silently_drops_it_and_leaves_the_arbiter_alive() {
     in_system(async {
         let arbiter = Arbiter::new();
-        let (actor, mut sees, ended) = recorder(&arbiter);
+        let (actor, mut events, ended) = recorder(&arbiter);
         actor.do_send(Note(1));
-        assert_eq!(sees.recv().await.unwrap(), "note 1");
+        assert_eq!(events.recv().await.unwrap(), "note 1");
         actor.do_send(Panic);
         eventually("the actor is dropped", || async { ended.load(Ordering::SeqCst) == 1 }).await;
         assert!(!actor.connected());
         actor.do_send(Note(2));
-        let (other, mut other_sees, _) = recorder(&arbiter);
+        let (other, mut other_events, _) = recorder(&arbiter);
         other.do_send(Note(3));
-        assert_eq!(other_sees.recv().await.unwrap(), "note 3");
+        assert_eq!(other_events.recv().await.unwrap(), "note 3");
     });
 }
 

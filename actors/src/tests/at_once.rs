@@ -2,10 +2,10 @@
 
 use rsc_protocol::Status;
 
-use super::faults::{Fault, TestStore};
+use super::faults::{Fault, FaultyStore};
 use super::member::Member;
 use super::redis_server::RedisServer;
-use super::{code, create, in_system, orders, patient, record, start};
+use super::{code, create, in_system, long_lease, orders, start, stored_group};
 use crate::Coordinator;
 
 /// A group of four shards, and a member that reads them all.
@@ -13,7 +13,7 @@ async fn settled_member(coordinator: &Coordinator) -> Member {
     create(coordinator, &orders(), 4).await;
     let mut member = Member::new("m1");
     for _ in 0..3 {
-        member.beat_ok(coordinator, &orders()).await;
+        member.heartbeat_ok(coordinator, &orders()).await;
     }
     assert_eq!(member.owned.len(), 4);
     member
@@ -23,26 +23,26 @@ async fn settled_member(coordinator: &Coordinator) -> Member {
 fn a_heartbeat_that_changes_nothing_takes_one_call_and_is_recorded() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::that_renews_at_once(server.store());
-        let coordinator = start(patient("a"), &store);
+        let store = FaultyStore::with_fast_path(server.store());
+        let coordinator = start(long_lease("a"), &store);
         let mut member = settled_member(&coordinator).await;
-        let before = record(&coordinator, &orders()).await;
+        let before = stored_group(&coordinator, &orders()).await;
         let calls = (store.all_calls(), store.calls("commit_at_once"));
         for _ in 0..10 {
-            member.beat_ok(&coordinator, &orders()).await;
+            member.heartbeat_ok(&coordinator, &orders()).await;
         }
         assert_eq!((store.all_calls(), store.calls("commit_at_once")), (calls.0 + 10, calls.1 + 10));
         // Another instance reads it from Redis.
-        let other = start(patient("b"), &server.store());
-        let after = record(&other, &orders()).await;
+        let other = start(long_lease("b"), &server.store());
+        let after = stored_group(&other, &orders()).await;
         assert_eq!(
             (before.store_revision, before.metadata_version),
             (after.store_revision, after.metadata_version)
         );
-        let live = |group: &rsc_core::Group| group.members["m1"].live.clone();
+        let live = |group: &rsc_core::Group| group.members["m1"].lease.clone();
         assert_eq!(live(&after).sequence, Some(member.sequence));
         assert!(live(&after).member_lease_expires_at >= live(&before).member_lease_expires_at);
-        assert_eq!(after, record(&coordinator, &orders()).await);
+        assert_eq!(after, stored_group(&coordinator, &orders()).await);
     });
 }
 
@@ -50,13 +50,13 @@ fn a_heartbeat_that_changes_nothing_takes_one_call_and_is_recorded() {
 fn what_another_instance_has_decided_is_heard_in_the_next_answer() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::that_renews_at_once(server.store());
-        let coordinator = start(patient("a"), &store);
+        let store = FaultyStore::with_fast_path(server.store());
+        let coordinator = start(long_lease("a"), &store);
         let mut m1 = settled_member(&coordinator).await;
-        let neighbour = start(patient("b"), &server.store());
-        Member::new("m2").beat_ok(&neighbour, &orders()).await;
-        let answer = m1.beat_ok(&coordinator, &orders()).await;
-        assert_eq!(answer.assignment.assigned_shards.len(), 2, "m1 gives two of its shards to m2");
+        let peer = start(long_lease("b"), &server.store());
+        Member::new("m2").heartbeat_ok(&peer, &orders()).await;
+        let response = m1.heartbeat_ok(&coordinator, &orders()).await;
+        assert_eq!(response.assignment.assigned_shards.len(), 2, "m1 gives two of its shards to m2");
     });
 }
 
@@ -64,20 +64,20 @@ fn what_another_instance_has_decided_is_heard_in_the_next_answer() {
 fn a_renewal_whose_answer_is_lost_is_recorded_all_the_same() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::that_renews_at_once(server.store());
-        let coordinator = start(patient("a"), &store);
+        let store = FaultyStore::with_fast_path(server.store());
+        let coordinator = start(long_lease("a"), &store);
         let mut member = settled_member(&coordinator).await;
-        for fault in [Fault::LostAfter, Fault::LostBefore] {
+        for fault in [Fault::ReplyLost, Fault::RequestLost] {
             store.fail_next("commit_at_once", fault);
-            let answer = member.beat(&coordinator, &orders()).await.unwrap();
-            assert_eq!(answer.status, Status::Ok, "{fault:?}: {}", answer.reason);
-            assert!(store.all_faults_happened());
-            let recorded = record(&start(patient("b"), &server.store()), &orders()).await;
-            assert_eq!(recorded.members["m1"].live.sequence, Some(member.sequence), "{fault:?}");
+            let response = member.heartbeat(&coordinator, &orders()).await.unwrap();
+            assert_eq!(response.status, Status::Ok, "{fault:?}: {}", response.reason);
+            assert!(store.all_faults_fired());
+            let recorded = stored_group(&start(long_lease("b"), &server.store()), &orders()).await;
+            assert_eq!(recorded.members["m1"].lease.sequence, Some(member.sequence), "{fault:?}");
         }
         store.fail_next("commit_at_once", Fault::NotSent);
-        assert_eq!(code(member.beat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
-        member.beat_ok(&coordinator, &orders()).await;
+        assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
+        member.heartbeat_ok(&coordinator, &orders()).await;
     });
 }
 
@@ -86,8 +86,8 @@ fn a_renewal_whose_answer_is_lost_is_recorded_all_the_same() {
 fn after_an_attempt_in_vain_there_is_none_for_a_while() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::that_renews_at_once(server.store());
-        let coordinator = start(patient("a"), &store);
+        let store = FaultyStore::with_fast_path(server.store());
+        let coordinator = start(long_lease("a"), &store);
         let mut member = settled_member(&coordinator).await;
         let ttl = |command: &str, value: &[&str]| {
             let key = rsc_protocol::keys::Keys::default().metadata(&orders());
@@ -96,7 +96,7 @@ fn after_an_attempt_in_vain_there_is_none_for_a_while() {
         ttl("PEXPIRE", &["600000"]);
         let attempts = store.calls("commit_at_once");
         for _ in 0..5 {
-            member.beat_ok(&coordinator, &orders()).await;
+            member.heartbeat_ok(&coordinator, &orders()).await;
         }
         assert_eq!(store.calls("commit_at_once"), attempts + 1);
         assert_eq!(ttl("PTTL", &[]), -1, "the critical section has taken the TTL off");
@@ -108,9 +108,9 @@ fn after_an_attempt_in_vain_there_is_none_for_a_while() {
 fn what_a_thread_brings_at_the_same_time_is_one_turn_also_if_the_first_caller_goes_away() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::that_renews_at_once(server.store());
-        let coordinator = start(patient("a"), &store);
-        coordinator.watch_this_thread();
+        let store = FaultyStore::with_fast_path(server.store());
+        let coordinator = start(long_lease("a"), &store);
+        coordinator.register_request_thread();
         let mut member = settled_member(&coordinator).await;
         let pause = || std::thread::sleep(std::time::Duration::from_millis(20));
         let mut sizes = Vec::new();
@@ -119,9 +119,9 @@ fn what_a_thread_brings_at_the_same_time_is_one_turn_also_if_the_first_caller_go
             assert!(sizes.len() < 10, "{sizes:?}");
             for _ in 0..3 {
                 pause();
-                futures_util::FutureExt::now_or_never(member.beat(&coordinator, &orders()));
+                futures_util::FutureExt::now_or_never(member.heartbeat(&coordinator, &orders()));
             }
-            member.beat_ok(&coordinator, &orders()).await;
+            member.heartbeat_ok(&coordinator, &orders()).await;
             sizes.push(coordinator.actor(&orders()).await.unwrap().last_batch_size);
         }
     });
@@ -130,20 +130,21 @@ fn what_a_thread_brings_at_the_same_time_is_one_turn_also_if_the_first_caller_go
 #[test]
 fn leases_that_another_instance_renews_in_a_small_group_are_taken_in_without_loading_it() {
     in_system(async {
-        super::metrics::record();
+        super::metrics::install_recorder();
         let server = RedisServer::start();
-        let both = ["a", "b"].map(|name| start(patient(name), &server.store()));
+        let both = ["a", "b"].map(|name| start(long_lease(name), &server.store()));
         let mut member = settled_member(&both[0]).await;
-        let taken_in = || super::metrics::counter("rsc_store_enter_total outcome=changed");
-        let before = taken_in();
+        let deltas_applied = || super::metrics::counter("rsc_store_enter_total outcome=changed");
+        let before = deltas_applied();
         for coordinator in both.iter().cycle().take(14) {
-            member.beat_ok(coordinator, &orders()).await;
+            member.heartbeat_ok(coordinator, &orders()).await;
         }
-        assert!(taken_in() >= before + 10, "{}", taken_in() - before);
+        assert!(deltas_applied() >= before + 10, "{}", deltas_applied() - before);
         let key = rsc_protocol::keys::Keys::default().metadata(&orders());
-        let tells = || server.run::<Vec<String>>(redis::cmd("HKEYS").arg(&key)).concat().contains("write:");
-        assert!(tells());
-        Member::new("m2").beat_ok(&start(patient("c"), &server.store()), &orders()).await;
-        assert!(!tells(), "who works alone cleans up with the next change");
+        let has_changelog =
+            || server.run::<Vec<String>>(redis::cmd("HKEYS").arg(&key)).concat().contains("write:");
+        assert!(has_changelog());
+        Member::new("m2").heartbeat_ok(&start(long_lease("c"), &server.store()), &orders()).await;
+        assert!(!has_changelog(), "who works alone cleans up with the next change");
     });
 }

@@ -5,36 +5,37 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rsc_protocol::Status;
 
-use super::faults::TestStore;
+use super::faults::FaultyStore;
 use super::member::Member;
 use super::redis_server::RedisServer;
 use super::{
-    code, create, eventually, in_system, orders, patient, record, settled, start, store_with_lasting_mutex,
+    code, create, eventually, in_system, long_lease, long_mutex_store, orders, start, stored_group,
+    wait_until_idle,
 };
 
 #[test]
 fn a_hundred_heartbeats_at_once_take_a_handful_of_turns() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::new(server.store());
-        let coordinator = start(patient("a"), &store);
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 100).await;
         let mut members: Vec<Member> = (0..100).map(|n| Member::new(&format!("m{n:03}"))).collect();
         for round in 0..4 {
             let commits_before = store.calls("commit");
-            let beats = members.iter_mut().map(|member| {
+            let heartbeats = members.iter_mut().map(|member| {
                 let (coordinator, group) = (coordinator.clone(), orders());
-                async move { member.beat(&coordinator, &group).await.unwrap() }
+                async move { member.heartbeat(&coordinator, &group).await.unwrap() }
             });
-            let answers = join_all(beats).await;
-            assert!(answers.iter().all(|answer| answer.status == Status::Ok));
+            let responses = join_all(heartbeats).await;
+            assert!(responses.iter().all(|response| response.status == Status::Ok));
             let commits = store.calls("commit") - commits_before;
             assert!(commits <= 10, "{commits} commits for 100 heartbeats in round {round}");
         }
-        let group = record(&coordinator, &orders()).await;
+        let group = stored_group(&coordinator, &orders()).await;
         assert_eq!(group.live_members().count(), 100);
         assert!(members.iter().all(|member| member.owned.len() == 1), "each has its shard");
-        settled(&coordinator, &orders()).await;
+        wait_until_idle(&coordinator, &orders()).await;
         let status = coordinator.actor(&orders()).await.unwrap();
         assert!(status.turns <= 40, "{} turns for 400 heartbeats", status.turns);
     });
@@ -43,13 +44,13 @@ fn a_hundred_heartbeats_at_once_take_a_handful_of_turns() {
 #[test]
 fn of_two_heartbeats_of_one_member_in_a_batch_the_older_gets_retry() {
     in_system(async {
-        let store = TestStore::new(store_with_lasting_mutex());
-        let coordinator = start(patient("a"), &store);
+        let store = FaultyStore::new(long_mutex_store());
+        let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
         let (mut early, mut twice) = (Member::new("early"), Member::new("twice"));
-        twice.beat_ok(&coordinator, &orders()).await;
+        twice.heartbeat_ok(&coordinator, &orders()).await;
 
-        store.hold("commit");
+        store.block("commit");
         let (older, newer) = (twice.request(), twice.request());
         let committed = store.calls("commit");
         let send = |request| {
@@ -58,7 +59,7 @@ fn of_two_heartbeats_of_one_member_in_a_batch_the_older_gets_retry() {
         };
         let first = {
             let (coordinator, group) = (coordinator.clone(), orders());
-            tokio::task::spawn_local(async move { early.beat(&coordinator, &group).await })
+            tokio::task::spawn_local(async move { early.heartbeat(&coordinator, &group).await })
         };
         eventually("a turn is under way", || async { store.calls("commit") > committed }).await;
         let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
@@ -66,7 +67,7 @@ fn of_two_heartbeats_of_one_member_in_a_batch_the_older_gets_retry() {
         eventually("the older waits", || async { depth().await == 1 }).await;
         let newer = send(newer);
         eventually("both wait", || async { depth().await == 2 }).await;
-        store.let_go("commit");
+        store.unblock("commit");
 
         assert_eq!(first.await.unwrap().unwrap().status, Status::Ok);
         let older = older.await.unwrap().unwrap();
@@ -81,110 +82,110 @@ fn of_two_heartbeats_of_one_member_in_a_batch_the_older_gets_retry() {
 #[test]
 fn a_full_queue_refuses_and_the_next_request_after_it_is_served() {
     in_system(async {
-        let store = TestStore::new(store_with_lasting_mutex());
-        let mut settings = patient("a");
+        let store = FaultyStore::new(long_mutex_store());
+        let mut settings = long_lease("a");
         settings.mailbox_capacity = 3;
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 4).await;
-        store.hold("enter");
-        let beat = |id: &str| {
+        store.block("enter");
+        let heartbeat = |id: &str| {
             let (coordinator, group, mut member) = (coordinator.clone(), orders(), Member::new(id));
-            tokio::task::spawn_local(async move { member.beat(&coordinator, &group).await })
+            tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &group).await })
         };
-        let in_turn = beat("in-turn");
+        let in_txn = heartbeat("in-turn");
         eventually("a turn is under way", || async { store.calls("enter") == 1 }).await;
-        let waiting: Vec<_> = (0..3).map(|n| beat(&format!("waiting-{n}"))).collect();
+        let waiting: Vec<_> = (0..3).map(|n| heartbeat(&format!("waiting-{n}"))).collect();
         let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
         eventually("the queue is full", || async { depth().await == 3 }).await;
-        assert_eq!(code(beat("too-many").await.unwrap()), "COORDINATOR_OVERLOADED");
-        store.let_go("enter");
-        for answer in join_all(waiting.into_iter().chain([in_turn])).await {
-            assert_eq!(answer.unwrap().unwrap().status, Status::Ok);
+        assert_eq!(code(heartbeat("too-many").await.unwrap()), "COORDINATOR_OVERLOADED");
+        store.unblock("enter");
+        for response in join_all(waiting.into_iter().chain([in_txn])).await {
+            assert_eq!(response.unwrap().unwrap().status, Status::Ok);
         }
-        assert_eq!(beat("too-many").await.unwrap().unwrap().status, Status::Ok);
+        assert_eq!(heartbeat("too-many").await.unwrap().unwrap().status, Status::Ok);
     });
 }
 
 #[test]
 fn a_caller_that_goes_away_disturbs_nothing() {
     in_system(async {
-        let store = TestStore::new(store_with_lasting_mutex());
-        let coordinator = start(patient("a"), &store);
+        let store = FaultyStore::new(long_mutex_store());
+        let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
         for call in ["enter", "commit"] {
-            store.hold(call);
+            store.block(call);
             let before = store.calls(call);
             let id = format!("gone-{call}");
-            let beat = {
+            let heartbeat = {
                 let (coordinator, group, mut member) = (coordinator.clone(), orders(), Member::new(&id));
-                tokio::task::spawn_local(async move { member.beat(&coordinator, &group).await })
+                tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &group).await })
             };
             eventually("the turn waits for the store", || async { store.calls(call) > before }).await;
-            beat.abort();
-            assert!(beat.await.unwrap_err().is_cancelled());
-            store.let_go(call);
+            heartbeat.abort();
+            assert!(heartbeat.await.unwrap_err().is_cancelled());
+            store.unblock(call);
             eventually("the join is recorded all the same", || async {
-                record(&coordinator, &orders()).await.members.contains_key(&id)
+                stored_group(&coordinator, &orders()).await.members.contains_key(&id)
             })
             .await;
         }
         let mut next = Member::new("next");
-        next.beat_ok(&coordinator, &orders()).await;
+        next.heartbeat_ok(&coordinator, &orders()).await;
     });
 }
 
 #[test]
 fn a_batch_is_limited() {
     in_system(async {
-        let store = TestStore::new(store_with_lasting_mutex());
-        let mut settings = patient("a");
+        let store = FaultyStore::new(long_mutex_store());
+        let mut settings = long_lease("a");
         settings.timing.max_members_per_group = 10_000;
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 4).await;
         let committed = store.calls("commit");
-        store.hold("commit");
-        let beat = |id: String| {
+        store.block("commit");
+        let heartbeat = |id: String| {
             let (coordinator, group, mut member) = (coordinator.clone(), orders(), Member::new(&id));
-            tokio::task::spawn_local(async move { member.beat(&coordinator, &group).await })
+            tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &group).await })
         };
-        let first = beat("first".to_owned());
+        let first = heartbeat("first".to_owned());
         eventually("a turn is under way", || async { store.calls("commit") > committed }).await;
-        let beats: Vec<_> = (0..1_500).map(|n| beat(format!("m{n}"))).collect();
+        let heartbeats: Vec<_> = (0..1_500).map(|n| heartbeat(format!("m{n}"))).collect();
         let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
         eventually("all wait", || async { depth().await == 1_500 }).await;
-        store.let_go("commit");
-        for answer in join_all(beats.into_iter().chain([first])).await {
-            assert_eq!(answer.unwrap().unwrap().status, Status::Ok);
+        store.unblock("commit");
+        for response in join_all(heartbeats.into_iter().chain([first])).await {
+            assert_eq!(response.unwrap().unwrap().status, Status::Ok);
         }
-        settled(&coordinator, &orders()).await;
+        wait_until_idle(&coordinator, &orders()).await;
         let status = coordinator.actor(&orders()).await.unwrap();
         assert_eq!(status.last_batch_size, Some(500), "a thousand before them");
     });
 }
 
 /// Holds a turn up in *enter* until another heartbeat waits, and for `longer`; the sizes of the turns that then come.
-async fn turns_when_one_comes_late(lease: Duration, longer: Duration) -> (u64, Option<usize>) {
-    let store = TestStore::new(store_with_lasting_mutex());
-    let mut settings = patient("a");
+async fn run_with_late_arrival(lease: Duration, longer: Duration) -> (u64, Option<usize>) {
+    let store = FaultyStore::new(long_mutex_store());
+    let mut settings = long_lease("a");
     settings.timing.member_lease_ttl_ms = u64::try_from(lease.as_millis()).unwrap();
     let coordinator = start(settings, &store);
     create(&coordinator, &orders(), 4).await;
-    store.hold("enter");
-    let beat = |id: &str| {
+    store.block("enter");
+    let heartbeat = |id: &str| {
         let (coordinator, group, mut member) = (coordinator.clone(), orders(), Member::new(id));
-        tokio::task::spawn_local(async move { member.beat(&coordinator, &group).await })
+        tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &group).await })
     };
-    let first = beat("first");
+    let first = heartbeat("first");
     eventually("a turn is under way", || async { store.calls("enter") == 1 }).await;
-    let late = beat("late");
+    let late = heartbeat("late");
     let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
     eventually("the other one waits", || async { depth().await == 1 }).await;
     tokio::time::sleep(longer).await;
-    store.let_go("enter");
-    for answer in [first, late] {
-        assert_eq!(answer.await.unwrap().unwrap().status, Status::Ok);
+    store.unblock("enter");
+    for response in [first, late] {
+        assert_eq!(response.await.unwrap().unwrap().status, Status::Ok);
     }
-    settled(&coordinator, &orders()).await;
+    wait_until_idle(&coordinator, &orders()).await;
     let status = coordinator.actor(&orders()).await.unwrap();
     (status.turns, status.last_batch_size)
 }
@@ -192,8 +193,8 @@ async fn turns_when_one_comes_late(lease: Duration, longer: Duration) -> (u64, O
 #[test]
 fn who_comes_while_the_mutex_is_taken_joins_the_turn() {
     in_system(async {
-        let turns = turns_when_one_comes_late(Duration::from_secs(86_400), Duration::ZERO).await;
-        assert_eq!(turns, (1, Some(2)));
+        let txns = run_with_late_arrival(Duration::from_secs(86_400), Duration::ZERO).await;
+        assert_eq!(txns, (1, Some(2)));
     });
 }
 
@@ -201,7 +202,7 @@ fn who_comes_while_the_mutex_is_taken_joins_the_turn() {
 #[test]
 fn who_comes_long_after_redis_was_asked_for_the_time_has_a_turn_of_its_own() {
     in_system(async {
-        let turns = turns_when_one_comes_late(Duration::from_secs(20), Duration::from_millis(21)).await;
-        assert_eq!(turns, (2, Some(1)));
+        let txns = run_with_late_arrival(Duration::from_secs(20), Duration::from_millis(21)).await;
+        assert_eq!(txns, (2, Some(1)));
     });
 }

@@ -7,12 +7,12 @@ use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 
-use super::faults::{Fault, TestStore};
+use super::faults::{Fault, FaultyStore};
 use super::member::Member;
 use super::redis_server::RedisServer;
 use super::{
-    code, create, delete_request, eventually, group_request, in_system, key, memory_store, orders, patient,
-    record, start, stream_request,
+    code, create, delete_request, eventually, group_request, in_system, key, long_lease, memory_store,
+    orders, start, stored_group, stream_request,
 };
 
 /// The consumer groups that exist on each shard of `orders`.
@@ -48,7 +48,7 @@ fn assert_no_trace(server: &RedisServer, group: &rsc_protocol::GroupKey) {
 fn a_stream_comes_with_its_groups_and_their_consumer_groups_on_every_shard() {
     in_system(async {
         let server = RedisServer::start();
-        let coordinator = start(patient("a"), &server.store());
+        let coordinator = start(long_lease("a"), &server.store());
         let created = coordinator
             .create_stream("orders", stream_request(Some(3), &["billing", "audit"]))
             .await
@@ -57,10 +57,10 @@ fn a_stream_comes_with_its_groups_and_their_consumer_groups_on_every_shard() {
         assert_eq!(created.consumer_groups, ["billing", "audit"]);
         assert_eq!(consumer_groups(&server, 3), vec![vec!["audit", "billing"]; 3]);
         for name in ["billing", "audit"] {
-            let group = record(&coordinator, &key("orders", name)).await;
+            let group = stored_group(&coordinator, &key("orders", name)).await;
             assert!(!group.provisioning_pending);
             assert_eq!((group.shard_count, group.state), (3, GroupState::Empty));
-            Member::new("m1").beat_ok(&coordinator, &key("orders", name)).await;
+            Member::new("m1").heartbeat_ok(&coordinator, &key("orders", name)).await;
         }
         let again = coordinator.create_stream("orders", stream_request(None, &["third"])).await;
         assert_eq!(code(again), "STREAM_PREFIX_ALREADY_EXISTS");
@@ -71,7 +71,7 @@ fn a_stream_comes_with_its_groups_and_their_consumer_groups_on_every_shard() {
 #[test]
 fn a_stream_without_further_wishes_has_the_default_count_and_one_group_of_its_name() {
     in_system(async {
-        let coordinator = start(patient("a"), &memory_store());
+        let coordinator = start(long_lease("a"), &memory_store());
         let mut request = stream_request(None, &[]);
         request.consumer_groups = None;
         let created = coordinator.create_stream("orders", request).await.unwrap();
@@ -83,7 +83,7 @@ fn a_stream_without_further_wishes_has_the_default_count_and_one_group_of_its_na
 fn a_later_group_takes_the_streams_count() {
     in_system(async {
         let server = RedisServer::start();
-        let coordinator = start(patient("a"), &server.store());
+        let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 3).await;
         let mismatch = coordinator.create_group(&key("orders", "audit"), group_request(Some(4))).await;
         assert_eq!(code(mismatch), "SHARD_COUNT_MISMATCH");
@@ -103,8 +103,8 @@ fn a_later_group_takes_the_streams_count() {
 #[test]
 fn what_cannot_be_is_refused_and_leaves_nothing() {
     in_system(async {
-        let store = TestStore::new(memory_store());
-        let coordinator = start(patient("a"), &store);
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
         let stream = |change: fn(&mut rsc_protocol::admin::CreateStreamRequest)| {
             let mut request = stream_request(Some(3), &["billing"]);
             change(&mut request);
@@ -130,8 +130,8 @@ fn what_cannot_be_is_refused_and_leaves_nothing() {
             assert_eq!(stream(change).await, "INVALID_REQUEST", "case {at}");
         }
         for prefix in ["", "a{b}", "a\u{0}b"] {
-            let refused = coordinator.create_stream(prefix, stream_request(None, &["g"])).await;
-            assert_eq!(code(refused), "INVALID_REQUEST", "{prefix:?}");
+            let rejected = coordinator.create_stream(prefix, stream_request(None, &["g"])).await;
+            assert_eq!(code(rejected), "INVALID_REQUEST", "{prefix:?}");
         }
         assert_eq!(store.calls("create") + store.calls("lock_stream"), 0);
         let mut longest = stream_request(Some(10_000), &["billing"]);
@@ -145,7 +145,7 @@ fn what_cannot_be_is_refused_and_leaves_nothing() {
 fn another_group_of_the_prefix_that_is_in_motion_or_unreadable_stands_in_the_way() {
     in_system(async {
         let server = RedisServer::start();
-        let coordinator = start(patient("a"), &server.store());
+        let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 3).await;
         let metadata = Keys::default().metadata(&orders());
         let dump: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
@@ -177,7 +177,7 @@ fn another_group_of_the_prefix_that_is_in_motion_or_unreadable_stands_in_the_way
 fn of_parallel_creations_of_one_group_exactly_one_succeeds() {
     in_system(async {
         let server = RedisServer::start();
-        let instances = [start(patient("a"), &server.store()), start(patient("b"), &server.store())];
+        let instances = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
         let creations = (0..8).map(|n: usize| {
             let coordinator = instances[n % 2].clone();
             async move { coordinator.create_group(&orders(), group_request(Some(2 + n as i64))).await }
@@ -185,16 +185,13 @@ fn of_parallel_creations_of_one_group_exactly_one_succeeds() {
         let results = join_all(creations).await;
         let succeeded: Vec<_> = results.iter().filter_map(|result| result.as_ref().ok()).collect();
         assert_eq!(succeeded.len(), 1);
-        for refusal in results.iter().filter_map(|result| result.as_ref().err()) {
+        for error in results.iter().filter_map(|result| result.as_ref().err()) {
             assert!(
-                matches!(
-                    refusal.code.as_str(),
-                    "GROUP_ALREADY_EXISTS" | "COORDINATOR_STATE_MUTEX_UNAVAILABLE"
-                ),
-                "{refusal:?}"
+                matches!(error.code.as_str(), "GROUP_ALREADY_EXISTS" | "COORDINATOR_STATE_MUTEX_UNAVAILABLE"),
+                "{error:?}"
             );
         }
-        assert_eq!(record(&instances[0], &orders()).await.shard_count, succeeded[0].shard_count);
+        assert_eq!(stored_group(&instances[0], &orders()).await.shard_count, succeeded[0].shard_count);
     });
 }
 
@@ -202,7 +199,7 @@ fn of_parallel_creations_of_one_group_exactly_one_succeeds() {
 fn parallel_creations_of_different_groups_of_one_prefix_agree_on_the_count() {
     in_system(async {
         let server = RedisServer::start();
-        let instances = [start(patient("a"), &server.store()), start(patient("b"), &server.store())];
+        let instances = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
         let creations = (0..6).map(|n: usize| {
             let (coordinator, group) = (instances[n % 2].clone(), key("orders", &format!("g{n}")));
             async move { coordinator.create_group(&group, group_request(Some(2 + n as i64))).await }
@@ -218,17 +215,17 @@ fn parallel_creations_of_different_groups_of_one_prefix_agree_on_the_count() {
 fn a_creation_that_cannot_be_provisioned_is_undone_wholly() {
     in_system(async {
         let server = RedisServer::start();
-        let coordinator = start(patient("a"), &server.store());
+        let coordinator = start(long_lease("a"), &server.store());
         let _: () = server.run(redis::cmd("SET").arg("orders:1").arg("no stream"));
-        let refused =
+        let rejected =
             coordinator.create_stream("orders", stream_request(Some(3), &["billing", "audit"])).await;
-        let refused = refused.unwrap_err();
-        assert_eq!(refused.code.as_str(), "REDIS_STREAM_PROVISIONING_FAILED");
-        assert!(refused.message.contains("orders:1"), "{}", refused.message);
+        let rejected = rejected.unwrap_err();
+        assert_eq!(rejected.code.as_str(), "REDIS_STREAM_PROVISIONING_FAILED");
+        assert!(rejected.message.contains("orders:1"), "{}", rejected.message);
         for name in ["billing", "audit"] {
             assert_no_trace(&server, &key("orders", name));
-            let answer = Member::new("m1").beat(&coordinator, &key("orders", name)).await.unwrap();
-            assert_eq!(answer.status, Status::UnknownMemberId);
+            let response = Member::new("m1").heartbeat(&coordinator, &key("orders", name)).await.unwrap();
+            assert_eq!(response.status, Status::UnknownMemberId);
         }
         let _: i64 = server.run(redis::cmd("DEL").arg("orders:1"));
         coordinator.create_stream("orders", stream_request(Some(3), &["billing", "audit"])).await.unwrap();
@@ -239,19 +236,19 @@ fn a_creation_that_cannot_be_provisioned_is_undone_wholly() {
 fn an_undone_creation_does_not_forget_what_the_deleted_group_had_reached() {
     in_system(async {
         let server = RedisServer::start();
-        let coordinator = start(patient("a"), &server.store());
+        let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 3).await;
-        Member::new("m1").beat_ok(&coordinator, &orders()).await;
-        let reached = record(&coordinator, &orders()).await;
+        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        let reached = stored_group(&coordinator, &orders()).await;
         coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
         let _: i64 = server.run(redis::cmd("DEL").arg("orders:1"));
         let _: () = server.run(redis::cmd("SET").arg("orders:1").arg("no stream"));
-        let refused = coordinator.create_group(&orders(), group_request(Some(3))).await;
-        assert_eq!(code(refused), "REDIS_STREAM_PROVISIONING_FAILED");
+        let rejected = coordinator.create_group(&orders(), group_request(Some(3))).await;
+        assert_eq!(code(rejected), "REDIS_STREAM_PROVISIONING_FAILED");
         assert_no_trace(&server, &orders());
         let _: i64 = server.run(redis::cmd("DEL").arg("orders:1"));
         create(&coordinator, &orders(), 3).await;
-        let group = record(&coordinator, &orders()).await;
+        let group = stored_group(&coordinator, &orders()).await;
         assert!(group.metadata_version > reached.metadata_version);
         assert!(group.store_revision > reached.store_revision);
     });
@@ -261,35 +258,35 @@ fn an_undone_creation_does_not_forget_what_the_deleted_group_had_reached() {
 fn a_creation_with_lost_answers_is_complete_or_leaves_nothing() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::new(server.store_with(Duration::from_secs(3_600)));
-        let coordinator = start(patient("a"), &store);
-        let goes_well = [
-            ("create", Fault::LostAfter),
-            ("create", Fault::LostBefore),
-            ("commit", Fault::LostAfter),
-            ("commit", Fault::LostBefore),
-            ("unlock_stream", Fault::LostAfter),
-            ("provision", Fault::LostAfter),
+        let store = FaultyStore::new(server.store_with(Duration::from_secs(3_600)));
+        let coordinator = start(long_lease("a"), &store);
+        let recoverable = [
+            ("create", Fault::ReplyLost),
+            ("create", Fault::RequestLost),
+            ("commit", Fault::ReplyLost),
+            ("commit", Fault::RequestLost),
+            ("unlock_stream", Fault::ReplyLost),
+            ("provision", Fault::ReplyLost),
             ("provision", Fault::NotSent),
         ];
-        for (call, fault) in goes_well {
+        for (call, fault) in recoverable {
             store.fail_next(call, fault);
             coordinator.create_group(&orders(), group_request(Some(2))).await.unwrap();
-            assert!(store.all_faults_happened());
-            let group = record(&coordinator, &orders()).await;
+            assert!(store.all_faults_fired());
+            let group = stored_group(&coordinator, &orders()).await;
             assert!(!group.provisioning_pending, "{call} {fault:?}");
-            Member::new("m1").beat_ok(&coordinator, &orders()).await;
+            Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
             coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
         }
         let fails = [
-            ("lock_stream", Fault::LostBefore, "REDIS_UNAVAILABLE"),
+            ("lock_stream", Fault::RequestLost, "REDIS_UNAVAILABLE"),
             ("index", Fault::NotSent, "REDIS_UNAVAILABLE"),
             ("read", Fault::NotSent, "REDIS_UNAVAILABLE"),
             ("renew_stream", Fault::NotSent, "REDIS_UNAVAILABLE"),
             ("create", Fault::NotSent, "REDIS_UNAVAILABLE"),
-            ("index_add", Fault::LostAfter, "REDIS_UNAVAILABLE"),
+            ("index_add", Fault::ReplyLost, "REDIS_UNAVAILABLE"),
             ("index_add", Fault::NotSent, "REDIS_UNAVAILABLE"),
-            ("provision", Fault::LostAfter, "REDIS_UNAVAILABLE"),
+            ("provision", Fault::ReplyLost, "REDIS_UNAVAILABLE"),
         ];
         for (call, fault, expected) in fails {
             store.fail_next(call, fault);
@@ -297,20 +294,20 @@ fn a_creation_with_lost_answers_is_complete_or_leaves_nothing() {
                 // It is tried twice.
                 store.fail_next(call, fault);
             }
-            let refused = coordinator.create_group(&orders(), group_request(Some(2))).await;
-            assert_eq!(code(refused), expected, "{call} {fault:?}");
-            assert!(store.all_faults_happened());
+            let rejected = coordinator.create_group(&orders(), group_request(Some(2))).await;
+            assert_eq!(code(rejected), expected, "{call} {fault:?}");
+            assert!(store.all_faults_fired());
             assert_no_trace(&server, &orders());
         }
         // The streams exist and only that could not be recorded: the group is completed by itself.
         store.fail_next("commit", Fault::NotSent);
-        let refused = coordinator.create_group(&orders(), group_request(Some(2))).await;
-        assert_eq!(code(refused), "REDIS_UNAVAILABLE");
+        let rejected = coordinator.create_group(&orders(), group_request(Some(2))).await;
+        assert_eq!(code(rejected), "REDIS_UNAVAILABLE");
         eventually("the creation is completed", || async {
-            !record(&coordinator, &orders()).await.provisioning_pending
+            !stored_group(&coordinator, &orders()).await.provisioning_pending
         })
         .await;
-        Member::new("m1").beat_ok(&coordinator, &orders()).await;
+        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
     });
 }
 
@@ -318,9 +315,9 @@ fn a_creation_with_lost_answers_is_complete_or_leaves_nothing() {
 fn provisioning_that_outlasts_the_mutex_keeps_it() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::new(server.store());
-        let (creator, other) = (start(patient("a"), &store), start(patient("b"), &server.store()));
-        store.hold("provision");
+        let store = FaultyStore::new(server.store());
+        let (creator, other) = (start(long_lease("a"), &store), start(long_lease("b"), &server.store()));
+        store.block("provision");
         let creation = {
             let creator = creator.clone();
             tokio::task::spawn_local(
@@ -332,14 +329,14 @@ fn provisioning_that_outlasts_the_mutex_keeps_it() {
             store.calls("renew") >= 4 && store.calls("renew_stream") >= 5
         })
         .await;
-        let answer = Member::new("m1").beat(&other, &orders()).await.unwrap();
-        assert_eq!(answer.status, Status::Retry, "nobody is admitted before the streams exist");
+        let response = Member::new("m1").heartbeat(&other, &orders()).await.unwrap();
+        assert_eq!(response.status, Status::Retry, "nobody is admitted before the streams exist");
         assert_eq!(code(other.routing(&orders()).await), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
         let parallel = other.create_group(&key("orders", "audit"), group_request(None)).await;
         assert_eq!(code(parallel), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
-        store.let_go("provision");
+        store.unblock("provision");
         creation.await.unwrap().unwrap();
-        Member::new("m1").beat_ok(&other, &orders()).await;
+        Member::new("m1").heartbeat_ok(&other, &orders()).await;
     });
 }
 
@@ -347,9 +344,9 @@ fn provisioning_that_outlasts_the_mutex_keeps_it() {
 fn a_creation_whose_coordinator_was_killed_is_completed_by_another() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::new(server.store());
-        let (killed, other) = (start(patient("a"), &store), start(patient("b"), &server.store()));
-        store.hold("provision");
+        let store = FaultyStore::new(server.store());
+        let (killed, other) = (start(long_lease("a"), &store), start(long_lease("b"), &server.store()));
+        store.block("provision");
         let creation = {
             let killed = killed.clone();
             tokio::task::spawn_local(
@@ -357,21 +354,21 @@ fn a_creation_whose_coordinator_was_killed_is_completed_by_another() {
             )
         };
         eventually("the claim is made", || async { store.calls("provision") == 1 }).await;
-        store.cut_off(true);
+        store.set_disconnected(true);
         assert_eq!(consumer_groups(&server, 3), vec![Vec::<String>::new(); 3]);
-        assert!(record(&other, &orders()).await.provisioning_pending);
+        assert!(stored_group(&other, &orders()).await.provisioning_pending);
         let mut member = Member::new("m1");
         eventually("the member is admitted", async || {
-            let answer = member.beat(&other, &orders()).await.unwrap();
-            assert!(matches!(answer.status, Status::Retry | Status::Ok), "{answer:?}");
-            answer.status == Status::Ok
+            let response = member.heartbeat(&other, &orders()).await.unwrap();
+            assert!(matches!(response.status, Status::Retry | Status::Ok), "{response:?}");
+            response.status == Status::Ok
         })
         .await;
         assert_eq!(consumer_groups(&server, 3), vec![vec!["billing"]; 3]);
-        assert!(!record(&other, &orders()).await.provisioning_pending);
-        store.let_go("provision");
+        assert!(!stored_group(&other, &orders()).await.provisioning_pending);
+        store.unblock("provision");
         assert!(creation.await.unwrap().is_err());
-        record(&other, &orders()).await;
+        stored_group(&other, &orders()).await;
     });
 }
 
@@ -379,9 +376,9 @@ fn a_creation_whose_coordinator_was_killed_is_completed_by_another() {
 fn a_creation_goes_on_when_its_caller_goes_away() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::new(server.store());
-        let coordinator = start(patient("a"), &store);
-        store.hold("provision");
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(long_lease("a"), &store);
+        store.block("provision");
         let creation = {
             let coordinator = coordinator.clone();
             tokio::task::spawn_local(async move {
@@ -390,9 +387,9 @@ fn a_creation_goes_on_when_its_caller_goes_away() {
         };
         eventually("the claim is made", || async { store.calls("provision") == 1 }).await;
         creation.abort();
-        store.let_go("provision");
+        store.unblock("provision");
         eventually("the group is complete", || async {
-            !record(&coordinator, &orders()).await.provisioning_pending
+            !stored_group(&coordinator, &orders()).await.provisioning_pending
         })
         .await;
     });
@@ -402,11 +399,11 @@ fn a_creation_goes_on_when_its_caller_goes_away() {
 fn streams_are_left_alone_where_provisioning_is_off() {
     in_system(async {
         let server = RedisServer::start();
-        let mut settings = patient("a");
+        let mut settings = long_lease("a");
         settings.provisioning_enabled = false;
         let coordinator = start(settings, &server.store());
         create(&coordinator, &orders(), 2).await;
-        Member::new("m1").beat_ok(&coordinator, &orders()).await;
+        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!(consumer_groups(&server, 2), vec![Vec::<String>::new(); 2]);
     });
 }

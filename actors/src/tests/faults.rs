@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use rsc_core::{ShardSet, Stamp, Tombstone, Write};
-use rsc_protocol::monitoring::RecordId;
+use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    AtOnce, Entered, Found, GroupStore, HistoryPage, MutexToken, Outcome, ProvisionError, RecordPage,
-    RecordRange, ShardDeletion, ShardProof, ShardView, Shortfall, StoreError, StreamReads,
+    DrainStatus, GroupStore, HistoryPage, LockResult, MessagePage, MessageRange, MutexToken, ProvisionError,
+    ReadResult, RenewOutcome, ReplicaShortfall, ShardDeletion, ShardView, StoreError, StreamReads,
+    WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -21,46 +22,46 @@ pub(crate) enum Fault {
     /// None: the call goes well, and the next fault is for a later one.
     Pass,
     /// The call reaches the store and its answer is lost; what notices that can be held as `lost`.
-    LostAfter,
+    ReplyLost,
     /// The call is lost on its way; nobody knows that.
-    LostBefore,
+    RequestLost,
     /// The call is certainly not made.
     NotSent,
 }
 
 /// The wrapper.
-pub(crate) struct TestStore {
+pub(crate) struct FaultyStore {
     inner: Arc<dyn GroupStore>,
     calls: Mutex<BTreeMap<&'static str, usize>>,
     faults: Mutex<BTreeMap<&'static str, VecDeque<Fault>>>,
     gates: Mutex<BTreeMap<&'static str, watch::Sender<bool>>>,
-    cut: AtomicBool,
-    renews_at_once: bool,
+    disconnected: AtomicBool,
+    fast_path: bool,
 }
 
-fn lost() -> StoreError {
+fn injected_error() -> StoreError {
     StoreError::Unavailable("a fault of the test".to_owned())
 }
 
-impl TestStore {
+impl FaultyStore {
     /// Every turn takes a critical section: what a test does to `enter` and `commit` happens to heartbeats, too.
     pub(crate) fn new(inner: Arc<dyn GroupStore>) -> Arc<Self> {
         Arc::new(Self::with(inner, false))
     }
 
     /// Turns that renew leases take none, as with the store itself.
-    pub(crate) fn that_renews_at_once(inner: Arc<dyn GroupStore>) -> Arc<Self> {
+    pub(crate) fn with_fast_path(inner: Arc<dyn GroupStore>) -> Arc<Self> {
         Arc::new(Self::with(inner, true))
     }
 
-    fn with(inner: Arc<dyn GroupStore>, renews_at_once: bool) -> Self {
-        TestStore {
+    fn with(inner: Arc<dyn GroupStore>, fast_path: bool) -> Self {
+        FaultyStore {
             inner,
             calls: Mutex::default(),
             faults: Mutex::default(),
             gates: Mutex::default(),
-            cut: AtomicBool::new(false),
-            renews_at_once,
+            disconnected: AtomicBool::new(false),
+            fast_path,
         }
     }
 
@@ -80,30 +81,30 @@ impl TestStore {
     }
 
     /// Whether every fault has happened.
-    pub(crate) fn all_faults_happened(&self) -> bool {
+    pub(crate) fn all_faults_fired(&self) -> bool {
         self.faults.lock().unwrap().values().all(VecDeque::is_empty)
     }
 
     /// Takes all faults away.
-    pub(crate) fn no_more_faults(&self) {
+    pub(crate) fn clear_faults(&self) {
         self.faults.lock().unwrap().clear();
     }
 
     /// Cuts this instance off from the store, or joins it again.
-    pub(crate) fn cut_off(&self, cut: bool) {
-        self.cut.store(cut, Ordering::SeqCst);
+    pub(crate) fn set_disconnected(&self, disconnected: bool) {
+        self.disconnected.store(disconnected, Ordering::SeqCst);
     }
 
     /// Makes every call of this kind wait before it is made. Those that wait already go on: unlike between `let_go` and `hold`, no later one
     /// slips through with them.
-    pub(crate) fn hold(&self, call: &'static str) {
+    pub(crate) fn block(&self, call: &'static str) {
         self.gates.lock().unwrap().insert(call, watch::channel(true).0);
     }
 
     /// Lets the calls go on.
-    pub(crate) fn let_go(&self, call: &'static str) {
+    pub(crate) fn unblock(&self, call: &'static str) {
         if let Some(gate) = self.gates.lock().unwrap().remove(call) {
-            let _nobody_waits = gate.send(false);
+            let _no_waiters = gate.send(false);
         }
     }
 
@@ -112,83 +113,89 @@ impl TestStore {
         // Only now: a test that sees the count knows at which gate the call stands.
         *self.calls.lock().unwrap().entry(call).or_default() += 1;
         if let Some(mut gate) = gate {
-            let _let_go = gate.wait_for(|held| !held).await;
+            let _unblocked = gate.wait_for(|held| !held).await;
         }
     }
 
     async fn begin(&self, call: &'static str) -> Option<Fault> {
         self.pass_gate(call).await;
-        if self.cut.load(Ordering::SeqCst) {
+        if self.disconnected.load(Ordering::SeqCst) {
             return Some(Fault::NotSent);
         }
         self.faults.lock().unwrap().get_mut(call).and_then(VecDeque::pop_front)
     }
 
-    async fn write(&self, call: &'static str, write: impl Future<Output = Outcome>) -> Outcome {
+    async fn write(&self, call: &'static str, write: impl Future<Output = WriteOutcome>) -> WriteOutcome {
         match self.begin(call).await {
             None | Some(Fault::Pass) => write.await,
-            Some(Fault::LostAfter) => {
+            Some(Fault::ReplyLost) => {
                 write.await;
                 self.pass_gate("lost").await;
-                Outcome::Unknown(lost())
+                WriteOutcome::Unknown(injected_error())
             }
-            Some(Fault::LostBefore) => Outcome::Unknown(lost()),
-            Some(Fault::NotSent) => Outcome::NotApplied(lost()),
+            Some(Fault::RequestLost) => WriteOutcome::Unknown(injected_error()),
+            Some(Fault::NotSent) => WriteOutcome::NotApplied(injected_error()),
         }
     }
 
-    async fn ask<T, E: From<StoreError>>(
+    async fn intercept<T, E: From<StoreError>>(
         &self,
         call: &'static str,
-        question: impl Future<Output = Result<T, E>>,
+        query: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
         match self.begin(call).await {
-            None | Some(Fault::Pass) => question.await,
-            Some(Fault::LostAfter) => {
-                let _lost = question.await;
-                Err(lost().into())
+            None | Some(Fault::Pass) => query.await,
+            Some(Fault::ReplyLost) => {
+                let _lost = query.await;
+                Err(injected_error().into())
             }
-            Some(Fault::LostBefore | Fault::NotSent) => Err(lost().into()),
+            Some(Fault::RequestLost | Fault::NotSent) => Err(injected_error().into()),
         }
     }
 }
 
 #[async_trait]
-impl GroupStore for TestStore {
-    async fn enter(
+impl GroupStore for FaultyStore {
+    async fn lock_and_load(
         &self,
         group: &GroupKey,
         token: &MutexToken,
         takeover: Option<&MutexToken>,
-        known: Option<&Stamp>,
-    ) -> Result<Entered, StoreError> {
-        self.ask("enter", self.inner.enter(group, token, takeover, known)).await
+        known: Option<&StoreVersion>,
+    ) -> Result<LockResult, StoreError> {
+        self.intercept("enter", self.inner.lock_and_load(group, token, takeover, known)).await
     }
 
-    async fn commit(&self, group: &GroupKey, token: &MutexToken, expected: &Stamp, write: &Write) -> Outcome {
+    async fn commit(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> WriteOutcome {
         self.write("commit", self.inner.commit(group, token, expected, write)).await
     }
 
-    fn renews_at_once(&self) -> bool {
-        self.renews_at_once
+    fn supports_fast_path(&self) -> bool {
+        self.fast_path
     }
 
-    async fn commit_at_once(
+    async fn try_renew_leases(
         &self,
         group: &GroupKey,
-        expected: &Stamp,
+        expected: &StoreVersion,
         write: Option<&Write>,
         times: RangeInclusive<Timestamp>,
-    ) -> AtOnce {
-        let renewal = self.inner.commit_at_once(group, expected, write, times);
+    ) -> RenewOutcome {
+        let renewal = self.inner.try_renew_leases(group, expected, write, times);
         match self.begin("commit_at_once").await {
             None | Some(Fault::Pass) => renewal.await,
-            Some(Fault::LostAfter) => {
+            Some(Fault::ReplyLost) => {
                 renewal.await;
-                AtOnce::Unknown(lost())
+                RenewOutcome::Unknown(injected_error())
             }
-            Some(Fault::LostBefore) => AtOnce::Unknown(lost()),
-            Some(Fault::NotSent) => AtOnce::NotApplied(lost()),
+            Some(Fault::RequestLost) => RenewOutcome::Unknown(injected_error()),
+            Some(Fault::NotSent) => RenewOutcome::NotApplied(injected_error()),
         }
     }
 
@@ -196,27 +203,27 @@ impl GroupStore for TestStore {
         &self,
         group: &GroupKey,
         token: &MutexToken,
-        expected: &Stamp,
+        expected: &StoreVersion,
         write: &Write,
-    ) -> (Outcome, Option<Shortfall>) {
-        let mut told = Some(Shortfall { wanted: 1, confirmed: 0 });
+    ) -> (WriteOutcome, Option<ReplicaShortfall>) {
+        let mut reported = Some(ReplicaShortfall { required: 1, confirmed: 0 });
         let commit = async {
             let (outcome, shortfall) = self.inner.commit_replicated(group, token, expected, write).await;
-            told = shortfall;
+            reported = shortfall;
             outcome
         };
         let outcome = self.write("commit_replicated", commit).await;
         // As the store does: of what is not answered nobody has heard that replicas have it.
-        let is_heard = !matches!(outcome, Outcome::Unknown(_) | Outcome::NotApplied(_));
-        (outcome, if is_heard { told } else { Some(Shortfall { wanted: 1, confirmed: 0 }) })
+        let has_reply = !matches!(outcome, WriteOutcome::Unknown(_) | WriteOutcome::NotApplied(_));
+        (outcome, if has_reply { reported } else { Some(ReplicaShortfall { required: 1, confirmed: 0 }) })
     }
 
-    async fn release(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
-        self.ask("release", self.inner.release(group, token)).await
+    async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
+        self.intercept("release", self.inner.unlock(group, token)).await
     }
 
-    async fn renew(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
-        self.ask("renew", self.inner.renew(group, token)).await
+    async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
+        self.intercept("renew", self.inner.extend_lock(group, token)).await
     }
 
     async fn create(
@@ -225,7 +232,7 @@ impl GroupStore for TestStore {
         token: &MutexToken,
         tombstone: Option<&Tombstone>,
         write: &Write,
-    ) -> Outcome {
+    ) -> WriteOutcome {
         self.write("create", self.inner.create(group, token, tombstone, write)).await
     }
 
@@ -233,42 +240,42 @@ impl GroupStore for TestStore {
         &self,
         group: &GroupKey,
         token: &MutexToken,
-        expected: Option<&Stamp>,
+        expected: Option<&StoreVersion>,
         tombstone: Option<&Tombstone>,
-    ) -> Outcome {
+    ) -> WriteOutcome {
         self.write("delete", self.inner.delete(group, token, expected, tombstone)).await
     }
 
-    async fn read(&self, group: &GroupKey) -> Result<Found, StoreError> {
-        self.ask("read", self.inner.read(group)).await
+    async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
+        self.intercept("read", self.inner.read(group)).await
     }
 
     async fn index(&self) -> Result<Vec<String>, StoreError> {
-        self.ask("index", self.inner.index()).await
+        self.intercept("index", self.inner.index()).await
     }
 
     async fn index_contains(&self, group: &GroupKey) -> Result<bool, StoreError> {
-        self.ask("index_contains", self.inner.index_contains(group)).await
+        self.intercept("index_contains", self.inner.index_contains(group)).await
     }
 
     async fn index_add(&self, group: &GroupKey) -> Result<(), StoreError> {
-        self.ask("index_add", self.inner.index_add(group)).await
+        self.intercept("index_add", self.inner.index_add(group)).await
     }
 
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
-        self.ask("index_remove", self.inner.index_remove(group)).await
+        self.intercept("index_remove", self.inner.index_remove(group)).await
     }
 
     async fn lock_stream(&self, prefix: &str, token: &MutexToken) -> Result<Option<String>, StoreError> {
-        self.ask("lock_stream", self.inner.lock_stream(prefix, token)).await
+        self.intercept("lock_stream", self.inner.lock_stream(prefix, token)).await
     }
 
-    async fn renew_stream(&self, prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
-        self.ask("renew_stream", self.inner.renew_stream(prefix, token)).await
+    async fn extend_stream_lock(&self, prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
+        self.intercept("renew_stream", self.inner.extend_stream_lock(prefix, token)).await
     }
 
     async fn unlock_stream(&self, prefix: &str, token: &MutexToken) -> Result<(), StoreError> {
-        self.ask("unlock_stream", self.inner.unlock_stream(prefix, token)).await
+        self.intercept("unlock_stream", self.inner.unlock_stream(prefix, token)).await
     }
 
     async fn provision(
@@ -277,16 +284,16 @@ impl GroupStore for TestStore {
         consumer_group: &str,
         shards: &ShardSet,
     ) -> Result<(), ProvisionError> {
-        self.ask("provision", self.inner.provision(stream_prefix, consumer_group, shards)).await
+        self.intercept("provision", self.inner.provision(stream_prefix, consumer_group, shards)).await
     }
 
-    async fn prove_empty(
+    async fn check_drained(
         &self,
         stream_prefix: &str,
         shards: &ShardSet,
         coordinated: &[String],
-    ) -> Result<BTreeMap<u32, ShardProof>, StoreError> {
-        self.ask("prove_empty", self.inner.prove_empty(stream_prefix, shards, coordinated)).await
+    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
+        self.intercept("prove_empty", self.inner.check_drained(stream_prefix, shards, coordinated)).await
     }
 
     async fn shard_times(
@@ -294,7 +301,7 @@ impl GroupStore for TestStore {
         stream_prefix: &str,
         shards: &ShardSet,
     ) -> Result<BTreeMap<u32, Timestamp>, StoreError> {
-        self.ask("shard_times", self.inner.shard_times(stream_prefix, shards)).await
+        self.intercept("shard_times", self.inner.shard_times(stream_prefix, shards)).await
     }
 
     async fn delete_shard(
@@ -304,11 +311,12 @@ impl GroupStore for TestStore {
         coordinated: &[String],
         not_after: Timestamp,
     ) -> Result<ShardDeletion, StoreError> {
-        self.ask("delete_shard", self.inner.delete_shard(stream_prefix, shard, coordinated, not_after)).await
+        self.intercept("delete_shard", self.inner.delete_shard(stream_prefix, shard, coordinated, not_after))
+            .await
     }
 
     async fn ping(&self) -> Result<Timestamp, StoreError> {
-        self.ask("ping", self.inner.ping()).await
+        self.intercept("ping", self.inner.ping()).await
     }
 
     fn kind(&self) -> &'static str {
@@ -317,7 +325,7 @@ impl GroupStore for TestStore {
 }
 
 #[async_trait]
-impl StreamReads for TestStore {
+impl StreamReads for FaultyStore {
     async fn shard_views(
         &self,
         stream_prefix: &str,
@@ -326,7 +334,7 @@ impl StreamReads for TestStore {
         judged: &ShardSet,
     ) -> Result<BTreeMap<u32, ShardView>, StoreError> {
         let views = self.inner.shard_views(stream_prefix, consumer_group, shards, judged);
-        self.ask("shard_views", views).await
+        self.intercept("shard_views", views).await
     }
 
     async fn existing_streams(
@@ -334,7 +342,7 @@ impl StreamReads for TestStore {
         stream_prefix: &str,
         shards: Range<u32>,
     ) -> Result<ShardSet, StoreError> {
-        self.ask("existing_streams", self.inner.existing_streams(stream_prefix, shards)).await
+        self.intercept("existing_streams", self.inner.existing_streams(stream_prefix, shards)).await
     }
 
     async fn pending_by_consumer(
@@ -344,24 +352,24 @@ impl StreamReads for TestStore {
         shards: &ShardSet,
     ) -> Result<BTreeMap<u32, Option<Vec<(String, u64)>>>, StoreError> {
         let pending = self.inner.pending_by_consumer(stream_prefix, consumer_group, shards);
-        self.ask("pending_by_consumer", pending).await
+        self.intercept("pending_by_consumer", pending).await
     }
 
-    async fn records(
+    async fn messages(
         &self,
         stream_prefix: &str,
         shard: u32,
-        range: &RecordRange,
-    ) -> Result<RecordPage, StoreError> {
-        self.ask("records", self.inner.records(stream_prefix, shard, range)).await
+        range: &MessageRange,
+    ) -> Result<MessagePage, StoreError> {
+        self.intercept("records", self.inner.messages(stream_prefix, shard, range)).await
     }
 
     async fn history(
         &self,
         group: &GroupKey,
-        before: Option<RecordId>,
+        before: Option<EntryId>,
         limit: usize,
     ) -> Result<HistoryPage, StoreError> {
-        self.ask("history", self.inner.history(group, before, limit)).await
+        self.intercept("history", self.inner.history(group, before, limit)).await
     }
 }

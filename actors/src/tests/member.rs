@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use rsc_protocol::heartbeat::{CapacityReport, RevokingReport, RevokingState, ShardRef};
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, PROTOCOL_VERSION, Status};
 
-use crate::{Coordinator, Refusal};
+use crate::{Coordinator, CoordinatorError};
 
 /// One member's own view.
 #[derive(Clone, Debug)]
@@ -105,11 +105,11 @@ impl Member {
     }
 
     /// Sends a heartbeat and acts on the answer.
-    pub(crate) async fn beat(
+    pub(crate) async fn heartbeat(
         &mut self,
         coordinator: &Coordinator,
         group: &GroupKey,
-    ) -> Result<HeartbeatResponse, Refusal> {
+    ) -> Result<HeartbeatResponse, CoordinatorError> {
         let request = self.request();
         let response = coordinator.heartbeat(group, &self.id.clone(), request).await?;
         self.apply(&response);
@@ -117,8 +117,12 @@ impl Member {
     }
 
     /// As [`Member::beat`], and the answer must be `OK`.
-    pub(crate) async fn beat_ok(&mut self, coordinator: &Coordinator, group: &GroupKey) -> HeartbeatResponse {
-        let response = self.beat(coordinator, group).await.unwrap();
+    pub(crate) async fn heartbeat_ok(
+        &mut self,
+        coordinator: &Coordinator,
+        group: &GroupKey,
+    ) -> HeartbeatResponse {
+        let response = self.heartbeat(coordinator, group).await.unwrap();
         assert_eq!(response.status, Status::Ok, "{}", response.reason);
         response
     }

@@ -33,7 +33,7 @@ impl Recorder for Counters {
 }
 
 /// Begins to record, if that has not begun.
-pub(crate) fn record() {
+pub(crate) fn install_recorder() {
     static RECORDING: OnceLock<()> = OnceLock::new();
     RECORDING.get_or_init(|| metrics::set_global_recorder(Counters).ok().unwrap());
 }

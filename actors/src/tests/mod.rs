@@ -37,19 +37,19 @@ use rsc_protocol::keys::Keys;
 use rsc_store::{GroupStore, MemoryStore};
 
 use crate::inbox::Work;
-use crate::{Coordinator, CoordinatorSettings, Refusal};
+use crate::{Coordinator, CoordinatorError, CoordinatorSettings};
 
 /// The longest a test waits for something that should happen at once.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(100);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(100);
 
 type DecisionHook = Box<dyn Fn(&[Command]) + Send + Sync>;
-type TurnHook = Box<dyn Fn(&Work) + Send + Sync>;
+type TxnHook = Box<dyn Fn(&Work) + Send + Sync>;
 
 /// What a test makes happen inside.
 #[derive(Default)]
 pub(crate) struct Hooks {
     before_decision: Mutex<Option<DecisionHook>>,
-    before_turn: Mutex<Option<TurnHook>>,
+    before_txn: Mutex<Option<TxnHook>>,
     index_read: AtomicBool,
 }
 
@@ -61,14 +61,14 @@ impl Hooks {
         }
     }
 
-    pub(crate) fn before_turn(&self, work: &Work) {
-        let hook = self.before_turn.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    pub(crate) fn before_txn(&self, work: &Work) {
+        let hook = self.before_txn.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if let Some(hook) = &*hook {
             hook(work);
         }
     }
 
-    pub(crate) fn index_was_read(&self) {
+    pub(crate) fn after_index_refresh(&self) {
         self.index_read.store(true, Ordering::SeqCst);
     }
 
@@ -76,8 +76,8 @@ impl Hooks {
         *self.before_decision.lock().unwrap() = Some(Box::new(hook));
     }
 
-    fn set_before_turn(&self, hook: impl Fn(&Work) + Send + Sync + 'static) {
-        *self.before_turn.lock().unwrap() = Some(Box::new(hook));
+    fn set_before_txn(&self, hook: impl Fn(&Work) + Send + Sync + 'static) {
+        *self.before_txn.lock().unwrap() = Some(Box::new(hook));
     }
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
 }
 
 /// The same with a lease that no test waits for.
-pub(crate) fn patient(instance_id: &str) -> CoordinatorSettings {
+pub(crate) fn long_lease(instance_id: &str) -> CoordinatorSettings {
     let mut settings = settings(instance_id);
     settings.timing.member_lease_ttl_ms = 600_000;
     settings.timing.rebalance_timeout_ms = 600_000;
@@ -121,7 +121,7 @@ pub(crate) fn memory_store() -> Arc<MemoryStore> {
 }
 
 /// The same with a mutex that outlasts whatever a test holds up, however slow the machine is.
-pub(crate) fn store_with_lasting_mutex() -> Arc<MemoryStore> {
+pub(crate) fn long_mutex_store() -> Arc<MemoryStore> {
     Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(600)))
 }
 
@@ -157,18 +157,18 @@ pub(crate) fn delete_request(force: bool) -> DeleteGroupRequest {
 /// A new group of `shards` shards, which no actor looks at before somebody asks for it.
 pub(crate) async fn create(coordinator: &Coordinator, group: &GroupKey, shards: u32) {
     // The first pass over the index gives every group that it finds a turn.
-    let hooks = &coordinator.shared().hooks;
+    let hooks = &coordinator.services().hooks;
     eventually("the index was read", || async { hooks.index_read.load(Ordering::SeqCst) }).await;
     coordinator.create_group(group, group_request(Some(i64::from(shards)))).await.unwrap();
 }
 
-pub(crate) fn code<T: std::fmt::Debug>(result: Result<T, Refusal>) -> &'static str {
+pub(crate) fn code<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> &'static str {
     result.expect_err("refused").code.as_str()
 }
 
 /// Waits until `condition` holds.
 pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(Instant::now() < deadline, "waited in vain for: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -176,14 +176,14 @@ pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> b
 }
 
 /// The record, with every invariant checked.
-pub(crate) async fn record(coordinator: &Coordinator, group: &GroupKey) -> Group {
+pub(crate) async fn stored_group(coordinator: &Coordinator, group: &GroupKey) -> Group {
     let group = coordinator.group(group).await.unwrap();
     assert_eq!(group.validate(), [], "invariants of the stored record");
     group
 }
 
 /// Waits until the group's actor in this process has ended its turn and nothing waits.
-pub(crate) async fn settled(coordinator: &Coordinator, group: &GroupKey) {
+pub(crate) async fn wait_until_idle(coordinator: &Coordinator, group: &GroupKey) {
     eventually("the actor is idle", || async {
         let status = coordinator.actor(group).await.unwrap();
         status.state != "IN_TURN" && status.mailbox_depth == 0

@@ -47,7 +47,7 @@ impl RedisServer {
             .spawn()
             .expect("redis-server is installed");
         let mut server = RedisServer { child, port, _directory: directory };
-        let deadline = Instant::now() + super::PATIENCE;
+        let deadline = Instant::now() + super::TIMEOUT;
         while Instant::now() < deadline {
             if server.child.try_wait().unwrap().is_some() {
                 return None;
@@ -80,7 +80,7 @@ impl RedisServer {
     }
 
     /// A store whose commits wait for one replica.
-    pub(crate) fn store_that_waits(&self) -> Arc<RedisStore> {
+    pub(crate) fn replicated_store(&self) -> Arc<RedisStore> {
         let mutex_ttl = super::settings("any").mutex_ttl;
         let settings = RedisSettings { mutex_ttl, wait_replicas: 1, ..RedisSettings::new(self.url()) };
         Arc::new(RedisStore::new(&settings).unwrap())

@@ -2,21 +2,21 @@
 
 use rsc_protocol::Status;
 
-use super::faults::{Fault, TestStore};
+use super::faults::{Fault, FaultyStore};
 use super::member::Member;
 use super::redis_server::RedisServer;
-use super::{create, eventually, in_system, orders, patient, record, start};
+use super::{create, eventually, in_system, long_lease, orders, start, stored_group};
 use crate::{Coordinator, CoordinatorSettings};
 
-fn waiting(instance_id: &str) -> CoordinatorSettings {
-    CoordinatorSettings { waits_for_replicas: true, ..patient(instance_id) }
+fn replicated_settings(instance_id: &str) -> CoordinatorSettings {
+    CoordinatorSettings { waits_for_replicas: true, ..long_lease(instance_id) }
 }
 
 /// Assigned and pending shards of the next answer.
-async fn beat(member: &mut Member, coordinator: &Coordinator) -> (usize, usize) {
-    let answer = member.beat(coordinator, &orders()).await.unwrap();
-    assert_eq!(answer.status, Status::Ok);
-    (answer.assignment.assigned_shards.len(), answer.assignment.pending_shards.len())
+async fn heartbeat(member: &mut Member, coordinator: &Coordinator) -> (usize, usize) {
+    let response = member.heartbeat(coordinator, &orders()).await.unwrap();
+    assert_eq!(response.status, Status::Ok);
+    (response.assignment.assigned_shards.len(), response.assignment.pending_shards.len())
 }
 
 /// Gives the server a replica that has everything.
@@ -34,16 +34,16 @@ async fn with_replica(server: &RedisServer) -> RedisServer {
 #[test]
 fn an_answer_that_is_lost_doubles_nothing_and_starts_nobody() {
     in_system(async {
-        for fault in [Fault::LostAfter, Fault::LostBefore] {
+        for fault in [Fault::ReplyLost, Fault::RequestLost] {
             let server = RedisServer::start();
-            let store = TestStore::new(server.store_that_waits());
-            let coordinator = start(waiting("a"), &store);
+            let store = FaultyStore::new(server.replicated_store());
+            let coordinator = start(replicated_settings("a"), &store);
             create(&coordinator, &orders(), 4).await;
             let mut member = Member::new("m1");
             store.fail_next("commit_replicated", fault);
-            assert_eq!(beat(&mut member, &coordinator).await, (0, 4), "{fault:?}: nothing is started");
-            assert!(store.all_faults_happened(), "{fault:?}");
-            let after = record(&coordinator, &orders()).await;
+            assert_eq!(heartbeat(&mut member, &coordinator).await, (0, 4), "{fault:?}: nothing is started");
+            assert!(store.all_faults_fired(), "{fault:?}");
+            let after = stored_group(&coordinator, &orders()).await;
             assert_eq!(after.metadata_version, 2, "{fault:?}: the creation, and one who joins");
             assert_eq!(
                 server.versions(&orders()),
@@ -53,9 +53,9 @@ fn an_answer_that_is_lost_doubles_nothing_and_starts_nobody() {
             assert_eq!(coordinator.actor(&orders()).await.unwrap().unknown_outcomes, 1, "{fault:?}");
 
             // The next turn waits behind it, and tells that nobody has it.
-            assert_eq!(beat(&mut member, &coordinator).await, (0, 4), "{fault:?}");
+            assert_eq!(heartbeat(&mut member, &coordinator).await, (0, 4), "{fault:?}");
             assert_eq!(coordinator.unreplicated_groups(), 1, "{fault:?}");
-            let later = record(&coordinator, &orders()).await;
+            let later = stored_group(&coordinator, &orders()).await;
             assert_eq!(
                 server.versions(&orders()),
                 (1..=later.metadata_version).collect::<Vec<_>>(),
@@ -63,7 +63,7 @@ fn an_answer_that_is_lost_doubles_nothing_and_starts_nobody() {
             );
 
             let _replica = with_replica(&server).await;
-            eventually("the member may start", async || beat(&mut member, &coordinator).await == (4, 0))
+            eventually("the member may start", async || heartbeat(&mut member, &coordinator).await == (4, 0))
                 .await;
             assert_eq!(coordinator.unreplicated_groups(), 0, "{fault:?}");
         }
@@ -74,33 +74,33 @@ fn an_answer_that_is_lost_doubles_nothing_and_starts_nobody() {
 fn nor_does_another_instance_start_what_no_replica_is_known_to_have() {
     in_system(async {
         let server = RedisServer::start();
-        let store = TestStore::new(server.store_that_waits());
-        let one = start(waiting("a"), &store);
-        let other = start(waiting("b"), &TestStore::new(server.store_that_waits()));
+        let store = FaultyStore::new(server.replicated_store());
+        let one = start(replicated_settings("a"), &store);
+        let other = start(replicated_settings("b"), &FaultyStore::new(server.replicated_store()));
         create(&one, &orders(), 4).await;
         let (mut first, mut second) = (Member::new("m1"), Member::new("m2"));
-        store.fail_next("commit_replicated", Fault::LostAfter);
-        store.hold("lost");
+        store.fail_next("commit_replicated", Fault::ReplyLost);
+        store.block("lost");
         let joining = {
             let one = one.clone();
-            tokio::task::spawn_local(async move { (beat(&mut first, &one).await, first) })
+            tokio::task::spawn_local(async move { (heartbeat(&mut first, &one).await, first) })
         };
         eventually("it is written, and its answer lost", async || store.calls("lost") == 1).await;
         // Before the one that has written it can look: another member comes to the other instance, which has to load it.
-        let (assigned, pending) = beat(&mut second, &other).await;
+        let (assigned, pending) = heartbeat(&mut second, &other).await;
         assert_eq!((assigned, pending > 0), (0, true));
-        store.let_go("lost");
-        let (told, mut first) = joining.await.unwrap();
-        assert_eq!(told.0, 0, "nothing is started");
+        store.unblock("lost");
+        let (reported, mut first) = joining.await.unwrap();
+        assert_eq!(reported.0, 0, "nothing is started");
         for _ in 0..3 {
             for (member, coordinator) in [(&mut first, &other), (&mut second, &one)] {
-                assert_eq!(beat(member, coordinator).await.0, 0);
+                assert_eq!(heartbeat(member, coordinator).await.0, 0);
             }
         }
         for coordinator in [&one, &other] {
             assert_eq!(coordinator.unreplicated_groups(), 1);
         }
-        let group = record(&one, &orders()).await;
+        let group = stored_group(&one, &orders()).await;
         assert_eq!(
             server.versions(&orders()),
             (1..=group.metadata_version).collect::<Vec<_>>(),
@@ -109,13 +109,13 @@ fn nor_does_another_instance_start_what_no_replica_is_known_to_have() {
 
         let _replica = with_replica(&server).await;
         eventually("both read their shards", async || {
-            beat(&mut first, &one).await;
-            beat(&mut second, &other).await;
+            heartbeat(&mut first, &one).await;
+            heartbeat(&mut second, &other).await;
             first.owned.len() == 2 && second.owned.len() == 2
         })
         .await;
         assert!(first.owned.is_disjoint(&second.owned));
-        let group = record(&one, &orders()).await;
+        let group = stored_group(&one, &orders()).await;
         assert_eq!(server.versions(&orders()), (1..=group.metadata_version).collect::<Vec<_>>());
     });
 }

@@ -11,10 +11,10 @@ use rand::rngs::StdRng;
 use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
 
-use super::faults::{Fault, TestStore};
+use super::faults::{Fault, FaultyStore};
 use super::member::Member;
 use super::redis_server::RedisServer;
-use super::{create, in_system, orders, patient, record, start};
+use super::{create, in_system, long_lease, orders, start, stored_group};
 use crate::Coordinator;
 
 const SHARDS: u32 = 24;
@@ -41,27 +41,27 @@ impl Readers {
 }
 
 /// A member's life: heartbeats through whichever coordinator; now and then it leaves or starts over.
-async fn live(
+async fn run_member(
     coordinators: Vec<Coordinator>,
     readers: Arc<Readers>,
     id: String,
     seed: u64,
-    beats: usize,
+    heartbeats: usize,
 ) -> Member {
-    let mut chance = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut member = Member::new(&id);
-    for _ in 0..beats {
-        if member.epoch > 0 && chance.random_bool(0.03) {
+    for _ in 0..heartbeats {
+        if member.epoch > 0 && rng.random_bool(0.03) {
             // Stops everything and leaves, or starts over as the same process.
             readers.stop(&id, std::mem::take(&mut member.owned));
             member.revoked.clear();
-            member.epoch = if chance.random_bool(0.5) { -1 } else { 0 };
+            member.epoch = if rng.random_bool(0.5) { -1 } else { 0 };
         }
-        let coordinator = &coordinators[chance.random_range(0..coordinators.len())];
+        let coordinator = &coordinators[rng.random_range(0..coordinators.len())];
         let before = member.clone();
         let mut request = member.request();
         // Some wait; whether with a coordinator that learns of what changes or with the other one.
-        request.wait_ms = chance.random_bool(0.3).then_some(chance.random_range(1..30));
+        request.wait_ms = rng.random_bool(0.3).then_some(rng.random_range(1..30));
         let Ok(response) = coordinator.heartbeat(&orders(), &id, request).await else { continue };
         if before.epoch == -1 {
             if response.status == Status::Ok {
@@ -83,37 +83,37 @@ async fn churn(
     coordinators: &[Coordinator],
     readers: &Arc<Readers>,
     members: usize,
-    beats: usize,
+    heartbeats: usize,
 ) -> Vec<Member> {
-    let lives = (0..members).map(|n| {
+    let tasks = (0..members).map(|n| {
         let (coordinators, readers) = (coordinators.to_vec(), readers.clone());
-        tokio::task::spawn_local(live(coordinators, readers, format!("m{n:02}"), n as u64, beats))
+        tokio::task::spawn_local(run_member(coordinators, readers, format!("m{n:02}"), n as u64, heartbeats))
     });
-    let members = join_all(lives).await.into_iter().map(Result::unwrap).collect();
+    let members = join_all(tasks).await.into_iter().map(Result::unwrap).collect();
     let versions = server.versions(&orders());
-    let group = record(&coordinators[0], &orders()).await;
+    let group = stored_group(&coordinators[0], &orders()).await;
     assert_eq!(versions, (1..=group.metadata_version).collect::<Vec<_>>());
     members
 }
 
 /// Without further disturbance everybody comes back and the group becomes stable.
-async fn heal(coordinators: &[Coordinator], readers: &Readers, mut members: Vec<Member>) {
+async fn converge(coordinators: &[Coordinator], readers: &Readers, mut members: Vec<Member>) {
     for round in 0.. {
-        assert!(round < 100, "does not become stable: {:?}", record(&coordinators[0], &orders()).await);
+        assert!(round < 100, "does not become stable: {:?}", stored_group(&coordinators[0], &orders()).await);
         for (at, member) in members.iter_mut().enumerate() {
             if member.epoch < 0 {
                 member.epoch = 0;
             }
             let before = member.owned.clone();
             let coordinator = &coordinators[at % coordinators.len()];
-            let response = member.beat(coordinator, &orders()).await.unwrap();
+            let response = member.heartbeat(coordinator, &orders()).await.unwrap();
             let stopped: Vec<u32> = before.difference(&member.owned).copied().collect();
             readers.stop(&member.id, stopped);
             if response.status == Status::Ok {
                 readers.begin(&member.id, member.owned.difference(&before).copied());
             }
         }
-        if record(&coordinators[0], &orders()).await.state == GroupState::Stable {
+        if stored_group(&coordinators[0], &orders()).await.state == GroupState::Stable {
             break;
         }
     }
@@ -124,11 +124,11 @@ async fn heal(coordinators: &[Coordinator], readers: &Readers, mut members: Vec<
 fn random_routing_never_makes_two_readers_and_loses_no_transition() {
     in_system(async {
         let server = RedisServer::start();
-        let coordinators = [start(patient("a"), &server.store()), start(patient("b"), &server.store())];
+        let coordinators = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
         create(&coordinators[0], &orders(), SHARDS).await;
         let readers = Arc::new(Readers::default());
         let members = churn(&server, &coordinators, &readers, 12, 80).await;
-        heal(&coordinators, &readers, members).await;
+        converge(&coordinators, &readers, members).await;
         for coordinator in &coordinators {
             assert!(coordinator.actor(&orders()).await.unwrap().turns > 10, "both had their share");
         }
@@ -139,22 +139,22 @@ fn random_routing_never_makes_two_readers_and_loses_no_transition() {
 fn the_same_with_answers_lost_all_the_time() {
     in_system(async {
         let server = RedisServer::start();
-        let stores = [TestStore::new(server.store()), TestStore::new(server.store())];
-        let coordinators = [start(patient("a"), &stores[0]), start(patient("b"), &stores[1])];
+        let stores = [FaultyStore::new(server.store()), FaultyStore::new(server.store())];
+        let coordinators = [start(long_lease("a"), &stores[0]), start(long_lease("b"), &stores[1])];
         create(&coordinators[0], &orders(), SHARDS).await;
-        let mut chance = StdRng::seed_from_u64(7);
+        let mut rng = StdRng::seed_from_u64(7);
         for store in &stores {
             for _ in 0..200 {
-                let fault = match chance.random_range(0..10) {
-                    0 => Fault::LostAfter,
-                    1 => Fault::LostBefore,
+                let fault = match rng.random_range(0..10) {
+                    0 => Fault::ReplyLost,
+                    1 => Fault::RequestLost,
                     2 => Fault::NotSent,
                     _ => Fault::Pass,
                 };
                 store.fail_next("commit", fault);
-                let fault = match chance.random_range(0..20) {
-                    0 => Fault::LostAfter,
-                    1 => Fault::LostBefore,
+                let fault = match rng.random_range(0..20) {
+                    0 => Fault::ReplyLost,
+                    1 => Fault::RequestLost,
                     _ => Fault::Pass,
                 };
                 store.fail_next("enter", fault);
@@ -163,9 +163,9 @@ fn the_same_with_answers_lost_all_the_time() {
         let readers = Arc::new(Readers::default());
         let members = churn(&server, &coordinators, &readers, 8, 60).await;
         for store in &stores {
-            store.no_more_faults();
+            store.clear_faults();
         }
-        heal(&coordinators, &readers, members).await;
+        converge(&coordinators, &readers, members).await;
         let unknown = join_all(
             coordinators
                 .iter()

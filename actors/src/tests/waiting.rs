@@ -6,26 +6,26 @@ use rsc_protocol::admin::EvictRequest;
 use rsc_protocol::{HeartbeatResponse, Status};
 use tokio::task::JoinHandle;
 
-use super::faults::{Fault, TestStore};
+use super::faults::{Fault, FaultyStore};
 use super::member::Member;
 use super::redis_server::RedisServer;
 use super::{
-    code, create, delete_request, eventually, in_system, memory_store, orders, patient, record, settled,
-    start,
+    code, create, delete_request, eventually, in_system, long_lease, memory_store, orders, start,
+    stored_group, wait_until_idle,
 };
-use crate::{Coordinator, CoordinatorSettings, Refusal};
+use crate::{Coordinator, CoordinatorError, CoordinatorSettings};
 
 /// Waits as long as no test would.
-fn waits_long() -> CoordinatorSettings {
-    let mut settings = patient("one");
+fn long_interval() -> CoordinatorSettings {
+    let mut settings = long_lease("one");
     settings.timing.heartbeat_interval_ms = 190_000;
     settings
 }
 
-type Waiting = JoinHandle<(Member, Result<HeartbeatResponse, Refusal>)>;
+type LongPoll = JoinHandle<(Member, Result<HeartbeatResponse, CoordinatorError>)>;
 
 /// Sends the member's next heartbeat, which waits.
-fn wait(coordinator: &Coordinator, mut member: Member, wait_ms: u64) -> Waiting {
+fn long_poll(coordinator: &Coordinator, mut member: Member, wait_ms: u64) -> LongPoll {
     let coordinator = coordinator.clone();
     actix::spawn(async move {
         let mut request = member.request();
@@ -39,30 +39,30 @@ fn wait(coordinator: &Coordinator, mut member: Member, wait_ms: u64) -> Waiting 
 }
 
 /// The same, once it is recorded and nothing is left to do.
-async fn wait_recorded(coordinator: &Coordinator, member: Member, wait_ms: u64) -> Waiting {
+async fn park(coordinator: &Coordinator, member: Member, wait_ms: u64) -> LongPoll {
     let (id, sequence) = (member.id.clone(), member.sequence + 1);
-    let waiting = wait(coordinator, member, wait_ms);
+    let poll = long_poll(coordinator, member, wait_ms);
     eventually("the heartbeat is recorded", async || {
-        record(coordinator, &orders()).await.members[&id].live.sequence == Some(sequence)
+        stored_group(coordinator, &orders()).await.members[&id].lease.sequence == Some(sequence)
     })
     .await;
-    settled(coordinator, &orders()).await;
-    assert!(!waiting.is_finished(), "nothing is news to it");
-    waiting
+    wait_until_idle(coordinator, &orders()).await;
+    assert!(!poll.is_finished(), "nothing is news to it");
+    poll
 }
 
 /// A member that has joined and reads all of the group's shards.
 async fn reader(coordinator: &Coordinator, id: &str) -> Member {
     let mut member = Member::new(id);
-    member.beat_ok(coordinator, &orders()).await;
-    member.beat_ok(coordinator, &orders()).await;
+    member.heartbeat_ok(coordinator, &orders()).await;
+    member.heartbeat_ok(coordinator, &orders()).await;
     member
 }
 
 #[test]
 fn what_has_no_news_is_answered_when_its_time_is_over() {
     in_system(async {
-        let coordinator = start(patient("one"), &memory_store());
+        let coordinator = start(long_lease("one"), &memory_store());
         create(&coordinator, &orders(), 4).await;
         let member = reader(&coordinator, "a").await;
         let longest =
@@ -70,13 +70,13 @@ fn what_has_no_news_is_answered_when_its_time_is_over() {
         assert_eq!(longest, 100, "an interval");
         let mut member = member;
         member.sequence += 1;
-        let asked = Instant::now();
+        let started = Instant::now();
         // Longer than is honoured.
-        let (member, answer) = wait(&coordinator, member, 3_600_000).await.unwrap();
-        let answer = answer.unwrap();
-        assert!(asked.elapsed() >= Duration::from_millis(75), "{:?}", asked.elapsed());
-        assert_eq!((answer.status, member.owned.len()), (Status::Ok, 4));
-        assert_eq!(answer.metadata_version, record(&coordinator, &orders()).await.metadata_version);
+        let (member, response) = long_poll(&coordinator, member, 3_600_000).await.unwrap();
+        let response = response.unwrap();
+        assert!(started.elapsed() >= Duration::from_millis(75), "{:?}", started.elapsed());
+        assert_eq!((response.status, member.owned.len()), (Status::Ok, 4));
+        assert_eq!(response.metadata_version, stored_group(&coordinator, &orders()).await.metadata_version);
     });
 }
 
@@ -84,40 +84,40 @@ fn what_has_no_news_is_answered_when_its_time_is_over() {
 #[test]
 fn a_hand_over_takes_no_interval() {
     in_system(async {
-        let coordinator = start(waits_long(), &memory_store());
+        let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let owner = reader(&coordinator, "a").await;
-        let owner = wait_recorded(&coordinator, owner, 190_000).await;
+        let owner = park(&coordinator, owner, 190_000).await;
         let mut newcomer = Member::new("b");
-        newcomer.beat_ok(&coordinator, &orders()).await;
+        newcomer.heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!(newcomer.owned.len(), 0, "the owner still reads");
-        let (mut owner, told) = owner.await.unwrap();
-        let told = told.unwrap();
-        assert_eq!((told.status, owner.owned.len(), owner.revoked.len()), (Status::Ok, 1, 1));
-        assert_eq!(told.assignment.revoking_shards.len(), 1);
+        let (mut owner, revocation) = owner.await.unwrap();
+        let revocation = revocation.unwrap();
+        assert_eq!((revocation.status, owner.owned.len(), owner.revoked.len()), (Status::Ok, 1, 1));
+        assert_eq!(revocation.assignment.revoking_shards.len(), 1);
         let given = owner.revoked.clone();
-        let newcomer = wait_recorded(&coordinator, newcomer, 190_000).await;
-        owner.beat_ok(&coordinator, &orders()).await;
+        let newcomer = park(&coordinator, newcomer, 190_000).await;
+        owner.heartbeat_ok(&coordinator, &orders()).await;
         let (newcomer, given_to) = newcomer.await.unwrap();
         assert_eq!(given_to.unwrap().status, Status::Ok);
         assert_eq!(newcomer.owned, given, "and recorded first:");
-        let record = record(&coordinator, &orders()).await;
-        assert_eq!(record.members["b"].granted.keys().copied().collect::<Vec<_>>(), Vec::from_iter(given));
+        let metadata = stored_group(&coordinator, &orders()).await;
+        assert_eq!(metadata.members["b"].granted.keys().copied().collect::<Vec<_>>(), Vec::from_iter(given));
     });
 }
 
 #[test]
 fn a_newer_heartbeat_ends_the_older_one() {
     in_system(async {
-        let coordinator = start(waits_long(), &memory_store());
+        let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let member = reader(&coordinator, "a").await;
         let mut newer = member.clone();
-        let older = wait_recorded(&coordinator, member, 190_000).await;
+        let older = park(&coordinator, member, 190_000).await;
         newer.sequence += 1;
-        newer.beat_ok(&coordinator, &orders()).await;
-        let (_, answer) = older.await.unwrap();
-        assert_eq!(answer.unwrap().status, Status::Retry);
+        newer.heartbeat_ok(&coordinator, &orders()).await;
+        let (_, response) = older.await.unwrap();
+        assert_eq!(response.unwrap().status, Status::Retry);
     });
 }
 
@@ -125,69 +125,66 @@ fn a_newer_heartbeat_ends_the_older_one() {
 #[test]
 fn a_strangers_heartbeat_ends_nothing() {
     in_system(async {
-        let coordinator = start(waits_long(), &memory_store());
+        let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let member = reader(&coordinator, "a").await;
-        let mut stranger = Member { instance: "other".to_owned(), ..member.clone() };
-        let waiting = wait_recorded(&coordinator, member, 190_000).await;
-        let refused = stranger.beat(&coordinator, &orders()).await.unwrap();
-        assert_eq!(refused.status, Status::FencedMemberEpoch);
-        settled(&coordinator, &orders()).await;
-        assert!(!waiting.is_finished());
+        let mut unknown_member = Member { instance: "other".to_owned(), ..member.clone() };
+        let poll = park(&coordinator, member, 190_000).await;
+        let rejected = unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
+        assert_eq!(rejected.status, Status::FencedMemberEpoch);
+        wait_until_idle(&coordinator, &orders()).await;
+        assert!(!poll.is_finished());
         // Whoever takes its place ends its membership, and it learns of that.
         let mut successor = Member::new("a");
         successor.instance = "successor".to_owned();
-        successor.beat_ok(&coordinator, &orders()).await;
-        let (_, answer) = waiting.await.unwrap();
-        assert_eq!(answer.unwrap().status, Status::FencedMemberEpoch);
+        successor.heartbeat_ok(&coordinator, &orders()).await;
+        let (_, response) = poll.await.unwrap();
+        assert_eq!(response.unwrap().status, Status::FencedMemberEpoch);
     });
 }
 
 #[test]
 fn who_is_evicted_learns_it_at_once() {
     in_system(async {
-        let coordinator = start(waits_long(), &memory_store());
+        let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
-        let waiting = wait_recorded(&coordinator, reader(&coordinator, "a").await, 190_000).await;
+        let poll = park(&coordinator, reader(&coordinator, "a").await, 190_000).await;
         let request = EvictRequest { requested_by: "test".into(), reason: "a test".into() };
         coordinator.evict(&orders(), "a", request).await.unwrap();
-        let answer = waiting.await.unwrap().1.unwrap();
-        assert_eq!(answer.status, Status::FencedMemberEpoch);
-        assert!(answer.reason.contains("an operator evicted the member"), "{}", answer.reason);
+        let response = poll.await.unwrap().1.unwrap();
+        assert_eq!(response.status, Status::FencedMemberEpoch);
+        assert!(response.reason.contains("an operator evicted the member"), "{}", response.reason);
     });
 }
 
 #[test]
 fn terminating_ends_all_of_them_at_once() {
     in_system(async {
-        let coordinator = start(waits_long(), &memory_store());
+        let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
-        let mut first = wait_recorded(&coordinator, reader(&coordinator, "a").await, 190_000).await;
+        let mut first = park(&coordinator, reader(&coordinator, "a").await, 190_000).await;
         let mut other = Member::new("b");
-        other.beat_ok(&coordinator, &orders()).await;
+        other.heartbeat_ok(&coordinator, &orders()).await;
         let (mut owner, _) = (&mut first).await.unwrap();
-        owner.beat_ok(&coordinator, &orders()).await;
-        other.beat_ok(&coordinator, &orders()).await;
-        let waiting = [
-            wait_recorded(&coordinator, owner, 190_000).await,
-            wait_recorded(&coordinator, other, 190_000).await,
-        ];
+        owner.heartbeat_ok(&coordinator, &orders()).await;
+        other.heartbeat_ok(&coordinator, &orders()).await;
+        let poll = [park(&coordinator, owner, 190_000).await, park(&coordinator, other, 190_000).await];
         coordinator.begin_termination();
-        for waiting in waiting {
-            assert_eq!(code(waiting.await.unwrap().1), "COORDINATOR_TERMINATING");
+        for poll in poll {
+            assert_eq!(code(poll.await.unwrap().1), "COORDINATOR_TERMINATING");
         }
-        coordinator.stopped(super::PATIENCE).await.unwrap();
+        coordinator.stopped(super::TIMEOUT).await.unwrap();
     });
 }
 
 #[test]
 fn deleting_the_group_ends_it() {
     in_system(async {
-        let coordinator = start(waits_long(), &memory_store());
+        let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
-        let waiting = wait_recorded(&coordinator, reader(&coordinator, "a").await, 190_000).await;
+        let poll = park(&coordinator, reader(&coordinator, "a").await, 190_000).await;
         coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
-        assert_eq!(waiting.await.unwrap().1.unwrap().status, Status::UnknownMemberId);
+        assert_eq!(poll.await.unwrap().1.unwrap().status, Status::UnknownMemberId);
     });
 }
 
@@ -196,14 +193,14 @@ fn deleting_the_group_ends_it() {
 fn a_store_that_fails_when_the_time_is_over_is_told() {
     in_system(async {
         let redis = RedisServer::start();
-        let store = TestStore::new(redis.store());
-        let mut settings = patient("one");
+        let store = FaultyStore::new(redis.store());
+        let mut settings = long_lease("one");
         settings.timing.heartbeat_interval_ms = 1_000;
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 2).await;
-        let waiting = wait_recorded(&coordinator, reader(&coordinator, "a").await, 1_000).await;
+        let poll = park(&coordinator, reader(&coordinator, "a").await, 1_000).await;
         store.fail_next("enter", Fault::NotSent);
-        assert_eq!(code(waiting.await.unwrap().1), "REDIS_UNAVAILABLE");
+        assert_eq!(code(poll.await.unwrap().1), "REDIS_UNAVAILABLE");
     });
 }
 
@@ -212,20 +209,20 @@ fn a_store_that_fails_when_the_time_is_over_is_told() {
 fn a_hand_over_across_two_instances_takes_no_interval() {
     in_system(async {
         let redis = RedisServer::start();
-        let one = start(waits_long(), &redis.store());
+        let one = start(long_interval(), &redis.store());
         let two =
-            start(CoordinatorSettings { instance_id: "two".to_owned(), ..waits_long() }, &redis.store());
+            start(CoordinatorSettings { instance_id: "two".to_owned(), ..long_interval() }, &redis.store());
         create(&one, &orders(), 2).await;
         let mut owner = reader(&one, "a").await;
         // Both have served the group.
-        owner.beat_ok(&two, &orders()).await;
-        let owner = wait_recorded(&one, owner, 190_000).await;
+        owner.heartbeat_ok(&two, &orders()).await;
+        let owner = park(&one, owner, 190_000).await;
         let mut newcomer = Member::new("b");
-        newcomer.beat_ok(&two, &orders()).await;
-        let (mut owner, told) = owner.await.unwrap();
-        assert_eq!((told.unwrap().status, owner.revoked.len()), (Status::Ok, 1));
-        let newcomer = wait_recorded(&two, newcomer, 190_000).await;
-        owner.beat_ok(&one, &orders()).await;
+        newcomer.heartbeat_ok(&two, &orders()).await;
+        let (mut owner, revocation) = owner.await.unwrap();
+        assert_eq!((revocation.unwrap().status, owner.revoked.len()), (Status::Ok, 1));
+        let newcomer = park(&two, newcomer, 190_000).await;
+        owner.heartbeat_ok(&one, &orders()).await;
         let (newcomer, given) = newcomer.await.unwrap();
         assert_eq!((given.unwrap().status, newcomer.owned.len()), (Status::Ok, 1));
     });

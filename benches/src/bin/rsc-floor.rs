@@ -37,28 +37,28 @@ struct Arguments {
 struct Lease {
     member_id: String,
     sequence: u64,
-    recorded: oneshot::Sender<()>,
+    persisted: oneshot::Sender<()>,
 }
 
-struct Floor {
+struct AppState {
     redis: MultiplexedConnection,
     groups: RefCell<HashMap<String, mpsc::UnboundedSender<Lease>>>,
 }
 
-impl Floor {
+impl AppState {
     fn send(&self, group: &str, lease: Lease) -> Result<(), mpsc::error::SendError<Lease>> {
         let mut groups = self.groups.borrow_mut();
         if let Some(leases) = groups.get(group) {
             return leases.send(lease);
         }
         let (leases, queue) = mpsc::unbounded_channel();
-        actix_web::rt::spawn(record(self.redis.clone(), group.to_owned(), queue));
+        actix_web::rt::spawn(persist_leases(self.redis.clone(), group.to_owned(), queue));
         groups.entry(group.to_owned()).or_insert(leases).send(lease)
     }
 }
 
 /// Records what has come for one group, turn after turn.
-async fn record(
+async fn persist_leases(
     mut redis: MultiplexedConnection,
     group: String,
     mut queue: mpsc::UnboundedReceiver<Lease>,
@@ -79,7 +79,7 @@ async fn record(
         let _now: u64 = call.invoke_async(&mut redis).await?;
         revision += 1;
         for lease in leases.drain(..) {
-            let _client_gone = lease.recorded.send(());
+            let _disconnected = lease.persisted.send(());
         }
     }
     Ok(())
@@ -88,16 +88,16 @@ async fn record(
 async fn heartbeat(
     head: HttpRequest,
     body: Bytes,
-    floor: Data<Floor>,
+    state: Data<AppState>,
 ) -> actix_web::Result<Json<HeartbeatResponse>> {
     let request: HeartbeatRequest = serde_json::from_slice(&body)?;
     let group = head.path().split('/').nth(4).unwrap_or_default();
-    let (recorded, is_recorded) = oneshot::channel();
-    let answer = rsc_bench::echo(&request);
-    let lease = Lease { member_id: request.member_id, sequence: request.sequence.unwrap_or(0), recorded };
-    floor.send(group, lease).map_err(error::ErrorInternalServerError)?;
-    is_recorded.await.map_err(error::ErrorInternalServerError)?;
-    Ok(Json(answer))
+    let (persisted, is_persisted) = oneshot::channel();
+    let response = rsc_bench::echo(&request);
+    let lease = Lease { member_id: request.member_id, sequence: request.sequence.unwrap_or(0), persisted };
+    state.send(group, lease).map_err(error::ErrorInternalServerError)?;
+    is_persisted.await.map_err(error::ErrorInternalServerError)?;
+    Ok(Json(response))
 }
 
 fn main() -> Result<()> {
@@ -105,7 +105,7 @@ fn main() -> Result<()> {
     let connect = move || async move {
         let redis =
             redis::Client::open(("127.0.0.1", redis_port))?.get_multiplexed_async_connection().await?;
-        anyhow::Ok(Floor { redis, groups: RefCell::default() })
+        anyhow::Ok(AppState { redis, groups: RefCell::default() })
     };
     let server =
         HttpServer::new(move || App::new().data_factory(connect).default_service(web::to(heartbeat)));

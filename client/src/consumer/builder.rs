@@ -6,47 +6,47 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use rsc_link::{Failure, LinkError, LinkSettings};
+use rsc_link::{CommandError, ConnectionSettings, RedisClientError};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
 
 use super::acks;
-use super::core::{Alive, Core};
+use super::core::{Context, Inner};
 use super::member::Member;
 use super::message::Message;
 use super::options::{self, AckMode, BoxError, Callbacks, FailureMode, Handler, Options, Shard};
 use super::{Consumer, worker};
 use crate::clock::Clock;
-use crate::coordinator::{Coordinator, CoordinatorSettings, Credentials};
+use crate::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
 use crate::error::StartError;
-use crate::redis::{Abilities, Redis};
+use crate::redis::{Capabilities, Redis};
 
 /// The most members one consumer can have.
-const MOST_MEMBERS: u32 = 1_000;
+const MAX_MEMBERS: u32 = 1_000;
 /// The most records read at once.
-const MOST_BATCH: usize = 10_000;
+const MAX_BATCH: usize = 10_000;
 
 /// Tells a consumer what to do; made by [`Consumer::builder`].
 #[must_use = "a builder starts nothing by itself"]
-pub struct Builder {
+pub struct ConsumerBuilder {
     coordinator: CoordinatorSettings,
-    redis: Option<LinkSettings>,
+    redis: Option<ConnectionSettings>,
     stream: String,
     group: String,
     options: Options,
     callbacks: Callbacks,
 }
 
-impl Builder {
+impl ConsumerBuilder {
     pub(super) fn new() -> Self {
-        Builder {
+        ConsumerBuilder {
             coordinator: CoordinatorSettings::default(),
             redis: None,
             stream: String::new(),
             group: String::new(),
             options: Options {
-                member_id: nobody_elses_id(),
+                member_id: random_member_id(),
                 member_name: None,
                 concurrency: 1,
                 batch: 64,
@@ -57,11 +57,11 @@ impl Builder {
                 dead_letter_stream: None,
                 ack_mode: AckMode::default(),
                 failure_mode: FailureMode::default(),
-                forget_consumers_after: Duration::from_secs(600),
+                remove_idle_consumers_after: Duration::from_secs(600),
                 stalled_after: Duration::from_secs(30),
                 command_timeout: Duration::from_secs(2),
                 request_timeout: Duration::from_secs(2),
-                retry_pause: Duration::from_millis(500),
+                retry_backoff: Duration::from_millis(500),
                 max_wait: Duration::MAX,
             },
             callbacks: Callbacks::default(),
@@ -97,12 +97,12 @@ impl Builder {
 
     /// A standalone Redis, e.g. `redis://user:password@127.0.0.1:6379/0`, `rediss://` for TLS.
     pub fn redis(mut self, url: impl Into<String>) -> Self {
-        self.redis = Some(LinkSettings::new(url));
+        self.redis = Some(ConnectionSettings::new(url));
         self
     }
 
     /// Any Redis: a cluster, one behind sentinels, certificates, mapped addresses.
-    pub fn redis_settings(mut self, settings: LinkSettings) -> Self {
+    pub fn redis_settings(mut self, settings: ConnectionSettings) -> Self {
         self.redis = Some(settings);
         self
     }
@@ -140,8 +140,8 @@ impl Builder {
     }
 
     /// How many records of a shard are read ahead at most, 1 to 10000. Default: 64.
-    pub fn batch(mut self, records: usize) -> Self {
-        self.options.batch = records;
+    pub fn batch(mut self, messages: usize) -> Self {
+        self.options.batch = messages;
         self
     }
 
@@ -166,13 +166,13 @@ impl Builder {
 
     /// Records that were delivered more than `most_deliveries` times without success are given to `hook`, and acknowledged when it has
     /// succeeded: write the record somewhere first. Redis counts the deliveries.
-    pub fn dead_letters<F, R, E>(mut self, most_deliveries: u64, hook: F) -> Self
+    pub fn dead_letters<F, R, E>(mut self, max_deliveries: u64, hook: F) -> Self
     where
         F: Fn(Message) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<BoxError>,
     {
-        self.options.max_deliveries = Some(most_deliveries);
+        self.options.max_deliveries = Some(max_deliveries);
         self.options.dead_letter_stream = None;
         self.callbacks.dead_letter = Some(options::handler(hook));
         self
@@ -181,8 +181,8 @@ impl Builder {
     /// Records that were delivered more than `most_deliveries` times without success are added to the Redis stream `key`, with the fields
     /// `rsc-stream`, `rsc-id` and `rsc-deliveries` in front of their own, and acknowledged. After a crash between the two the record is
     /// there twice.
-    pub fn dead_letter_stream(mut self, most_deliveries: u64, key: impl Into<String>) -> Self {
-        self.options.max_deliveries = Some(most_deliveries);
+    pub fn dead_letter_stream(mut self, max_deliveries: u64, key: impl Into<String>) -> Self {
+        self.options.max_deliveries = Some(max_deliveries);
         self.options.dead_letter_stream = Some(key.into());
         self.callbacks.dead_letter = None;
         self
@@ -234,8 +234,8 @@ impl Builder {
 
     /// Names of former consumers are removed from the group after they were not used for so long, and once nothing is pending under
     /// them. Default: 10 min.
-    pub fn forget_consumers_after(mut self, duration: Duration) -> Self {
-        self.options.forget_consumers_after = duration;
+    pub fn remove_idle_consumers_after(mut self, duration: Duration) -> Self {
+        self.options.remove_idle_consumers_after = duration;
         self
     }
 
@@ -259,8 +259,8 @@ impl Builder {
 
     /// About how long to pause after a failed heartbeat; doubles with each further one up to the heartbeat interval, and gets shorter again
     /// towards the end of the lease. Default: 500 ms.
-    pub fn retry_pause(mut self, duration: Duration) -> Self {
-        self.options.retry_pause = duration;
+    pub fn retry_backoff(mut self, duration: Duration) -> Self {
+        self.options.retry_backoff = duration;
         self
     }
 
@@ -318,20 +318,20 @@ impl Builder {
     async fn start_boxed(mut self, handler: Handler) -> Result<Consumer, StartError> {
         let application = tokio::runtime::Handle::current();
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
-        self.check()?;
-        let coordinator = Coordinator::new(&self.coordinator, &group)?;
+        self.validate()?;
+        let coordinator = CoordinatorClient::new(&self.coordinator, &group)?;
         let Some(mut settings) = self.redis.take() else {
-            return Err(StartError::settings("redis", "names no server: give its URL"));
+            return Err(StartError::invalid_setting("redis", "names no server: give its URL"));
         };
         // Every shard has connections of its own for reading; commands of all go through these.
         settings.connections = settings.connections.max(2);
-        settings.ends_blocking = true;
-        if settings.client_name == LinkSettings::new("").client_name {
+        settings.enable_unblock = true;
+        if settings.client_name == ConnectionSettings::new("").client_name {
             "rsc-consumer".clone_into(&mut settings.client_name);
         }
-        self.options.cap();
+        self.options.clamp_durations();
         let redis = Redis::new(&settings, self.options.command_timeout)?;
-        let xackdel = self.find_commands(&redis, &group).await?;
+        let xackdel = self.detect_xackdel(&redis, &group).await?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("rsc-consumer")
@@ -339,11 +339,11 @@ impl Builder {
             .build()
             .map_err(|error| StartError::Thread(error.to_string()))?;
         if let Some(key) = self.options.dead_letter_stream.clone() {
-            self.callbacks.dead_letter = Some(into_stream(key));
+            self.callbacks.dead_letter = Some(dead_letter_to_stream(key));
         }
-        let Builder { options, callbacks, .. } = self;
+        let ConsumerBuilder { options, callbacks, .. } = self;
         let members = options.concurrency;
-        let core = Arc::new(Core {
+        let core = Arc::new(Context {
             clock: Clock::new(),
             redis,
             coordinator,
@@ -356,49 +356,49 @@ impl Builder {
             xackdel: AtomicBool::new(xackdel),
             alive: OnceLock::new(),
             is_stopping: AtomicBool::new(false),
-            ends: Mutex::default(),
+            outcomes: Mutex::default(),
         });
         let mut made = Vec::new();
         let mut conversations = Vec::new();
         for number in 0..members {
-            let (member, tells) = Member::new(&core, format!("{}-m{number}", core.options.member_id));
+            let (member, commands) = Member::new(&core, format!("{}-m{number}", core.options.member_id));
             made.push(Arc::clone(&member));
-            conversations.push((member, tells));
+            conversations.push((member, commands));
         }
-        let alive = Arc::new(Alive { members: made, runtime: Some(runtime) });
+        let alive = Arc::new(Inner { members: made, runtime: Some(runtime) });
         let _ = core.alive.set(Arc::downgrade(&alive));
-        for (member, tells) in conversations {
-            application.spawn(worker::work(Arc::clone(&member)));
-            core.runtime.spawn(member.converse(tells));
+        for (member, commands) in conversations {
+            application.spawn(worker::run(Arc::clone(&member)));
+            core.runtime.spawn(member.converse(commands));
         }
         Ok(Consumer { core, alive })
     }
 
-    fn check(&self) -> Result<(), StartError> {
+    fn validate(&self) -> Result<(), StartError> {
         let options = &self.options;
-        if !(1..=MOST_MEMBERS).contains(&options.concurrency) {
-            return Err(StartError::settings("concurrency", "must be 1 to 1000"));
+        if !(1..=MAX_MEMBERS).contains(&options.concurrency) {
+            return Err(StartError::invalid_setting("concurrency", "must be 1 to 1000"));
         }
         check_member_id(&format!("{}-m{}", options.member_id, options.concurrency))?;
-        if !(1..=MOST_BATCH).contains(&options.batch) {
-            return Err(StartError::settings("batch", "must be 1 to 10000"));
+        if !(1..=MAX_BATCH).contains(&options.batch) {
+            return Err(StartError::invalid_setting("batch", "must be 1 to 10000"));
         }
         if let Some(key) = &options.dead_letter_stream {
             let index = key.strip_prefix(&format!("{}:", self.stream));
             if key.is_empty() || index.is_some_and(|index| index.bytes().all(|digit| digit.is_ascii_digit()))
             {
-                let why = "must be a key of its own: neither empty nor one of the stream's shards";
-                return Err(StartError::settings("dead_letter_stream", why));
+                let reason = "must be a key of its own: neither empty nor one of the stream's shards";
+                return Err(StartError::invalid_setting("dead_letter_stream", reason));
             }
         }
         if options.member_id.is_empty() {
-            return Err(StartError::settings(
+            return Err(StartError::invalid_setting(
                 "member_id",
                 "is empty: leave it out, or give the consumer a name",
             ));
         }
         if options.max_deliveries == Some(0) {
-            return Err(StartError::settings(
+            return Err(StartError::invalid_setting(
                 "dead_letters",
                 "a record is delivered at least once: 1 or more",
             ));
@@ -408,27 +408,28 @@ impl Builder {
             ("redeliver_after", options.redeliver_after),
             ("command_timeout", options.command_timeout),
             ("request_timeout", options.request_timeout),
-            ("retry_pause", options.retry_pause),
+            ("retry_pause", options.retry_backoff),
         ] {
             if duration.as_millis() == 0 {
-                return Err(StartError::settings(name, "must be at least 1 ms"));
+                return Err(StartError::invalid_setting(name, "must be at least 1 ms"));
             }
         }
         Ok(())
     }
 
     /// Whether records are acknowledged with `XACKDEL`.
-    async fn find_commands(&self, redis: &Redis, group: &GroupKey) -> Result<bool, StartError> {
+    async fn detect_xackdel(&self, redis: &Redis, group: &GroupKey) -> Result<bool, StartError> {
         let (needs_xackdel, needs_xnack) = acks::needs(self.options.ack_mode, self.options.failure_mode);
         let found = match redis.connect().await {
-            Err(error @ LinkError::Misconfigured(_)) => return Err(error.into()),
+            Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
             Err(error) => Err(error),
-            Ok(()) => {
-                redis.abilities(&shard_key(group.stream_prefix(), 0)).await.map_err(Failure::into_error)
-            }
+            Ok(()) => redis
+                .capabilities(&shard_key(group.stream_prefix(), 0))
+                .await
+                .map_err(CommandError::into_error),
         };
-        let abilities = match found {
-            Ok(abilities) => abilities,
+        let capabilities = match found {
+            Ok(capabilities) => capabilities,
             Err(error) if needs_xackdel || needs_xnack => {
                 let command = if needs_xackdel { "XACKDEL" } else { "XNACK" };
                 return Err(StartError::Unsupported(format!(
@@ -437,12 +438,12 @@ impl Builder {
             }
             Err(error) => {
                 tracing::warn!(%error, "redis is not there yet, or does not tell what it can do; the first acknowledgement tries XACKDEL");
-                Abilities { xackdel: true, xnack: false }
+                Capabilities { xackdel: true, xnack: false }
             }
         };
         for (needed, has, command, since) in [
-            (needs_xackdel, abilities.xackdel, "XACKDEL", "Redis 8.2"),
-            (needs_xnack, abilities.xnack, "XNACK", "Redis 8.8"),
+            (needs_xackdel, capabilities.xackdel, "XACKDEL", "Redis 8.2"),
+            (needs_xnack, capabilities.xnack, "XNACK", "Redis 8.8"),
         ] {
             if needed && !has {
                 return Err(StartError::Unsupported(format!(
@@ -450,12 +451,12 @@ impl Builder {
                 )));
             }
         }
-        Ok(abilities.xackdel && self.options.ack_mode != AckMode::Xack)
+        Ok(capabilities.xackdel && self.options.ack_mode != AckMode::Xack)
     }
 }
 
 /// Containers share host names and process ids, and a process may have several consumers: only chance tells them apart.
-fn nobody_elses_id() -> String {
+fn random_member_id() -> String {
     let host = gethostname::gethostname();
     let host: String =
         host.to_string_lossy().chars().filter(|letter| !letter.is_control()).take(64).collect();
@@ -463,7 +464,7 @@ fn nobody_elses_id() -> String {
 }
 
 /// The hook that adds dead records to a stream.
-fn into_stream(key: String) -> Handler {
+fn dead_letter_to_stream(key: String) -> Handler {
     Arc::new(move |message: Message| {
         let key = key.clone();
         Box::pin(async move {
@@ -474,19 +475,21 @@ fn into_stream(key: String) -> Handler {
             for (name, value) in message.fields() {
                 command.arg(name).arg(value);
             }
-            let redis = &message.run.member.core.redis;
-            redis.command(&key, &command).await.map_err(|failure| not_put_away(failure, &key))?;
+            let redis = &message.session.member.core.redis;
+            redis.command(&key, &command).await.map_err(|failure| dead_letter_error(failure, &key))?;
             Ok(())
         })
     })
 }
 
 /// Why there is no dead letter, with the key, which Redis does not name.
-fn not_put_away(failure: Failure, key: &str) -> LinkError {
+fn dead_letter_error(failure: CommandError, key: &str) -> RedisClientError {
     match failure {
-        Failure::Refused(refusal) if refusal.code == "WRONGTYPE" => LinkError::WrongType(format!(
-            "the key {key} is for dead letters and holds something else than a stream: move that away, or choose another key"
-        )),
-        failure => failure.about(key).into_error(),
+        CommandError::Rejected(server_error) if server_error.code == "WRONGTYPE" => {
+            RedisClientError::WrongType(format!(
+                "the key {key} is for dead letters and holds something else than a stream: move that away, or choose another key"
+            ))
+        }
+        failure => failure.with_key(key).into_error(),
     }
 }

@@ -1,7 +1,7 @@
 //! Reading what Redis answers to commands about streams.
 
 use ::redis::Value;
-use rsc_link::{LinkError, text, unexpected};
+use rsc_link::{RedisClientError, text, unexpected};
 
 use super::message::Fields;
 
@@ -14,17 +14,17 @@ pub(super) struct Entry {
 
 /// A record's id as two numbers: ids are compared as these, not as texts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Position(u64, u64);
+pub(super) struct MessageId(u64, u64);
 
-impl Position {
+impl MessageId {
     /// What is no id stands before all records.
-    pub(super) fn of(id: &str) -> Self {
+    pub(super) fn parse(id: &str) -> Self {
         let (millis, number) = id.split_once('-').unwrap_or((id, "0"));
-        Position(millis.parse().unwrap_or_default(), number.parse().unwrap_or_default())
+        MessageId(millis.parse().unwrap_or_default(), number.parse().unwrap_or_default())
     }
 }
 
-impl std::fmt::Display for Position {
+impl std::fmt::Display for MessageId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}-{}", self.0, self.1)
     }
@@ -32,7 +32,7 @@ impl std::fmt::Display for Position {
 
 /// One row of `XPENDING`.
 #[derive(Clone, Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingEntry {
     pub(super) id: String,
     /// Empty: nobody's, after `XNACK`.
     pub(super) consumer: String,
@@ -43,7 +43,7 @@ pub(super) struct Pending {
 
 /// One row of `XINFO CONSUMERS`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Name {
+pub(super) struct ConsumerInfo {
     pub(super) name: String,
     pub(super) pending: u64,
     /// Milliseconds.
@@ -51,25 +51,25 @@ pub(super) struct Name {
 }
 
 /// What `XREADGROUP` answers for one stream; nothing after its time was over.
-pub(super) fn read(answer: Value) -> Result<Vec<Entry>, LinkError> {
-    if answer == Value::Nil {
+pub(super) fn parse_read(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
+    if reply == Value::Nil {
         return Ok(Vec::new());
     }
-    let streams = sequence(answer)?;
+    let streams = sequence(reply)?;
     let Some(stream) = streams.into_iter().next() else { return Ok(Vec::new()) };
     let entries =
         sequence(stream)?.into_iter().nth(1).ok_or_else(|| unexpected("a stream without records"))?;
-    claimed(entries)
+    parse_entries(entries)
 }
 
 /// What `XCLAIM` and `XRANGE` answer. Records that are pending and deleted are left out.
-pub(super) fn claimed(answer: Value) -> Result<Vec<Entry>, LinkError> {
-    let entries = sequence(answer)?.into_iter().filter(|entry| *entry != Value::Nil);
+pub(super) fn parse_entries(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
+    let entries = sequence(reply)?.into_iter().filter(|entry| *entry != Value::Nil);
     let entries = entries.map(entry).collect::<Result<Vec<_>, _>>()?;
     Ok(entries.into_iter().flatten().collect())
 }
 
-fn entry(value: Value) -> Result<Option<Entry>, LinkError> {
+fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
     let [id, fields]: [Value; 2] =
         sequence(value)?.try_into().map_err(|_| unexpected("a record that is no pair of id and fields"))?;
     if fields == Value::Nil {
@@ -84,26 +84,26 @@ fn entry(value: Value) -> Result<Option<Entry>, LinkError> {
 }
 
 /// What `XPENDING` answers with a range.
-pub(super) fn pending(answer: Value) -> Result<Vec<Pending>, LinkError> {
+pub(super) fn parse_pending(reply: Value) -> Result<Vec<PendingEntry>, RedisClientError> {
     let row = |row: Value| {
         let [id, consumer, idle, count]: [Value; 4] =
             sequence(row)?.try_into().map_err(|_| unexpected("a pending record that has not four parts"))?;
-        Ok(Pending {
+        Ok(PendingEntry {
             id: text(id)?,
             consumer: text(consumer)?,
             idle: integer(&idle)?,
             count: u64::try_from(integer(&count)?).unwrap_or_default(),
         })
     };
-    sequence(answer)?.into_iter().map(row).collect()
+    sequence(reply)?.into_iter().map(row).collect()
 }
 
 /// What `XINFO CONSUMERS` answers.
-pub(super) fn names(answer: Value) -> Result<Vec<Name>, LinkError> {
-    sequence(answer)?
+pub(super) fn parse_consumers(reply: Value) -> Result<Vec<ConsumerInfo>, RedisClientError> {
+    sequence(reply)?
         .into_iter()
         .map(|row| {
-            let mut found = Name::default();
+            let mut found = ConsumerInfo::default();
             for (field, value) in pairs(row)? {
                 match field.as_str() {
                     "name" => found.name = text(value)?,
@@ -118,7 +118,7 @@ pub(super) fn names(answer: Value) -> Result<Vec<Name>, LinkError> {
 }
 
 /// A list of names and values.
-pub(super) fn pairs(value: Value) -> Result<Vec<(String, Value)>, LinkError> {
+pub(super) fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientError> {
     let mut values = sequence(value)?.into_iter();
     let mut pairs = Vec::with_capacity(values.len() / 2);
     while let (Some(name), Some(value)) = (values.next(), values.next()) {
@@ -127,18 +127,18 @@ pub(super) fn pairs(value: Value) -> Result<Vec<(String, Value)>, LinkError> {
     Ok(pairs)
 }
 
-pub(super) fn sequence(value: Value) -> Result<Vec<Value>, LinkError> {
+pub(super) fn sequence(value: Value) -> Result<Vec<Value>, RedisClientError> {
     value.into_sequence().map_err(|_| unexpected("no list where one belongs"))
 }
 
-pub(super) fn integer(value: &Value) -> Result<i64, LinkError> {
+pub(super) fn integer(value: &Value) -> Result<i64, RedisClientError> {
     match value {
         Value::Int(number) => Ok(*number),
         _ => Err(unexpected("no number where one belongs")),
     }
 }
 
-fn bytes(value: Value) -> Result<Vec<u8>, LinkError> {
+fn bytes(value: Value) -> Result<Vec<u8>, RedisClientError> {
     match value {
         Value::BulkString(bytes) => Ok(bytes),
         Value::SimpleString(text) => Ok(text.into_bytes()),

@@ -4,12 +4,12 @@ use std::fmt;
 use std::time::Duration;
 
 use ::redis::Value;
-use rsc_link::{LinkError, text};
-use rsc_protocol::counted;
+use rsc_link::{RedisClientError, text};
+use rsc_protocol::pluralize;
 
-use super::entries::{self, Position};
+use super::entries::{self, MessageId};
 use super::member::Member;
-use super::run::{Phase, Run};
+use super::run::{Phase, ShardSession};
 use crate::redis::told;
 
 /// How a consumer is.
@@ -33,9 +33,9 @@ pub struct MemberHealth {
     /// Since the last heartbeat that the coordinator recorded was sent; `None`: there was none yet.
     pub since_heartbeat: Option<Duration>,
     /// Why the last heartbeat was not recorded, or what the coordinator had to say.
-    pub trouble: Option<String>,
+    pub last_error: Option<String>,
     /// It has left, or was refused for good.
-    pub has_ended: bool,
+    pub is_terminated: bool,
 }
 
 /// How a shard is.
@@ -47,7 +47,7 @@ pub struct ShardHealth {
     /// Who reads it.
     pub member_id: String,
     /// Records that nobody was given yet; `None`: not known. From Redis 7 on exact, before that 1 stands for any number.
-    pub waiting: Option<u64>,
+    pub lag: Option<u64>,
     /// Since the last read that found something, or learnt that there was nothing.
     pub since_read: Duration,
     /// Since a handler was last given a record of it, or ended.
@@ -57,7 +57,7 @@ pub struct ShardHealth {
     /// Records wait, and none was read for longer than `stalled_after`.
     pub is_stalled: bool,
     /// Why the number of waiting records is not known.
-    pub trouble: Option<String>,
+    pub last_error: Option<String>,
 }
 
 impl Health {
@@ -65,7 +65,7 @@ impl Health {
     #[must_use]
     pub fn is_ok(&self) -> bool {
         self.members.iter().all(|member| !member.lease_remaining.is_zero())
-            && self.shards.iter().all(|shard| !shard.is_stalled && shard.trouble.is_none())
+            && self.shards.iter().all(|shard| !shard.is_stalled && shard.last_error.is_none())
     }
 }
 
@@ -77,17 +77,17 @@ impl fmt::Display for Health {
         }
         let mut lines = Vec::new();
         for member in self.members.iter().filter(|member| member.lease_remaining.is_zero()) {
-            let why = member.trouble.as_deref().unwrap_or("no answer yet");
-            lines.push(format!("{}: holds no lease: {why}", member.member_id));
+            let reason = member.last_error.as_deref().unwrap_or("no answer yet");
+            lines.push(format!("{}: holds no lease: {reason}", member.member_id));
         }
         for shard in &self.shards {
-            if let Some(trouble) = &shard.trouble {
-                lines.push(format!("{}: {trouble}", shard.stream_key));
+            if let Some(last_error) = &shard.last_error {
+                lines.push(format!("{}: {last_error}", shard.stream_key));
             } else if shard.is_stalled {
                 lines.push(format!(
                     "{}: {} waiting, none read for {} s ({})",
                     shard.stream_key,
-                    counted(shard.waiting.unwrap_or_default(), "record"),
+                    pluralize(shard.lag.unwrap_or_default(), "record"),
                     shard.since_read.as_secs(),
                     shard.member_id
                 ));
@@ -103,52 +103,52 @@ pub(super) fn member(member: &Member) -> MemberHealth {
     MemberHealth {
         member_id: member.id.clone(),
         lease_remaining: member.lease_left(),
-        since_heartbeat: status.recorded_at.map(|at| now.saturating_sub(at)),
-        trouble: status.trouble,
-        has_ended: member.is_over(),
+        since_heartbeat: status.last_success_at.map(|at| now.saturating_sub(at)),
+        last_error: status.last_error,
+        is_terminated: member.is_terminated(),
     }
 }
 
-pub(super) async fn shard(run: &Run) -> ShardHealth {
-    let core = &run.member.core;
-    let (waiting, trouble) = match waiting(run).await {
-        Ok(waiting) => (waiting, None),
-        Err(why) => (None, Some(why)),
+pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
+    let core = &session.member.core;
+    let (lag, last_error) = match lag(session).await {
+        Ok(lag) => (lag, None),
+        Err(reason) => (None, Some(reason)),
     };
-    let (now, view) = (core.clock.now(), run.view());
+    let (now, view) = (core.clock.now(), session.progress());
     let since_read = now.saturating_sub(view.read_at);
-    let is_read = run.phase() == Phase::Reading;
+    let is_reading = session.phase() == Phase::Reading;
     ShardHealth {
-        stream_key: run.key.clone(),
-        member_id: run.member.id.clone(),
-        waiting,
+        stream_key: session.key.clone(),
+        member_id: session.member.id.clone(),
+        lag,
         since_read,
         since_handled: now.saturating_sub(view.handled_at),
-        in_flight: run.in_flight(),
-        is_stalled: is_read
+        in_flight: session.in_flight(),
+        is_stalled: is_reading
             && since_read >= core.options.stalled_after
-            && waiting.is_some_and(|count| count > 0),
-        trouble,
+            && lag.is_some_and(|count| count > 0),
+        last_error,
     }
 }
 
 /// How many records of a shard nobody was given yet.
-async fn waiting(run: &Run) -> Result<Option<u64>, String> {
-    let core = &run.member.core;
+async fn lag(session: &ShardSession) -> Result<Option<u64>, String> {
+    let core = &session.member.core;
     let mut groups = ::redis::cmd("XINFO");
-    groups.arg("GROUPS").arg(&run.key);
+    groups.arg("GROUPS").arg(&session.key);
     let mut last = ::redis::cmd("XREVRANGE");
-    last.arg(&run.key).arg("+").arg("-").arg("COUNT").arg(1);
-    let answers = core.redis.pipeline_within(&run.key, &[groups, last], Duration::MAX).await;
-    let answers = answers.map_err(|failure| told(&failure))?;
-    let mut answers = answers.into_iter();
-    let (Some(groups), Some(last)) = (answers.next(), answers.next()) else { return Ok(None) };
-    let groups = groups.map_err(|refusal| refusal.told())?;
-    let last = last.map_err(|refusal| refusal.told())?;
-    read(groups, last, core.group.consumer_group()).map_err(|error| error.to_string())
+    last.arg(&session.key).arg("+").arg("-").arg("COUNT").arg(1);
+    let replies = core.redis.pipeline_within(&session.key, &[groups, last], Duration::MAX).await;
+    let replies = replies.map_err(|failure| told(&failure))?;
+    let mut replies = replies.into_iter();
+    let (Some(groups), Some(last)) = (replies.next(), replies.next()) else { return Ok(None) };
+    let groups = groups.map_err(|server_error| server_error.told())?;
+    let last = last.map_err(|server_error| server_error.told())?;
+    parse_lag(groups, last, core.group.consumer_group()).map_err(|error| error.to_string())
 }
 
-fn read(groups: Value, last: Value, group: &str) -> Result<Option<u64>, LinkError> {
+fn parse_lag(groups: Value, last: Value, group: &str) -> Result<Option<u64>, RedisClientError> {
     for row in entries::sequence(groups)? {
         let (mut name, mut delivered, mut lag) = (String::new(), String::new(), None);
         for (field, value) in entries::pairs(row)? {
@@ -165,9 +165,9 @@ fn read(groups: Value, last: Value, group: &str) -> Result<Option<u64>, LinkErro
         if lag.is_some() {
             return Ok(lag);
         }
-        let last = entries::claimed(last)?.into_iter().next();
+        let last = entries::parse_entries(last)?.into_iter().next();
         return Ok(Some(u64::from(
-            last.is_some_and(|last| Position::of(&last.id) > Position::of(&delivered)),
+            last.is_some_and(|last| MessageId::parse(&last.id) > MessageId::parse(&delivered)),
         )));
     }
     Ok(None)

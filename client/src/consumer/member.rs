@@ -15,26 +15,28 @@ use rsc_protocol::{
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::callbacks::AssertUnwind;
-use super::core::Core;
+use super::core::Context;
 use super::reader;
-use super::run::{Phase, Run, Runs};
+use super::run::{Phase, Sessions, ShardSession};
 use super::signals;
 use crate::clock::wall_millis;
-use crate::coordinator::CallError;
-use crate::decision::{Action, Consumer as Decisions, End, Event, Identity, Settings, Work};
+use crate::coordinator::RequestError;
+use crate::decision::{
+    Action, ConsumerState as Decisions, Event, Identity, Settings, ShardState, Termination,
+};
 
 /// What the member's loop is told.
 #[derive(Debug)]
-pub(super) enum Told {
+pub(super) enum Command {
     /// The application wants to stop.
     Leave,
     /// A run's shard is drained.
-    Drained { shard: u32, run: u64 },
+    Drained { shard: u32, session: u64 },
 }
 
 /// One logical consumer (protocol 1).
 pub(crate) struct Member {
-    pub(super) core: Arc<Core>,
+    pub(super) core: Arc<Context>,
     /// `memberId`.
     pub(super) id: String,
     /// What Redis calls it: another name for each start, so that what a former process left pending is told from what this
@@ -43,30 +45,30 @@ pub(crate) struct Member {
     instance_id: String,
     /// Until when it may read, in microseconds of the core's clock; 0: it may not.
     lease_until: AtomicU64,
-    runs: Mutex<Runs>,
+    sessions: Mutex<Sessions>,
     /// Something for the worker.
     pub(super) work: Notify,
     /// The handler runs.
     pub(super) is_busy: AtomicBool,
-    told: mpsc::UnboundedSender<Told>,
+    told: mpsc::UnboundedSender<Command>,
     status: Mutex<MemberStatus>,
-    ended: watch::Sender<Option<End>>,
+    ended: watch::Sender<Option<Termination>>,
 }
 
 /// What people may want to know of a member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemberStatus {
     /// When the last heartbeat that was recorded had been sent, by the core's clock.
-    pub(super) recorded_at: Option<Duration>,
+    pub(super) last_success_at: Option<Duration>,
     /// Why the last one failed; `None` when it did not.
-    pub(super) trouble: Option<String>,
+    pub(super) last_error: Option<String>,
 }
 
-type Exchange = Pin<Box<dyn Future<Output = Result<HeartbeatResponse, CallError>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<HeartbeatResponse, RequestError>> + Send>>;
 
 impl Member {
-    pub(super) fn new(core: &Arc<Core>, id: String) -> (Arc<Self>, mpsc::UnboundedReceiver<Told>) {
-        let (told, tells) = mpsc::unbounded_channel();
+    pub(super) fn new(core: &Arc<Context>, id: String) -> (Arc<Self>, mpsc::UnboundedReceiver<Command>) {
+        let (told, commands) = mpsc::unbounded_channel();
         let instance_id = uuid::Uuid::new_v4().simple().to_string();
         let member = Member {
             core: Arc::clone(core),
@@ -74,17 +76,17 @@ impl Member {
             id,
             instance_id,
             lease_until: AtomicU64::new(0),
-            runs: Mutex::default(),
+            sessions: Mutex::default(),
             work: Notify::new(),
             is_busy: AtomicBool::new(false),
             told,
             status: Mutex::default(),
             ended: watch::Sender::new(None),
         };
-        (Arc::new(member), tells)
+        (Arc::new(member), commands)
     }
 
-    pub(super) fn tell(&self, what: Told) {
+    pub(super) fn send(&self, what: Command) {
         // A loop that has ended needs to know nothing.
         let _ = self.told.send(what);
     }
@@ -95,8 +97,8 @@ impl Member {
         until.saturating_sub(self.core.clock.now())
     }
 
-    pub(super) fn runs(&self) -> MutexGuard<'_, Runs> {
-        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn sessions(&self) -> MutexGuard<'_, Sessions> {
+        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn status(&self) -> MutexGuard<'_, MemberStatus> {
@@ -104,100 +106,102 @@ impl Member {
     }
 
     /// Waits for the end.
-    pub(super) async fn has_ended(&self) -> End {
-        let mut watched = self.ended.subscribe();
-        let ended = watched.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
-        ended.unwrap_or(End::Left)
+    pub(super) async fn terminated(&self) -> Termination {
+        let mut receiver = self.ended.subscribe();
+        let ended = receiver.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
+        ended.unwrap_or(Termination::Left)
     }
 
     /// Whether it has ended.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_terminated(&self) -> bool {
         self.ended.borrow().is_some()
     }
 
     /// The conversation, to its end. Should it ever panic, the member ends as if the process had died.
-    pub(super) async fn converse(self: Arc<Self>, tells: mpsc::UnboundedReceiver<Told>) {
-        let conversing = AssertUnwind::new(Arc::clone(&self).talk(tells));
+    pub(super) async fn converse(self: Arc<Self>, commands: mpsc::UnboundedReceiver<Command>) {
+        let conversing = AssertUnwind::new(Arc::clone(&self).talk(commands));
         if conversing.await.is_err() {
             tracing::error!(member = self.id, "a fault of the client library: the member ends");
-            self.vanish();
+            self.abort();
         }
     }
 
-    async fn talk(self: Arc<Self>, mut tells: mpsc::UnboundedReceiver<Told>) {
-        let mut conversation = Conversation::new(&self);
-        let mut event = Event::Time;
+    async fn talk(self: Arc<Self>, mut commands: mpsc::UnboundedReceiver<Command>) {
+        let mut heartbeats = HeartbeatLoop::new(&self);
+        let mut event = Event::Tick;
         loop {
             // Somebody else may have ended it.
-            if self.is_over() {
+            if self.is_terminated() {
                 break;
             }
-            conversation.note_drains();
-            conversation.handle(event);
-            if self.is_over() {
+            heartbeats.report_progress();
+            heartbeats.handle(event);
+            if self.is_terminated() {
                 break;
             }
-            let wake = conversation.decisions.wakes_at().unwrap_or_default();
-            let pause = wake.saturating_sub(self.core.clock.now()).min(LONGEST_SLEEP);
+            let wake = heartbeats.machine.next_wakeup().unwrap_or_default();
+            let backoff = wake.saturating_sub(self.core.clock.now()).min(MAX_SLEEP);
             event = tokio::select! {
-                told = tells.recv() => match told {
-                    Some(Told::Leave) => Event::Leave,
-                    Some(Told::Drained { shard, run }) => conversation.drained(shard, run),
+                told = commands.recv() => match told {
+                    Some(Command::Leave) => Event::Leave,
+                    Some(Command::Drained { shard, session }) => heartbeats.on_drained(shard, session),
                     None => break,
                 },
-                (request_id, sent_at, answer) = conversation.answer() => conversation.answered(request_id, sent_at, answer),
-                () = tokio::time::sleep(pause) => Event::Time,
+                (request_id, sent_at, response) = heartbeats.response() => heartbeats.on_response(request_id, sent_at, response),
+                () = tokio::time::sleep(backoff) => Event::Tick,
             };
         }
         self.work.notify_one();
     }
 
     fn progress(&self) -> Vec<ShardProgress> {
-        let rows = self.runs().all().into_iter().filter(|run| run.phase() != Phase::Lost).map(|run| {
-            let view = run.view();
-            ShardProgress {
-                shard: ShardRef { shard_index: run.index() },
-                stream_key: run.key.clone(),
-                last_delivered_id: view.last_delivered,
-                last_acked_id: view.last_acknowledged,
-                pending_count: run.in_flight(),
-                updated_at: Some(rsc_protocol::Timestamp::from_millis(
-                    i64::try_from(wall_millis()).unwrap_or_default(),
-                )),
-            }
-        });
+        let rows = self.sessions().all().into_iter().filter(|session| session.phase() != Phase::Lost).map(
+            |session| {
+                let view = session.progress();
+                ShardProgress {
+                    shard: ShardRef { shard_index: session.index() },
+                    stream_key: session.key.clone(),
+                    last_delivered_id: view.last_delivered,
+                    last_acked_id: view.last_acknowledged,
+                    pending_count: session.in_flight(),
+                    updated_at: Some(rsc_protocol::Timestamp::from_millis(
+                        i64::try_from(wall_millis()).unwrap_or_default(),
+                    )),
+                }
+            },
+        );
         rows.collect()
     }
 }
 
 /// The loop looks at the clock again after this at the latest: a timer does not count while the machine sleeps.
-const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// How the coordinator's reason begins when there is no group.
 const NO_GROUP: &str = "no such group exists";
 
 /// What people were told of failed heartbeats since the last one that was answered.
 #[derive(Debug, Default, PartialEq, Eq)]
-enum Complaint {
+enum LoggedFailure {
     #[default]
     None,
-    NotAnswered,
+    Transient,
     /// The coordinator refuses, with this code.
-    Refused(String),
+    Rejected(String),
 }
 
-struct Conversation<'a> {
+struct HeartbeatLoop<'a> {
     member: &'a Arc<Member>,
-    decisions: Decisions,
+    machine: Decisions,
     /// The request whose answer is waited for: its id, when it was sent, and the call.
-    in_flight: Option<(String, Duration, Exchange)>,
+    in_flight: Option<(String, Duration, ResponseFuture)>,
     /// Numbers the runs.
-    runs: u64,
-    complaint: Complaint,
+    sessions: u64,
+    logged_failure: LoggedFailure,
     /// What the coordinator had to say last.
-    said: String,
+    last_reason: String,
 }
 
-impl<'a> Conversation<'a> {
+impl<'a> HeartbeatLoop<'a> {
     fn new(member: &'a Arc<Member>) -> Self {
         let options = &member.core.options;
         let identity = Identity {
@@ -208,18 +212,18 @@ impl<'a> Conversation<'a> {
         };
         let settings = Settings {
             request_timeout: options.request_timeout,
-            retry_pause: options.retry_pause,
+            retry_backoff: options.retry_backoff,
             max_wait: options.max_wait,
             ..Settings::default()
         };
-        let decisions = Decisions::new(identity, settings, capacity(false));
-        Conversation {
+        let machine = Decisions::new(identity, settings, capacity(false));
+        HeartbeatLoop {
             member,
-            decisions,
+            machine,
             in_flight: None,
-            runs: 0,
-            complaint: Complaint::None,
-            said: String::new(),
+            sessions: 0,
+            logged_failure: LoggedFailure::None,
+            last_reason: String::new(),
         }
     }
 
@@ -228,76 +232,76 @@ impl<'a> Conversation<'a> {
     }
 
     /// The answer to the request in flight; never, if there is none.
-    async fn answer(&mut self) -> (String, Duration, Result<HeartbeatResponse, CallError>) {
+    async fn response(&mut self) -> (String, Duration, Result<HeartbeatResponse, RequestError>) {
         match &mut self.in_flight {
             None => std::future::pending().await,
             Some((id, sent_at, call)) => {
-                let answer = call.await;
-                let told = (id.clone(), *sent_at, answer);
+                let response = call.await;
+                let told = (id.clone(), *sent_at, response);
                 self.in_flight = None;
                 told
             }
         }
     }
 
-    fn answered(
+    fn on_response(
         &mut self,
         request_id: String,
         sent_at: Duration,
-        answer: Result<HeartbeatResponse, CallError>,
+        response: Result<HeartbeatResponse, RequestError>,
     ) -> Event {
         let member = &self.member.id;
-        match answer {
+        match response {
             Ok(response) => {
                 let mut status = self.member.status();
                 if matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending) {
-                    status.recorded_at = Some(sent_at);
+                    status.last_success_at = Some(sent_at);
                 }
-                status.trouble = (!response.reason.is_empty())
+                status.last_error = (!response.reason.is_empty())
                     .then(|| format!("{}: {}", response.status.as_str(), response.reason));
                 drop(status);
-                self.pass_on(&response);
-                if std::mem::take(&mut self.complaint) != Complaint::None {
+                self.log_reason(&response);
+                if std::mem::take(&mut self.logged_failure) != LoggedFailure::None {
                     tracing::info!(member, "the coordinator answers again");
                 }
-                Event::Answer(Box::new(response))
+                Event::Response(Box::new(response))
             }
             Err(error) => {
                 signals::heartbeat_failed(&self.member.core.group, member);
                 // The same again is no news; nor is it that whom the coordinator refuses has to wait now and then.
-                let complaint = if error.is_permanent {
-                    Complaint::Refused(error.code.clone())
+                let logged_failure = if error.is_permanent {
+                    LoggedFailure::Rejected(error.code.clone())
                 } else {
-                    Complaint::NotAnswered
+                    LoggedFailure::Transient
                 };
-                match (&self.complaint, &complaint) {
+                match (&self.logged_failure, &logged_failure) {
                     (before, now) if before == now => {}
-                    (Complaint::Refused(_), Complaint::NotAnswered) => {}
-                    (_, Complaint::Refused(_)) => {
+                    (LoggedFailure::Rejected(_), LoggedFailure::Transient) => {}
+                    (_, LoggedFailure::Rejected(_)) => {
                         tracing::error!(member, error = %error.what, "the coordinator refuses heartbeats; it is tried again and again");
-                        self.complaint = complaint;
+                        self.logged_failure = logged_failure;
                     }
                     _ => {
                         tracing::warn!(member, error = %error.what, "a heartbeat failed; it is tried again");
-                        self.complaint = complaint;
+                        self.logged_failure = logged_failure;
                     }
                 }
                 let retry_after = match error.is_permanent {
                     true => Some(Duration::from_secs(3)),
                     false => error.retry_after,
                 };
-                self.member.status().trouble = Some(error.what);
+                self.member.status().last_error = Some(error.what);
                 Event::Failed { request_id, retry_after }
             }
         }
     }
 
     /// Tells people what the coordinator has to say, once.
-    fn pass_on(&mut self, response: &HeartbeatResponse) {
-        if response.reason == self.said {
+    fn log_reason(&mut self, response: &HeartbeatResponse) {
+        if response.reason == self.last_reason {
             return;
         }
-        self.said.clone_from(&response.reason);
+        self.last_reason.clone_from(&response.reason);
         let (member, status, reason) = (&self.member.id, response.status.as_str(), &response.reason);
         match response.status {
             _ if reason.is_empty() => {}
@@ -321,48 +325,48 @@ impl<'a> Conversation<'a> {
     }
 
     /// A run's shard is drained. An older run of the same shard has nothing to say.
-    fn drained(&self, shard: u32, run: u64) -> Event {
-        let mut runs = self.member.runs();
-        match runs.get(shard).cloned() {
-            Some(held) if held.number == run => {
-                runs.remove(&held);
+    fn on_drained(&self, shard: u32, session: u64) -> Event {
+        let mut sessions = self.member.sessions();
+        match sessions.get(shard).cloned() {
+            Some(held) if held.number == session => {
+                sessions.remove(&held);
                 Event::Drain { shard, in_flight: 0 }
             }
-            _ => Event::Time,
+            _ => Event::Tick,
         }
     }
 
     /// Says of every drain how far it is, so that the next heartbeat tells.
-    fn note_drains(&mut self) {
+    fn report_progress(&mut self) {
         let draining: Vec<u32> = self
-            .decisions
+            .machine
             .shards()
-            .filter(|(_, work)| matches!(work, Work::Draining { .. }))
+            .filter(|(_, work)| matches!(work, ShardState::Draining { .. }))
             .map(|(shard, _)| shard)
             .collect();
         for shard in draining {
-            let Some(run) = self.member.runs().get(shard).cloned() else { continue };
+            let Some(session) = self.member.sessions().get(shard).cloned() else { continue };
             // 0 is only said by the run itself, at its end.
-            let in_flight = run.in_flight().max(1);
+            let in_flight = session.in_flight().max(1);
             let now = self.now();
-            let actions = self.decisions.handle(now, Event::Drain { shard, in_flight });
-            self.carry_out(actions);
+            let actions = self.machine.handle(now, Event::Drain { shard, in_flight });
+            self.execute(actions);
         }
         let busy = self.member.is_busy.load(Ordering::Relaxed);
         let now = self.now();
-        let actions = self.decisions.handle(now, Event::Capacity(capacity(busy)));
-        self.carry_out(actions);
+        let actions = self.machine.handle(now, Event::Capacity(capacity(busy)));
+        self.execute(actions);
     }
 
     fn handle(&mut self, event: Event) {
         let now = self.now();
-        let actions = self.decisions.handle(now, event);
-        self.carry_out(actions);
+        let actions = self.machine.handle(now, event);
+        self.execute(actions);
     }
 
-    fn carry_out(&mut self, actions: Vec<Action>) {
+    fn execute(&mut self, actions: Vec<Action>) {
         // Before anything is started or sent: what may be read is what the decisions say.
-        let until = self.decisions.lease_until().unwrap_or_default();
+        let until = self.machine.lease_until().unwrap_or_default();
         let micros = u64::try_from(until.as_micros()).unwrap_or(u64::MAX);
         self.member.lease_until.store(micros, Ordering::Release);
         // The worker takes nothing while no lease runs; one that has just been extended may have been over for a moment.
@@ -372,17 +376,17 @@ impl<'a> Conversation<'a> {
                 Action::Send(request) => self.send(*request),
                 Action::Start(shard) => self.start(shard),
                 Action::Drain(shard) => {
-                    if let Some(run) = self.member.runs().get(shard) {
-                        run.go(&[Phase::Reading], Phase::Draining);
+                    if let Some(session) = self.member.sessions().get(shard) {
+                        session.transition(&[Phase::Reading], Phase::Draining);
                     }
                 }
                 Action::Abandon(shard) => {
-                    if let Some(run) = self.member.runs().get(shard) {
-                        run.go(&[Phase::Reading, Phase::Draining], Phase::Lost);
+                    if let Some(session) = self.member.sessions().get(shard) {
+                        session.transition(&[Phase::Reading, Phase::Draining], Phase::Lost);
                     }
                 }
-                Action::Ended(end) => {
-                    if let End::Refused { status, reason } = &end {
+                Action::Terminated(end) => {
+                    if let Termination::Rejected { status, reason } = &end {
                         let (member, status) = (&self.member.id, status.as_str());
                         tracing::error!(
                             member,
@@ -404,9 +408,9 @@ impl<'a> Conversation<'a> {
         let id = request.request_id.clone();
         request.shard_progress = member.progress();
         // Earlier than the decisions give it up: then it is known that this instance does not answer.
-        let timeout = self.decisions.patience().mul_f64(0.95)
+        let timeout = self.machine.response_timeout().mul_f64(0.95)
             + Duration::from_millis(request.wait_ms.unwrap_or_default());
-        let call: Exchange = Box::pin(async move {
+        let call: ResponseFuture = Box::pin(async move {
             // The coordinator frees at once what a member had that joins anew (protocol 4.1 rule 6): not before this one's
             // reads have ended and its handler has let go. If that takes longer, the decisions try again.
             if request.member_epoch == EPOCH_JOIN {
@@ -419,31 +423,31 @@ impl<'a> Conversation<'a> {
 
     fn start(&mut self, shard: AssignedShard) {
         let index = shard.shard_index;
-        let held = self.member.runs().get(index).cloned();
-        if let Some(run) = &held
-            && run.resume(shard)
+        let held = self.member.sessions().get(index).cloned();
+        if let Some(session) = &held
+            && session.resume(shard)
         {
             return;
         }
-        self.runs += 1;
+        self.sessions += 1;
         let key = shard_key(self.member.core.group.stream_prefix(), index);
-        let run = Run::new(Arc::clone(self.member), key, shard, self.runs);
-        let former = self.member.runs().insert(&run);
-        self.member.core.runtime.spawn(reader::live_watched(run, former));
+        let session = ShardSession::new(Arc::clone(self.member), key, shard, self.sessions);
+        let previous = self.member.sessions().insert(&session);
+        self.member.core.runtime.spawn(reader::live_watched(session, previous));
     }
 }
 
 impl Member {
     /// The application is gone: stops everything, says nothing.
-    pub(super) fn vanish(&self) {
+    pub(super) fn abort(&self) {
         self.lease_until.store(0, Ordering::Release);
-        for run in self.runs().all() {
-            run.go(&[Phase::Reading, Phase::Draining], Phase::Lost);
+        for session in self.sessions().all() {
+            session.transition(&[Phase::Reading, Phase::Draining], Phase::Lost);
         }
         self.ended.send_if_modified(|end| {
             let ends = end.is_none();
             if ends {
-                *end = Some(End::Left);
+                *end = Some(Termination::Left);
             }
             ends
         });
@@ -456,7 +460,7 @@ impl Member {
         while let Some(what) = self.goes_on() {
             looks += 1;
             if looks == LOOKS_BEFORE_COMPLAINT {
-                self.status().trouble = Some(format!("{what}; the member joins anew when it has"));
+                self.status().last_error = Some(format!("{what}; the member joins anew when it has"));
             }
             tokio::time::sleep(BETWEEN_LOOKS).await;
         }
@@ -464,15 +468,15 @@ impl Member {
 
     /// What of a lost shard is still going on.
     fn goes_on(&self) -> Option<String> {
-        let lost: Vec<Arc<Run>> =
-            self.runs().all().into_iter().filter(|run| run.phase() == Phase::Lost).collect();
-        lost.iter().find_map(|run| {
-            if run.view().is_handling {
-                Some(format!("the handler of a record of the lost shard {} has not ended yet", run.key))
-            } else if run.reads_ended() {
+        let lost: Vec<Arc<ShardSession>> =
+            self.sessions().all().into_iter().filter(|session| session.phase() == Phase::Lost).collect();
+        lost.iter().find_map(|session| {
+            if session.progress().is_handling {
+                Some(format!("the handler of a record of the lost shard {} has not ended yet", session.key))
+            } else if session.reads_ended() {
                 None
             } else {
-                Some(format!("a read of the lost shard {} has not ended yet", run.key))
+                Some(format!("a read of the lost shard {} has not ended yet", session.key))
             }
         })
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::run::Run;
+use super::run::ShardSession;
 
 /// What a handler returns that has done nothing with a record, because its process is about to end, say: the record stays pending and comes
 /// again, and this was no delivery of it.
@@ -29,7 +29,7 @@ pub enum DecodeError {
         field: String,
     },
     /// The field is there and is something else.
-    #[error("field {field:?} of record {id} of {stream_key} cannot be read: {why}")]
+    #[error("field {field:?} of record {id} of {stream_key} cannot be read: {reason}")]
     Malformed {
         /// The shard's stream.
         stream_key: String,
@@ -38,14 +38,14 @@ pub enum DecodeError {
         /// The field that was asked for.
         field: String,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
 }
 
 /// One record of a shard, and for how long this consumer may work on it.
 #[derive(Clone)]
 pub struct Message {
-    pub(super) run: Arc<Run>,
+    pub(super) session: Arc<ShardSession>,
     pub(super) id: String,
     pub(super) fields: Fields,
     pub(super) delivery_count: u64,
@@ -58,13 +58,13 @@ impl Message {
     /// The shard's index.
     #[must_use]
     pub fn shard(&self) -> u32 {
-        self.run.index()
+        self.session.index()
     }
 
     /// The shard's stream, e.g. `orders:3`.
     #[must_use]
     pub fn stream_key(&self) -> &str {
-        &self.run.key
+        &self.session.key
     }
 
     /// The record's id, `milliseconds-sequence`.
@@ -76,7 +76,7 @@ impl Message {
     /// Which member of the consumer handles it.
     #[must_use]
     pub fn member_id(&self) -> &str {
-        &self.run.member.id
+        &self.session.member.id
     }
 
     /// How often a handler has got the record, this time included; 1 is the first time. Exact where records die of their count
@@ -91,7 +91,7 @@ impl Message {
     /// coordinator gives none.
     #[must_use]
     pub fn fencing_token(&self) -> Option<u64> {
-        self.run.fencing_token()
+        self.session.fencing_token()
     }
 
     /// Every field.
@@ -115,7 +115,7 @@ impl Message {
     /// # Errors
     /// When there is no such field, or it is no UTF-8.
     pub fn text(&self, name: &str) -> Result<&str, DecodeError> {
-        let value = self.present(name)?;
+        let value = self.required(name)?;
         std::str::from_utf8(value).map_err(|error| self.malformed(name, &error.to_string()))
     }
 
@@ -124,29 +124,29 @@ impl Message {
     /// # Errors
     /// When there is no such field, or it does not hold a `T`.
     pub fn json<T: DeserializeOwned>(&self, name: &str) -> Result<T, DecodeError> {
-        let value = self.present(name)?;
+        let value = self.required(name)?;
         serde_json::from_slice(value).map_err(|error| self.malformed(name, &error.to_string()))
     }
 
     /// Whether this consumer may still work on the record: the lease runs, and the shard was neither taken away nor given back.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.run.is_current()
+        self.session.is_current()
     }
 
     /// How long the lease runs at least; it is renewed all the time, so that this is no limit for a handler.
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
-        self.run.lease_left()
+        self.session.lease_left()
     }
 
     /// Ends when this consumer may no longer work on the record. The handler itself is dropped then; this is for tasks that it
     /// has started.
     pub async fn lost(&self) {
-        self.run.is_over().await;
+        self.session.invalidated().await;
     }
 
-    fn present(&self, name: &str) -> Result<&[u8], DecodeError> {
+    fn required(&self, name: &str) -> Result<&[u8], DecodeError> {
         self.field(name).ok_or_else(|| DecodeError::Missing {
             stream_key: self.stream_key().to_owned(),
             id: self.id.clone(),
@@ -154,12 +154,12 @@ impl Message {
         })
     }
 
-    fn malformed(&self, name: &str, why: &str) -> DecodeError {
+    fn malformed(&self, name: &str, reason: &str) -> DecodeError {
         DecodeError::Malformed {
             stream_key: self.stream_key().to_owned(),
             id: self.id.clone(),
             field: name.to_owned(),
-            why: why.to_owned(),
+            reason: reason.to_owned(),
         }
     }
 }

@@ -76,31 +76,31 @@ use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-pub use self::builder::Builder;
-use self::core::{Alive, Core};
+pub use self::builder::ConsumerBuilder;
+use self::core::{Context, Inner};
 pub use self::health::{Health, MemberHealth, ShardHealth};
-use self::member::Told;
+use self::member::Command;
 pub use self::message::{Declined, DecodeError, Fields, Message};
 pub use self::options::{AckMode, BoxError, FailureMode, Shard};
 use self::reader::Outcome;
-use self::run::{Phase, Run};
-use crate::decision::End;
+use self::run::{Phase, ShardSession};
+use crate::decision::Termination;
 
 /// How long, once no shard is read or drained any more, the coordinator's word is waited for that the members have left.
-const LEAVING: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A consumer that runs. Clones are the same consumer; when the last one is dropped it ends as if the process had died: its shards are lost, and
 /// free for others when the lease has run out. [`Consumer::stop`] is the friendly way.
 #[derive(Clone)]
 pub struct Consumer {
-    pub(crate) core: Arc<Core>,
-    pub(crate) alive: Arc<Alive>,
+    pub(crate) core: Arc<Context>,
+    pub(crate) alive: Arc<Inner>,
 }
 
 /// What became of the shards of a consumer that was stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Stopped {
+pub struct StopReport {
     /// Given back with nothing in flight.
     pub drained: Vec<u32>,
     /// Lost on the way, or given up with a record still in its handler; such records stay pending.
@@ -116,7 +116,7 @@ pub struct Stopped {
 /// A consumer that the coordinator refused for good.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the coordinator refused member {member_id} for good: {}: {reason}", status.as_str())]
-pub struct Refused {
+pub struct MemberRejected {
     /// Which member.
     pub member_id: String,
     /// `INVALID_REQUEST` or `UNSUPPORTED_PROTOCOL`.
@@ -127,8 +127,8 @@ pub struct Refused {
 
 impl Consumer {
     /// Tells a consumer what to do, and starts it.
-    pub fn builder() -> Builder {
-        Builder::new()
+    pub fn builder() -> ConsumerBuilder {
+        ConsumerBuilder::new()
     }
 
     /// The ids of its members.
@@ -140,10 +140,10 @@ impl Consumer {
     /// The shards that it reads now, sorted.
     #[must_use]
     pub fn owned_shards(&self) -> Vec<u32> {
-        let runs = self.alive.members.iter().flat_map(|member| member.runs().all());
-        let mut owned: Vec<u32> = runs
-            .filter(|run| run.phase() == Phase::Reading && run.is_current())
-            .map(|run| run.index())
+        let sessions = self.alive.members.iter().flat_map(|member| member.sessions().all());
+        let mut owned: Vec<u32> = sessions
+            .filter(|session| session.phase() == Phase::Reading && session.is_current())
+            .map(|session| session.index())
             .collect();
         owned.sort_unstable();
         owned
@@ -152,16 +152,17 @@ impl Consumer {
     /// How it is; asks Redis how many records wait.
     pub async fn health(&self) -> Health {
         let members = self.alive.members.iter().map(|member| health::member(member)).collect();
-        let runs: Vec<_> = self.alive.members.iter().flat_map(|member| member.runs().all()).collect();
-        let mut runs: Vec<_> = runs.into_iter().filter(|run| run.phase() != Phase::Lost).collect();
-        runs.sort_by_key(|run| run.index());
-        Health { members, shards: join_all(runs.iter().map(|run| health::shard(run))).await }
+        let sessions: Vec<_> = self.alive.members.iter().flat_map(|member| member.sessions().all()).collect();
+        let mut sessions: Vec<_> =
+            sessions.into_iter().filter(|session| session.phase() != Phase::Lost).collect();
+        sessions.sort_by_key(|session| session.index());
+        Health { members, shards: join_all(sessions.iter().map(|session| health::shard(session))).await }
     }
 
     /// Begins to stop; returns at once.
     pub fn begin_stop(&self) {
         self.core.is_stopping.store(true, std::sync::atomic::Ordering::Relaxed);
-        self.alive.members.iter().for_each(|member| member.tell(Told::Leave));
+        self.alive.members.iter().for_each(|member| member.send(Command::Leave));
     }
 
     /// Stops: nothing new is read, what handlers have is finished (for up to `drain_timeout`), every shard is given back, and the members leave
@@ -169,7 +170,7 @@ impl Consumer {
     /// what has not ended then is left to itself, and told in [`Stopped::unfinished`]. A second call waits with the first. Inside of a callback or
     /// a handler that very one is not waited for: it goes on by itself, and a handler's record stays pending. (A task that is started there and
     /// waited for is.)
-    pub async fn stop(&self) -> Stopped {
+    pub async fn stop(&self) -> StopReport {
         callbacks::detach();
         self.begin_stop();
         let consumer = self.clone();
@@ -182,17 +183,18 @@ impl Consumer {
         }
     }
 
-    async fn finish(&self) -> Stopped {
+    async fn finish(&self) -> StopReport {
         let members = &self.alive.members;
-        let left = join_all(members.iter().map(|member| member.has_ended()));
-        let mut held = false;
+        let left = join_all(members.iter().map(|member| member.terminated()));
+        let mut timed_out = false;
         let drained = async {
             // What handlers and callbacks still hold then will not be given back; the members' leases run out by themselves.
-            held = timeout(self.core.options.drain_timeout.saturating_add(LEAVING), self.drained())
-                .await
-                .is_err();
-            if !held {
-                tokio::time::sleep(LEAVING).await;
+            timed_out =
+                timeout(self.core.options.drain_timeout.saturating_add(LEAVE_TIMEOUT), self.drained())
+                    .await
+                    .is_err();
+            if !timed_out {
+                tokio::time::sleep(LEAVE_TIMEOUT).await;
             }
         };
         let mut unconfirmed = false;
@@ -205,29 +207,29 @@ impl Consumer {
                 );
             }
         }
-        members.iter().for_each(|member| member.vanish());
+        members.iter().for_each(|member| member.abort());
         // The callbacks of what is left are the last thing to wait for; those that were waited for in vain are not waited for again.
-        let left = self.runs().into_iter().filter(|run| !held || run.phase() == Phase::Lost);
-        let told = async { join_all(left.map(|run| async move { run.has_ended().await })).await };
-        let _ = timeout(LEAVING, told).await;
-        Stopped { unconfirmed, ..self.stopped() }
+        let left = self.sessions().into_iter().filter(|session| !timed_out || session.phase() == Phase::Lost);
+        let told = async { join_all(left.map(|session| async move { session.finished().await })).await };
+        let _ = timeout(LEAVE_TIMEOUT, told).await;
+        StopReport { unconfirmed, ..self.stopped() }
     }
 
-    fn runs(&self) -> Vec<Arc<Run>> {
-        self.alive.members.iter().flat_map(|member| member.runs().all()).collect()
+    fn sessions(&self) -> Vec<Arc<ShardSession>> {
+        self.alive.members.iter().flat_map(|member| member.sessions().all()).collect()
     }
 
     /// What became of everything, up to now.
-    fn stopped(&self) -> Stopped {
+    fn stopped(&self) -> StopReport {
         let mut stopped = self.core.stopped();
-        for run in self.runs() {
-            let Some(moment) = run.telling() else { continue };
+        for session in self.sessions() {
+            let Some(event) = session.active_callback() else { continue };
             tracing::error!(
-                stream = run.key,
-                ?moment,
+                stream = session.key,
+                ?event,
                 "a callback has not ended; it is not waited for any more"
             );
-            stopped.unfinished.push(run.index());
+            stopped.unfinished.push(session.index());
         }
         stopped.unfinished.sort_unstable();
         stopped
@@ -236,12 +238,12 @@ impl Consumer {
     /// Waits until no shard is in anybody's hands here.
     async fn drained(&self) {
         loop {
-            let runs = self.runs();
-            if runs.is_empty() {
+            let sessions = self.sessions();
+            if sessions.is_empty() {
                 return;
             }
-            join_all(runs.iter().map(|run| run.has_ended())).await;
-            if runs.iter().all(|run| run.phase() == Phase::Lost) {
+            join_all(sessions.iter().map(|session| session.finished())).await;
+            if sessions.iter().all(|session| session.phase() == Phase::Lost) {
                 return;
             }
             // The control loop forgets them in a moment.
@@ -253,16 +255,16 @@ impl Consumer {
     ///
     /// # Errors
     /// The refusal; other members go on.
-    pub async fn ended(&self) -> Result<(), Refused> {
+    pub async fn terminated(&self) -> Result<(), MemberRejected> {
         let mut ends: futures_util::stream::FuturesUnordered<_> = self
             .alive
             .members
             .iter()
-            .map(|member| async move { (member.id.clone(), member.has_ended().await) })
+            .map(|member| async move { (member.id.clone(), member.terminated().await) })
             .collect();
         while let Some((member_id, end)) = futures_util::StreamExt::next(&mut ends).await {
-            if let End::Refused { status, reason } = end {
-                return Err(Refused { member_id, status, reason });
+            if let Termination::Rejected { status, reason } = end {
+                return Err(MemberRejected { member_id, status, reason });
             }
         }
         Ok(())
@@ -272,13 +274,13 @@ impl Consumer {
     ///
     /// # Errors
     /// When the coordinator refuses a member for good; the rest is stopped then, too.
-    pub async fn run_until_signal(&self) -> Result<Stopped, Refused> {
+    pub async fn run_until_signal(&self) -> Result<StopReport, MemberRejected> {
         tokio::select! {
             () = signal() => {
                 tracing::info!("asked to end; gives every shard back");
                 Ok(self.stop().await)
             }
-            ended = self.ended() => {
+            ended = self.terminated() => {
                 let stopped = self.stop().await;
                 ended.map(|()| stopped)
             }
@@ -286,22 +288,26 @@ impl Consumer {
     }
 }
 
-impl Core {
+impl Context {
     /// How the shards have ended, each by its last end.
-    fn stopped(&self) -> Stopped {
+    fn stopped(&self) -> StopReport {
         let mut last = std::collections::BTreeMap::new();
-        for (shard, outcome) in self.ends() {
+        for (shard, outcome) in self.outcomes() {
             last.insert(shard, outcome);
         }
         let of = |wanted| {
             last.iter().filter(|(_, outcome)| **outcome == wanted).map(|(shard, _)| *shard).collect()
         };
-        Stopped { drained: of(Outcome::Drained), abandoned: of(Outcome::Abandoned), ..Stopped::default() }
+        StopReport {
+            drained: of(Outcome::Drained),
+            abandoned: of(Outcome::Abandoned),
+            ..StopReport::default()
+        }
     }
 }
 
 /// Ends with whoever waits for it: who drops [`Consumer::stop`] and the consumer wants an end at once.
-struct Stopping(JoinHandle<Stopped>);
+struct Stopping(JoinHandle<StopReport>);
 
 impl Drop for Stopping {
     fn drop(&mut self) {

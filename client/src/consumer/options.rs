@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 
 use super::Consumer;
 use super::message::Message;
-use crate::clock::FOR_EVER;
+use crate::clock::MAX_DURATION;
 
 /// Any error of a handler.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -107,8 +107,8 @@ where
     E: Into<BoxError>,
 {
     Arc::new(move |message| {
-        let running = handler(message);
-        Box::pin(async move { running.await.map_err(Into::into) })
+        let future = handler(message);
+        Box::pin(async move { future.await.map_err(Into::into) })
     })
 }
 
@@ -126,34 +126,34 @@ pub(super) struct Options {
     pub(super) dead_letter_stream: Option<String>,
     pub(super) ack_mode: AckMode,
     pub(super) failure_mode: FailureMode,
-    pub(super) forget_consumers_after: Duration,
+    pub(super) remove_idle_consumers_after: Duration,
     pub(super) stalled_after: Duration,
     pub(super) command_timeout: Duration,
     pub(super) request_timeout: Duration,
-    pub(super) retry_pause: Duration,
+    pub(super) retry_backoff: Duration,
     pub(super) max_wait: Duration,
 }
 
 impl Options {
     /// Cuts durations that mean "never".
-    pub(super) fn cap(&mut self) {
+    pub(super) fn clamp_durations(&mut self) {
         for duration in [
             &mut self.block,
             &mut self.drain_timeout,
             &mut self.redeliver_after,
-            &mut self.forget_consumers_after,
+            &mut self.remove_idle_consumers_after,
             &mut self.stalled_after,
             &mut self.command_timeout,
             &mut self.request_timeout,
-            &mut self.retry_pause,
+            &mut self.retry_backoff,
         ] {
-            *duration = (*duration).min(FOR_EVER);
+            *duration = (*duration).min(MAX_DURATION);
         }
     }
 }
 
 /// The text of an error with everything behind it.
-pub(super) fn chain(error: &(dyn std::error::Error + 'static)) -> String {
+pub(super) fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(behind) = source {

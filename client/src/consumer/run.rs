@@ -8,7 +8,7 @@ use std::time::Duration;
 use rsc_protocol::AssignedShard;
 use tokio::sync::{Notify, watch};
 
-use super::callbacks::Moment;
+use super::callbacks::RebalanceEvent;
 use super::member::Member;
 use super::message::Fields;
 
@@ -39,11 +39,11 @@ pub(super) struct Delivery {
 
 /// What becomes of a record that the handler has had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Disposition {
     /// It is acknowledged.
-    Done,
+    Ack,
     /// It stays pending and comes again.
-    Left,
+    Retry,
 }
 
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ struct State {
     /// What the handler has now.
     handling: Option<String>,
     /// Handled, not handed to the acknowledging task yet.
-    handled: Vec<(String, Verdict)>,
+    handled: Vec<(String, Disposition)>,
     /// Being acknowledged.
     acknowledging: Vec<String>,
     last_delivered: Option<String>,
@@ -66,18 +66,18 @@ struct State {
     /// The ids of all that is queued, handled or being acknowledged.
     in_flight: HashSet<String>,
     /// Records that failed, and when they may come again.
-    resting: HashMap<String, Duration>,
+    retry_at: HashMap<String, Duration>,
     /// When the drain began.
     draining_since: Duration,
     /// The callback that runs.
-    telling: Option<Moment>,
+    active_callback: Option<RebalanceEvent>,
 }
 
 /// More failed records than these are not remembered; they come again when Redis says that they have been pending long enough.
-const MOST_RESTING: usize = 10_000;
+const MAX_TRACKED_FAILURES: usize = 10_000;
 
 /// One shard in the hands of one member.
-pub(crate) struct Run {
+pub(crate) struct ShardSession {
     pub(super) member: Arc<Member>,
     pub(super) key: String,
     index: u32,
@@ -86,15 +86,15 @@ pub(crate) struct Run {
     phase: watch::Sender<Phase>,
     state: Mutex<State>,
     /// Something for the reader: room, an ack that is done, a change of phase.
-    pub(super) for_reader: Notify,
+    pub(super) wake_reader: Notify,
     /// Something for the acknowledging task.
-    pub(super) for_acks: Notify,
-    ended: watch::Sender<bool>,
+    pub(super) wake_acks: Notify,
+    is_finished: watch::Sender<bool>,
     /// The handler is to be given up.
-    cancelled: watch::Sender<bool>,
+    is_cancelled: watch::Sender<bool>,
 }
 
-impl Run {
+impl ShardSession {
     pub(super) fn new(member: Arc<Member>, key: String, shard: AssignedShard, number: u64) -> Arc<Self> {
         let now = member.core.clock.now();
         let state = State {
@@ -104,17 +104,17 @@ impl Run {
             reads_ended: true,
             ..State::default()
         };
-        Arc::new(Run {
+        Arc::new(ShardSession {
             member,
             key,
             index: shard.shard_index,
             number,
             phase: watch::Sender::new(Phase::Reading),
             state: Mutex::new(state),
-            for_reader: Notify::new(),
-            for_acks: Notify::new(),
-            ended: watch::Sender::new(false),
-            cancelled: watch::Sender::new(false),
+            wake_reader: Notify::new(),
+            wake_acks: Notify::new(),
+            is_finished: watch::Sender::new(false),
+            is_cancelled: watch::Sender::new(false),
         })
     }
 
@@ -128,7 +128,7 @@ impl Run {
 
     /// The shard comes back under a new grant while it is being drained; `false` if it is too late for that.
     pub(super) fn resume(&self, shard: AssignedShard) -> bool {
-        let resumed = self.go(&[Phase::Draining], Phase::Reading);
+        let resumed = self.transition(&[Phase::Draining], Phase::Reading);
         if resumed {
             self.state().fencing_token = shard.fencing_token;
         }
@@ -146,32 +146,32 @@ impl Run {
     }
 
     /// Goes to `next` if the run is in one of `from`; `false` if it is elsewhere by now.
-    pub(super) fn go(&self, from: &[Phase], next: Phase) -> bool {
-        let gone = self.phase.send_if_modified(|phase| {
-            let may = from.contains(phase);
-            if may {
+    pub(super) fn transition(&self, from: &[Phase], next: Phase) -> bool {
+        let changed = self.phase.send_if_modified(|phase| {
+            let allowed = from.contains(phase);
+            if allowed {
                 *phase = next;
             }
-            may
+            allowed
         });
-        if gone {
+        if changed {
             if next == Phase::Draining {
                 self.state().draining_since = self.member.core.clock.now();
             }
             if next == Phase::Reading {
-                self.cancelled.send_replace(false);
+                self.is_cancelled.send_replace(false);
             }
-            self.for_reader.notify_one();
-            self.for_acks.notify_one();
+            self.wake_reader.notify_one();
+            self.wake_acks.notify_one();
             self.member.work.notify_one();
         }
-        gone
+        changed
     }
 
     /// Ends when the phase is another than `phase`.
-    pub(super) async fn leaves(&self, phase: Phase) {
-        let mut watched = self.phase.subscribe();
-        let _ = watched.wait_for(|now| *now != phase).await;
+    pub(super) async fn left_phase(&self, phase: Phase) {
+        let mut receiver = self.phase.subscribe();
+        let _ = receiver.wait_for(|now| *now != phase).await;
     }
 
     /// Whether records may be acknowledged and claimed.
@@ -182,29 +182,29 @@ impl Run {
     /// Whether the application may still work on records of it.
     pub(super) fn is_current(&self) -> bool {
         matches!(self.phase(), Phase::Reading | Phase::Draining)
-            && !*self.cancelled.borrow()
+            && !*self.is_cancelled.borrow()
             && self.holds_lease()
     }
 
     /// Ends when the application may not work on records of it any more.
-    pub(super) async fn is_over(&self) {
-        let mut watched = self.phase.subscribe();
+    pub(super) async fn invalidated(&self) {
+        let mut receiver = self.phase.subscribe();
         tokio::select! {
-            _ = watched.wait_for(|phase| matches!(phase, Phase::Revoked | Phase::Lost)) => {}
-            () = self.given_up() => {}
-            () = self.has_ended() => {}
+            _ = receiver.wait_for(|phase| matches!(phase, Phase::Revoked | Phase::Lost)) => {}
+            () = self.cancelled() => {}
+            () = self.finished() => {}
         }
     }
 
     /// A callback runs until what comes back is dropped.
-    pub(super) fn tells(self: &Arc<Self>, moment: Moment) -> Telling {
-        self.state().telling = Some(moment);
-        Telling(Arc::clone(self))
+    pub(super) fn enter_callback(self: &Arc<Self>, event: RebalanceEvent) -> CallbackGuard {
+        self.state().active_callback = Some(event);
+        CallbackGuard(Arc::clone(self))
     }
 
     /// The callback that runs.
-    pub(super) fn telling(&self) -> Option<Moment> {
-        self.state().telling
+    pub(super) fn active_callback(&self) -> Option<RebalanceEvent> {
+        self.state().active_callback
     }
 
     pub(super) fn draining_since(&self) -> Duration {
@@ -217,13 +217,13 @@ impl Run {
 
     /// Ends when the run is lost.
     pub(super) async fn lost(&self) {
-        let mut watched = self.phase.subscribe();
-        let _ = watched.wait_for(|now| *now == Phase::Lost).await;
+        let mut receiver = self.phase.subscribe();
+        let _ = receiver.wait_for(|now| *now == Phase::Lost).await;
     }
 
     /// Ends when the handler is to be given up: the shard is lost, or its drain took too long.
-    pub(super) async fn given_up(&self) {
-        let mut cancelled = self.cancelled.subscribe();
+    pub(super) async fn cancelled(&self) {
+        let mut cancelled = self.is_cancelled.subscribe();
         tokio::select! {
             () = self.lost() => {}
             _ = cancelled.wait_for(|cancelled| *cancelled) => {}
@@ -232,17 +232,17 @@ impl Run {
 
     /// The drain took too long.
     pub(super) fn cancel(&self) {
-        self.cancelled.send_replace(true);
+        self.is_cancelled.send_replace(true);
     }
 
     /// Everything of this run is over.
-    pub(super) fn end(&self) {
-        self.ended.send_replace(true);
+    pub(super) fn finish(&self) {
+        self.is_finished.send_replace(true);
     }
 
-    pub(super) async fn has_ended(&self) {
-        let mut watched = self.ended.subscribe();
-        let _ = watched.wait_for(|ended| *ended).await;
+    pub(super) async fn finished(&self) {
+        let mut receiver = self.is_finished.subscribe();
+        let _ = receiver.wait_for(|ended| *ended).await;
     }
 
     pub(super) fn reads_ended(&self) -> bool {
@@ -256,10 +256,10 @@ impl Run {
     // The queue.
 
     /// How many records may be read now: none before half of the queue is handled.
-    pub(super) fn room(&self, batch: usize) -> usize {
+    pub(super) fn free_capacity(&self, batch: usize) -> usize {
         let state = self.state();
-        let open = state.queue.len() + state.handled.len() + state.acknowledging.len();
-        if open > batch / 2 { 0 } else { batch - open }
+        let buffered = state.queue.len() + state.handled.len() + state.acknowledging.len();
+        if buffered > batch / 2 { 0 } else { batch - buffered }
     }
 
     /// Queues what was read; what is in flight already is not queued twice. The number that was.
@@ -269,7 +269,7 @@ impl Run {
         let before = state.queue.len();
         for delivery in deliveries {
             if state.in_flight.insert(delivery.id.clone()) {
-                state.resting.remove(&delivery.id);
+                state.retry_at.remove(&delivery.id);
                 state.queue.push_back(delivery);
             }
         }
@@ -282,19 +282,19 @@ impl Run {
     }
 
     /// There was nothing to read.
-    pub(super) fn found_nothing(&self) {
+    pub(super) fn record_empty_read(&self) {
         self.state().read_at = self.member.core.clock.now();
     }
 
     /// Whether a record is queued, handled or being acknowledged.
-    pub(super) fn has(&self, id: &str) -> bool {
+    pub(super) fn is_in_flight(&self, id: &str) -> bool {
         self.state().in_flight.contains(id)
     }
 
     /// Whether a record failed so recently that it does not come again yet.
-    pub(super) fn is_resting(&self, id: &str) -> bool {
+    pub(super) fn is_backing_off(&self, id: &str) -> bool {
         let now = self.member.core.clock.now();
-        self.state().resting.get(id).is_some_and(|until| now < *until)
+        self.state().retry_at.get(id).is_some_and(|until| now < *until)
     }
 
     /// The next record for the handler, while records are read and the lease runs: after a standstill of the process the worker
@@ -309,7 +309,7 @@ impl Run {
         state.last_delivered = Some(delivery.id.clone());
         state.handled_at = self.member.core.clock.now();
         drop(state);
-        self.for_reader.notify_one();
+        self.wake_reader.notify_one();
         Some(delivery)
     }
 
@@ -324,34 +324,34 @@ impl Run {
     }
 
     /// The handler is done with what it had.
-    pub(super) fn settle(&self, verdict: Verdict) {
+    pub(super) fn complete(&self, disposition: Disposition) {
         let mut state = self.state();
         state.handled_at = self.member.core.clock.now();
         if let Some(id) = state.handling.take() {
-            if verdict == Verdict::Left {
-                state.rest(&id, self.member.core.options.redeliver_after);
+            if disposition == Disposition::Retry {
+                state.back_off(&id, self.member.core.options.redeliver_after);
             }
-            state.handled.push((id, verdict));
+            state.handled.push((id, disposition));
         }
         drop(state);
-        self.for_acks.notify_one();
+        self.wake_acks.notify_one();
     }
 
     // Acknowledgements.
 
     /// Takes what was handled: to acknowledge, and to leave.
-    pub(super) fn take_handled(&self, most: usize) -> (Vec<String>, Vec<String>) {
+    pub(super) fn take_handled(&self, max: usize) -> (Vec<String>, Vec<String>) {
         let mut state = self.state();
-        let count = state.handled.len().min(most);
-        let (mut done, mut left) = (Vec::new(), Vec::new());
-        for (id, verdict) in state.handled.drain(..count).collect::<Vec<_>>() {
-            match verdict {
-                Verdict::Done => done.push(id),
-                Verdict::Left => left.push(id),
+        let count = state.handled.len().min(max);
+        let (mut succeeded, mut failed) = (Vec::new(), Vec::new());
+        for (id, disposition) in state.handled.drain(..count).collect::<Vec<_>>() {
+            match disposition {
+                Disposition::Ack => succeeded.push(id),
+                Disposition::Retry => failed.push(id),
             }
         }
-        state.acknowledging = done.iter().chain(&left).cloned().collect();
-        (done, left)
+        state.acknowledging = succeeded.iter().chain(&failed).cloned().collect();
+        (succeeded, failed)
     }
 
     /// What was taken is acknowledged, or given up.
@@ -364,7 +364,7 @@ impl Run {
             state.last_acknowledged = last;
         }
         drop(state);
-        self.for_reader.notify_one();
+        self.wake_reader.notify_one();
     }
 
     /// Records that were delivered to the application and are not acknowledged, or will be handled yet.
@@ -374,9 +374,9 @@ impl Run {
         u64::try_from(state.queue.len() + handled).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn view(&self) -> View {
+    pub(super) fn progress(&self) -> Progress {
         let state = self.state();
-        View {
+        Progress {
             last_delivered: state.last_delivered.clone(),
             last_acknowledged: state.last_acknowledged.clone(),
             read_at: state.read_at,
@@ -387,30 +387,30 @@ impl Run {
 }
 
 /// A callback of a run that runs.
-pub(super) struct Telling(Arc<Run>);
+pub(super) struct CallbackGuard(Arc<ShardSession>);
 
-impl Drop for Telling {
+impl Drop for CallbackGuard {
     fn drop(&mut self) {
-        self.0.state().telling = None;
+        self.0.state().active_callback = None;
     }
 }
 
 impl State {
     /// A record failed just now.
-    fn rest(&mut self, id: &str, pause: Duration) {
+    fn back_off(&mut self, id: &str, backoff: Duration) {
         let now = self.handled_at;
-        if self.resting.len() >= MOST_RESTING {
-            self.resting.retain(|_, until| now < *until);
+        if self.retry_at.len() >= MAX_TRACKED_FAILURES {
+            self.retry_at.retain(|_, until| now < *until);
         }
-        if self.resting.len() < MOST_RESTING {
-            self.resting.insert(id.to_owned(), now.saturating_add(pause));
+        if self.retry_at.len() < MAX_TRACKED_FAILURES {
+            self.retry_at.insert(id.to_owned(), now.saturating_add(backoff));
         }
     }
 }
 
 /// How far a run is.
 #[derive(Clone, Debug)]
-pub(super) struct View {
+pub(super) struct Progress {
     pub(super) last_delivered: Option<String>,
     pub(super) last_acknowledged: Option<String>,
     pub(super) read_at: Duration,
@@ -420,37 +420,38 @@ pub(super) struct View {
 
 /// The runs of one member, in the order in which the worker visits them.
 #[derive(Default)]
-pub(super) struct Runs {
-    by_shard: BTreeMap<u32, Arc<Run>>,
+pub(super) struct Sessions {
+    by_shard: BTreeMap<u32, Arc<ShardSession>>,
     /// The shard after which the worker goes on.
-    visited: u32,
+    last_served: u32,
 }
 
-impl Runs {
-    pub(super) fn insert(&mut self, run: &Arc<Run>) -> Option<Arc<Run>> {
-        self.by_shard.insert(run.index(), Arc::clone(run))
+impl Sessions {
+    pub(super) fn insert(&mut self, session: &Arc<ShardSession>) -> Option<Arc<ShardSession>> {
+        self.by_shard.insert(session.index(), Arc::clone(session))
     }
 
-    pub(super) fn get(&self, shard: u32) -> Option<&Arc<Run>> {
+    pub(super) fn get(&self, shard: u32) -> Option<&Arc<ShardSession>> {
         self.by_shard.get(&shard)
     }
 
-    pub(super) fn remove(&mut self, run: &Run) {
-        if self.by_shard.get(&run.index()).is_some_and(|held| held.number == run.number) {
-            self.by_shard.remove(&run.index());
+    pub(super) fn remove(&mut self, session: &ShardSession) {
+        if self.by_shard.get(&session.index()).is_some_and(|current| current.number == session.number) {
+            self.by_shard.remove(&session.index());
         }
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Run>> {
+    pub(super) fn all(&self) -> Vec<Arc<ShardSession>> {
         self.by_shard.values().cloned().collect()
     }
 
     /// The next record of whichever shard comes after the one that was served last: none starves.
-    pub(super) fn take(&mut self) -> Option<(Arc<Run>, Delivery)> {
-        let after = self.by_shard.range(self.visited.saturating_add(1)..);
-        let before = self.by_shard.range(..=self.visited);
-        let found = after.chain(before).find_map(|(_, run)| Some((Arc::clone(run), run.take()?)))?;
-        self.visited = found.0.index();
+    pub(super) fn take(&mut self) -> Option<(Arc<ShardSession>, Delivery)> {
+        let after = self.by_shard.range(self.last_served.saturating_add(1)..);
+        let before = self.by_shard.range(..=self.last_served);
+        let found =
+            after.chain(before).find_map(|(_, session)| Some((Arc::clone(session), session.take()?)))?;
+        self.last_served = found.0.index();
         Some(found)
     }
 }

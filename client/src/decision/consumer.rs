@@ -7,11 +7,11 @@ use rsc_protocol::{
     AssignedShard, CapacityReport, HeartbeatRequest, HeartbeatResponse, PROTOCOL_VERSION, Status,
 };
 
-use super::exchange::{Exchange, InFlight};
+use super::exchange::{InFlight, RequestTracker};
 use super::jitter::Jitter;
 use super::lease::Lease;
-use super::shards::{Changes, Shards, Work};
-use super::waits::Waits;
+use super::shards::{Changes, ShardState, Shards};
+use super::waits::LongPoll;
 
 /// Who a consumer is.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct Settings {
     /// About how long to pause after a first failure or `RETRY`; doubles with each further one up to the heartbeat
     /// interval, and differs from client to client by half of it either way. While a lease runs it is at most a quarter of what is
     /// left of it, or this.
-    pub retry_pause: Duration,
+    pub retry_backoff: Duration,
     /// The lease to assume where a coordinator does not tell `assignmentLeaseMs`; at most nine tenths of its member lease
     /// (ADR 0012).
     pub assumed_lease: Duration,
@@ -49,7 +49,7 @@ impl Default for Settings {
         Settings {
             heartbeat_interval: Duration::from_secs(3),
             request_timeout: Duration::from_secs(2),
-            retry_pause: Duration::from_millis(500),
+            retry_backoff: Duration::from_millis(500),
             assumed_lease: Duration::from_millis(13_500),
             max_wait: Duration::MAX,
         }
@@ -60,9 +60,9 @@ impl Default for Settings {
 #[derive(Clone, Debug)]
 pub enum Event {
     /// Time has passed; due at [`Consumer::wakes_at`].
-    Time,
+    Tick,
     /// An answer arrived.
-    Answer(Box<HeartbeatResponse>),
+    Response(Box<HeartbeatResponse>),
     /// A request certainly gets no answer: connection refused, HTTP error. (A timeout is told by time alone.)
     Failed {
         /// Its id.
@@ -97,16 +97,16 @@ pub enum Action {
     /// Nothing is acknowledged or claimed for it any more.
     Abandon(u32),
     /// It is over; nothing more will happen.
-    Ended(End),
+    Terminated(Termination),
 }
 
 /// How a consumer ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum Termination {
     /// It left as it was asked to.
     Left,
     /// The coordinator refused it for good: tell a person.
-    Refused {
+    Rejected {
         /// `INVALID_REQUEST` or `UNSUPPORTED_PROTOCOL`.
         status: Status,
         /// The coordinator's sentence.
@@ -122,12 +122,12 @@ enum Phase {
     Member,
     /// Drains and says −1 until it is let go.
     Leaving,
-    Ended,
+    Terminated,
 }
 
 /// The decisions of one consumer process.
 #[derive(Clone, Debug)]
-pub struct Consumer {
+pub struct ConsumerState {
     identity: Identity,
     settings: Settings,
     phase: Phase,
@@ -138,28 +138,28 @@ pub struct Consumer {
     token: String,
     capacity: CapacityReport,
     lease: Lease,
-    exchange: Exchange,
+    requests: RequestTracker,
     shards: Shards,
     /// A join went out since everything was forgotten: a coordinator may know this incarnation.
     may_be_known: bool,
     interval: Duration,
-    waits: Waits,
+    long_poll: LongPoll,
     jitter: Jitter,
     /// The lease that was told last; zero before.
-    told_lease: Duration,
+    lease_ttl: Duration,
     /// Failures and `RETRY`s since the last other answer.
     failures: u32,
 }
 
-impl Consumer {
+impl ConsumerState {
     /// A consumer that has not said anything yet; the first [`Event::Time`] makes it join.
     #[must_use]
     pub fn new(identity: Identity, settings: Settings, capacity: CapacityReport) -> Self {
-        Consumer {
+        ConsumerState {
             sequence: identity.first_sequence,
             interval: settings.heartbeat_interval,
             jitter: Jitter::new(&identity.instance_id),
-            waits: Waits::new(settings.max_wait),
+            long_poll: LongPoll::new(settings.max_wait),
             identity,
             settings,
             phase: Phase::Joining,
@@ -168,10 +168,10 @@ impl Consumer {
             token: String::new(),
             capacity,
             lease: Lease::default(),
-            exchange: Exchange::default(),
+            requests: RequestTracker::default(),
             shards: Shards::default(),
             may_be_known: false,
-            told_lease: Duration::ZERO,
+            lease_ttl: Duration::ZERO,
             failures: 0,
         }
     }
@@ -180,52 +180,52 @@ impl Consumer {
     #[must_use = "the actions are the decision"]
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self.phase == Phase::Ended {
+        if self.phase == Phase::Terminated {
             return actions;
         }
         // The lease first: whatever the event is, it comes too late for what the lease no longer covers.
-        if self.lease.is_over(now) {
-            self.lose_everything(now, &mut actions);
+        if self.lease.is_expired(now) {
+            self.lose_membership(now, &mut actions);
         }
         match event {
-            Event::Time => {}
-            Event::Answer(response) => self.answered(now, &response, &mut actions),
+            Event::Tick => {}
+            Event::Response(response) => self.on_response(now, &response, &mut actions),
             Event::Failed { request_id, retry_after } => {
-                if let Some(request) = self.exchange.answered(&request_id) {
+                if let Some(request) = self.requests.on_response(&request_id) {
                     // A coordinator that cannot answer says when it can; whatever says nothing may have lost its patience.
                     if retry_after.is_none() {
-                        self.waits.not_answered(now, &request);
+                        self.long_poll.on_no_response(now, &request);
                     }
-                    self.try_again(now, retry_after.unwrap_or_default());
-                    self.end_if_nobody_hears(&mut actions);
+                    self.schedule_retry(now, retry_after.unwrap_or_default());
+                    self.terminate_if_unconfirmed(&mut actions);
                 }
             }
             Event::Drain { shard, in_flight } => {
                 if self.shards.progress(shard, in_flight) {
-                    self.exchange.hasten(now);
+                    self.requests.expedite(now);
                 }
             }
             Event::Capacity(capacity) => self.capacity = capacity,
             Event::Leave => self.begin_leaving(now, &mut actions),
         }
-        self.go_on(now, &mut actions);
+        self.poll(now, &mut actions);
         actions
     }
 
     /// When [`Event::Time`] is due at the latest; `None` once it is over.
     #[must_use]
-    pub fn wakes_at(&self) -> Option<Duration> {
-        if self.phase == Phase::Ended {
+    pub fn next_wakeup(&self) -> Option<Duration> {
+        if self.phase == Phase::Terminated {
             return None;
         }
-        let next = self.exchange.wakes_at(self.patience());
+        let next = self.requests.next_wakeup(self.response_timeout());
         Some(self.lease.until().map_or(next, |until| next.min(until)))
     }
 
     /// Whether the consumer may read at `now`.
     #[must_use]
     pub fn may_read(&self, now: Duration) -> bool {
-        self.lease.runs(now)
+        self.lease.is_valid(now)
     }
 
     /// Until when the consumer may read; `None` without a lease.
@@ -235,53 +235,55 @@ impl Consumer {
     }
 
     /// Every shard the consumer has to do with, and what it does with each.
-    pub fn shards(&self) -> impl Iterator<Item = (u32, Work)> + '_ {
+    pub fn shards(&self) -> impl Iterator<Item = (u32, ShardState)> + '_ {
         self.shards.iter()
     }
 
     /// Whether it has ended.
     #[must_use]
-    pub fn has_ended(&self) -> bool {
-        self.phase == Phase::Ended
+    pub fn is_terminated(&self) -> bool {
+        self.phase == Phase::Terminated
     }
 
-    fn answered(&mut self, now: Duration, response: &HeartbeatResponse, actions: &mut Vec<Action>) {
-        let Some(request) = self.exchange.answered(&response.response_to) else {
+    fn on_response(&mut self, now: Duration, response: &HeartbeatResponse, actions: &mut Vec<Action>) {
+        let Some(request) = self.requests.on_response(&response.response_to) else {
             return;
         };
         if response.heartbeat_interval_ms > 0 {
             self.interval = Duration::from_millis(response.heartbeat_interval_ms);
         }
-        self.waits.answered(now, &request);
+        self.long_poll.on_response(now, &request);
         if response.status != Status::Retry {
             self.failures = 0;
-            self.waits.offer(Duration::from_millis(response.max_wait_ms));
+            self.long_poll.offer(Duration::from_millis(response.max_wait_ms));
         }
         match response.status {
             Status::Ok => self.apply(now, &request, response, actions),
             Status::SyncMetadata | Status::RevokePending => {
-                self.adopt(now, &request, response);
-                let changes = self.shards.cut_to(&response.assignment.assigned_shards, &request.reported);
-                self.wait_again(now, &request, response, &changes);
-                carry_out(&changes, actions);
+                self.renew_lease(now, &request, response);
+                let changes =
+                    self.shards.retain_assigned(&response.assignment.assigned_shards, &request.reported);
+                self.restart_long_poll(now, &request, response, &changes);
+                push_actions(&changes, actions);
                 if self.phase == Phase::Leaving && request.epoch != EPOCH_LEAVE {
-                    self.exchange.schedule(now);
+                    self.requests.schedule(now);
                 }
             }
-            Status::Retry => self.try_again(now, Duration::ZERO),
+            Status::Retry => self.schedule_retry(now, Duration::ZERO),
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
                 self.version = response.metadata_version;
                 self.token.clone_from(&response.metadata_token);
-                self.lose_everything(now, actions);
+                self.lose_membership(now, actions);
                 if request.epoch == EPOCH_JOIN {
                     // A join is refused where there is no group (yet): no hurry.
-                    self.exchange.schedule(now + self.interval);
+                    self.requests.schedule(now + self.interval);
                 }
             }
             Status::UnsupportedProtocol | Status::InvalidRequest => {
                 self.abandon(actions);
-                let end = End::Refused { status: response.status, reason: response.reason.clone() };
-                self.end(end, actions);
+                let termination =
+                    Termination::Rejected { status: response.status, reason: response.reason.clone() };
+                self.terminate(termination, actions);
             }
         }
     }
@@ -294,32 +296,32 @@ impl Consumer {
         response: &HeartbeatResponse,
         actions: &mut Vec<Action>,
     ) {
-        self.adopt(now, request, response);
+        self.renew_lease(now, request, response);
         if self.phase != Phase::Leaving {
             self.phase = Phase::Member;
             let changes = self.shards.apply(&response.assignment.assigned_shards, &request.reported);
-            self.wait_again(now, request, response, &changes);
-            carry_out(&changes, actions);
+            self.restart_long_poll(now, request, response, &changes);
+            push_actions(&changes, actions);
             return;
         }
         // What a join in flight was given before the wish to leave is given back unread.
-        let changes = self.shards.cut_to(&[], &request.reported);
-        carry_out(&changes, actions);
+        let changes = self.shards.retain_assigned(&[], &request.reported);
+        push_actions(&changes, actions);
         if request.epoch != EPOCH_LEAVE {
-            self.exchange.schedule(now);
+            self.requests.schedule(now);
         } else if self.shards.is_empty() {
-            self.end(End::Left, actions);
+            self.terminate(Termination::Left, actions);
         }
     }
 
     /// What the three answers have in common that extend the lease.
-    fn adopt(&mut self, now: Duration, request: &InFlight, response: &HeartbeatResponse) {
+    fn renew_lease(&mut self, now: Duration, request: &InFlight, response: &HeartbeatResponse) {
         // A leaver whom the coordinator no longer counts is told no lease, and gets none: it finishes what it
         // can within the last one.
-        let told = Duration::from_millis(response.assignment_lease_ms);
-        if !told.is_zero() {
-            self.told_lease = told;
-            self.lease.extend(request.sent_at, told);
+        let advertised_ttl = Duration::from_millis(response.assignment_lease_ms);
+        if !advertised_ttl.is_zero() {
+            self.lease_ttl = advertised_ttl;
+            self.lease.extend(request.sent_at, advertised_ttl);
         } else if request.epoch != EPOCH_LEAVE {
             self.lease.extend(request.sent_at, self.settings.assumed_lease);
         }
@@ -328,60 +330,60 @@ impl Consumer {
         if response.member_epoch > 0 {
             self.epoch = response.member_epoch;
         }
-        self.exchange.schedule(now.max(request.sent_at + self.interval));
+        self.requests.schedule(now.max(request.sent_at + self.interval));
         // A drain that ended while the request was on its way is told at once.
         if self.shards.drained().iter().any(|shard| !request.reported.contains(shard)) {
-            self.exchange.hasten(now);
+            self.requests.expedite(now);
         }
     }
 
     /// Where the coordinator holds answers back, the next heartbeat leaves as soon as one is there, so that there is always
     /// one that waits (protocol 4.5). Not after an answer that came early and changed nothing: whatever made it come would make
     /// the next one come, too.
-    fn wait_again(
+    fn restart_long_poll(
         &mut self,
         now: Duration,
         request: &InFlight,
         response: &HeartbeatResponse,
         changes: &Changes,
     ) {
-        let changed = self.waits.is_news(&response.assignment)
+        let changed = self.long_poll.handoffs_changed(&response.assignment)
             || !changes.started.is_empty()
             || !changes.drained.is_empty();
-        let waits = !self.waits.longest(now, self.interval).is_zero();
-        if waits && (changed || request.was_held(now)) {
-            self.exchange.hasten(now);
+        let long_poll = !self.long_poll.max_wait(now, self.interval).is_zero();
+        if long_poll && (changed || request.was_parked(now)) {
+            self.requests.expedite(now);
         }
     }
 
     /// A leaver that holds nothing, and whom no coordinator has confirmed, has nothing to wait for.
-    fn end_if_nobody_hears(&mut self, actions: &mut Vec<Action>) {
+    fn terminate_if_unconfirmed(&mut self, actions: &mut Vec<Action>) {
         if self.phase == Phase::Leaving && self.shards.is_empty() && self.lease.until().is_none() {
-            self.end(End::Left, actions);
+            self.terminate(Termination::Left, actions);
         }
     }
 
     /// How long an answer is waited for, `waitMs` aside: at most a third of the lease.
     #[must_use]
-    pub fn patience(&self) -> Duration {
-        let third = self.told_lease / 3;
+    pub fn response_timeout(&self) -> Duration {
+        let third = self.lease_ttl / 3;
         if third.is_zero() { self.settings.request_timeout } else { self.settings.request_timeout.min(third) }
     }
 
     /// No answer that counts: once more in a while.
-    fn try_again(&mut self, now: Duration, at_the_earliest: Duration) {
+    fn schedule_retry(&mut self, now: Duration, retry_after: Duration) {
         self.failures = self.failures.saturating_add(1);
-        let pause = self.jitter.pause(self.settings.retry_pause, self.failures, self.interval);
+        let backoff = self.jitter.backoff(self.settings.retry_backoff, self.failures, self.interval);
         // Up to half of it more: who was told the same must not come back together.
-        let asked = at_the_earliest.min(self.interval);
-        let asked = asked + self.jitter.spread(asked).saturating_sub(asked / 2) / 2;
-        let wanted = pause.max(asked);
-        let pause = self.lease.until().map_or(wanted, |until| {
+        let requested = retry_after.min(self.interval);
+        let requested = requested + self.jitter.spread(requested).saturating_sub(requested / 2) / 2;
+        let wanted = backoff.max(requested);
+        let backoff = self.lease.until().map_or(wanted, |until| {
             // Some more tries have to fit into the lease; but they do not come ever faster towards its end.
-            let least = self.settings.retry_pause.min(self.interval / 4);
-            wanted.min(self.jitter.spread((until.saturating_sub(now) / 4).max(least)))
+            let min = self.settings.retry_backoff.min(self.interval / 4);
+            wanted.min(self.jitter.spread((until.saturating_sub(now) / 4).max(min)))
         });
-        self.exchange.schedule(now + pause);
+        self.requests.schedule(now + backoff);
     }
 
     fn begin_leaving(&mut self, now: Duration, actions: &mut Vec<Action>) {
@@ -389,58 +391,58 @@ impl Consumer {
             return;
         }
         if !self.may_be_known {
-            self.end(End::Left, actions);
+            self.terminate(Termination::Left, actions);
             return;
         }
         self.phase = Phase::Leaving;
         actions.extend(self.shards.drain_all().into_iter().map(Action::Drain));
-        self.exchange.hasten(now);
+        self.requests.expedite(now);
     }
 
     /// The lease is over, or the coordinator says that the membership is: stop everything, claim nothing,
     /// come back with epoch 0.
-    fn lose_everything(&mut self, now: Duration, actions: &mut Vec<Action>) {
+    fn lose_membership(&mut self, now: Duration, actions: &mut Vec<Action>) {
         self.abandon(actions);
         if self.phase == Phase::Leaving {
-            self.end(End::Left, actions);
+            self.terminate(Termination::Left, actions);
             return;
         }
         self.phase = Phase::Joining;
-        self.exchange.schedule(now);
+        self.requests.schedule(now);
     }
 
     fn abandon(&mut self, actions: &mut Vec<Action>) {
         actions.extend(self.shards.abandon().into_iter().map(Action::Abandon));
-        self.lease.forget();
-        self.exchange.forget();
+        self.lease.clear();
+        self.requests.clear();
         self.epoch = EPOCH_JOIN;
         self.may_be_known = false;
     }
 
-    fn end(&mut self, end: End, actions: &mut Vec<Action>) {
-        self.phase = Phase::Ended;
-        self.exchange.forget();
-        self.lease.forget();
-        actions.push(Action::Ended(end));
+    fn terminate(&mut self, terminate: Termination, actions: &mut Vec<Action>) {
+        self.phase = Phase::Terminated;
+        self.requests.clear();
+        self.lease.clear();
+        actions.push(Action::Terminated(terminate));
     }
 
-    fn go_on(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        if self.phase == Phase::Ended {
+    fn poll(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        if self.phase == Phase::Terminated {
             return;
         }
-        if let Some(request) = self.exchange.give_up_after(self.patience(), now) {
-            self.waits.not_answered(now, &request);
+        if let Some(request) = self.requests.take_timed_out(self.response_timeout(), now) {
+            self.long_poll.on_no_response(now, &request);
             self.failures = self.failures.saturating_add(1);
-            self.exchange.schedule(now);
-            self.end_if_nobody_hears(actions);
-            if self.phase == Phase::Ended {
+            self.requests.schedule(now);
+            self.terminate_if_unconfirmed(actions);
+            if self.phase == Phase::Terminated {
                 return;
             }
         }
-        if self.exchange.is_due(now) {
-            let request = self.compose(now);
+        if self.requests.is_due(now) {
+            let request = self.build_request(now);
             self.may_be_known = true;
-            self.exchange.send(InFlight {
+            self.requests.send(InFlight {
                 request_id: request.request_id.clone(),
                 sent_at: now,
                 epoch: request.member_epoch,
@@ -452,17 +454,17 @@ impl Consumer {
     }
 
     /// The full state of the member, as the next heartbeat tells it.
-    fn compose(&mut self, now: Duration) -> HeartbeatRequest {
+    fn build_request(&mut self, now: Duration) -> HeartbeatRequest {
         self.sequence += 1;
         let member_epoch = match self.phase {
             Phase::Leaving => EPOCH_LEAVE,
             Phase::Joining => EPOCH_JOIN,
-            Phase::Member | Phase::Ended => self.epoch,
+            Phase::Member | Phase::Terminated => self.epoch,
         };
         // Not so long that the lease could run out before the answer, and one more try, are there; and not after a failure.
-        let left = self.lease.until().unwrap_or_default().saturating_sub(now + self.patience() * 2);
-        let wait = self.waits.longest(now, self.interval).min(left);
-        let waits = self.phase == Phase::Member && self.failures == 0 && wait.as_millis() > 0;
+        let left = self.lease.until().unwrap_or_default().saturating_sub(now + self.response_timeout() * 2);
+        let wait = self.long_poll.max_wait(now, self.interval).min(left);
+        let long_poll = self.phase == Phase::Member && self.failures == 0 && wait.as_millis() > 0;
         HeartbeatRequest {
             protocol_version: PROTOCOL_VERSION,
             request_id: format!("{}-{}", self.identity.instance_id, self.sequence),
@@ -477,12 +479,12 @@ impl Consumer {
             instance_id: Some(self.identity.instance_id.clone()),
             metadata_token: (!self.token.is_empty()).then(|| self.token.clone()),
             sequence: Some(self.sequence),
-            wait_ms: waits.then(|| u64::try_from(wait.as_millis()).unwrap_or_default()),
+            wait_ms: long_poll.then(|| u64::try_from(wait.as_millis()).unwrap_or_default()),
         }
     }
 }
 
-fn carry_out(changes: &Changes, actions: &mut Vec<Action>) {
+fn push_actions(changes: &Changes, actions: &mut Vec<Action>) {
     actions.extend(changes.drained.iter().map(|shard| Action::Drain(*shard)));
     actions.extend(changes.started.iter().map(|shard| Action::Start(*shard)));
 }

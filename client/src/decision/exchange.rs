@@ -18,41 +18,41 @@ pub(crate) struct InFlight {
 
 impl InFlight {
     /// When it is given up.
-    fn given_up_at(&self, timeout: Duration) -> Duration {
+    fn deadline(&self, timeout: Duration) -> Duration {
         self.sent_at.saturating_add(self.wait).saturating_add(timeout)
     }
 
     /// Whether an answer that comes now was held back for at least half of the time that it may be.
-    pub(crate) fn was_held(&self, now: Duration) -> bool {
+    pub(crate) fn was_parked(&self, now: Duration) -> bool {
         now.saturating_sub(self.sent_at) * 2 >= self.wait
     }
 }
 
 /// The conversation with the coordinator.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Exchange {
+pub(crate) struct RequestTracker {
     in_flight: Option<InFlight>,
     /// When the next request is due, if none is in flight.
     due_at: Duration,
 }
 
-impl Exchange {
+impl RequestTracker {
     pub(crate) fn send(&mut self, request: InFlight) {
         self.in_flight = Some(request);
     }
 
     /// Takes the request in flight out if `request_id` is its id: any other answer came too late.
-    pub(crate) fn answered(&mut self, request_id: &str) -> Option<InFlight> {
+    pub(crate) fn on_response(&mut self, request_id: &str) -> Option<InFlight> {
         self.in_flight.take_if(|request| request.request_id == request_id)
     }
 
     /// Takes the request in flight out if its answer is late by `timeout`: it is given up.
-    pub(crate) fn give_up_after(&mut self, timeout: Duration, now: Duration) -> Option<InFlight> {
-        self.in_flight.take_if(|request| now >= request.given_up_at(timeout))
+    pub(crate) fn take_timed_out(&mut self, timeout: Duration, now: Duration) -> Option<InFlight> {
+        self.in_flight.take_if(|request| now >= request.deadline(timeout))
     }
 
     /// Forgets the request in flight: its answer would belong to another life.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.in_flight = None;
     }
 
@@ -62,7 +62,7 @@ impl Exchange {
 
     /// Not later than `at`. A request whose answer is being held back is replaced: what there is to tell now is
     /// newer than what it says.
-    pub(crate) fn hasten(&mut self, at: Duration) {
+    pub(crate) fn expedite(&mut self, at: Duration) {
         if self.in_flight.take_if(|request| !request.wait.is_zero()).is_some() {
             self.due_at = at;
         }
@@ -74,7 +74,7 @@ impl Exchange {
     }
 
     /// When something is to be done next.
-    pub(crate) fn wakes_at(&self, timeout: Duration) -> Duration {
-        self.in_flight.as_ref().map_or(self.due_at, |request| request.given_up_at(timeout))
+    pub(crate) fn next_wakeup(&self, timeout: Duration) -> Duration {
+        self.in_flight.as_ref().map_or(self.due_at, |request| request.deadline(timeout))
     }
 }

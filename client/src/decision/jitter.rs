@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// How often a pause doubles at most.
-const MOST_DOUBLINGS: u32 = 16;
+const MAX_DOUBLINGS: u32 = 16;
 
 /// Numbers that look random and follow from a seed, so that a decision can be repeated.
 #[derive(Clone, Debug)]
@@ -23,13 +23,13 @@ impl Jitter {
 
     /// The pause after the `failures`-th failure in a row (1 is the first): `first`, doubled with each, at most
     /// `most`; then anything from half of that to one and a half times.
-    pub(crate) fn pause(&mut self, first: Duration, failures: u32, most: Duration) -> Duration {
-        let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(MOST_DOUBLINGS));
-        self.spread(doubled.min(most.max(first)))
+    pub(crate) fn backoff(&mut self, first: Duration, failures: u32, max: Duration) -> Duration {
+        let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(MAX_DOUBLINGS));
+        self.spread(doubled.min(max.max(first)))
     }
 
     /// Anything from half of `pause` to one and a half times.
-    pub(crate) fn spread(&mut self, pause: Duration) -> Duration {
+    pub(crate) fn spread(&mut self, backoff: Duration) -> Duration {
         // SplitMix64.
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
@@ -37,7 +37,7 @@ impl Jitter {
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^= mixed >> 31;
         let thousandths = u32::try_from(mixed % 1_000).unwrap_or_default();
-        pause / 2 + pause * thousandths / 1_000
+        backoff / 2 + backoff * thousandths / 1_000
     }
 }
 
@@ -47,17 +47,17 @@ mod tests {
 
     #[test]
     fn pauses_grow_to_their_limit_and_differ() {
-        let (first, most) = (Duration::from_millis(500), Duration::from_secs(3));
+        let (first, max) = (Duration::from_millis(500), Duration::from_secs(3));
         let mut jitter = Jitter::new("a");
         for (failures, about) in [(1, 500), (2, 1_000), (3, 2_000), (4, 3_000), (200, 3_000)] {
-            let pause = jitter.pause(first, failures, most).as_millis();
-            assert!((about / 2..about * 3 / 2).contains(&pause), "{failures}: {pause}");
+            let backoff = jitter.backoff(first, failures, max).as_millis();
+            assert!((about / 2..about * 3 / 2).contains(&backoff), "{failures}: {backoff}");
         }
-        let pauses = |seed: &str| {
+        let backoff = |seed: &str| {
             let mut jitter = Jitter::new(seed);
             [0; 4].map(|_| jitter.spread(first))
         };
-        assert_eq!(pauses("a"), pauses("a"));
-        assert_ne!(pauses("a"), pauses("b"));
+        assert_eq!(backoff("a"), backoff("a"));
+        assert_ne!(backoff("a"), backoff("b"));
     }
 }

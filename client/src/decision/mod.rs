@@ -28,6 +28,6 @@ mod routes;
 mod shards;
 mod waits;
 
-pub use consumer::{Action, Consumer, End, Event, Identity, Settings};
-pub use producer::{Producer, ProducerAction, ProducerEvent, ProducerSettings, PublishError};
-pub use shards::Work;
+pub use consumer::{Action, ConsumerState, Event, Identity, Settings, Termination};
+pub use producer::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
+pub use shards::ShardState;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::routing::{ProducerRouting, RoutedShard};
 
-use super::pauses::Pauses;
-use super::routes::{Cached, Refresh};
+use super::pauses::Backoff;
+use super::routes::{CachedRouting, Refresh};
 
 /// Timing of a producer.
 #[derive(Clone, Copy, Debug)]
@@ -16,9 +16,9 @@ pub struct ProducerSettings {
     /// How long routing is waited for.
     pub request_timeout: Duration,
     /// Before the next try after a failure, give or take half of it; twice as long after every further one.
-    pub retry_pause: Duration,
+    pub retry_backoff: Duration,
     /// No pause is longer, but for that half.
-    pub longest_pause: Duration,
+    pub max_backoff: Duration,
     /// The cache lease to assume where a coordinator does not tell `routingCacheTtlMs`; at most what its stream's
     /// records reckon with.
     pub assumed_ttl: Duration,
@@ -30,8 +30,8 @@ impl Default for ProducerSettings {
     fn default() -> Self {
         ProducerSettings {
             request_timeout: Duration::from_secs(2),
-            retry_pause: Duration::from_millis(500),
-            longest_pause: Duration::from_secs(5),
+            retry_backoff: Duration::from_millis(500),
+            max_backoff: Duration::from_secs(5),
             assumed_ttl: Duration::from_secs(30),
             seed: 0,
         }
@@ -42,11 +42,11 @@ impl Default for ProducerSettings {
 #[derive(Clone, Debug)]
 pub enum ProducerEvent {
     /// Time has passed; due at [`Producer::wakes_at`].
-    Time,
+    Tick,
     /// The application wants a record published.
     Publish {
         /// The shell's name for it, used once.
-        ticket: u64,
+        publish_id: u64,
         /// The partition key.
         key: Vec<u8>,
     },
@@ -57,7 +57,7 @@ pub enum ProducerEvent {
         /// The body.
         routing: Box<ProducerRouting>,
         /// Its `ETag`, as it came.
-        tag: Option<String>,
+        etag: Option<String>,
     },
     /// Routing is still what the named tag stands for (304).
     Unchanged {
@@ -74,22 +74,22 @@ pub enum ProducerEvent {
     /// Redis took the record.
     Added {
         /// Which.
-        ticket: u64,
+        publish_id: u64,
     },
     /// `NOMKSTREAM` refused it: there is no such stream.
     NoStream {
         /// Which.
-        ticket: u64,
+        publish_id: u64,
     },
     /// It could not be handed to Redis before its time was over, and certainly was not.
-    TooLate {
+    RouteExpired {
         /// Which.
-        ticket: u64,
+        publish_id: u64,
     },
     /// Redis refused it for another reason, nobody knows what became of it, or nobody waits for it any longer.
     NotAdded {
         /// Which.
-        ticket: u64,
+        publish_id: u64,
     },
 }
 
@@ -101,31 +101,31 @@ pub enum ProducerAction {
         /// Names the request; only its answer counts.
         request: u64,
         /// For `If-None-Match`.
-        tag: Option<String>,
+        etag: Option<String>,
     },
     /// `XADD NOMKSTREAM` to this stream.
     Add {
         /// Which record.
-        ticket: u64,
+        publish_id: u64,
         /// The shard.
         shard: u32,
         /// The shard's stream.
         stream_key: String,
         /// What has not been handed to Redis before this instant is not sent: tell [`ProducerEvent::TooLate`].
-        before: Duration,
+        valid_until: Duration,
     },
     /// The record is not published. Nothing more happens with the ticket.
     Fail {
         /// Which record.
-        ticket: u64,
+        publish_id: u64,
         /// Why.
-        why: PublishError,
+        reason: RouteError,
     },
 }
 
 /// Why a record was not published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum PublishError {
+pub enum RouteError {
     /// Nobody could be asked where it belongs, and what was known of that is too old.
     RoutingUnavailable,
     /// The stream has been scaled to no shards.
@@ -137,7 +137,7 @@ pub enum PublishError {
 /// A record without a place.
 #[derive(Clone, Debug)]
 struct Waiting {
-    ticket: u64,
+    publish_id: u64,
     key: Vec<u8>,
     /// It was routed before, and the route has proven stale.
     stale: Option<Stale>,
@@ -147,41 +147,41 @@ struct Waiting {
 #[derive(Clone, Copy, Debug)]
 struct Stale {
     /// Only routing that was asked for at this instant or later will do.
-    asked_from: Duration,
+    detected_at: Duration,
     /// What the record fails with if there is none.
-    why: PublishError,
+    reason: RouteError,
 }
 
 /// A record that was handed to the shell.
 #[derive(Clone, Debug)]
-struct Handed {
+struct Dispatched {
     key: Vec<u8>,
-    is_second: bool,
+    is_retry: bool,
 }
 
 /// The routing decisions of one producer.
 #[derive(Clone, Debug)]
-pub struct Producer {
+pub struct ProducerState {
     settings: ProducerSettings,
-    cached: Option<Cached>,
+    cached: Option<CachedRouting>,
     refresh: Refresh,
-    pauses: Pauses,
+    backoff: Backoff,
     waiting: VecDeque<Waiting>,
     /// By ticket.
-    handed: HashMap<u64, Handed>,
+    dispatched: HashMap<u64, Dispatched>,
 }
 
-impl Producer {
+impl ProducerState {
     /// A producer that knows nothing yet; the first [`ProducerEvent::Time`] makes it ask.
     #[must_use]
     pub fn new(settings: ProducerSettings) -> Self {
-        Producer {
+        ProducerState {
             settings,
             cached: None,
             refresh: Refresh::default(),
-            pauses: Pauses::new(&settings),
+            backoff: Backoff::new(&settings),
             waiting: VecDeque::new(),
-            handed: HashMap::new(),
+            dispatched: HashMap::new(),
         }
     }
 
@@ -190,59 +190,59 @@ impl Producer {
     pub fn handle(&mut self, now: Duration, event: ProducerEvent) -> Vec<ProducerAction> {
         let mut actions = Vec::new();
         match event {
-            ProducerEvent::Time => {}
-            ProducerEvent::Publish { ticket, key } => {
-                if let Err(key) = self.route(now, ticket, key, false, &mut actions) {
-                    self.waiting.push_back(Waiting { ticket, key, stale: None });
-                    self.refresh.hasten(now);
+            ProducerEvent::Tick => {}
+            ProducerEvent::Publish { publish_id, key } => {
+                if let Err(key) = self.route(now, publish_id, key, false, &mut actions) {
+                    self.waiting.push_back(Waiting { publish_id, key, stale: None });
+                    self.refresh.expedite(now);
                 }
             }
-            ProducerEvent::Routing { request, routing, tag } => {
-                if let Some(sent_at) = self.refresh.answered(request) {
-                    self.take_in(sent_at, *routing, tag);
-                    self.learned(now, sent_at, &mut actions);
+            ProducerEvent::Routing { request, routing, etag } => {
+                if let Some(sent_at) = self.refresh.on_response(request) {
+                    self.update_cache(sent_at, *routing, etag);
+                    self.on_refreshed(now, sent_at, &mut actions);
                 }
             }
             ProducerEvent::Unchanged { request } => {
-                if let Some(sent_at) = self.refresh.answered(request) {
+                if let Some(sent_at) = self.refresh.on_response(request) {
                     if let Some(cached) = &mut self.cached {
                         cached.extend(sent_at);
                     }
-                    self.learned(now, sent_at, &mut actions);
+                    self.on_refreshed(now, sent_at, &mut actions);
                 }
             }
             ProducerEvent::Failed { request, retry_after } => {
-                if self.refresh.answered(request).is_some() {
-                    self.failed(now, retry_after, &mut actions);
+                if self.refresh.on_response(request).is_some() {
+                    self.on_refresh_failed(now, retry_after, &mut actions);
                 }
             }
-            ProducerEvent::Added { ticket } | ProducerEvent::NotAdded { ticket } => {
-                if self.handed.remove(&ticket).is_none() {
-                    self.waiting.retain(|waiting| waiting.ticket != ticket);
+            ProducerEvent::Added { publish_id } | ProducerEvent::NotAdded { publish_id } => {
+                if self.dispatched.remove(&publish_id).is_none() {
+                    self.waiting.retain(|waiting| waiting.publish_id != publish_id);
                 }
             }
-            ProducerEvent::NoStream { ticket } => {
-                self.again(now, ticket, PublishError::StreamMissing, &mut actions);
+            ProducerEvent::NoStream { publish_id } => {
+                self.reroute(now, publish_id, RouteError::StreamMissing, &mut actions);
             }
-            ProducerEvent::TooLate { ticket } => {
-                self.again(now, ticket, PublishError::RoutingUnavailable, &mut actions);
+            ProducerEvent::RouteExpired { publish_id } => {
+                self.reroute(now, publish_id, RouteError::RoutingUnavailable, &mut actions);
             }
         }
-        if self.refresh.give_up_after(self.settings.request_timeout, now) {
-            self.failed(now, None, &mut actions);
+        if self.refresh.take_timed_out(self.settings.request_timeout, now) {
+            self.on_refresh_failed(now, None, &mut actions);
         }
         if self.refresh.is_due(now) {
-            let request = self.refresh.send(now, self.settings.retry_pause / 5);
-            let tag = self.cached.as_ref().and_then(|cached| cached.tag.clone());
-            actions.push(ProducerAction::Fetch { request, tag });
+            let request = self.refresh.send(now, self.settings.retry_backoff / 5);
+            let etag = self.cached.as_ref().and_then(|cached| cached.etag.clone());
+            actions.push(ProducerAction::Fetch { request, etag });
         }
         actions
     }
 
     /// When [`ProducerEvent::Time`] is due at the latest.
     #[must_use]
-    pub fn wakes_at(&self) -> Duration {
-        self.refresh.wakes_at(self.settings.request_timeout)
+    pub fn next_wakeup(&self) -> Duration {
+        self.refresh.next_wakeup(self.settings.request_timeout)
     }
 
     /// What records are routed by at `now`, if anything still may be.
@@ -261,25 +261,25 @@ impl Producer {
     fn route(
         &mut self,
         now: Duration,
-        ticket: u64,
+        publish_id: u64,
         key: Vec<u8>,
-        is_second: bool,
+        is_retry: bool,
         actions: &mut Vec<ProducerAction>,
     ) -> Result<(), Vec<u8>> {
         let Some(cached) = self.cached.as_ref().filter(|cached| now < cached.until) else { return Err(key) };
-        let Some((shard, stream_key)) = place(&cached.routing, &key) else {
-            actions.push(ProducerAction::Fail { ticket, why: PublishError::NoShards });
+        let Some((shard, stream_key)) = find_shard(&cached.routing, &key) else {
+            actions.push(ProducerAction::Fail { publish_id, reason: RouteError::NoShards });
             return Ok(());
         };
         let stream_key = stream_key.to_owned();
-        actions.push(ProducerAction::Add { ticket, shard, stream_key, before: cached.until });
-        self.handed.insert(ticket, Handed { key, is_second });
+        actions.push(ProducerAction::Add { publish_id, shard, stream_key, valid_until: cached.until });
+        self.dispatched.insert(publish_id, Dispatched { key, is_retry });
         Ok(())
     }
 
     /// Takes an answer in, unless it is an older one of the same history: of a coordinator that tells no tokens,
     /// or of a cache in between.
-    fn take_in(&mut self, sent_at: Duration, routing: ProducerRouting, tag: Option<String>) {
+    fn update_cache(&mut self, sent_at: Duration, routing: ProducerRouting, etag: Option<String>) {
         let is_old = self.cached.as_ref().is_some_and(|cached| {
             routing.metadata_version < cached.routing.metadata_version
                 && routing.metadata_token == cached.routing.metadata_token
@@ -287,59 +287,69 @@ impl Producer {
         if is_old {
             return;
         }
-        let told = Duration::from_millis(routing.routing_cache_ttl_ms);
-        let ttl = if told.is_zero() { self.settings.assumed_ttl } else { told };
-        self.cached = Some(Cached { routing, tag, ttl, sent_at, until: sent_at.saturating_add(ttl) });
+        let advertised_ttl = Duration::from_millis(routing.routing_cache_ttl_ms);
+        let ttl = if advertised_ttl.is_zero() { self.settings.assumed_ttl } else { advertised_ttl };
+        self.cached = Some(CachedRouting { routing, etag, ttl, sent_at, until: sent_at.saturating_add(ttl) });
     }
 
     /// An answer was taken in: whoever waited for it is routed, and the next one is asked for before this one's lease
     /// ends.
-    fn learned(&mut self, now: Duration, sent_at: Duration, actions: &mut Vec<ProducerAction>) {
-        self.pauses.succeeded();
-        let next = self
-            .cached
-            .as_ref()
-            .map_or(now, |cached| cached.refresh_at().saturating_sub(self.pauses.up_to(cached.leeway())));
-        self.refresh.schedule(next.max(now + self.settings.retry_pause));
-        for Waiting { ticket, key, stale } in std::mem::take(&mut self.waiting) {
-            if stale.is_some_and(|stale| sent_at < stale.asked_from) {
-                self.refresh.hasten(now);
-                self.waiting.push_back(Waiting { ticket, key, stale });
-            } else if self.route(now, ticket, key, stale.is_some(), actions).is_err() {
+    fn on_refreshed(&mut self, now: Duration, sent_at: Duration, actions: &mut Vec<ProducerAction>) {
+        self.backoff.succeeded();
+        let next = self.cached.as_ref().map_or(now, |cached| {
+            cached.refresh_at().saturating_sub(self.backoff.up_to(cached.refresh_jitter()))
+        });
+        self.refresh.schedule(next.max(now + self.settings.retry_backoff));
+        for Waiting { publish_id, key, stale } in std::mem::take(&mut self.waiting) {
+            if stale.is_some_and(|stale| sent_at < stale.detected_at) {
+                self.refresh.expedite(now);
+                self.waiting.push_back(Waiting { publish_id, key, stale });
+            } else if self.route(now, publish_id, key, stale.is_some(), actions).is_err() {
                 // It came after its own lease was over.
-                actions.push(ProducerAction::Fail { ticket, why: PublishError::RoutingUnavailable });
+                actions.push(ProducerAction::Fail { publish_id, reason: RouteError::RoutingUnavailable });
             }
         }
     }
 
     /// No routing this time: the cache is kept while it is valid; who waits for better is failed.
-    fn failed(&mut self, now: Duration, retry_after: Option<Duration>, actions: &mut Vec<ProducerAction>) {
+    fn on_refresh_failed(
+        &mut self,
+        now: Duration,
+        retry_after: Option<Duration>,
+        actions: &mut Vec<ProducerAction>,
+    ) {
         let until = self.cached.as_ref().map(|cached| cached.until);
-        self.refresh.postpone(self.pauses.after_failure(now, retry_after, until));
-        for Waiting { ticket, stale, .. } in std::mem::take(&mut self.waiting) {
-            let why = stale.map_or(PublishError::RoutingUnavailable, |stale| stale.why);
-            actions.push(ProducerAction::Fail { ticket, why });
+        self.refresh.postpone(self.backoff.after_failure(now, retry_after, until));
+        for Waiting { publish_id, stale, .. } in std::mem::take(&mut self.waiting) {
+            let reason = stale.map_or(RouteError::RoutingUnavailable, |stale| stale.reason);
+            actions.push(ProducerAction::Fail { publish_id, reason });
         }
     }
 
     /// A record came back although it was routed: once more with fresh routing, and not a third time.
-    fn again(&mut self, now: Duration, ticket: u64, why: PublishError, actions: &mut Vec<ProducerAction>) {
-        let Some(handed) = self.handed.remove(&ticket) else { return };
-        if handed.is_second {
-            actions.push(ProducerAction::Fail { ticket, why });
+    fn reroute(
+        &mut self,
+        now: Duration,
+        publish_id: u64,
+        reason: RouteError,
+        actions: &mut Vec<ProducerAction>,
+    ) {
+        let Some(dispatched) = self.dispatched.remove(&publish_id) else { return };
+        if dispatched.is_retry {
+            actions.push(ProducerAction::Fail { publish_id, reason });
             return;
         }
-        let stale = Some(Stale { asked_from: now, why });
-        self.waiting.push_back(Waiting { ticket, key: handed.key, stale });
-        self.refresh.hasten(now);
+        let stale = Some(Stale { detected_at: now, reason });
+        self.waiting.push_back(Waiting { publish_id, key: dispatched.key, stale });
+        self.refresh.expedite(now);
     }
 }
 
 /// Where a key belongs; `None`: there are no shards.
-fn place<'r>(routing: &'r ProducerRouting, key: &[u8]) -> Option<(u32, &'r str)> {
+fn find_shard<'r>(routing: &'r ProducerRouting, key: &[u8]) -> Option<(u32, &'r str)> {
     let shard = shard_of(key, routing.shard_count)?;
-    let is_it = |routed: &&RoutedShard| routed.shard_index == shard;
-    let expected = usize::try_from(shard).ok().and_then(|at| routing.shards.get(at)).filter(is_it);
-    let routed = expected.or_else(|| routing.shards.iter().find(is_it))?;
+    let matches = |routed: &&RoutedShard| routed.shard_index == shard;
+    let expected = usize::try_from(shard).ok().and_then(|at| routing.shards.get(at)).filter(matches);
+    let routed = expected.or_else(|| routing.shards.iter().find(matches))?;
     Some((shard, &routed.stream_key))
 }

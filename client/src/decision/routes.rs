@@ -6,10 +6,10 @@ use rsc_protocol::routing::ProducerRouting;
 
 /// Routing as it was told, and for how long it may be used.
 #[derive(Clone, Debug)]
-pub(crate) struct Cached {
+pub(crate) struct CachedRouting {
     pub(crate) routing: ProducerRouting,
     /// Its `ETag`.
-    pub(crate) tag: Option<String>,
+    pub(crate) etag: Option<String>,
     /// How long it may be used.
     pub(crate) ttl: Duration,
     /// Counted from here: when its request was **sent**, never when the answer came.
@@ -17,7 +17,7 @@ pub(crate) struct Cached {
     pub(crate) until: Duration,
 }
 
-impl Cached {
+impl CachedRouting {
     /// The coordinator says that it still is what it was, to a request sent at `sent_at`.
     pub(crate) fn extend(&mut self, sent_at: Duration) {
         self.sent_at = self.sent_at.max(sent_at);
@@ -30,7 +30,7 @@ impl Cached {
     }
 
     /// How much earlier it may be asked, so that producers that were started together do not stay together.
-    pub(crate) fn leeway(&self) -> Duration {
+    pub(crate) fn refresh_jitter(&self) -> Duration {
         self.ttl / 8
     }
 }
@@ -38,7 +38,7 @@ impl Cached {
 /// The refresh in flight, and when the next one is due.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refresh {
-    numbered: u64,
+    last_request: u64,
     /// Its number, and when it was sent.
     in_flight: Option<(u64, Duration)>,
     due_at: Duration,
@@ -50,19 +50,19 @@ pub(crate) struct Refresh {
 impl Refresh {
     /// A request leaves, and none follows within `gap`; its number.
     pub(crate) fn send(&mut self, now: Duration, gap: Duration) -> u64 {
-        self.numbered += 1;
-        self.in_flight = Some((self.numbered, now));
+        self.last_request += 1;
+        self.in_flight = Some((self.last_request, now));
         self.not_before = self.not_before.max(now.saturating_add(gap));
-        self.numbered
+        self.last_request
     }
 
     /// When the request in flight was sent, if `request` is that one; any other answer came too late.
-    pub(crate) fn answered(&mut self, request: u64) -> Option<Duration> {
+    pub(crate) fn on_response(&mut self, request: u64) -> Option<Duration> {
         self.in_flight.take_if(|(number, _)| *number == request).map(|(_, sent_at)| sent_at)
     }
 
     /// Whether the request in flight has waited for `timeout`; it is given up then.
-    pub(crate) fn give_up_after(&mut self, timeout: Duration, now: Duration) -> bool {
+    pub(crate) fn take_timed_out(&mut self, timeout: Duration, now: Duration) -> bool {
         self.in_flight.take_if(|(_, sent_at)| now >= sent_at.saturating_add(timeout)).is_some()
     }
 
@@ -78,7 +78,7 @@ impl Refresh {
     }
 
     /// Not later than `at`, if that may be.
-    pub(crate) fn hasten(&mut self, at: Duration) {
+    pub(crate) fn expedite(&mut self, at: Duration) {
         self.due_at = self.due_at.min(at.max(self.not_before));
     }
 
@@ -87,7 +87,7 @@ impl Refresh {
     }
 
     /// When something is to be done next.
-    pub(crate) fn wakes_at(&self, timeout: Duration) -> Duration {
+    pub(crate) fn next_wakeup(&self, timeout: Duration) -> Duration {
         self.in_flight.map_or(self.due_at, |(_, sent_at)| sent_at.saturating_add(timeout))
     }
 }

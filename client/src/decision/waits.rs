@@ -12,15 +12,15 @@ use super::exchange::InFlight;
 
 /// Waiting heartbeats without an answer, one after the other, that are put down to the waiting. One may be anything: a coordinator that
 /// was killed has none for those who wait with it.
-const UNANSWERED_BORNE: u32 = 2;
+const MAX_UNANSWERED: u32 = 2;
 /// How long is remembered what was learnt.
-const REMEMBERED: Duration = Duration::from_secs(3_600);
+const LEARNED_LIMIT_TTL: Duration = Duration::from_secs(3_600);
 /// A wait that is shorter than this part of the heartbeat interval would only make more heartbeats.
-const SHORTEST_PART: u32 = 4;
+const MIN_WAIT_DIVISOR: u32 = 4;
 
 /// What a waiting heartbeat may ask for.
 #[derive(Clone, Debug)]
-pub(crate) struct Waits {
+pub(crate) struct LongPoll {
     /// What the application allows.
     allowed: Duration,
     /// What the coordinator offers; zero: it answers everything at once.
@@ -28,56 +28,65 @@ pub(crate) struct Waits {
     /// Waiting heartbeats without an answer since the last one that was held back and answered.
     unanswered: u32,
     /// What comes through, and until when that is believed.
-    borne: Option<(Duration, Duration)>,
+    learned_limit: Option<(Duration, Duration)>,
     /// What the last answer named that this member waits for, and that is waited for from it.
-    named: (Vec<ShardRef>, Vec<ShardRef>),
+    last_handoffs: (Vec<ShardRef>, Vec<ShardRef>),
 }
 
-impl Waits {
+impl LongPoll {
     pub(crate) fn new(allowed: Duration) -> Self {
-        Waits { allowed, offered: Duration::ZERO, unanswered: 0, borne: None, named: Default::default() }
+        LongPoll {
+            allowed,
+            offered: Duration::ZERO,
+            unanswered: 0,
+            learned_limit: None,
+            last_handoffs: Default::default(),
+        }
     }
 
     /// An answer said what the coordinator offers.
-    pub(crate) fn offer(&mut self, longest: Duration) {
-        self.offered = longest;
+    pub(crate) fn offer(&mut self, max_wait: Duration) {
+        self.offered = max_wait;
     }
 
     /// How long the next heartbeat may wait; zero: it does not.
-    pub(crate) fn longest(&self, now: Duration, interval: Duration) -> Duration {
-        let borne = self.borne.filter(|(_, until)| now < *until).map_or(Duration::MAX, |(borne, _)| borne);
-        let longest = self.allowed.min(self.offered).min(interval).min(borne);
-        if longest < interval / SHORTEST_PART { Duration::ZERO } else { longest }
+    pub(crate) fn max_wait(&self, now: Duration, interval: Duration) -> Duration {
+        let learned_limit = self
+            .learned_limit
+            .filter(|(_, until)| now < *until)
+            .map_or(Duration::MAX, |(learned_limit, _)| learned_limit);
+        let max_wait = self.allowed.min(self.offered).min(interval).min(learned_limit);
+        if max_wait < interval / MIN_WAIT_DIVISOR { Duration::ZERO } else { max_wait }
     }
 
     /// Whether an answer names other shards to wait for than the last one did. Nothing starts or ends by that, but what it tells of is under
     /// way: the next answer may bring it.
-    pub(crate) fn is_news(&mut self, assignment: &Assignment) -> bool {
+    pub(crate) fn handoffs_changed(&mut self, assignment: &Assignment) -> bool {
         if self.allowed.is_zero() {
             return false;
         }
-        let is_news =
-            (&self.named.0, &self.named.1) != (&assignment.pending_shards, &assignment.revoking_shards);
-        self.named = (assignment.pending_shards.clone(), assignment.revoking_shards.clone());
-        is_news
+        let handoffs_changed = (&self.last_handoffs.0, &self.last_handoffs.1)
+            != (&assignment.pending_shards, &assignment.revoking_shards);
+        self.last_handoffs = (assignment.pending_shards.clone(), assignment.revoking_shards.clone());
+        handoffs_changed
     }
 
     /// An answer came.
-    pub(crate) fn answered(&mut self, now: Duration, request: &InFlight) {
-        if !request.wait.is_zero() && request.was_held(now) {
+    pub(crate) fn on_response(&mut self, now: Duration, request: &InFlight) {
+        if !request.wait.is_zero() && request.was_parked(now) {
             self.unanswered = 0;
         }
     }
 
     /// No answer came, and nobody said why.
-    pub(crate) fn not_answered(&mut self, now: Duration, request: &InFlight) {
+    pub(crate) fn on_no_response(&mut self, now: Duration, request: &InFlight) {
         if request.wait.is_zero() {
             return;
         }
         self.unanswered = self.unanswered.saturating_add(1);
-        if self.unanswered >= UNANSWERED_BORNE {
+        if self.unanswered >= MAX_UNANSWERED {
             let lasted = now.saturating_sub(request.sent_at).min(request.wait);
-            self.borne = Some((lasted / 2, now.saturating_add(REMEMBERED)));
+            self.learned_limit = Some((lasted / 2, now.saturating_add(LEARNED_LIMIT_TTL)));
         }
     }
 }

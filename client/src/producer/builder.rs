@@ -4,34 +4,34 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_link::{LinkError, LinkSettings};
+use rsc_link::{ConnectionSettings, RedisClientError};
 use rsc_protocol::GroupKey;
 use tokio::time::Instant;
 
-use super::command::{Adding, Trim};
+use super::command::{Trim, XaddOptions};
 use super::shared::Shared;
 use super::{Handle, Producer, refresh};
-use crate::clock::FOR_EVER;
-use crate::coordinator::{Coordinator, CoordinatorSettings, Credentials};
+use crate::clock::MAX_DURATION;
+use crate::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
 use crate::decision::ProducerSettings;
 use crate::error::StartError;
 use crate::redis::Redis;
 
 /// What Redis takes as one string (`proto-max-bulk-len`), unless it was told otherwise.
-const LARGEST_RECORD: usize = 512 * 1024 * 1024;
+const MAX_MESSAGE_SIZE: usize = 512 * 1024 * 1024;
 
 /// How a producer is set up; see [`Producer::builder`].
 #[derive(Clone)]
 #[must_use]
 pub struct ProducerBuilder {
     coordinator: CoordinatorSettings,
-    redis: Option<LinkSettings>,
+    redis: Option<ConnectionSettings>,
     stream: String,
     group: String,
-    decisions: ProducerSettings,
+    routing: ProducerSettings,
     command_timeout: Duration,
     publish_timeout: Duration,
-    adding: Adding,
+    xadd: XaddOptions,
 }
 
 impl std::fmt::Debug for ProducerBuilder {
@@ -51,10 +51,10 @@ impl Default for ProducerBuilder {
             redis: None,
             stream: String::new(),
             group: String::new(),
-            decisions: ProducerSettings::default(),
+            routing: ProducerSettings::default(),
             command_timeout: Duration::from_secs(2),
             publish_timeout: Duration::from_secs(5),
-            adding: Adding { trim: None, capacity: None, largest_record: LARGEST_RECORD },
+            xadd: XaddOptions { trim: None, capacity: None, max_message_size: MAX_MESSAGE_SIZE },
         }
     }
 }
@@ -87,12 +87,13 @@ impl ProducerBuilder {
 
     /// Where Redis is: `redis://[user:password@]host[:port][/database]`, or `rediss://` for TLS.
     pub fn redis(self, url: impl Into<String>) -> Self {
-        let settings = LinkSettings { client_name: "rsc-producer".to_owned(), ..LinkSettings::new(url) };
+        let settings =
+            ConnectionSettings { client_name: "rsc-producer".to_owned(), ..ConnectionSettings::new(url) };
         self.redis_settings(settings)
     }
 
     /// Where Redis is and how to reach it: cluster, sentinels, TLS.
-    pub fn redis_settings(mut self, settings: LinkSettings) -> Self {
+    pub fn redis_settings(mut self, settings: ConnectionSettings) -> Self {
         self.redis = Some(settings);
         self
     }
@@ -111,27 +112,27 @@ impl ProducerBuilder {
 
     /// How long an answer of the coordinator is waited for: 2 s.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.decisions.request_timeout = timeout.min(FOR_EVER);
+        self.routing.request_timeout = timeout.min(MAX_DURATION);
         self
     }
 
     /// How long Redis' answer is waited for once a record was sent: 2 s. Keep it shorter than the coordinator's
     /// `producer.publish-margin` (5 s): what is under way for longer than that may come to a shard that is being retired.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
-        self.command_timeout = timeout.min(FOR_EVER);
+        self.command_timeout = timeout.min(MAX_DURATION);
         self
     }
 
     /// How long a record may wait for routing, and for a Redis that is away or not ready, before it is sent: 5 s. After this and the
     /// command timeout every call has returned.
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
-        self.publish_timeout = timeout.min(FOR_EVER);
+        self.publish_timeout = timeout.min(MAX_DURATION);
         self
     }
 
     /// Cuts off old records of a shard with every one that is added; without it, nothing is.
     pub fn trim(mut self, trim: Trim) -> Self {
-        self.adding.trim = Some(trim);
+        self.xadd.trim = Some(trim);
         self
     }
 
@@ -139,15 +140,15 @@ impl ProducerBuilder {
     /// [`StreamFull`](super::PublishError::StreamFull), and nothing is lost. Somebody has to delete what was read: acknowledging alone does not
     /// (`XACKDEL`, or trimming by whoever knows what was read). Sends a small script, for which the Redis user needs the right to `EVAL`,
     /// `EXISTS` and `XLEN`.
-    pub fn capacity(mut self, records: u64) -> Self {
-        self.adding.capacity = Some(records);
+    pub fn capacity(mut self, messages: u64) -> Self {
+        self.xadd.capacity = Some(messages);
         self
     }
 
     /// How many bytes the names and values of a record may have together: 512 MiB, which is also what Redis takes; it
     /// closes the connection on whoever sends more.
-    pub fn largest_record(mut self, bytes: usize) -> Self {
-        self.adding.largest_record = bytes;
+    pub fn max_message_size(mut self, bytes: usize) -> Self {
+        self.xadd.max_message_size = bytes;
         self
     }
 
@@ -160,46 +161,46 @@ impl ProducerBuilder {
     pub async fn start(self) -> Result<Producer, StartError> {
         let group = GroupKey::new(&self.stream, &self.group)?;
         let Some(redis) = &self.redis else {
-            return Err(StartError::settings("redis", "names no server: give its URL"));
+            return Err(StartError::invalid_setting("redis", "names no server: give its URL"));
         };
         for (name, timeout) in
-            [("request_timeout", self.decisions.request_timeout), ("publish_timeout", self.publish_timeout)]
+            [("request_timeout", self.routing.request_timeout), ("publish_timeout", self.publish_timeout)]
         {
             if timeout.is_zero() {
-                return Err(StartError::settings(name, "must be more than zero"));
+                return Err(StartError::invalid_setting(name, "must be more than zero"));
             }
         }
-        if self.adding.capacity.is_some() && self.adding.trim.is_some() {
-            let why = "and trim exclude each other: one refuses what the other makes room for";
-            return Err(StartError::settings("capacity", why));
+        if self.xadd.capacity.is_some() && self.xadd.trim.is_some() {
+            let reason = "and trim exclude each other: one refuses what the other makes room for";
+            return Err(StartError::invalid_setting("capacity", reason));
         }
-        if self.adding.trim.is_some_and(Trim::keeps_nothing) {
-            let why = "would keep no record, not even the one that was just added: keep 1 record or more, or an age above zero";
-            return Err(StartError::settings("trim", why));
+        if self.xadd.trim.is_some_and(Trim::keeps_nothing) {
+            let reason = "would keep no record, not even the one that was just added: keep 1 record or more, or an age above zero";
+            return Err(StartError::invalid_setting("trim", reason));
         }
-        if self.adding.trim.is_some_and(Trim::is_beyond_redis) {
-            let why = "is more than Redis can count: keep 9223372036854775807 records at most";
-            return Err(StartError::settings("trim", why));
+        if self.xadd.trim.is_some_and(Trim::exceeds_i64) {
+            let reason = "is more than Redis can count: keep 9223372036854775807 records at most";
+            return Err(StartError::invalid_setting("trim", reason));
         }
-        if self.adding.capacity == Some(0) {
-            return Err(StartError::settings("capacity", "must be more than zero"));
+        if self.xadd.capacity == Some(0) {
+            return Err(StartError::invalid_setting("capacity", "must be more than zero"));
         }
-        let coordinator = Coordinator::new(&self.coordinator, &group)?;
+        let coordinator = CoordinatorClient::new(&self.coordinator, &group)?;
         let redis = Redis::new(redis, self.command_timeout)?;
-        let decisions = ProducerSettings { seed: rand::random(), ..self.decisions };
+        let routing = ProducerSettings { seed: rand::random(), ..self.routing };
         match redis.connect().await {
             Ok(()) => {}
-            Err(error @ LinkError::Misconfigured(_)) => return Err(error.into()),
+            Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
             Err(error) => {
                 tracing::warn!(%group, %error, "starts without Redis, which is tried again with every record")
             }
         }
-        let shared = Arc::new(Shared::new(group, decisions, self.adding, self.publish_timeout, redis));
-        refresh::start(Arc::clone(&shared), coordinator, decisions.request_timeout)?;
+        let shared = Arc::new(Shared::new(group, routing, self.xadd, self.publish_timeout, redis));
+        refresh::start(Arc::clone(&shared), coordinator, routing.request_timeout)?;
         // Ends the thread if nothing comes of it.
         let producer = Producer(Arc::new(Handle { shared: Arc::clone(&shared) }));
-        match shared.first_answer(Instant::now() + decisions.request_timeout).await {
-            Some(refused) => Err(StartError::Refused(refused.what)),
+        match shared.first_response(Instant::now() + routing.request_timeout).await {
+            Some(rejected) => Err(StartError::Rejected(rejected.what)),
             None => Ok(producer),
         }
     }

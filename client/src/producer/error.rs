@@ -11,21 +11,21 @@ use thiserror::Error;
 pub enum PublishError {
     /// What was known of the routing is too old to be used, and no coordinator could be asked (protocol 11).
     #[error(
-        "stream {stream}: no valid routing ({why}): not published; publish again once a coordinator tells routing"
+        "stream {stream}: no valid routing ({reason}): not published; publish again once a coordinator tells routing"
     )]
     RoutingExpired {
         /// The stream prefix.
         stream: String,
         /// What the last request for routing came to.
-        why: String,
+        reason: String,
     },
     /// The same, and the coordinator refuses for good: the group does not exist, or the user may not read it.
-    #[error("stream {stream}: no routing ({why}): not published")]
-    RoutingRefused {
+    #[error("stream {stream}: no routing ({reason}): not published")]
+    RoutingRejected {
         /// The stream prefix.
         stream: String,
         /// What the coordinator said.
-        why: String,
+        reason: String,
     },
     /// The stream has been scaled to no shards (protocol 7).
     #[error("stream {stream} has no shards: not published; scale it up first")]
@@ -35,13 +35,13 @@ pub enum PublishError {
     },
     /// The shard's key does not exist, also not by routing that was asked for afterwards (`NOMKSTREAM`).
     #[error(
-        "{stream_key} does not exist ({why}): not published; if it was deleted, see rsc doctor: shard.missing"
+        "{stream_key} does not exist ({reason}): not published; if it was deleted, see rsc doctor: shard.missing"
     )]
     StaleRoute {
         /// The shard's stream.
         stream_key: String,
         /// What is known of it.
-        why: String,
+        reason: String,
     },
     /// The shard holds as many records as [`capacity`](super::ProducerBuilder::capacity) allows.
     #[error(
@@ -56,21 +56,21 @@ pub enum PublishError {
         capacity: u64,
     },
     /// Redis has reached `maxmemory`.
-    #[error("{stream_key}: {said}: not published; give Redis more memory, or remove data")]
+    #[error("{stream_key}: {message}: not published; give Redis more memory, or remove data")]
     OutOfMemory {
         /// The shard's stream.
         stream_key: String,
         /// Redis' words.
-        said: String,
+        message: String,
     },
     /// The record is larger than [`largest_record`](super::ProducerBuilder::largest_record), or has more fields than one
     /// command takes.
-    #[error("the record has {size} {unit}, of {most} allowed: not published; make it smaller")]
+    #[error("the record has {size} {unit}, of {max} allowed: not published; make it smaller")]
     TooLarge {
         /// How much it has.
         size: usize,
         /// How much it may have.
-        most: usize,
+        max: usize,
         /// Of what: `bytes` or `fields`.
         unit: &'static str,
     },
@@ -78,32 +78,32 @@ pub enum PublishError {
     #[error("the record has no fields, which Redis takes for no entry: not published; give it one")]
     NoFields,
     /// Redis refused it and has written nothing: `WRONGTYPE`, `NOPERM`, `READONLY`, `CLUSTERDOWN` …
-    #[error("{stream_key}: Redis refused with {said}: not published")]
-    Refused {
+    #[error("{stream_key}: Redis refused with {message}: not published")]
+    Rejected {
         /// The shard's stream.
         stream_key: String,
         /// The first word of Redis' answer.
         code: String,
         /// All of it, with what to do about it where that is known.
-        said: String,
+        message: String,
     },
     /// Redis could not be reached, and the record certainly was not sent.
-    #[error("{stream_key}: {why}: not published; publish it again once Redis is there")]
+    #[error("{stream_key}: {reason}: not published; publish it again once Redis is there")]
     Unavailable {
         /// The shard's stream.
         stream_key: String,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
     /// The record was sent, and no answer came: it may be in the stream or not. The producer never sends it again by itself.
     #[error(
-        "{stream_key}: {why}: the record may be published or not; publishing it again may make a second one"
+        "{stream_key}: {reason}: the record may be published or not; publishing it again may make a second one"
     )]
-    Unknown {
+    Indeterminate {
         /// The shard's stream.
         stream_key: String,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
     /// The producer was closed.
     #[error("the producer was closed: not published")]
@@ -115,7 +115,7 @@ impl PublishError {
     /// certainly is not, and will not come later.
     #[must_use]
     pub fn may_be_published(&self) -> bool {
-        matches!(self, PublishError::Unknown { .. })
+        matches!(self, PublishError::Indeterminate { .. })
     }
 
     /// Whether publishing the same record again may succeed without a person changing something first.
@@ -126,9 +126,9 @@ impl PublishError {
             | PublishError::StreamFull { .. }
             | PublishError::OutOfMemory { .. }
             | PublishError::Unavailable { .. }
-            | PublishError::Unknown { .. } => true,
-            PublishError::Refused { code, .. } => is_passing(code),
-            PublishError::RoutingRefused { .. }
+            | PublishError::Indeterminate { .. } => true,
+            PublishError::Rejected { code, .. } => is_transient(code),
+            PublishError::RoutingRejected { .. }
             | PublishError::NoShards { .. }
             | PublishError::StaleRoute { .. }
             | PublishError::TooLarge { .. }
@@ -141,23 +141,23 @@ impl PublishError {
     pub(super) fn reason(&self) -> &'static str {
         match self {
             PublishError::RoutingExpired { .. } => "routing_expired",
-            PublishError::RoutingRefused { .. } => "routing_refused",
+            PublishError::RoutingRejected { .. } => "routing_refused",
             PublishError::NoShards { .. } => "no_shards",
             PublishError::StaleRoute { .. } => "stale_route",
             PublishError::StreamFull { .. } => "stream_full",
             PublishError::OutOfMemory { .. } => "out_of_memory",
             PublishError::TooLarge { .. } => "too_large",
             PublishError::NoFields => "no_fields",
-            PublishError::Refused { .. } => "refused",
+            PublishError::Rejected { .. } => "refused",
             PublishError::Unavailable { .. } => "unavailable",
-            PublishError::Unknown { .. } => "unknown",
+            PublishError::Indeterminate { .. } => "unknown",
             PublishError::Closed => "closed",
         }
     }
 }
 
 /// Whether a refusal tells of a state that servers leave by themselves.
-pub(super) fn is_passing(code: &str) -> bool {
+pub(super) fn is_transient(code: &str) -> bool {
     matches!(
         code,
         "LOADING"

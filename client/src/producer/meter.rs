@@ -6,17 +6,17 @@ use rsc_protocol::GroupKey;
 use super::error::PublishError;
 
 /// The metrics of one producer; what is counted with every record is looked up once.
-pub(super) struct Meter {
+pub(super) struct Metrics {
     labels: [(&'static str, String); 2],
     pub(super) published: Counter,
     pub(super) seconds: Histogram,
     pub(super) age: Gauge,
-    pub(super) left: Gauge,
+    pub(super) valid_for: Gauge,
     refreshed: Counter,
     refresh_failed: Counter,
 }
 
-impl Meter {
+impl Metrics {
     pub(super) fn new(group: &GroupKey) -> Self {
         let labels =
             [("stream", group.stream_prefix().to_owned()), ("group", group.consumer_group().to_owned())];
@@ -24,11 +24,11 @@ impl Meter {
             let [stream, group] = labels.clone();
             counter!("rsc_client_producer_refresh_total", &[stream, group, ("outcome", outcome.to_owned())])
         };
-        Meter {
+        Metrics {
             published: counter!("rsc_client_producer_published_total", &labels),
             seconds: histogram!("rsc_client_producer_publish_seconds", &labels),
             age: gauge!("rsc_client_producer_routing_age_seconds", &labels),
-            left: gauge!("rsc_client_producer_routing_valid_seconds", &labels),
+            valid_for: gauge!("rsc_client_producer_routing_valid_seconds", &labels),
             refreshed: refresh("answered"),
             refresh_failed: refresh("failed"),
             labels,

@@ -56,7 +56,7 @@ pub use builder::ProducerBuilder;
 pub use command::Trim;
 pub use error::PublishError;
 pub use health::Health;
-pub use record::{Published, Record};
+pub use record::{Message, Published};
 
 use shared::Shared;
 
@@ -99,19 +99,19 @@ impl Producer {
         key: impl AsRef<[u8]>,
         fields: impl IntoIterator<Item = (N, V)>,
     ) -> Result<Published, PublishError> {
-        let mut record = Record::new(key);
+        let mut message = Message::new(key);
         for (name, value) in fields {
-            record = record.field(name, value);
+            message = message.field(name, value);
         }
-        let mut outcomes = publish::publish(&self.0.shared, &[record]).await;
+        let mut outcomes = publish::publish(&self.0.shared, &[message]).await;
         outcomes.pop().unwrap_or(Err(PublishError::Closed))
     }
 
     /// Publishes records at once, those of one shard in one pipeline; what came of each, in their order. Records of one key
     /// keep their order: none is published behind a later one, so that a record may fail of which a later one is published.
     /// A batch is no transaction, and all of it has to be answered within the command timeout: some hundred records are plenty.
-    pub async fn publish_batch(&self, records: Vec<Record>) -> Vec<Result<Published, PublishError>> {
-        publish::publish(&self.0.shared, &records).await
+    pub async fn publish_batch(&self, messages: Vec<Message>) -> Vec<Result<Published, PublishError>> {
+        publish::publish(&self.0.shared, &messages).await
     }
 
     /// Whether records can be routed, and for how long.

@@ -7,115 +7,119 @@ use std::time::Duration;
 use ::redis::{Cmd, Value};
 use futures_util::future::join_all;
 use rand::RngExt;
-use rsc_link::{Failure, LinkError};
+use rsc_link::{CommandError, RedisClientError};
 use tokio::time::{Instant, sleep};
 
-use super::command::{Said, refused};
-use super::error::{PublishError, is_passing};
-use super::record::{Published, Record};
-use super::shared::{Place, Shared, Ticket};
+use super::command::{XaddReply, rejected};
+use super::error::{PublishError, is_transient};
+use super::record::{Message, Published};
+use super::shared::{InFlightGuard, Route, Shared};
 use crate::redis::Redis;
 
 /// Before what was certainly not published is sent again, give or take half; doubled each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 type Outcome = Result<Published, PublishError>;
 
 /// A record under way.
 struct Job<'r> {
-    at: usize,
-    record: &'r Record,
-    ticket: Ticket,
-    tried: Option<String>,
+    index: usize,
+    message: &'r Message,
+    guard: InFlightGuard,
+    last_stream_key: Option<String>,
 }
 
 /// Records of one shard, in their order.
-struct Parcel<'r> {
+struct ShardBatch<'r> {
     shard: u32,
     stream_key: String,
-    before: Duration,
+    valid_until: Duration,
     jobs: Vec<Job<'r>>,
 }
 
 /// What one try has come to.
-enum Tried {
-    Settled(Outcome),
+enum Attempt {
+    Final(Outcome),
     /// Certainly not published, and a moment later it may be.
-    Passing(PublishError),
+    Transient(PublishError),
     NoStream,
-    TooLate,
+    RouteExpired,
 }
 
 /// Publishes; what came of each, in their order.
-pub(super) async fn publish(shared: &Arc<Shared>, records: &[Record]) -> Vec<Outcome> {
+pub(super) async fn publish(shared: &Arc<Shared>, messages: &[Message]) -> Vec<Outcome> {
     let started = Instant::now();
-    let outcomes = deliver(shared, records, started + shared.publish_timeout).await;
+    let outcomes = deliver(shared, messages, started + shared.publish_timeout).await;
     let seconds = started.elapsed().as_secs_f64();
     for outcome in &outcomes {
         match outcome {
             Ok(_) => {
-                shared.meter.published.increment(1);
-                shared.meter.seconds.record(seconds);
+                shared.metrics.published.increment(1);
+                shared.metrics.seconds.record(seconds);
             }
-            Err(error) => shared.meter.failed(error),
+            Err(error) => shared.metrics.failed(error),
         }
     }
     outcomes
 }
 
-async fn deliver(shared: &Arc<Shared>, records: &[Record], deadline: Instant) -> Vec<Outcome> {
+async fn deliver(shared: &Arc<Shared>, messages: &[Message], deadline: Instant) -> Vec<Outcome> {
     let checks: Vec<Result<(), PublishError>> =
-        records.iter().map(|record| shared.adding.check(record)).collect();
-    let good = || records.iter().enumerate().filter(|(at, _)| checks[*at].is_ok());
+        messages.iter().map(|message| shared.xadd.check(message)).collect();
+    let valid = || messages.iter().enumerate().filter(|(index, _)| checks[*index].is_ok());
     // Also says what became of a record that nothing else speaks of: it was not sent.
     let mut outcomes: Vec<Outcome> =
         checks.iter().map(|check| Err(check.clone().err().unwrap_or(PublishError::Closed))).collect();
-    let Ok((redis, admitted)) = shared.admit(good().map(|(_, record)| record.key.as_slice())) else {
+    let Ok((redis, admitted)) = shared.admit(valid().map(|(_, message)| message.key.as_slice())) else {
         return outcomes;
     };
-    let mut open: Vec<_> = good()
+    let mut pending: Vec<_> = valid()
         .zip(admitted)
-        .map(|((at, record), (ticket, wait))| (Job { at, record, ticket, tried: None }, wait))
+        .map(|((index, message), (publish_id, wait))| {
+            (Job { index, message, guard: publish_id, last_stream_key: None }, wait)
+        })
         .collect();
     // Twice at most: a record is routed anew once.
-    while !open.is_empty() {
-        let mut parcels: Vec<Parcel<'_>> = Vec::new();
+    while !pending.is_empty() {
+        let mut batches: Vec<ShardBatch<'_>> = Vec::new();
         let mut by_key: HashMap<String, usize> = HashMap::new();
-        for (job, wait) in open {
-            match wait.place(deadline).await {
-                Some(Place::Shard { shard, stream_key, before }) => {
-                    let at = *by_key.entry(stream_key).or_insert_with_key(|stream_key| {
+        for (job, wait) in pending {
+            match wait.resolve(deadline).await {
+                Some(Route::Shard { shard, stream_key, valid_until }) => {
+                    let index = *by_key.entry(stream_key).or_insert_with_key(|stream_key| {
                         let stream_key = stream_key.clone();
-                        parcels.push(Parcel { shard, stream_key, before, jobs: Vec::new() });
-                        parcels.len() - 1
+                        batches.push(ShardBatch { shard, stream_key, valid_until, jobs: Vec::new() });
+                        batches.len() - 1
                     });
-                    parcels[at].before = parcels[at].before.min(before);
-                    parcels[at].jobs.push(job);
+                    batches[index].valid_until = batches[index].valid_until.min(valid_until);
+                    batches[index].jobs.push(job);
                 }
-                Some(Place::Nowhere(why)) => outcomes[job.at] = Err(shared.nowhere(Some(why), job.tried)),
+                Some(Route::Failed(reason)) => {
+                    outcomes[job.index] = Err(shared.routing_error(Some(reason), job.last_stream_key))
+                }
                 None if shared.is_closed() => {}
-                None => outcomes[job.at] = Err(shared.nowhere(None, job.tried)),
+                None => outcomes[job.index] = Err(shared.routing_error(None, job.last_stream_key)),
             }
         }
-        open = Vec::new();
-        let sent = parcels.into_iter().map(|parcel| send(shared, &redis, parcel, deadline));
-        for (mut job, stream_key, tried) in join_all(sent).await.into_iter().flatten() {
-            let is_too_late = match tried {
-                Tried::Settled(outcome) => {
-                    outcomes[job.at] = outcome;
+        pending = Vec::new();
+        let sent = batches.into_iter().map(|batch| send(shared, &redis, batch, deadline));
+        for (mut job, stream_key, attempt) in join_all(sent).await.into_iter().flatten() {
+            let route_expired = match attempt {
+                Attempt::Final(outcome) => {
+                    outcomes[job.index] = outcome;
                     continue;
                 }
-                Tried::Passing(error) => {
-                    outcomes[job.at] = Err(error);
+                Attempt::Transient(error) => {
+                    outcomes[job.index] = Err(error);
                     continue;
                 }
-                Tried::NoStream => false,
-                Tried::TooLate => true,
+                Attempt::NoStream => false,
+                Attempt::RouteExpired => true,
             };
-            job.tried = Some(stream_key);
-            let wait = job.ticket.again(is_too_late);
-            open.push((job, wait));
+            job.last_stream_key = Some(stream_key);
+            let wait = job.guard.reroute(route_expired);
+            pending.push((job, wait));
         }
     }
     outcomes
@@ -127,92 +131,92 @@ async fn deliver(shared: &Arc<Shared>, records: &[Record], deadline: Instant) ->
 async fn send<'r>(
     shared: &Shared,
     redis: &Redis,
-    parcel: Parcel<'r>,
+    batch: ShardBatch<'r>,
     deadline: Instant,
-) -> Vec<(Job<'r>, String, Tried)> {
-    let Parcel { shard, stream_key, before, jobs } = parcel;
-    let commands: Vec<Cmd> = jobs.iter().map(|job| shared.adding.command(&stream_key, job.record)).collect();
-    let route_left = || before.saturating_sub(shared.clock.now());
+) -> Vec<(Job<'r>, String, Attempt)> {
+    let ShardBatch { shard, stream_key, valid_until, jobs } = batch;
+    let commands: Vec<Cmd> = jobs.iter().map(|job| shared.xadd.command(&stream_key, job.message)).collect();
+    let route_left = || valid_until.saturating_sub(shared.clock.now());
     let left = || route_left().min(deadline.saturating_duration_since(Instant::now()));
-    let mut tried: Vec<Tried> = Vec::with_capacity(commands.len());
-    let mut pause = FIRST_PAUSE;
-    let mut former: Vec<Tried> = Vec::new();
+    let mut attempts: Vec<Attempt> = Vec::with_capacity(commands.len());
+    let mut backoff = INITIAL_BACKOFF;
+    let mut previous: Vec<Attempt> = Vec::new();
     loop {
-        let answers = redis.each(&stream_key, &commands[tried.len()..], &left).await;
-        let is_over = left().is_zero();
-        let mut former_said = std::mem::take(&mut former).into_iter();
-        tried.extend(answers.into_iter().map(|answer| {
-            let now = judge(shared, shard, &stream_key, answer);
-            more_telling(former_said.next().filter(|_| is_over), now)
+        let replies = redis.each(&stream_key, &commands[attempts.len()..], &left).await;
+        let timed_out = left().is_zero();
+        let mut previous_attempts = std::mem::take(&mut previous).into_iter();
+        attempts.extend(replies.into_iter().map(|reply| {
+            let now = classify(shared, shard, &stream_key, reply);
+            most_informative(previous_attempts.next().filter(|_| timed_out), now)
         }));
-        let settled = tried.iter().rposition(|tried| !matches!(tried, Tried::Passing(_)));
+        let settled = attempts.iter().rposition(|attempt| !matches!(attempt, Attempt::Transient(_)));
         let settled = settled.map_or(0, |last| last + 1);
         if settled == commands.len() {
             break;
         }
-        let wait = pause.mul_f64(rand::rng().random_range(0.5..1.5));
+        let wait = backoff.mul_f64(rand::rng().random_range(0.5..1.5));
         if route_left() <= wait {
             // The next try would need a better route.
             sleep(route_left()).await;
-            tried[settled..].iter_mut().for_each(|tried| *tried = Tried::TooLate);
+            attempts[settled..].iter_mut().for_each(|attempt| *attempt = Attempt::RouteExpired);
             break;
         }
         if Instant::now() + wait >= deadline || shared.is_closed() {
             break;
         }
         sleep(wait).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
-        former = tried.split_off(settled);
+        backoff = (backoff * 2).min(MAX_BACKOFF);
+        previous = attempts.split_off(settled);
     }
-    keep_order(&stream_key, &mut tried);
-    jobs.into_iter().zip(tried).map(|(job, tried)| (job, stream_key.clone(), tried)).collect()
+    keep_order(&stream_key, &mut attempts);
+    jobs.into_iter().zip(attempts).map(|(job, attempt)| (job, stream_key.clone(), attempt)).collect()
 }
 
 /// That there was no time left for a last try says less than what the server said before.
-fn more_telling(former: Option<Tried>, now: Tried) -> Tried {
-    match (former, now) {
+fn most_informative(previous: Option<Attempt>, now: Attempt) -> Attempt {
+    match (previous, now) {
         (
-            Some(said @ Tried::Passing(PublishError::Refused { .. })),
-            Tried::Passing(PublishError::Unavailable { .. }),
-        ) => said,
+            Some(message @ Attempt::Transient(PublishError::Rejected { .. })),
+            Attempt::Transient(PublishError::Unavailable { .. }),
+        ) => message,
         (_, now) => now,
     }
 }
 
 /// What stands before a record that was added is not tried again.
-fn keep_order(stream_key: &str, tried: &mut [Tried]) {
-    let added = tried.iter().rposition(|tried| matches!(tried, Tried::Settled(Ok(_)))).unwrap_or(0);
-    for tried in &mut tried[..added] {
-        if matches!(tried, Tried::NoStream | Tried::TooLate) {
-            let why = "it came into being while records were under way".to_owned();
+fn keep_order(stream_key: &str, attempts: &mut [Attempt]) {
+    let added = attempts.iter().rposition(|attempt| matches!(attempt, Attempt::Final(Ok(_)))).unwrap_or(0);
+    for attempt in &mut attempts[..added] {
+        if matches!(attempt, Attempt::NoStream | Attempt::RouteExpired) {
+            let reason = "it came into being while records were under way".to_owned();
             let stream_key = stream_key.to_owned();
-            *tried = Tried::Settled(Err(PublishError::StaleRoute { stream_key, why }));
+            *attempt = Attempt::Final(Err(PublishError::StaleRoute { stream_key, reason }));
         }
     }
 }
 
-fn judge(shared: &Shared, shard: u32, stream_key: &str, answer: Result<Value, Failure>) -> Tried {
+fn classify(shared: &Shared, shard: u32, stream_key: &str, reply: Result<Value, CommandError>) -> Attempt {
     let stream_key = stream_key.to_owned();
-    match answer {
-        Ok(value) => match shared.adding.read(&stream_key, value) {
-            Said::Added(id) => Tried::Settled(Ok(Published { shard, stream_key, id })),
-            Said::NoStream => Tried::NoStream,
-            Said::Failed(error) => Tried::Settled(Err(error)),
+    match reply {
+        Ok(value) => match shared.xadd.parse_reply(&stream_key, value) {
+            XaddReply::Added(id) => Attempt::Final(Ok(Published { shard, stream_key, id })),
+            XaddReply::NoStream => Attempt::NoStream,
+            XaddReply::Failed(error) => Attempt::Final(Err(error)),
         },
-        Err(Failure::Refused(refusal)) => {
-            let can_pass = is_passing(&refusal.code);
-            let error = refused(&stream_key, refusal);
-            if can_pass { Tried::Passing(error) } else { Tried::Settled(Err(error)) }
+        Err(CommandError::Rejected(server_error)) => {
+            let transient = is_transient(&server_error.code);
+            let error = rejected(&stream_key, server_error);
+            if transient { Attempt::Transient(error) } else { Attempt::Final(Err(error)) }
         }
-        Err(Failure::NotSent(LinkError::Misconfigured(said))) => {
+        Err(CommandError::NotSent(RedisClientError::Misconfigured(message))) => {
             let code = "MISCONFIGURED".to_owned();
-            Tried::Settled(Err(PublishError::Refused { stream_key, code, said }))
+            Attempt::Final(Err(PublishError::Rejected { stream_key, code, message }))
         }
-        Err(Failure::NotSent(error)) => {
-            Tried::Passing(PublishError::Unavailable { stream_key, why: error.to_string() })
+        Err(CommandError::NotSent(error)) => {
+            Attempt::Transient(PublishError::Unavailable { stream_key, reason: error.to_string() })
         }
-        Err(Failure::Unknown(error)) => {
-            Tried::Settled(Err(PublishError::Unknown { stream_key, why: error.to_string() }))
+        Err(CommandError::Unknown(error)) => {
+            Attempt::Final(Err(PublishError::Indeterminate { stream_key, reason: error.to_string() }))
         }
     }
 }
@@ -221,40 +225,40 @@ fn judge(shared: &Shared, shard: u32, stream_key: &str, answer: Result<Value, Fa
 mod tests {
     use super::*;
 
-    fn added() -> Tried {
-        Tried::Settled(Ok(Published { shard: 0, stream_key: "s:0".to_owned(), id: "1-0".to_owned() }))
+    fn added() -> Attempt {
+        Attempt::Final(Ok(Published { shard: 0, stream_key: "s:0".to_owned(), id: "1-0".to_owned() }))
     }
 
     #[test]
     fn the_servers_words_outlast_a_try_for_which_there_was_no_time() {
-        let passing = |error: fn(String) -> PublishError| Tried::Passing(error("s:0".to_owned()));
-        let refused = |stream_key| {
-            let (code, said) = ("READONLY".to_owned(), "READONLY x".to_owned());
-            PublishError::Refused { stream_key, code, said }
+        let transient = |error: fn(String) -> PublishError| Attempt::Transient(error("s:0".to_owned()));
+        let rejected = |stream_key| {
+            let (code, message) = ("READONLY".to_owned(), "READONLY x".to_owned());
+            PublishError::Rejected { stream_key, code, message }
         };
-        let away = |stream_key| PublishError::Unavailable { stream_key, why: String::new() };
-        let is_refused = |tried| matches!(tried, Tried::Passing(PublishError::Refused { .. }));
-        assert!(is_refused(more_telling(Some(passing(refused)), passing(away))));
-        assert!(!is_refused(more_telling(None, passing(away))));
-        assert!(is_refused(more_telling(Some(passing(away)), passing(refused))));
-        assert!(matches!(more_telling(Some(passing(refused)), added()), Tried::Settled(Ok(_))));
+        let unavailable = |stream_key| PublishError::Unavailable { stream_key, reason: String::new() };
+        let is_rejected = |attempt| matches!(attempt, Attempt::Transient(PublishError::Rejected { .. }));
+        assert!(is_rejected(most_informative(Some(transient(rejected)), transient(unavailable))));
+        assert!(!is_rejected(most_informative(None, transient(unavailable))));
+        assert!(is_rejected(most_informative(Some(transient(unavailable)), transient(rejected))));
+        assert!(matches!(most_informative(Some(transient(rejected)), added()), Attempt::Final(Ok(_))));
     }
 
     #[test]
     fn nothing_is_published_behind_a_later_record() {
-        let mut tried = [Tried::NoStream, added(), Tried::NoStream, Tried::TooLate];
-        keep_order("s:0", &mut tried);
+        let mut attempt = [Attempt::NoStream, added(), Attempt::NoStream, Attempt::RouteExpired];
+        keep_order("s:0", &mut attempt);
         assert!(matches!(
-            tried,
+            attempt,
             [
-                Tried::Settled(Err(PublishError::StaleRoute { .. })),
-                Tried::Settled(Ok(_)),
-                Tried::NoStream,
-                Tried::TooLate
+                Attempt::Final(Err(PublishError::StaleRoute { .. })),
+                Attempt::Final(Ok(_)),
+                Attempt::NoStream,
+                Attempt::RouteExpired
             ]
         ));
-        let mut none_added = [Tried::NoStream, Tried::NoStream];
+        let mut none_added = [Attempt::NoStream, Attempt::NoStream];
         keep_order("s:0", &mut none_added);
-        assert!(none_added.iter().all(|tried| matches!(tried, Tried::NoStream)));
+        assert!(none_added.iter().all(|attempt| matches!(attempt, Attempt::NoStream)));
     }
 }

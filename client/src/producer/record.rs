@@ -10,15 +10,15 @@
 /// let record = Record::new("customer-7").field("kind", "invoice").field("amount", 12.to_string());
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct Message {
     pub(super) key: Vec<u8>,
     pub(super) fields: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-impl Record {
+impl Message {
     /// A record without fields, which cannot be published yet.
     pub fn new(key: impl AsRef<[u8]>) -> Self {
-        Record { key: key.as_ref().to_vec(), fields: Vec::new() }
+        Message { key: key.as_ref().to_vec(), fields: Vec::new() }
     }
 
     /// One more field; the same name may come several times.

@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use rsc_protocol::counted;
+use rsc_protocol::pluralize;
 use rsc_protocol::routing::{ProducerRouting, SHARD_HASH};
 
-use super::shared::{Fetch, Shared, Turn};
-use crate::coordinator::{CallError, Coordinator, Routing};
+use super::shared::{Fetch, RefreshAction, Shared};
+use crate::coordinator::{CoordinatorClient, RequestError, RoutingResponse};
 use crate::decision::ProducerEvent;
 use crate::error::StartError;
 
 /// How often the thread looks at the time at least: its timers stand still while the machine sleeps, leases do not.
-const LOOKS_EVERY: Duration = Duration::from_secs(1);
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// Timers are not exact.
-const LEAST_SLEEP: Duration = Duration::from_millis(1);
+const MIN_SLEEP: Duration = Duration::from_millis(1);
 
 /// A request under way.
-type Asked = BoxFuture<'static, (ProducerEvent, Option<CallError>)>;
+type RoutingFuture = BoxFuture<'static, (ProducerEvent, Option<RequestError>)>;
 
 /// Starts the thread. It ends with [`Shared::close`].
 pub(super) fn start(
     shared: Arc<Shared>,
-    coordinator: Coordinator,
+    coordinator: CoordinatorClient,
     request_timeout: Duration,
 ) -> Result<(), StartError> {
     let no_thread = |error: std::io::Error| StartError::Thread(error.to_string());
@@ -40,49 +40,56 @@ pub(super) fn start(
     std::thread::Builder::new().name("rsc-producer".to_owned()).spawn(work).map(|_| ()).map_err(no_thread)
 }
 
-async fn run(shared: &Shared, coordinator: &Coordinator, request_timeout: Duration) {
-    let mut asked: Option<Asked> = None;
-    while let Turn::Go(fetch, wakes_in) = shared.turn() {
+async fn run(shared: &Shared, coordinator: &CoordinatorClient, request_timeout: Duration) {
+    let mut in_flight: Option<RoutingFuture> = None;
+    while let RefreshAction::Continue(fetch, wakes_in) = shared.next_action() {
         if let Some(fetch) = fetch {
-            asked = Some(ask(coordinator.clone(), shared, fetch, request_timeout));
+            in_flight = Some(fetch_routing(coordinator.clone(), shared, fetch, request_timeout));
         }
-        let answer = async {
-            match &mut asked {
-                Some(asked) => asked.await,
+        let reply = async {
+            match &mut in_flight {
+                Some(in_flight) => in_flight.await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            (event, failure) = answer => {
-                asked = None;
-                shared.answered(event, failure);
+            (event, failure) = reply => {
+                in_flight = None;
+                shared.on_response(event, failure);
             }
             () = shared.woken() => {}
-            () = tokio::time::sleep(wakes_in.clamp(LEAST_SLEEP, LOOKS_EVERY)) => {}
+            () = tokio::time::sleep(wakes_in.clamp(MIN_SLEEP, MAX_SLEEP)) => {}
         }
     }
 }
 
-fn ask(coordinator: Coordinator, shared: &Shared, fetch: Fetch, request_timeout: Duration) -> Asked {
+fn fetch_routing(
+    coordinator: CoordinatorClient,
+    shared: &Shared,
+    fetch: Fetch,
+    request_timeout: Duration,
+) -> RoutingFuture {
     let group = shared.group.clone();
     // Its own words come before the decisions give the request up.
     let timeout = request_timeout - request_timeout / 20;
-    let Fetch { request, tag } = fetch;
+    let Fetch { request, etag } = fetch;
     async move {
-        let answer = coordinator.routing(&group, tag.as_deref(), timeout).await;
-        let answer = answer.and_then(|answer| {
-            let what = match &answer {
-                Routing::Fresh { routing, .. } => unusable(routing),
-                Routing::Unchanged => None,
+        let reply = coordinator.routing(&group, etag.as_deref(), timeout).await;
+        let reply = reply.and_then(|reply| {
+            let what = match &reply {
+                RoutingResponse::Fresh { routing, .. } => unusable(routing),
+                RoutingResponse::Unchanged => None,
             };
-            what.map_or(Ok(answer), |what| {
+            what.map_or(Ok(reply), |what| {
                 let code = String::new();
-                Err(CallError { what, retry_after: None, is_permanent: false, code })
+                Err(RequestError { what, retry_after: None, is_permanent: false, code })
             })
         });
-        match answer {
-            Ok(Routing::Unchanged) => (ProducerEvent::Unchanged { request }, None),
-            Ok(Routing::Fresh { routing, tag }) => (ProducerEvent::Routing { request, routing, tag }, None),
+        match reply {
+            Ok(RoutingResponse::Unchanged) => (ProducerEvent::Unchanged { request }, None),
+            Ok(RoutingResponse::Fresh { routing, etag }) => {
+                (ProducerEvent::Routing { request, routing, etag }, None)
+            }
             Err(failure) => {
                 let retry_after = failure.retry_after;
                 (ProducerEvent::Failed { request, retry_after }, Some(failure))
@@ -106,7 +113,7 @@ fn unusable(routing: &ProducerRouting) -> Option<String> {
     (!is_complete).then(|| {
         format!(
             "the coordinator tells {} and names others: see its log",
-            counted(routing.shard_count, "shard")
+            pluralize(routing.shard_count, "shard")
         )
     })
 }
@@ -121,13 +128,13 @@ mod tests {
     #[test]
     fn only_routing_that_is_whole_and_understood_is_used() {
         let group = GroupKey::new("orders", "billing").unwrap();
-        let good = ProducerRouting::new(&group, 4, 1, "a", 30_000);
-        assert_eq!(unusable(&good), None);
-        assert_eq!(unusable(&ProducerRouting { hash: String::new(), ..good.clone() }), None);
+        let valid = ProducerRouting::new(&group, 4, 1, "a", 30_000);
+        assert_eq!(unusable(&valid), None);
+        assert_eq!(unusable(&ProducerRouting { hash: String::new(), ..valid.clone() }), None);
         assert_eq!(unusable(&ProducerRouting::new(&group, 0, 1, "a", 30_000)), None);
-        assert!(unusable(&ProducerRouting { hash: "crc32".to_owned(), ..good.clone() }).is_some());
-        assert!(unusable(&ProducerRouting { shard_count: 5, ..good.clone() }).is_some());
-        let mut twice = good;
+        assert!(unusable(&ProducerRouting { hash: "crc32".to_owned(), ..valid.clone() }).is_some());
+        assert!(unusable(&ProducerRouting { shard_count: 5, ..valid.clone() }).is_some());
+        let mut twice = valid;
         twice.shards[3].shard_index = 2;
         assert!(unusable(&twice).is_some());
     }

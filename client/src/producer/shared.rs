@@ -9,12 +9,12 @@ use rsc_protocol::GroupKey;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use super::command::Adding;
+use super::command::XaddOptions;
 use super::error::PublishError;
 use super::health::Health;
-use super::meter::Meter;
+use super::meter::Metrics;
 use crate::clock::Clock;
-use crate::coordinator::CallError;
+use crate::coordinator::RequestError;
 use crate::decision::{self, ProducerAction, ProducerEvent, ProducerSettings};
 use crate::redis::Redis;
 
@@ -22,8 +22,8 @@ use crate::redis::Redis;
 pub(super) struct Shared {
     pub(super) clock: Clock,
     pub(super) group: GroupKey,
-    pub(super) adding: Adding,
-    pub(super) meter: Meter,
+    pub(super) xadd: XaddOptions,
+    pub(super) metrics: Metrics,
     /// How long a record may wait for routing and for Redis before it is sent.
     pub(super) publish_timeout: Duration,
     state: Mutex<State>,
@@ -34,73 +34,73 @@ pub(super) struct Shared {
 }
 
 struct State {
-    machine: decision::Producer,
-    tickets: u64,
+    machine: decision::ProducerState,
+    last_publish_id: u64,
     /// Who waits for a place, by ticket.
-    waiting: HashMap<u64, oneshot::Sender<Place>>,
+    waiting: HashMap<u64, oneshot::Sender<Route>>,
     /// What the thread is to ask for.
     fetch: Option<Fetch>,
     /// The last request for routing, if it failed.
-    failure: Option<CallError>,
+    failure: Option<RequestError>,
     /// `None`: closed.
     redis: Option<Arc<Redis>>,
-    under_way: usize,
+    in_flight: usize,
     thread_ended: bool,
 }
 
 /// A request for routing.
 pub(super) struct Fetch {
     pub(super) request: u64,
-    pub(super) tag: Option<String>,
+    pub(super) etag: Option<String>,
 }
 
 /// What the thread has to do next.
-pub(super) enum Turn {
+pub(super) enum RefreshAction {
     /// Ask, if there is something to ask for, and come back within this time.
-    Go(Option<Fetch>, Duration),
+    Continue(Option<Fetch>, Duration),
     /// End.
-    End,
+    Stop,
 }
 
 /// Where a record goes.
 #[derive(Debug)]
-pub(super) enum Place {
-    Shard { shard: u32, stream_key: String, before: Duration },
-    Nowhere(decision::PublishError),
+pub(super) enum Route {
+    Shard { shard: u32, stream_key: String, valid_until: Duration },
+    Failed(decision::RouteError),
 }
 
 /// A place that is known, or will be told.
-pub(super) enum Wait {
-    Known(Place),
-    Told(oneshot::Receiver<Place>),
+pub(super) enum PendingRoute {
+    Ready(Route),
+    Waiting(oneshot::Receiver<Route>),
 }
 
-impl Wait {
+impl PendingRoute {
     /// The place; `None`: not by this deadline.
-    pub(super) async fn place(self, deadline: Instant) -> Option<Place> {
+    pub(super) async fn resolve(self, deadline: Instant) -> Option<Route> {
         match self {
-            Wait::Known(place) => Some(place),
-            Wait::Told(told) => timeout_at(deadline, told).await.ok()?.ok(),
+            PendingRoute::Ready(route) => Some(route),
+            PendingRoute::Waiting(receiver) => timeout_at(deadline, receiver).await.ok()?.ok(),
         }
     }
 }
 
 /// A record that is under way from now on, and where it goes.
-pub(super) type Admitted = (Ticket, Wait);
+pub(super) type Admitted = (InFlightGuard, PendingRoute);
 
 /// A record under way; ends with it, whatever became of it.
-pub(super) struct Ticket {
+pub(super) struct InFlightGuard {
     shared: Arc<Shared>,
-    number: u64,
+    publish_id: u64,
 }
 
-impl Drop for Ticket {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         let mut state = self.shared.state();
-        self.shared.tell(&mut state, ProducerEvent::NotAdded { ticket: self.number }, None);
-        state.waiting.remove(&self.number);
-        state.under_way -= 1;
-        let is_last = state.under_way == 0;
+        self.shared.handle(&mut state, ProducerEvent::NotAdded { publish_id: self.publish_id }, None);
+        state.waiting.remove(&self.publish_id);
+        state.in_flight -= 1;
+        let is_last = state.in_flight == 0;
         drop(state);
         if is_last {
             self.shared.changed.notify_waiters();
@@ -108,15 +108,18 @@ impl Drop for Ticket {
     }
 }
 
-impl Ticket {
+impl InFlightGuard {
     /// It was routed and has to be routed anew; where it goes now.
-    pub(super) fn again(&self, is_too_late: bool) -> Wait {
-        let ticket = self.number;
-        let event =
-            if is_too_late { ProducerEvent::TooLate { ticket } } else { ProducerEvent::NoStream { ticket } };
+    pub(super) fn reroute(&self, route_expired: bool) -> PendingRoute {
+        let publish_id = self.publish_id;
+        let event = if route_expired {
+            ProducerEvent::RouteExpired { publish_id }
+        } else {
+            ProducerEvent::NoStream { publish_id }
+        };
         let mut state = self.shared.state();
-        let place = self.shared.tell(&mut state, event, Some(ticket));
-        wait(&mut state, ticket, place)
+        let route = self.shared.handle(&mut state, event, Some(publish_id));
+        pending_route(&mut state, publish_id, route)
     }
 }
 
@@ -124,24 +127,24 @@ impl Shared {
     pub(super) fn new(
         group: GroupKey,
         settings: ProducerSettings,
-        adding: Adding,
+        xadd: XaddOptions,
         publish_timeout: Duration,
         redis: Redis,
     ) -> Self {
         Shared {
             clock: Clock::new(),
-            meter: Meter::new(&group),
+            metrics: Metrics::new(&group),
             group,
-            adding,
+            xadd,
             publish_timeout,
             state: Mutex::new(State {
-                machine: decision::Producer::new(settings),
-                tickets: 0,
+                machine: decision::ProducerState::new(settings),
+                last_publish_id: 0,
                 waiting: HashMap::new(),
                 fetch: None,
                 failure: None,
                 redis: Some(Arc::new(redis)),
-                under_way: 0,
+                in_flight: 0,
                 thread_ended: false,
             }),
             wake: Notify::new(),
@@ -157,56 +160,60 @@ impl Shared {
         let mut state = self.state();
         let Some(redis) = state.redis.clone() else { return Err(PublishError::Closed) };
         let admitted = keys.map(|key| {
-            state.tickets += 1;
-            state.under_way += 1;
-            let number = state.tickets;
-            let event = ProducerEvent::Publish { ticket: number, key: key.to_vec() };
-            let place = self.tell(&mut state, event, Some(number));
-            (Ticket { shared: Arc::clone(self), number }, wait(&mut state, number, place))
+            state.last_publish_id += 1;
+            state.in_flight += 1;
+            let number = state.last_publish_id;
+            let event = ProducerEvent::Publish { publish_id: number, key: key.to_vec() };
+            let route = self.handle(&mut state, event, Some(number));
+            (
+                InFlightGuard { shared: Arc::clone(self), publish_id: number },
+                pending_route(&mut state, number, route),
+            )
         });
         let admitted = admitted.collect();
         Ok((redis, admitted))
     }
 
     /// What a record fails with that has no place. `stream_key`: where it was tried.
-    pub(super) fn nowhere(
+    pub(super) fn routing_error(
         &self,
-        why: Option<decision::PublishError>,
+        reason: Option<decision::RouteError>,
         stream_key: Option<String>,
     ) -> PublishError {
         let stream = self.group.stream_prefix().to_owned();
         let failure = self.state().failure.clone();
         let is_permanent = failure.as_ref().is_some_and(|failure| failure.is_permanent);
-        let told = failure.map(|failure| failure.what);
-        match (why, stream_key) {
-            (Some(decision::PublishError::NoShards), _) => PublishError::NoShards { stream },
-            (Some(decision::PublishError::StreamMissing), Some(stream_key)) => {
-                let why = told.unwrap_or_else(|| "routing asked for afterwards still leads to it".to_owned());
-                PublishError::StaleRoute { stream_key, why }
+        let receiver = failure.map(|failure| failure.what);
+        match (reason, stream_key) {
+            (Some(decision::RouteError::NoShards), _) => PublishError::NoShards { stream },
+            (Some(decision::RouteError::StreamMissing), Some(stream_key)) => {
+                let reason =
+                    receiver.unwrap_or_else(|| "routing asked for afterwards still leads to it".to_owned());
+                PublishError::StaleRoute { stream_key, reason }
             }
             _ => {
-                let why = told.unwrap_or_else(|| "no coordinator has answered in time".to_owned());
+                let reason = receiver.unwrap_or_else(|| "no coordinator has answered in time".to_owned());
                 if is_permanent {
-                    PublishError::RoutingRefused { stream, why }
+                    PublishError::RoutingRejected { stream, reason }
                 } else {
-                    PublishError::RoutingExpired { stream, why }
+                    PublishError::RoutingExpired { stream, reason }
                 }
             }
         }
     }
 
     /// The thread's next step.
-    pub(super) fn turn(&self) -> Turn {
+    pub(super) fn next_action(&self) -> RefreshAction {
         let mut state = self.state();
         if state.redis.is_none() {
-            return Turn::End;
+            return RefreshAction::Stop;
         }
-        self.tell(&mut state, ProducerEvent::Time, None);
+        self.handle(&mut state, ProducerEvent::Tick, None);
         let now = self.clock.now();
         let (sent_at, until) = state.machine.lease().unwrap_or((now, now));
-        self.meter.age.set(now.saturating_sub(sent_at).as_secs_f64());
-        self.meter.left.set(until.saturating_sub(now).as_secs_f64());
-        Turn::Go(state.fetch.take(), state.machine.wakes_at().saturating_sub(now))
+        self.metrics.age.set(now.saturating_sub(sent_at).as_secs_f64());
+        self.metrics.valid_for.set(until.saturating_sub(now).as_secs_f64());
+        RefreshAction::Continue(state.fetch.take(), state.machine.next_wakeup().saturating_sub(now))
     }
 
     /// Resolves when the thread should take its next step.
@@ -215,8 +222,8 @@ impl Shared {
     }
 
     /// A request for routing was answered, or failed.
-    pub(super) fn answered(&self, event: ProducerEvent, failure: Option<CallError>) {
-        self.meter.refreshed(failure.is_none());
+    pub(super) fn on_response(&self, event: ProducerEvent, failure: Option<RequestError>) {
+        self.metrics.refreshed(failure.is_none());
         let mut state = self.state();
         match (&state.failure, &failure) {
             (None, Some(failure)) => {
@@ -226,18 +233,18 @@ impl Shared {
             _ => {}
         }
         state.failure = failure;
-        self.tell(&mut state, event, None);
+        self.handle(&mut state, event, None);
         drop(state);
         self.changed.notify_waiters();
     }
 
     /// Waits until there is routing, or the coordinator refuses it for good, which is told; no longer than until the deadline.
-    pub(super) async fn first_answer(&self, deadline: Instant) -> Option<CallError> {
-        let answered = self.until(|state, now| {
-            let refused = state.failure.clone().filter(|failure| failure.is_permanent);
-            (refused.is_some() || state.machine.routing(now).is_some()).then_some(refused)
+    pub(super) async fn first_response(&self, deadline: Instant) -> Option<RequestError> {
+        let on_response = self.until(|state, now| {
+            let rejected = state.failure.clone().filter(|failure| failure.is_permanent);
+            (rejected.is_some() || state.machine.routing(now).is_some()).then_some(rejected)
         });
-        timeout_at(deadline, answered).await.ok().flatten()
+        timeout_at(deadline, on_response).await.ok().flatten()
     }
 
     /// No record is taken any more; the thread ends.
@@ -253,7 +260,7 @@ impl Shared {
 
     /// Waits until nothing is under way and the thread has ended.
     pub(super) async fn closed(&self) {
-        self.until(|state, _| (state.under_way == 0 && state.thread_ended).then_some(())).await;
+        self.until(|state, _| (state.in_flight == 0 && state.thread_ended).then_some(())).await;
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -294,28 +301,30 @@ impl Shared {
     }
 
     /// Tells the decisions what happened; places of others are handed on, the one of `own` is returned.
-    fn tell(&self, state: &mut State, event: ProducerEvent, own: Option<u64>) -> Option<Place> {
-        let woke_at = state.machine.wakes_at();
+    fn handle(&self, state: &mut State, event: ProducerEvent, own: Option<u64>) -> Option<Route> {
+        let woke_at = state.machine.next_wakeup();
         let mut found = None;
         let actions = state.machine.handle(self.clock.now(), event);
-        let mut place = |state: &mut State, ticket: u64, place: Place| {
-            if own == Some(ticket) {
-                found = Some(place);
-            } else if let Some(waiting) = state.waiting.remove(&ticket) {
+        let mut route = |state: &mut State, publish_id: u64, route: Route| {
+            if own == Some(publish_id) {
+                found = Some(route);
+            } else if let Some(waiting) = state.waiting.remove(&publish_id) {
                 // Who has gone has told so, or will.
-                let _ = waiting.send(place);
+                let _ = waiting.send(route);
             }
         };
         for action in actions {
             match action {
-                ProducerAction::Fetch { request, tag } => state.fetch = Some(Fetch { request, tag }),
-                ProducerAction::Add { ticket, shard, stream_key, before } => {
-                    place(state, ticket, Place::Shard { shard, stream_key, before });
+                ProducerAction::Fetch { request, etag } => state.fetch = Some(Fetch { request, etag }),
+                ProducerAction::Add { publish_id, shard, stream_key, valid_until } => {
+                    route(state, publish_id, Route::Shard { shard, stream_key, valid_until });
                 }
-                ProducerAction::Fail { ticket, why } => place(state, ticket, Place::Nowhere(why)),
+                ProducerAction::Fail { publish_id, reason } => {
+                    route(state, publish_id, Route::Failed(reason))
+                }
             }
         }
-        if state.fetch.is_some() || state.machine.wakes_at() < woke_at {
+        if state.fetch.is_some() || state.machine.next_wakeup() < woke_at {
             self.wake.notify_one();
         }
         found
@@ -327,13 +336,13 @@ impl Shared {
 }
 
 /// The place that is known, or a way to be told.
-fn wait(state: &mut State, ticket: u64, place: Option<Place>) -> Wait {
-    place.map_or_else(
+fn pending_route(state: &mut State, publish_id: u64, route: Option<Route>) -> PendingRoute {
+    route.map_or_else(
         || {
-            let (tell, told) = oneshot::channel();
-            state.waiting.insert(ticket, tell);
-            Wait::Told(told)
+            let (sender, receiver) = oneshot::channel();
+            state.waiting.insert(publish_id, sender);
+            PendingRoute::Waiting(receiver)
         },
-        Wait::Known,
+        PendingRoute::Ready,
     )
 }

@@ -4,10 +4,10 @@
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
 
-use super::{Migration, MigrationSpec, MigrationStep, REMEMBERED};
+use super::{MAX_FINISHED_MIGRATIONS, Migration, MigrationSpec, MigrationStep};
 use crate::settings::millis;
 use crate::shards::ShardSet;
-use crate::turn::{Transition, Turn};
+use crate::turn::{GroupTxn, Transition};
 
 /// Why a step is refused.
 type Refused = (ErrorCode, String);
@@ -20,43 +20,45 @@ type Applied = Result<bool, Refused>;
 /// # Errors
 /// `METADATA_SYNC_IN_PROGRESS` in a correction round, `ACTIVE_MIGRATION_EXISTS`, `MIGRATION_NOT_FOUND`,
 /// `ROLLBACK_NOT_ALLOWED`, and `STATE_VERSION_CONFLICT` where the step does not fit what is recorded.
-pub(crate) fn apply(turn: &mut Turn<'_>, id: &str, step: &MigrationStep) -> Result<(), Refused> {
-    let key = &turn.group.key;
-    if turn.group.metadata_correction.is_some() {
+pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> Result<(), Refused> {
+    let key = &txn.group.key;
+    if txn.group.metadata_correction.is_some() {
         let message = format!(
             "redis has lost writes of group {key}, its members are being brought back: migration {id} waits for that"
         );
         return Err((ErrorCode::MetadataSyncInProgress, message));
     }
-    if turn.group.provisioning_pending {
+    if txn.group.provisioning_pending {
         let message = format!("group {key} is still being created: migration {id} waits for that");
         return Err((ErrorCode::MutexUnavailable, message));
     }
     let changed = match step {
-        MigrationStep::Prepare { spec, compare } => prepare(turn, spec, *compare),
-        MigrationStep::Provisioned => provisioned(turn, id),
-        MigrationStep::Activate => activate(turn, id),
-        MigrationStep::BeginDrain => begin_drain(turn, id),
-        MigrationStep::Retire(shards) => retire(turn, id, shards),
-        MigrationStep::Reopen(shards) => reopen(turn, id, shards),
-        MigrationStep::BeginDelete => begin_delete(turn, id),
-        MigrationStep::Finish => finish(turn, id),
-        MigrationStep::Rollback { note, whole, compare } => roll_back(turn, id, note, *whole, *compare),
-        MigrationStep::RestoreCount => restore_count(turn, id),
+        MigrationStep::Prepare { spec, catch_up } => prepare(txn, spec, *catch_up),
+        MigrationStep::Provisioned => provisioned(txn, id),
+        MigrationStep::Activate => activate(txn, id),
+        MigrationStep::BeginDrain => begin_drain(txn, id),
+        MigrationStep::Retire(shards) => retire(txn, id, shards),
+        MigrationStep::Reopen(shards) => reopen(txn, id, shards),
+        MigrationStep::BeginDelete => begin_delete(txn, id),
+        MigrationStep::Finish => finish(txn, id),
+        MigrationStep::Rollback { note, published, catch_up } => {
+            roll_back(txn, id, note, *published, *catch_up)
+        }
+        MigrationStep::RestoreCount => restore_count(txn, id),
     }?;
     if changed {
-        let (now, shard_count) = (turn.now, turn.group.shard_count);
-        if let Some(migration) = turn.group.migrations.get_mut(id) {
+        let (now, shard_count) = (txn.now, txn.group.shard_count);
+        if let Some(migration) = txn.group.migrations.get_mut(id) {
             migration.updated_at = now;
             let state = migration.state;
-            turn.note(Transition::MigrationStep {
+            txn.emit(Transition::MigrationStep {
                 resharding_id: id.to_owned(),
                 step: step.name(),
                 state,
                 shard_count,
             });
         }
-        turn.move_version();
+        txn.bump_version();
     }
     Ok(())
 }
@@ -66,31 +68,31 @@ fn conflict<T>(message: String) -> Result<T, Refused> {
 }
 
 /// The migration a step is about, as it is recorded.
-fn find<'t>(turn: &'t Turn<'_>, id: &str) -> Result<&'t Migration, Refused> {
-    turn.group.migration(id).ok_or_else(|| {
-        let message = format!("group {} has no migration {id}", turn.group.key);
+fn find<'t>(txn: &'t GroupTxn<'_>, id: &str) -> Result<&'t Migration, Refused> {
+    txn.group.migration(id).ok_or_else(|| {
+        let message = format!("group {} has no migration {id}", txn.group.key);
         (ErrorCode::MigrationNotFound, message)
     })
 }
 
-fn change(turn: &mut Turn<'_>, id: &str, with: impl FnOnce(&mut Migration)) {
-    if let Some(migration) = turn.group.migrations.get_mut(id) {
+fn change(txn: &mut GroupTxn<'_>, id: &str, with: impl FnOnce(&mut Migration)) {
+    if let Some(migration) = txn.group.migrations.get_mut(id) {
         with(migration);
     }
 }
 
-fn misfit<T>(turn: &Turn<'_>, migration: &Migration, step: &str) -> Result<T, Refused> {
+fn wrong_state<T>(txn: &GroupTxn<'_>, migration: &Migration, step: &str) -> Result<T, Refused> {
     let id = &migration.resharding_id;
     conflict(format!(
         "migration {id} of group {} is {}: {step} does not fit",
-        turn.group.key,
+        txn.group.key,
         migration.state.as_str()
     ))
 }
 
-fn prepare(turn: &mut Turn<'_>, spec: &MigrationSpec, compare: bool) -> Applied {
-    let (id, now) = (&spec.resharding_id, turn.now);
-    let running = turn.group.active_migration();
+fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Applied {
+    let (id, now) = (&spec.resharding_id, txn.now);
+    let running = txn.group.active_migration();
     if running.is_some_and(|running| running.resharding_id == *id) {
         return Ok(false);
     }
@@ -98,30 +100,30 @@ fn prepare(turn: &mut Turn<'_>, spec: &MigrationSpec, compare: bool) -> Applied 
     let own_age = (spec.created_at, id.clone());
     let mut draining = ShardSet::new();
     if let Some(running) = running {
-        if !compare || age(running) >= own_age {
-            let message = running.in_the_way(turn.group.key.stream_prefix());
+        if !catch_up || age(running) >= own_age {
+            let message = running.in_the_way(txn.group.key.stream_prefix());
             return Err((ErrorCode::ActiveMigrationExists, message));
         }
         // Redis lost what came after it: the stream has moved on. What it still drains is drained on, and what it
         // has given up without having come to its end is looked at again.
         draining = running.removed();
     }
-    if !compare && turn.group.migration(id).is_some() {
-        return conflict(format!("group {} already has a migration {id}, which is over", turn.group.key));
+    if !catch_up && txn.group.migration(id).is_some() {
+        return conflict(format!("group {} already has a migration {id}, which is over", txn.group.key));
     }
     // The newest of a stream wins: one that is late, or was asked for while the clock ran backwards, would undo
     // what came after it.
-    let overtaken = turn.group.migrations.values().find(|other| {
-        other.resharding_id != *id && age(other) >= own_age && (!compare || !other.never_began())
+    let newer = txn.group.migrations.values().find(|other| {
+        other.resharding_id != *id && age(other) >= own_age && (!catch_up || !other.never_started())
     });
-    if let Some(other) = overtaken {
+    if let Some(other) = newer {
         return conflict(format!(
             "migration {id} is of {}, but group {} already records {} of {}",
-            spec.created_at, turn.group.key, other.resharding_id, other.created_at
+            spec.created_at, txn.group.key, other.resharding_id, other.created_at
         ));
     }
-    if let Some(other) = turn.group.active_resharding_id.clone() {
-        change(turn, &other, |running| {
+    if let Some(other) = txn.group.active_resharding_id.clone() {
+        change(txn, &other, |running| {
             running.state = MigrationState::Deprecated;
             running.draining = Some(ShardSet::new());
             running.retired = ShardSet::new();
@@ -129,96 +131,98 @@ fn prepare(turn: &mut Turn<'_>, spec: &MigrationSpec, compare: bool) -> Applied 
         });
     }
     let mut migration = Migration::new(spec, now);
-    let is_read_on = !draining.is_empty();
+    let inherits_shards = !draining.is_empty();
     migration.draining = Some(draining);
-    if let Some(former) = turn.group.migration(id) {
+    if let Some(former) = txn.group.migration(id) {
         migration.deleting = former.deleting;
         migration.unknown = former.unknown.clone();
     }
-    turn.group.migrations.insert(id.clone(), migration);
-    turn.group.active_resharding_id = Some(id.clone());
-    forget_oldest(turn);
-    if is_read_on {
-        turn.change_shard_set();
+    txn.group.migrations.insert(id.clone(), migration);
+    txn.group.active_resharding_id = Some(id.clone());
+    prune_finished(txn);
+    if inherits_shards {
+        txn.change_shard_set();
     }
     Ok(true)
 }
 
-fn forget_oldest(turn: &mut Turn<'_>) {
-    let over: Vec<String> = turn
+fn prune_finished(txn: &mut GroupTxn<'_>) {
+    let finished: Vec<String> = txn
         .group
         .migrations_by_age()
         .into_iter()
-        .filter(|migration| migration.state.is_over())
+        .filter(|migration| migration.state.is_terminal())
         .map(|migration| migration.resharding_id.clone())
         .collect();
-    let beyond = over.len().saturating_sub(REMEMBERED);
-    for id in over.into_iter().take(beyond) {
-        turn.group.migrations.remove(&id);
+    let beyond = finished.len().saturating_sub(MAX_FINISHED_MIGRATIONS);
+    for id in finished.into_iter().take(beyond) {
+        txn.group.migrations.remove(&id);
     }
 }
 
-fn provisioned(turn: &mut Turn<'_>, id: &str) -> Applied {
-    if find(turn, id)?.provisioned {
+fn provisioned(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    if find(txn, id)?.provisioned {
         return Ok(false);
     }
-    change(turn, id, |migration| migration.provisioned = true);
+    change(txn, id, |migration| migration.provisioned = true);
     Ok(true)
 }
 
 /// The count that routes, and every shard consumers read beyond it. Nothing that was read is dropped.
-fn set_count(turn: &mut Turn<'_>, id: &str, count: u32) -> Result<(), Refused> {
-    let migration = find(turn, id)?;
-    let known = migration.from_shard_count.max(migration.to_shard_count);
-    let mut draining = turn.group.read_set().to_set();
-    draining.extend(migration.retired.iter().chain(0..known));
+fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32) -> Result<(), Refused> {
+    let migration = find(txn, id)?;
+    let max_count = migration.from_shard_count.max(migration.to_shard_count);
+    let mut draining = txn.group.read_set().to_set();
+    draining.extend(migration.retired.iter().chain(0..max_count));
     let mut draining = draining.minus(&(0..count).into());
-    if planted!(RemovedShardsLeaveAtOnce) {
+    if planted!(RemovedShardsNotDrained) {
         draining = ShardSet::new();
     }
-    let (now, cache_lease_ms) = (turn.now, turn.group.max_routing_cache_ttl_ms);
-    change(turn, id, |migration| {
+    let (now, cache_lease_ms) = (txn.now, txn.group.max_routing_cache_ttl_ms);
+    change(txn, id, |migration| {
         migration.activated_at = Some(now);
         migration.cache_lease_ms = cache_lease_ms;
         migration.draining = Some(draining);
         migration.draining_since = None;
         migration.retired = ShardSet::new();
     });
-    turn.group.shard_count = count;
-    turn.change_shard_set();
+    txn.group.shard_count = count;
+    txn.change_shard_set();
     Ok(())
 }
 
-fn activate(turn: &mut Turn<'_>, id: &str) -> Applied {
-    let migration = find(turn, id)?;
+fn activate(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
     match migration.state {
         MigrationState::Preparing if !migration.provisioned && !planted!(ActivatedUnprovisioned) => {
-            misfit(turn, migration, "activating it before its shards exist")
+            wrong_state(txn, migration, "activating it before its shards exist")
         }
         MigrationState::Preparing => {
-            set_count(turn, id, migration.to_shard_count)?;
-            change(turn, id, |migration| migration.state = MigrationState::Active);
+            set_count(txn, id, migration.to_shard_count)?;
+            change(txn, id, |migration| migration.state = MigrationState::Active);
             Ok(true)
         }
         MigrationState::Active | MigrationState::Draining | MigrationState::Deprecated => Ok(false),
-        MigrationState::RollingBack | MigrationState::RolledBack => misfit(turn, migration, "activating it"),
+        MigrationState::RollingBack | MigrationState::RolledBack => {
+            wrong_state(txn, migration, "activating it")
+        }
     }
 }
 
 /// Producers that were told the former count may use it for so long after the change, as far as this record knows;
 /// `Err`: in how many milliseconds the wait is over.
-fn caches_are_over(turn: &Turn<'_>, migration: &Migration) -> Result<(), i64> {
+fn caches_are_over(txn: &GroupTxn<'_>, migration: &Migration) -> Result<(), i64> {
     if planted!(CacheLeaseIgnored) {
         return Ok(());
     }
     let Some(activated_at) = migration.activated_at else { return Err(i64::MAX) };
-    let margin = turn.context.settings.publish_margin_ms;
-    let left = activated_at.plus(millis(migration.cache_lease_ms.saturating_add(margin))).since(turn.now);
+    let margin = txn.context.settings.publish_margin_ms;
+    let left = activated_at.plus(millis(migration.cache_lease_ms.saturating_add(margin))).since(txn.now);
     if left <= 0 { Ok(()) } else { Err(left) }
 }
 
-fn wait_for_caches(turn: &Turn<'_>, migration: &Migration, step: &str) -> Result<(), Refused> {
-    caches_are_over(turn, migration).or_else(|left| {
+fn wait_for_caches(txn: &GroupTxn<'_>, migration: &Migration, step: &str) -> Result<(), Refused> {
+    caches_are_over(txn, migration).or_else(|left| {
         let id = &migration.resharding_id;
         conflict(format!(
             "producers may use the former count for {left} ms more: {step} of migration {id} waits for that"
@@ -226,16 +230,16 @@ fn wait_for_caches(turn: &Turn<'_>, migration: &Migration, step: &str) -> Result
     })
 }
 
-fn begin_drain(turn: &mut Turn<'_>, id: &str) -> Applied {
-    let migration = find(turn, id)?;
+fn begin_drain(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
     match migration.state {
         MigrationState::Active => {}
         MigrationState::Draining | MigrationState::Deprecated => return Ok(false),
-        _ => return misfit(turn, migration, "draining it"),
+        _ => return wrong_state(txn, migration, "draining it"),
     }
-    wait_for_caches(turn, migration, "draining")?;
-    let now = turn.now;
-    change(turn, id, |migration| {
+    wait_for_caches(txn, migration, "draining")?;
+    let now = txn.now;
+    change(txn, id, |migration| {
         migration.state = MigrationState::Draining;
         migration.draining_since = Some(now);
     });
@@ -251,46 +255,46 @@ fn is_draining(migration: &Migration) -> bool {
     }
 }
 
-fn retire(turn: &mut Turn<'_>, id: &str, shards: &ShardSet) -> Applied {
-    let migration = find(turn, id)?;
-    let count = turn.group.shard_count;
+fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
+    let migration = find(txn, id)?;
+    let count = txn.group.shard_count;
     let retired: ShardSet =
         migration.draining().iter().filter(|shard| *shard >= count && shards.contains(*shard)).collect();
     if retired.is_empty() {
         return Ok(false);
     }
     if !is_draining(migration) {
-        return misfit(turn, migration, "retiring shards of it");
+        return wrong_state(txn, migration, "retiring shards of it");
     }
-    wait_for_caches(turn, migration, "retiring shards")?;
-    change(turn, id, |migration| {
+    wait_for_caches(txn, migration, "retiring shards")?;
+    change(txn, id, |migration| {
         migration.draining = Some(migration.draining().minus(&retired));
         migration.retired.extend(retired.iter());
     });
-    turn.change_shard_set();
+    txn.change_shard_set();
     Ok(true)
 }
 
-fn reopen(turn: &mut Turn<'_>, id: &str, shards: &ShardSet) -> Applied {
-    let migration = find(turn, id)?;
-    let reads = turn.group.read_set().to_set();
+fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
+    let migration = find(txn, id)?;
+    let reads = txn.group.read_set().to_set();
     let opened: ShardSet = shards.minus(&reads);
     if opened.is_empty() {
         return Ok(false);
     }
     let (state, is_running) = (
         migration.state,
-        turn.group.active_resharding_id.as_deref() == Some(migration.resharding_id.as_str()),
+        txn.group.active_resharding_id.as_deref() == Some(migration.resharding_id.as_str()),
     );
-    if state.is_over() && !is_running {
-        if let Some(other) = turn.group.active_resharding_id.clone() {
+    if state.is_terminal() && !is_running {
+        if let Some(other) = txn.group.active_resharding_id.clone() {
             return conflict(format!("migration {other} runs: shards of {id} are read again by it"));
         }
     } else if !is_draining(migration) && state != MigrationState::Active {
-        return misfit(turn, migration, "reading shards of it again");
+        return wrong_state(txn, migration, "reading shards of it again");
     }
-    let now = turn.now;
-    change(turn, id, |migration| {
+    let now = txn.now;
+    change(txn, id, |migration| {
         migration.retired = migration.retired.minus(&opened);
         let mut draining = migration.draining().clone();
         draining.extend(opened.iter());
@@ -302,78 +306,84 @@ fn reopen(turn: &mut Turn<'_>, id: &str, shards: &ShardSet) -> Applied {
             other => other,
         };
     });
-    turn.group.active_resharding_id = Some(id.to_owned());
-    turn.change_shard_set();
+    txn.group.active_resharding_id = Some(id.to_owned());
+    txn.change_shard_set();
     Ok(true)
 }
 
 /// Everything of the removed shards is given up: none is assigned, none is touched, and the time has come.
-fn nothing_is_left(turn: &Turn<'_>, migration: &Migration, step: &str) -> Result<(), Refused> {
+fn require_fully_retired(txn: &GroupTxn<'_>, migration: &Migration, step: &str) -> Result<(), Refused> {
     let id = &migration.resharding_id;
     if !migration.draining().is_empty() {
         return conflict(format!(
             "{} not proven empty: {step} of migration {id} waits for that",
-            migration.draining().named_are()
+            migration.draining().describe_with_verb()
         ));
     }
-    let touched = turn.group.still_touched(&migration.retired);
-    if !touched.is_empty() {
-        let held = touched.named_are();
+    let in_use = txn.group.shards_in_use(&migration.retired);
+    if !in_use.is_empty() {
+        let held = in_use.describe_with_verb();
         return conflict(format!("{held} still held: {step} of migration {id} waits for that"));
     }
     if let Some(at) = migration.deprecated_after
-        && at > turn.now
-        && !migration.state.is_back()
+        && at > txn.now
+        && !migration.state.is_rollback()
     {
         return conflict(format!("migration {id} was asked to end at {at} at the earliest"));
     }
     Ok(())
 }
 
-fn begin_delete(turn: &mut Turn<'_>, id: &str) -> Applied {
-    let migration = find(turn, id)?;
+fn begin_delete(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
     if migration.deleting {
         return Ok(false);
     }
     if !is_draining(migration) {
-        return misfit(turn, migration, "deleting its removed shards");
+        return wrong_state(txn, migration, "deleting its removed shards");
     }
-    wait_for_caches(turn, migration, "deleting")?;
-    nothing_is_left(turn, migration, "deleting")?;
-    change(turn, id, |migration| migration.deleting = true);
+    wait_for_caches(txn, migration, "deleting")?;
+    require_fully_retired(txn, migration, "deleting")?;
+    change(txn, id, |migration| migration.deleting = true);
     Ok(true)
 }
 
-fn finish(turn: &mut Turn<'_>, id: &str) -> Applied {
-    let migration = find(turn, id)?;
+fn finish(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
     let ends_as = match migration.state {
         MigrationState::Active if migration.removed().is_empty() => MigrationState::Deprecated,
         MigrationState::Draining => MigrationState::Deprecated,
         MigrationState::RollingBack if migration.count_restored => MigrationState::RolledBack,
         MigrationState::Deprecated | MigrationState::RolledBack => return Ok(false),
-        _ => return misfit(turn, migration, "finishing it"),
+        _ => return wrong_state(txn, migration, "finishing it"),
     };
     // The way back of a scale-in removes nothing, so nobody can be writing into what goes.
     if !(ends_as == MigrationState::RolledBack && migration.removed().is_empty()) {
-        wait_for_caches(turn, migration, "the end")?;
+        wait_for_caches(txn, migration, "the end")?;
     }
-    nothing_is_left(turn, migration, "the end")?;
-    change(turn, id, |migration| migration.state = ends_as);
-    if turn.group.active_resharding_id.as_deref() == Some(id) {
-        turn.group.active_resharding_id = None;
+    require_fully_retired(txn, migration, "the end")?;
+    change(txn, id, |migration| migration.state = ends_as);
+    if txn.group.active_resharding_id.as_deref() == Some(id) {
+        txn.group.active_resharding_id = None;
     }
     Ok(true)
 }
 
-fn roll_back(turn: &mut Turn<'_>, id: &str, note: &RollbackNote, whole: bool, compare: bool) -> Applied {
-    let migration = find(turn, id)?;
+fn roll_back(
+    txn: &mut GroupTxn<'_>,
+    id: &str,
+    note: &RollbackNote,
+    published: bool,
+    catch_up: bool,
+) -> Applied {
+    let migration = find(txn, id)?;
     let refuse = |why: &str| {
         Err((ErrorCode::RollbackNotAllowed, format!("migration {id} cannot be rolled back: {why}")))
     };
     match migration.state {
         MigrationState::RollingBack => return Ok(false),
-        MigrationState::RolledBack if !whole || migration.count_restored => return Ok(false),
-        _ if compare => {}
+        MigrationState::RolledBack if !published || migration.count_restored => return Ok(false),
+        _ if catch_up => {}
         MigrationState::Deprecated => return refuse("it is finished; scale to the former count instead"),
         _ if migration.repairs => {
             return refuse("it brings the stream's groups, whose records differ, to one count");
@@ -387,52 +397,52 @@ fn roll_back(turn: &mut Turn<'_>, id: &str, note: &RollbackNote, whole: bool, co
     }
     // Who has been told of it is known from this record too: past the barrier another group may have told its
     // producers, and Redis may have lost that. What is carried on from an older migration is still to be read.
-    let is_known_to_nobody = migration.state == MigrationState::Preparing
-        && !whole
+    let never_published = migration.state == MigrationState::Preparing
+        && !published
         && !migration.provisioned
         && migration.draining().is_empty();
-    if is_known_to_nobody {
-        change(turn, id, |migration| {
+    if never_published {
+        change(txn, id, |migration| {
             migration.state = MigrationState::RolledBack;
             migration.rollback = Some(note.clone());
         });
-        if turn.group.active_resharding_id.as_deref() == Some(id) {
-            turn.group.active_resharding_id = None;
+        if txn.group.active_resharding_id.as_deref() == Some(id) {
+            txn.group.active_resharding_id = None;
         }
         return Ok(true);
     }
-    if let Some(other) = turn.group.active_resharding_id.as_deref()
+    if let Some(other) = txn.group.active_resharding_id.as_deref()
         && other != id
     {
         return conflict(format!("migration {other} is running: roll that back first"));
     }
     // Removed shards that had left the target come back before producers do.
-    let known = migration.from_shard_count.max(migration.to_shard_count);
-    let mut draining = turn.group.read_set().to_set();
-    draining.extend(migration.retired.iter().chain(0..known));
-    let draining = draining.minus(&(0..turn.group.shard_count).into());
-    change(turn, id, |migration| {
+    let max_count = migration.from_shard_count.max(migration.to_shard_count);
+    let mut draining = txn.group.read_set().to_set();
+    draining.extend(migration.retired.iter().chain(0..max_count));
+    let draining = draining.minus(&(0..txn.group.shard_count).into());
+    change(txn, id, |migration| {
         migration.state = MigrationState::RollingBack;
         migration.rollback = Some(note.clone());
         migration.draining = Some(draining);
         migration.retired = ShardSet::new();
         migration.draining_since = None;
     });
-    turn.group.active_resharding_id = Some(id.to_owned());
-    turn.change_shard_set();
+    txn.group.active_resharding_id = Some(id.to_owned());
+    txn.change_shard_set();
     Ok(true)
 }
 
-fn restore_count(turn: &mut Turn<'_>, id: &str) -> Applied {
-    let migration = find(turn, id)?;
+fn restore_count(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
     match migration.state {
         MigrationState::RollingBack if !migration.count_restored => {}
         MigrationState::RollingBack | MigrationState::RolledBack => return Ok(false),
-        _ => return misfit(turn, migration, "restoring the count before it"),
+        _ => return wrong_state(txn, migration, "restoring the count before it"),
     }
-    set_count(turn, id, migration.from_shard_count)?;
-    let now = turn.now;
-    change(turn, id, |migration| {
+    set_count(txn, id, migration.from_shard_count)?;
+    let now = txn.now;
+    change(txn, id, |migration| {
         migration.count_restored = true;
         migration.draining_since = Some(now);
     });

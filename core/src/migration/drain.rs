@@ -5,25 +5,25 @@ use std::collections::BTreeMap;
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::Retire;
 
-use super::leader::Leader;
-use super::stream::{Next, StreamView, Todo};
+use super::leader::LatestMigration;
+use super::stream::{Action, Plan, StreamView};
 use super::{Migration, MigrationStep};
 use crate::settings::millis;
 use crate::shards::ShardSet;
 
 /// How long until shards that are too scattered to be deleted are tried again, in milliseconds: the proof is work for
 /// Redis, and only somebody else can change what it finds.
-const SCATTERED_AGAIN_MS: i64 = 10_000;
+const SCATTERED_RETRY_MS: i64 = 10_000;
 
 /// Until when a producer may use a count that some group of the stream has told before: counted from the last change
 /// in any of them, with the longest cache lease any of them has handed out.
-pub(super) fn caches_end(view: &StreamView<'_>, leader: &Leader) -> Timestamp {
+pub(super) fn routing_leases_end(view: &StreamView<'_>, latest: &LatestMigration) -> Timestamp {
     if planted!(CacheLeaseIgnored) {
         return view.now;
     }
-    let last = leader.records(view.groups).filter_map(|(_, migration)| migration.activated_at).max();
-    let lease = leader
-        .records(view.groups)
+    let last = latest.copies(view.groups).filter_map(|(_, migration)| migration.activated_at).max();
+    let lease = latest
+        .copies(view.groups)
         .map(|(group, migration)| migration.cache_lease_ms.max(group.max_routing_cache_ttl_ms))
         .max()
         .unwrap_or(0);
@@ -31,131 +31,135 @@ pub(super) fn caches_end(view: &StreamView<'_>, leader: &Leader) -> Timestamp {
 }
 
 /// Every shard beyond the count that some group reads, or has given up, in the course of this migration.
-pub(super) fn removed_shards(view: &StreamView<'_>, leader: &Leader) -> ShardSet {
-    let of_all = leader.records(view.groups).flat_map(|(group, migration)| {
+pub(super) fn removed_shards(view: &StreamView<'_>, latest: &LatestMigration) -> ShardSet {
+    let shards = latest.copies(view.groups).flat_map(|(group, migration)| {
         let removed = migration.removed();
         removed.iter().filter(|shard| *shard >= group.shard_count).collect::<Vec<_>>()
     });
-    of_all.collect()
+    shards.collect()
 }
 
 /// From the first removed shard that is still read to the end.
-pub(super) fn drain(view: &StreamView<'_>, leader: &Leader, removed: &ShardSet) -> Next {
-    let open: ShardSet = leader
-        .records(view.groups)
+pub(super) fn drain(view: &StreamView<'_>, latest: &LatestMigration, removed: &ShardSet) -> Plan {
+    let open: ShardSet = latest
+        .copies(view.groups)
         .flat_map(|(_, migration)| migration.draining().iter().collect::<Vec<_>>())
         .collect();
     if open.is_empty() {
-        let touched: ShardSet = view
+        let in_use: ShardSet = view
             .groups
             .iter()
-            .flat_map(|group| group.still_touched(removed).iter().collect::<Vec<_>>())
+            .flat_map(|group| group.shards_in_use(removed).iter().collect::<Vec<_>>())
             .collect();
-        if !touched.is_empty() {
-            return Next::wait(format!("{} empty, and still held by members", touched.named_are()), None);
+        if !in_use.is_empty() {
+            return Plan::wait(
+                format!("{} empty, and still held by members", in_use.describe_with_verb()),
+                None,
+            );
         }
     }
     // While some are read nobody asks about the rest: the end looks at all of them again.
-    let asked = if open.is_empty() { removed } else { &open };
-    let unknown: ShardSet = asked.iter().filter(|shard| !view.facts.contains_key(shard)).collect();
+    let to_check = if open.is_empty() { removed } else { &open };
+    let unknown: ShardSet = to_check.iter().filter(|shard| !view.checks.contains_key(shard)).collect();
     if !unknown.is_empty() {
-        return Next::todo(vec![Todo::Prove(unknown)]);
+        return Plan::run(vec![Action::CheckDrained(unknown)]);
     }
-    let is_empty = |shard: &u32| view.facts.get(shard).is_some_and(|facts| facts.is_empty);
-    let (empty, full): (Vec<u32>, Vec<u32>) = asked.iter().partition(is_empty);
-    let (empty, full): (ShardSet, ShardSet) = (empty.into_iter().collect(), full.into_iter().collect());
-    let todo: Vec<Todo> = provision_missing(view, asked)
+    let is_empty = |shard: &u32| view.checks.get(shard).is_some_and(|checks| checks.is_empty);
+    let (empty, non_empty): (Vec<u32>, Vec<u32>) = to_check.iter().partition(is_empty);
+    let (empty, non_empty): (ShardSet, ShardSet) =
+        (empty.into_iter().collect(), non_empty.into_iter().collect());
+    let actions: Vec<Action> = provision_missing(view, to_check)
         .into_iter()
-        .chain(reopen(view, leader, &full))
-        .chain(retire(view, leader, &empty))
+        .chain(reopen(view, latest, &non_empty))
+        .chain(retire(view, latest, &empty))
         .collect();
-    if !todo.is_empty() {
-        return Next::todo(todo);
+    if !actions.is_empty() {
+        return Plan::run(actions);
     }
-    if !full.is_empty() {
-        return Next::wait(format!("{} not proven empty", full.named_are()), None);
+    if !non_empty.is_empty() {
+        return Plan::wait(format!("{} not proven empty", non_empty.describe_with_verb()), None);
     }
-    if let Some(wait) = waits_for_its_time(view, leader) {
+    if let Some(wait) = wait_for_deprecated_after(view, latest) {
         return wait;
     }
-    if leader.spec.retire == Retire::Delete
-        && let Some(next) = delete(view, leader, removed)
+    if latest.spec.retire == Retire::Delete
+        && let Some(next) = delete(view, latest, removed)
     {
         return next;
     }
-    finish(view, leader)
+    finish(view, latest)
 }
 
 /// Coordinated groups that do not exist on a shard's key are created there: what they have not read is not read.
-fn provision_missing(view: &StreamView<'_>, asked: &ShardSet) -> Vec<Todo> {
+fn provision_missing(view: &StreamView<'_>, to_check: &ShardSet) -> Vec<Action> {
     let mut missing: BTreeMap<&str, ShardSet> = BTreeMap::new();
-    let facts = asked.iter().filter_map(|shard| Some((shard, view.facts.get(&shard)?)));
-    for (shard, facts) in facts {
-        for group in &facts.missing_groups {
+    let checks = to_check.iter().filter_map(|shard| Some((shard, view.checks.get(&shard)?)));
+    for (shard, checks) in checks {
+        for group in &checks.missing_groups {
             missing.entry(group).or_default().insert(shard);
         }
     }
     let create = view.groups.iter().filter_map(|group| {
         let shards = missing.get(group.key.consumer_group())?.clone();
-        Some(Todo::Provision { group: group.key.clone(), shards })
+        Some(Action::Provision { group: group.key.clone(), shards })
     });
     create.collect()
 }
 
 /// Everybody reads again what holds something. This comes before anything is given up: a group that refuses to
 /// give up must not keep another from reading.
-fn reopen(view: &StreamView<'_>, leader: &Leader, full: &ShardSet) -> Vec<Todo> {
-    let again = leader.records(view.groups).filter_map(|(group, _)| {
-        let unread = full.minus(&group.read_set().to_set());
-        (!unread.is_empty()).then(|| leader.step(group, MigrationStep::Reopen(unread)))
+fn reopen(view: &StreamView<'_>, latest: &LatestMigration, non_empty: &ShardSet) -> Vec<Action> {
+    let steps = latest.copies(view.groups).filter_map(|(group, _)| {
+        let unread = non_empty.minus(&group.read_set().to_set());
+        (!unread.is_empty()).then(|| latest.step(group, MigrationStep::Reopen(unread)))
     });
-    again.collect()
+    steps.collect()
 }
 
-fn retire(view: &StreamView<'_>, leader: &Leader, empty: &ShardSet) -> Vec<Todo> {
-    let up = leader.records(view.groups).filter_map(|(group, migration)| {
-        let given_up: ShardSet = migration.draining().iter().filter(|shard| empty.contains(*shard)).collect();
-        (!given_up.is_empty()).then(|| leader.step(group, MigrationStep::Retire(given_up)))
+fn retire(view: &StreamView<'_>, latest: &LatestMigration, empty: &ShardSet) -> Vec<Action> {
+    let steps = latest.copies(view.groups).filter_map(|(group, migration)| {
+        let retired: ShardSet = migration.draining().iter().filter(|shard| empty.contains(*shard)).collect();
+        (!retired.is_empty()).then(|| latest.step(group, MigrationStep::Retire(retired)))
     });
-    up.collect()
+    steps.collect()
 }
 
 /// Deleting what is proven empty, once every group has recorded that there is no way back; `None`: it is done.
-fn delete(view: &StreamView<'_>, leader: &Leader, removed: &ShardSet) -> Option<Next> {
-    let undecided = |migration: &Migration| !migration.state.is_over() && !migration.deleting;
+fn delete(view: &StreamView<'_>, latest: &LatestMigration, removed: &ShardSet) -> Option<Plan> {
+    let undecided = |migration: &Migration| !migration.state.is_terminal() && !migration.deleting;
     let begin =
-        leader.for_each(view.groups, undecided, |group| vec![leader.step(group, MigrationStep::BeginDelete)]);
+        latest.for_each(view.groups, undecided, |group| vec![latest.step(group, MigrationStep::BeginDelete)]);
     if !begin.is_empty() {
-        return Some(Next::todo(begin));
+        return Some(Plan::run(begin));
     }
-    let facts = |shard: &u32| view.facts.get(shard).filter(|facts| facts.exists);
-    let there: ShardSet =
-        removed.iter().filter(|shard| facts(shard).is_some_and(|facts| !facts.is_scattered)).collect();
-    if !there.is_empty() {
-        return Some(Next::todo(vec![Todo::Delete(there)]));
+    let checks = |shard: &u32| view.checks.get(shard).filter(|checks| checks.exists);
+    let deletable: ShardSet =
+        removed.iter().filter(|shard| checks(shard).is_some_and(|checks| !checks.is_scattered)).collect();
+    if !deletable.is_empty() {
+        return Some(Plan::run(vec![Action::Delete(deletable)]));
     }
-    let scattered: ShardSet = removed.iter().filter(|shard| facts(shard).is_some()).collect();
+    let scattered: ShardSet = removed.iter().filter(|shard| checks(shard).is_some()).collect();
     (!scattered.is_empty()).then(|| {
         let message = format!(
             "{} empty but for so many scattered pending entries without a record (PENDING_UNDECIDED) that no single look can prove it, which deleting takes: acknowledge them with XACK",
-            scattered.named_are()
+            scattered.describe_with_verb()
         );
-        Next::wait(message, Some(view.now.plus(SCATTERED_AGAIN_MS)))
+        Plan::wait(message, Some(view.now.plus(SCATTERED_RETRY_MS)))
     })
 }
 
 /// The earliest end that was asked for has not come.
-fn waits_for_its_time(view: &StreamView<'_>, leader: &Leader) -> Option<Next> {
-    let at = leader.spec.deprecated_after.filter(|at| *at > view.now && !leader.is_back)?;
-    Some(Next::wait(format!("it was asked to end at {at} at the earliest"), Some(at)))
+fn wait_for_deprecated_after(view: &StreamView<'_>, latest: &LatestMigration) -> Option<Plan> {
+    let at = latest.spec.deprecated_after.filter(|at| *at > view.now && !latest.is_rollback)?;
+    Some(Plan::wait(format!("it was asked to end at {at} at the earliest"), Some(at)))
 }
 
 /// Nothing is left to be done but to say so.
-pub(super) fn end(view: &StreamView<'_>, leader: &Leader) -> Next {
-    waits_for_its_time(view, leader).unwrap_or_else(|| finish(view, leader))
+pub(super) fn finish_when_due(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
+    wait_for_deprecated_after(view, latest).unwrap_or_else(|| finish(view, latest))
 }
 
-fn finish(view: &StreamView<'_>, leader: &Leader) -> Next {
-    let running = |migration: &Migration| !migration.state.is_over();
-    Next::todo(leader.for_each(view.groups, running, |group| vec![leader.step(group, MigrationStep::Finish)]))
+fn finish(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
+    let running = |migration: &Migration| !migration.state.is_terminal();
+    Plan::run(latest.for_each(view.groups, running, |group| vec![latest.step(group, MigrationStep::Finish)]))
 }

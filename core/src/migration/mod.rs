@@ -11,7 +11,7 @@ pub(crate) mod records;
 pub mod stream;
 
 use rsc_protocol::resharding::{MigrationResponse, MigrationState, Retire, RollbackNote};
-use rsc_protocol::{GroupKey, ShardRef, Timestamp, counted};
+use rsc_protocol::{GroupKey, ShardRef, Timestamp, pluralize};
 use serde::{Deserialize, Serialize};
 
 use crate::aggregate::null_is_default;
@@ -21,7 +21,7 @@ use crate::shards::ShardSet;
 pub(crate) use apply::apply;
 
 /// Finished migrations that a record remembers at most.
-const REMEMBERED: usize = 50;
+const MAX_FINISHED_MIGRATIONS: usize = 50;
 
 /// One migration as one group of the stream records it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +121,7 @@ pub enum MigrationStep {
         /// What is asked for.
         spec: Box<MigrationSpec>,
         /// See above.
-        compare: bool,
+        catch_up: bool,
     },
     /// The group exists on all shards of the migration.
     Provisioned,
@@ -142,9 +142,9 @@ pub enum MigrationStep {
         /// Who asks.
         note: Box<RollbackNote>,
         /// See above.
-        whole: bool,
+        published: bool,
         /// Another group of the stream records the way back already: this one follows, however far it had come.
-        compare: bool,
+        catch_up: bool,
     },
     /// On the way back, producers are told the count before.
     RestoreCount,
@@ -215,7 +215,7 @@ impl Migration {
 
     /// Whether it was taken back before any group could have told its producers of it: as if it had never been.
     #[must_use]
-    pub(crate) fn never_began(&self) -> bool {
+    pub(crate) fn never_started(&self) -> bool {
         self.state == MigrationState::RolledBack
             && !self.count_restored
             && !self.provisioned
@@ -260,33 +260,33 @@ impl Migration {
             rollback: self.rollback.clone(),
             waits_for: String::new(),
             drain: Vec::new(),
-            can_be_rolled_back: !self.has_gone_too_far(),
+            can_be_rolled_back: !self.is_irreversible(),
             way_back_held_up_by: Vec::new(),
         }
     }
 
     /// Whether there is no way back any more, or never was one.
     #[must_use]
-    pub fn has_gone_too_far(&self) -> bool {
+    pub fn is_irreversible(&self) -> bool {
         self.state == MigrationState::Deprecated || self.deleting || self.repairs
     }
 
     /// Whether it makes sense to roll it back: it can be, and is not on its way back already.
     #[must_use]
-    pub fn has_way_back(&self) -> bool {
-        !self.has_gone_too_far() && !self.state.is_back()
+    pub fn can_roll_back(&self) -> bool {
+        !self.is_irreversible() && !self.state.is_rollback()
     }
 
     /// Why another change of stream `prefix` has to wait, and what to do about it.
     #[must_use]
     pub fn in_the_way(&self, prefix: &str) -> String {
-        let back = if self.state.is_back() { ", on its way back" } else { "" };
-        let way_back = if self.has_way_back() { ", or roll it back" } else { "" };
+        let back = if self.state.is_rollback() { ", on its way back" } else { "" };
+        let way_back = if self.can_roll_back() { ", or roll it back" } else { "" };
         format!(
             "migration {} of stream {prefix} ({} to {}, {}{back}) is running: wait for its end{way_back}",
             self.resharding_id,
             self.from_shard_count,
-            counted(self.to_shard_count, "shard"),
+            pluralize(self.to_shard_count, "shard"),
             self.state.as_str()
         )
     }
@@ -297,14 +297,14 @@ impl Migration {
 #[derive(Clone, Copy, Debug)]
 pub struct ReadSet<'g> {
     count: u32,
-    beyond: Option<&'g ShardSet>,
+    draining: Option<&'g ShardSet>,
 }
 
 impl ReadSet<'_> {
     /// Whether consumers read `shard`.
     #[must_use]
     pub fn contains(&self, shard: u32) -> bool {
-        shard < self.count || self.beyond.is_some_and(|beyond| beyond.contains(shard))
+        shard < self.count || self.draining.is_some_and(|beyond| beyond.contains(shard))
     }
 
     /// How many shards consumers read.
@@ -316,7 +316,7 @@ impl ReadSet<'_> {
     /// One above the highest shard that consumers read; 0 when there is none.
     #[must_use]
     pub fn end(&self) -> usize {
-        let beyond = self.beyond.and_then(ShardSet::last).map_or(0, |last| last.saturating_add(1));
+        let beyond = self.draining.and_then(ShardSet::last).map_or(0, |last| last.saturating_add(1));
         usize::try_from(self.count.max(beyond)).unwrap_or(usize::MAX)
     }
 
@@ -328,7 +328,7 @@ impl ReadSet<'_> {
 
     /// The shards in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
-        let beyond = self.beyond.into_iter().flat_map(ShardSet::iter);
+        let beyond = self.draining.into_iter().flat_map(ShardSet::iter);
         (0..self.count).chain(beyond.filter(|shard| *shard >= self.count))
     }
 
@@ -344,7 +344,7 @@ impl Group {
     #[must_use]
     pub fn read_set(&self) -> ReadSet<'_> {
         let beyond = self.active_migration().and_then(|migration| migration.draining.as_ref());
-        ReadSet { count: self.shard_count, beyond }
+        ReadSet { count: self.shard_count, draining: beyond }
     }
 
     /// The running migration, if this record has one.
@@ -369,8 +369,8 @@ impl Group {
 
     /// Removed shards of its last migration that somebody may still be touching: held by a live member, or on hold.
     #[must_use]
-    pub fn still_touched(&self, removed: &ShardSet) -> ShardSet {
-        let held = self.live_members().flat_map(|(_, member)| member.holding().iter().collect::<Vec<_>>());
+    pub fn shards_in_use(&self, removed: &ShardSet) -> ShardSet {
+        let held = self.live_members().flat_map(|(_, member)| member.ownership().iter().collect::<Vec<_>>());
         let on_hold = self.holds.iter().map(|hold| hold.shard_index);
         held.chain(on_hold).filter(|shard| removed.contains(*shard)).collect()
     }

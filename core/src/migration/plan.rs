@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 
 use rsc_protocol::resharding::{GroupPlan, ShardMove};
 
-use crate::assignment::assign_in;
+use crate::assignment::assign_for_group;
 use crate::group::Group;
 use crate::members::Targets;
 
 /// What a change to `target` shards would move in `group`: the assignment that its activation makes, and then the one
 /// that is left when every removed shard is given up.
 #[must_use]
-pub fn of_group(group: &Group, target: u32) -> GroupPlan {
+pub fn plan_group(group: &Group, target: u32) -> GroupPlan {
     let assignable = group.members.iter().filter(|(_, member)| member.state.is_assignable());
     let members: Vec<&str> = assignable.map(|(id, _)| id.as_str()).collect();
     let mut during = group.read_set().to_set();
     during.extend(0..target);
     let none = Targets::default();
-    let activated = assign_in(group, &none, &group.targets, &members, during.clone());
-    let finished = assign_in(group, &none, &activated, &members, 0..target);
-    let (before, after, holders) = (owners(&group.targets), owners(&finished), group.holders());
+    let activated = assign_for_group(group, &none, &group.targets, &members, during.clone());
+    let finished = assign_for_group(group, &none, &activated, &members, 0..target);
+    let (before, after, holders) = (owners(&group.targets), owners(&finished), group.owners());
     let moves = during.iter().filter_map(|shard_index| {
         let (before, to) = (before.get(&shard_index), after.get(&shard_index));
         // Who has yet to give a shard back is who it comes from, and not who was to be next.

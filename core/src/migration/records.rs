@@ -18,8 +18,12 @@ const RECORDED_AS: &str = "recordedAs";
 ///
 /// # Errors
 /// A shard or a count that is beyond `bound`: no coordinator has written it, and nobody could work with it.
-pub(crate) fn take_in(group: &mut Group, recorded: Map<String, Value>, bound: u32) -> Result<(), LoadError> {
-    for (id, value) in recorded {
+pub(crate) fn decode_migrations(
+    group: &mut Group,
+    stored: Map<String, Value>,
+    bound: u32,
+) -> Result<(), LoadError> {
+    for (id, value) in stored {
         match serde_json::from_value::<Migration>(value.clone()) {
             Ok(mut migration) => {
                 check_bounds(&id, &migration, bound)?;
@@ -34,26 +38,26 @@ pub(crate) fn take_in(group: &mut Group, recorded: Map<String, Value>, bound: u3
     let assigned: ShardSet = group.targets.values().flat_map(ShardSet::iter).collect();
     let beyond = assigned.minus(&(0..group.shard_count).into());
     if group.active_resharding_id.is_none() && !beyond.is_empty() {
-        group.active_resharding_id = left_standing(group);
+        group.active_resharding_id = newest_unfinished(group);
     }
     if let Some(id) = group.active_resharding_id.clone()
         && !group.migrations.contains_key(&id)
     {
-        let recorded = group.foreign_migrations.remove(&id);
-        let migration = unreadable(group, &id, recorded);
+        let stored = group.foreign_migrations.remove(&id);
+        let migration = placeholder(group, &id, stored);
         group.migrations.insert(id, migration);
     }
     let active = group.active_resharding_id.clone();
     let others = group
         .migrations
         .values()
-        .filter(|other| active.as_ref() != Some(&other.resharding_id) && !other.never_began());
+        .filter(|other| active.as_ref() != Some(&other.resharding_id) && !other.never_started());
     let newest = others.map(|other| (other.created_at, other.resharding_id.clone())).max();
     let (count, updated_at, lease) = (group.shard_count, group.updated_at, group.max_routing_cache_ttl_ms);
     for (id, migration) in &mut group.migrations {
         let is_running = active.as_ref() == Some(id);
         if migration.draining.is_none() {
-            complete(migration, updated_at, lease);
+            fill_defaults(migration, updated_at, lease);
             if is_running {
                 // The newest of a stream wins, and the running one is.
                 if let Some((created_at, other)) = &newest
@@ -61,8 +65,8 @@ pub(crate) fn take_in(group: &mut Group, recorded: Map<String, Value>, bound: u3
                 {
                     migration.created_at = created_at.plus(1);
                 }
-                fit(migration, count);
-                migration.draining = Some(unproven(migration, count, &beyond));
+                align_state_with_count(migration, count);
+                migration.draining = Some(undrained_shards(migration, count, &beyond));
             }
         }
         if is_running {
@@ -77,7 +81,7 @@ pub(crate) fn take_in(group: &mut Group, recorded: Map<String, Value>, bound: u3
             migration.retired = migration.retired.minus(migration.draining()).minus(&routed);
         } else {
             // Another implementation may have left what it did not finish standing.
-            if !migration.state.is_over() {
+            if !migration.state.is_terminal() {
                 migration.state = MigrationState::Deprecated;
             }
             // Nothing of it is read any more: whatever it says of that, the end's proof is to look at it.
@@ -94,20 +98,20 @@ fn check_bounds(id: &str, migration: &Migration, bound: u32) -> Result<(), LoadE
     let removed = migration.removed();
     let found = if count > bound { Some(count) } else { removed.last().filter(|shard| *shard >= bound) };
     found.map_or(Ok(()), |found| {
-        Err(LoadError::Aggregate(format!("migration {id}: shard or count {found} is out of range")))
+        Err(LoadError::Snapshot(format!("migration {id}: shard or count {found} is out of range")))
     })
 }
 
 /// The newest migration that is not over, of a record that names none as running although shards beyond its count
 /// are assigned: it is what they are still assigned for.
-fn left_standing(group: &Group) -> Option<String> {
-    let standing = group.migrations.values().filter(|migration| !migration.state.is_over());
-    let newest = standing.max_by_key(|migration| (migration.created_at, &migration.resharding_id));
+fn newest_unfinished(group: &Group) -> Option<String> {
+    let unfinished = group.migrations.values().filter(|migration| !migration.state.is_terminal());
+    let newest = unfinished.max_by_key(|migration| (migration.created_at, &migration.resharding_id));
     newest.map(|migration| migration.resharding_id.clone())
 }
 
 /// What a record of another implementation does not say: the latest instant and the longest lease it can have meant.
-fn complete(migration: &mut Migration, updated_at: Timestamp, lease_ms: u64) {
+fn fill_defaults(migration: &mut Migration, updated_at: Timestamp, lease_ms: u64) {
     if migration.updated_at == Timestamp::default() {
         migration.updated_at = migration.created_at.max(updated_at);
     }
@@ -119,7 +123,7 @@ fn complete(migration: &mut Migration, updated_at: Timestamp, lease_ms: u64) {
 
 /// Another implementation may change the count later than we do: what routes with another count than the migration's
 /// state says is still to be activated.
-fn fit(migration: &mut Migration, count: u32) {
+fn align_state_with_count(migration: &mut Migration, count: u32) {
     let is_activated = matches!(migration.state, MigrationState::Active | MigrationState::Draining);
     if is_activated && migration.to_shard_count != count {
         migration.state = MigrationState::Preparing;
@@ -128,17 +132,17 @@ fn fit(migration: &mut Migration, count: u32) {
 
 /// Whatever another implementation calls the removed shards: what is assigned beyond the count, and what the count has
 /// left behind, is read until it is proven empty.
-fn unproven(migration: &Migration, count: u32, assigned_beyond: &ShardSet) -> ShardSet {
-    let mut unproven = assigned_beyond.clone();
+fn undrained_shards(migration: &Migration, count: u32, assigned_beyond: &ShardSet) -> ShardSet {
+    let mut undrained_shards = assigned_beyond.clone();
     if migration.activated_at.is_some() {
-        unproven.extend(count..migration.from_shard_count.max(migration.to_shard_count).max(count));
+        undrained_shards.extend(count..migration.from_shard_count.max(migration.to_shard_count).max(count));
     }
-    unproven
+    undrained_shards
 }
 
 /// The running migration of a record that does not say anything we understand about it: the present count stays, and
 /// what is assigned beyond it is drained.
-fn unreadable(group: &Group, id: &str, recorded: Option<Value>) -> Migration {
+fn placeholder(group: &Group, id: &str, stored: Option<Value>) -> Migration {
     let spec = MigrationSpec {
         resharding_id: id.to_owned(),
         from_shard_count: group.shard_count,
@@ -153,19 +157,19 @@ fn unreadable(group: &Group, id: &str, recorded: Option<Value>) -> Migration {
     let mut migration = Migration::new(&spec, group.updated_at);
     migration.state = MigrationState::Active;
     migration.draining = None;
-    if let Some(recorded) = recorded {
-        migration.unknown.insert(RECORDED_AS.to_owned(), recorded);
+    if let Some(stored) = stored {
+        migration.unknown.insert(RECORDED_AS.to_owned(), stored);
     }
     migration
 }
 
 /// The migrations as the aggregate records them.
-pub(crate) fn as_recorded(group: &Group) -> Map<String, Value> {
-    let mut recorded = group.foreign_migrations.clone();
+pub(crate) fn encode_migrations(group: &Group) -> Map<String, Value> {
+    let mut stored = group.foreign_migrations.clone();
     for (id, migration) in &group.migrations {
         if let Ok(value) = serde_json::to_value(migration) {
-            recorded.insert(id.clone(), value);
+            stored.insert(id.clone(), value);
         }
     }
-    recorded
+    stored
 }

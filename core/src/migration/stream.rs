@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
 use rsc_protocol::{GroupKey, Timestamp};
 
-use super::drain::{caches_end, drain, end, removed_shards};
-use super::leader::Leader;
+use super::drain::{drain, finish_when_due, removed_shards, routing_leases_end};
+use super::leader::LatestMigration;
 pub use super::leader::creation_time;
 use super::{Migration, MigrationSpec, MigrationStep};
 use crate::group::Group;
@@ -20,7 +20,7 @@ use crate::shards::ShardSet;
 
 /// What one look at a shard's stream showed (protocol 6, *Drain*).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ShardFacts {
+pub struct DrainCheck {
     /// Nothing undelivered and nothing pending in any Redis consumer group, and every coordinated group is there;
     /// or the key does not exist.
     pub is_empty: bool,
@@ -42,14 +42,14 @@ pub struct StreamView<'v> {
     /// Timing.
     pub settings: &'v Settings,
     /// What was found in shards since the last step; empty before anybody looked.
-    pub facts: &'v BTreeMap<u32, ShardFacts>,
+    pub checks: &'v BTreeMap<u32, DrainCheck>,
     /// The id to use if groups differ and no migration explains it.
     pub fresh_id: &'v str,
 }
 
 /// Something to do for one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Todo {
+pub enum Action {
     /// Create the group on the streams of these shards.
     Provision {
         /// The group.
@@ -67,16 +67,16 @@ pub enum Todo {
         step: MigrationStep,
     },
     /// Look into these shards, and ask again with what was found.
-    Prove(ShardSet),
+    CheckDrained(ShardSet),
     /// Delete the keys of these shards, each if it is still empty in the same breath; ask again with what was found.
     Delete(ShardSet),
 }
 
 /// What comes next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Next {
+pub struct Plan {
     /// To do now, in this order; ask again when it is done.
-    pub todo: Vec<Todo>,
+    pub actions: Vec<Action>,
     /// Nothing to do before; `None` with an empty `todo`: the stream has settled, or only members or records can
     /// move it on.
     pub wake_at: Option<Timestamp>,
@@ -84,19 +84,19 @@ pub struct Next {
     pub waits_for: String,
 }
 
-impl Next {
-    pub(super) fn todo(todo: Vec<Todo>) -> Self {
-        Next { todo, ..Next::default() }
+impl Plan {
+    pub(super) fn run(run: Vec<Action>) -> Self {
+        Plan { actions: run, ..Plan::default() }
     }
 
     pub(super) fn wait(waits_for: impl Into<String>, wake_at: Option<Timestamp>) -> Self {
-        Next { todo: Vec::new(), wake_at, waits_for: waits_for.into() }
+        Plan { actions: Vec::new(), wake_at, waits_for: waits_for.into() }
     }
 
     /// Whether the groups agree and nothing is under way.
     #[must_use]
-    pub fn has_settled(&self) -> bool {
-        self.todo.is_empty() && self.waits_for.is_empty()
+    pub fn is_settled(&self) -> bool {
+        self.actions.is_empty() && self.waits_for.is_empty()
     }
 }
 
@@ -105,38 +105,38 @@ impl Next {
 /// The todos are to be done in their order, none after one that failed or was refused; then ask again, with
 /// [`StreamView::facts`] forgotten if a step or a group was among them.
 #[must_use]
-pub fn next(view: &StreamView<'_>) -> Next {
-    let Some(first) = view.groups.first() else { return Next::default() };
+pub fn plan_next(view: &StreamView<'_>) -> Plan {
+    let Some(first) = view.groups.first() else { return Plan::default() };
     let is_idle = view.groups.iter().all(|group| group.active_resharding_id.is_none());
     let differ = view.groups.iter().any(|group| group.shard_count != first.shard_count);
     // Groups that agree are right, whatever their records say of migrations that are over.
     if is_idle && !differ {
-        return Next::default();
+        return Plan::default();
     }
-    let Some(leader) = Leader::of(view.groups) else {
-        return if differ { repair(view) } else { Next::default() };
+    let Some(latest) = LatestMigration::find(view.groups) else {
+        return if differ { plan_repair(view) } else { Plan::default() };
     };
-    if planted!(CountsNotCompared) && leader.is_over {
-        return Next::default();
+    if planted!(CountsNotCompared) && latest.is_finished {
+        return Plan::default();
     }
     // What producers may be writing into is read before anything else: whoever has lost writes may be in a
     // correction round, and refuse for a while.
-    let wider = leader.widen(view.groups);
+    let wider = latest.widen_read_sets(view.groups);
     if !wider.is_empty() {
-        return Next::todo(wider);
+        return Plan::run(wider);
     }
-    if leader.is_back { back(view, &leader) } else { forth(view, &leader) }
+    if latest.is_rollback { plan_rollback(view, &latest) } else { plan_forward(view, &latest) }
 }
 
 /// Groups that differ although no migration is on record: the count of the one that was created first is the
 /// stream's (protocol 6).
-fn repair(view: &StreamView<'_>) -> Next {
+fn plan_repair(view: &StreamView<'_>) -> Plan {
     let oldest = view.groups.iter().min_by_key(|group| (group.created_at, &group.key));
-    let most = view.groups.iter().map(|group| group.shard_count).max();
-    let (Some(oldest), Some(most)) = (oldest, most) else { return Next::default() };
+    let max = view.groups.iter().map(|group| group.shard_count).max();
+    let (Some(oldest), Some(max)) = (oldest, max) else { return Plan::default() };
     let spec = MigrationSpec {
         resharding_id: view.fresh_id.to_owned(),
-        from_shard_count: most,
+        from_shard_count: max,
         to_shard_count: oldest.shard_count,
         created_at: creation_time(view.groups, view.now),
         requested_by: "coordinator".to_owned(),
@@ -145,93 +145,93 @@ fn repair(view: &StreamView<'_>) -> Next {
         retire: Retire::Keep,
         repairs: true,
     };
-    let prepare = |group: &Group| Todo::Step {
+    let prepare = |group: &Group| Action::Step {
         group: group.key.clone(),
         resharding_id: spec.resharding_id.clone(),
-        step: MigrationStep::Prepare { spec: Box::new(spec.clone()), compare: true },
+        step: MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: true },
     };
-    Next::todo(view.groups.iter().map(prepare).collect())
+    Plan::run(view.groups.iter().map(prepare).collect())
 }
 
-fn forth(view: &StreamView<'_>, leader: &Leader) -> Next {
-    let lacking = leader.prepare_again(view.groups);
-    if !lacking.is_empty() {
-        return Next::todo(lacking);
+fn plan_forward(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
+    let missing = latest.prepare_missing(view.groups);
+    if !missing.is_empty() {
+        return Plan::run(missing);
     }
     let unprovisioned =
         |migration: &Migration| migration.state == MigrationState::Preparing && !migration.provisioned;
-    let provision = leader.for_each(view.groups, unprovisioned, |group| {
-        let shards = leader.every_shard(view.groups);
-        let create = Todo::Provision { group: group.key.clone(), shards };
-        vec![create, leader.step(group, MigrationStep::Provisioned)]
+    let provision = latest.for_each(view.groups, unprovisioned, |group| {
+        let shards = latest.every_shard(view.groups);
+        let create = Action::Provision { group: group.key.clone(), shards };
+        vec![create, latest.step(group, MigrationStep::Provisioned)]
     });
     if !provision.is_empty() && !planted!(ActivatedUnprovisioned) {
-        return Next::todo(provision);
+        return Plan::run(provision);
     }
     let preparing = |migration: &Migration| migration.state == MigrationState::Preparing;
     let activate =
-        leader.for_each(view.groups, preparing, |group| vec![leader.step(group, MigrationStep::Activate)]);
+        latest.for_each(view.groups, preparing, |group| vec![latest.step(group, MigrationStep::Activate)]);
     if !activate.is_empty() {
-        return Next::todo(activate);
+        return Plan::run(activate);
     }
-    let due = caches_end(view, leader);
+    let due = routing_leases_end(view, latest);
     if due > view.now {
-        return Next::wait(format!("producers may use the former count until {due}"), Some(due));
+        return Plan::wait(format!("producers may use the former count until {due}"), Some(due));
     }
-    let removed = removed_shards(view, leader);
+    let removed = removed_shards(view, latest);
     if removed.is_empty() {
-        return end(view, leader);
+        return finish_when_due(view, latest);
     }
     let active = |migration: &Migration| migration.state == MigrationState::Active;
     let begin =
-        leader.for_each(view.groups, active, |group| vec![leader.step(group, MigrationStep::BeginDrain)]);
+        latest.for_each(view.groups, active, |group| vec![latest.step(group, MigrationStep::BeginDrain)]);
     if !begin.is_empty() {
-        return Next::todo(begin);
+        return Plan::run(begin);
     }
-    drain(view, leader, &removed)
+    drain(view, latest, &removed)
 }
 
-fn back(view: &StreamView<'_>, leader: &Leader) -> Next {
-    let note = leader.rollback.clone().unwrap_or_else(|| RollbackNote {
+fn plan_rollback(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
+    let note = latest.rollback.clone().unwrap_or_else(|| RollbackNote {
         requested_by: "coordinator".to_owned(),
         reason: "another group of the stream has gone back".to_owned(),
         requested_at: view.now,
     });
-    let differs = view.groups.iter().any(|group| group.shard_count != leader.spec.from_shard_count);
-    let whole = leader.may_be_told || differs;
-    let lacking = if whole { leader.prepare_again(view.groups) } else { Vec::new() };
-    if !lacking.is_empty() {
-        return Next::todo(lacking);
+    let differs = view.groups.iter().any(|group| group.shard_count != latest.spec.from_shard_count);
+    let published = latest.may_be_published || differs;
+    let missing = if published { latest.prepare_missing(view.groups) } else { Vec::new() };
+    if !missing.is_empty() {
+        return Plan::run(missing);
     }
-    let goes_forth = |migration: &Migration| {
-        !migration.state.is_back()
-            || (whole && migration.state == MigrationState::RolledBack && !migration.count_restored)
+    let needs_rollback = |migration: &Migration| {
+        !migration.state.is_rollback()
+            || (published && migration.state == MigrationState::RolledBack && !migration.count_restored)
     };
-    let rollback = leader.for_each(view.groups, goes_forth, |group| {
-        let step = leader
-            .step(group, MigrationStep::Rollback { note: Box::new(note.clone()), whole, compare: true });
-        let shards = leader.every_shard(view.groups);
-        let create = Todo::Provision { group: group.key.clone(), shards };
-        if whole { vec![create, step] } else { vec![step] }
+    let rollback = latest.for_each(view.groups, needs_rollback, |group| {
+        let step = latest
+            .step(group, MigrationStep::Rollback { note: Box::new(note.clone()), published, catch_up: true });
+        let shards = latest.every_shard(view.groups);
+        let create = Action::Provision { group: group.key.clone(), shards };
+        if published { vec![create, step] } else { vec![step] }
     });
     if !rollback.is_empty() {
-        return Next::todo(rollback);
+        return Plan::run(rollback);
     }
     // Consumers of every group read again what producers are about to be told of.
-    let without_count =
+    let needs_restore =
         |migration: &Migration| migration.state == MigrationState::RollingBack && !migration.count_restored;
-    let restore = leader
-        .for_each(view.groups, without_count, |group| vec![leader.step(group, MigrationStep::RestoreCount)]);
+    let restore = latest
+        .for_each(view.groups, needs_restore, |group| vec![latest.step(group, MigrationStep::RestoreCount)]);
     if !restore.is_empty() {
-        return Next::todo(restore);
+        return Plan::run(restore);
     }
-    let removed = removed_shards(view, leader);
+    let removed = removed_shards(view, latest);
     if removed.is_empty() {
-        return end(view, leader);
+        return finish_when_due(view, latest);
     }
-    let due = caches_end(view, leader);
+    let due = routing_leases_end(view, latest);
     if due > view.now {
-        return Next::wait(format!("producers may use the count that is taken back until {due}"), Some(due));
+        return Plan::wait(format!("producers may use the count that is taken back until {due}"), Some(due));
     }
-    drain(view, leader, &removed)
+    drain(view, latest, &removed)
 }

@@ -8,8 +8,8 @@ mod dice;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use crate::support::{Bench, RequestExt, START, heartbeat};
-use dice::Dice;
+use crate::support::{Fixture, RequestExt, START, heartbeat};
+use dice::FuzzInput;
 use rsc_core::settings::PartialWrites;
 use rsc_core::write::RawFields;
 use rsc_core::{Command, Context, decide, load};
@@ -19,74 +19,74 @@ use serde_json::Value;
 const TIME: Duration = Duration::from_secs(10);
 
 /// Records of groups in the middle of something.
-static RECORDS: LazyLock<Vec<RawFields>> = LazyLock::new(|| {
-    let mut records = Vec::new();
-    let mut bench = Bench::new(4);
-    records.push(bench.fields.clone());
+static SEEDS: LazyLock<Vec<RawFields>> = LazyLock::new(|| {
+    let mut seeds = Vec::new();
+    let mut fixture = Fixture::new(4);
+    seeds.push(fixture.fields.clone());
     for name in ["a", "b", "c"] {
-        let join = bench.request(name);
-        bench.send(join);
-        records.push(bench.fields.clone());
+        let join = fixture.request(name);
+        fixture.send(join);
+        seeds.push(fixture.fields.clone());
     }
-    bench.pass(5_000);
-    let beat = bench.request("a").epoch(1).version(2).owned(&[0, 1, 2]).draining(&[3]);
-    bench.send(beat);
-    records.push(bench.fields.clone());
-    bench.pass(crate::support::LEASE + 1);
-    bench.tick();
-    records.push(bench.fields.clone());
+    fixture.advance(5_000);
+    let request = fixture.request("a").epoch(1).version(2).owned(&[0, 1, 2]).draining(&[3]);
+    fixture.send(request);
+    seeds.push(fixture.fields.clone());
+    fixture.advance(crate::support::LEASE + 1);
+    fixture.tick();
+    seeds.push(fixture.fields.clone());
     // Somebody who has seen more than is stored.
-    let lost = bench.request("d").epoch(9).version(90).owned(&[1]);
-    bench.send(lost);
-    records.push(bench.fields.clone());
+    let lost = fixture.request("d").epoch(9).version(90).owned(&[1]);
+    fixture.send(lost);
+    seeds.push(fixture.fields.clone());
     // The same and more, written partially.
-    bench.settings.partial_writes = PartialWrites { from_members: 1, one_in: 1 };
+    fixture.settings.partial_writes = PartialWrites { from_members: 1, one_in: 1 };
     for name in ["a", "e"] {
-        let join = bench.request(name);
-        bench.send(join);
-        records.push(bench.fields.clone());
+        let join = fixture.request(name);
+        fixture.send(join);
+        seeds.push(fixture.fields.clone());
     }
-    records
+    seeds
 });
 
 /// A member that says anything.
-fn command(dice: &mut Dice<'_>, bench: &mut Bench) -> Command {
-    if dice.below(4) == 0 {
+fn command(rng: &mut FuzzInput<'_>, fixture: &mut Fixture) -> Command {
+    if rng.below(4) == 0 {
         return Command::Tick;
     }
-    let name = ["a", "b", "c", "d", "e"][dice.below(5)];
-    let epoch = dice.number().cast_signed().clamp(-2, 1 << 53);
-    let version = dice.number().min(1 << 53);
-    let shards: Vec<u32> = (0..dice.below(4)).map(|_| u32::from(dice.byte() % 6)).collect();
-    let draining: Vec<u32> = (0..dice.below(3)).map(|_| u32::from(dice.byte() % 6)).collect();
-    heartbeat(bench.request(name).epoch(epoch).version(version).owned(&shards).draining(&draining))
+    let name = ["a", "b", "c", "d", "e"][rng.below(5)];
+    let epoch = rng.number().cast_signed().clamp(-2, 1 << 53);
+    let version = rng.number().min(1 << 53);
+    let shards: Vec<u32> = (0..rng.below(4)).map(|_| u32::from(rng.byte() % 6)).collect();
+    let draining: Vec<u32> = (0..rng.below(3)).map(|_| u32::from(rng.byte() % 6)).collect();
+    heartbeat(fixture.request(name).epoch(epoch).version(version).owned(&shards).draining(&draining))
 }
 
-fn try_record(bytes: &[u8]) {
-    let mut dice = Dice(bytes);
-    let mut fields = RECORDS[dice.below(RECORDS.len())].clone();
-    let mut bench = Bench::new(1);
-    for _ in 0..=dice.below(4) {
+fn try_metadata(bytes: &[u8]) {
+    let mut rng = FuzzInput(bytes);
+    let mut fields = SEEDS[rng.below(SEEDS.len())].clone();
+    let mut fixture = Fixture::new(1);
+    for _ in 0..=rng.below(4) {
         let names: Vec<_> = fields.keys().cloned().collect();
-        let name = names[dice.below(names.len())].clone();
-        let name = if dice.below(3) == 0 { name } else { "aggregate".to_owned() };
+        let name = names[rng.below(names.len())].clone();
+        let name = if rng.below(3) == 0 { name } else { "aggregate".to_owned() };
         let Some(stored) = fields.get_mut(&name) else { continue };
-        match (dice.below(16), serde_json::from_slice::<Value>(stored)) {
+        match (rng.below(16), serde_json::from_slice::<Value>(stored)) {
             (0, _) => drop(fields.remove(&name)),
-            (1, _) => *stored = dice.bytes(256).to_vec(),
+            (1, _) => *stored = rng.bytes(256).to_vec(),
             (_, Ok(mut value)) => {
-                dice.edit(&mut value);
+                rng.mutate(&mut value);
                 *stored = value.to_string().into_bytes();
             }
-            (_, Err(_)) => *stored = dice.text().into_bytes(),
+            (_, Err(_)) => *stored = rng.text().into_bytes(),
         }
     }
     // Refused is well.
-    let Ok(mut loaded) = load(&bench.key, &fields, &bench.settings) else { return };
+    let Ok(mut loaded) = load(&fixture.key, &fields, &fixture.settings) else { return };
     let group = &loaded.group;
     // Nobody lives to see a counter at its end.
     let counters =
-        [group.group_epoch, group.metadata_version, group.store_revision, loaded.stamp.live_revision];
+        [group.group_epoch, group.metadata_version, group.store_revision, loaded.store_version.live_revision];
     if counters.into_iter().any(|counter| counter > rsc_protocol::heartbeat::MAX_COUNTER / 2) {
         return;
     }
@@ -94,8 +94,8 @@ fn try_record(bytes: &[u8]) {
     if group.shard_count > 4_096 {
         return;
     }
-    for turn in 0..3 {
-        let commands: Vec<_> = (0..dice.below(3)).map(|_| command(&mut dice, &mut bench)).collect();
+    for index in 0..3 {
+        let commands: Vec<_> = (0..rng.below(3)).map(|_| command(&mut rng, &mut fixture)).collect();
         // Requests that no handler lets through never get this far.
         let commands: Vec<_> = commands
             .into_iter()
@@ -104,35 +104,35 @@ fn try_record(bytes: &[u8]) {
                 _ => true,
             })
             .collect();
-        let later = [0, 1, 1_000, 20_000, 100_000, 700_000][dice.below(6)];
+        let later = [0, 1, 1_000, 20_000, 100_000, 700_000][rng.below(6)];
         let now = loaded.group.updated_at.plus(later).max(rsc_protocol::Timestamp::from_millis(START));
         let context = Context {
             now,
-            settings: bench.settings.clone(),
-            may_expire: dice.below(4) > 0,
-            may_grant: dice.below(4) > 0,
-            may_hand_out: dice.below(4) > 0,
-            metadata_token: format!("token-{turn}"),
-            routing_ttl_age_ms: dice.number(),
-            quiet_until: None,
+            settings: fixture.settings.clone(),
+            may_expire: rng.below(4) > 0,
+            may_grant: rng.below(4) > 0,
+            replicas_in_sync: rng.below(4) > 0,
+            metadata_token: format!("token-{index}"),
+            routing_ttl_age_ms: rng.number(),
+            idle_until: None,
         };
         let decision = decide(&loaded, &commands, &context);
         assert_eq!(decision.replies.len(), commands.len());
         // What would be written can be read again. (That it is what was decided holds for records that we wrote: `Bench::turn`.)
         if let Some(write) = &decision.write {
-            bench.fields = fields;
-            bench.store(write);
-            fields = std::mem::take(&mut bench.fields);
-            if let Err(error) = load(&bench.key, &fields, &bench.settings) {
+            fixture.fields = fields;
+            fixture.store(write);
+            fields = std::mem::take(&mut fixture.fields);
+            if let Err(error) = load(&fixture.key, &fields, &fixture.settings) {
                 panic!("what was written cannot be read: {error}");
             }
         }
-        let stamp = rsc_core::record::stamp(&fields).expect("what loads has a stamp");
-        loaded.follow(decision.group, stamp, decision.write.as_ref());
+        let stamp = rsc_core::record::read_version(&fields).expect("what loads has a stamp");
+        loaded.apply_commit(decision.group, stamp, decision.write.as_ref());
     }
 }
 
 #[test]
 fn fuzz_records() {
-    bolero::check!().with_test_time(TIME).with_max_len(512).for_each(|bytes: &[u8]| try_record(bytes));
+    bolero::check!().with_test_time(TIME).with_max_len(512).for_each(|bytes: &[u8]| try_metadata(bytes));
 }

@@ -6,42 +6,42 @@ use rsc_core::WriteKind;
 use serde_json::{Value, json};
 
 /// The entry of the last write: its types, and the rest of it.
-fn told(bench: &Bench) -> Option<(Vec<String>, Value)> {
-    let write = bench.last_write()?;
+fn last_entry(fixture: &Fixture) -> Option<(Vec<String>, Value)> {
+    let write = fixture.last_write()?;
     let entry: Value = serde_json::from_str(write.history.as_ref()?).unwrap();
-    assert!(matches!(write.kind, WriteKind::Structural { .. }), "no write of its own: {entry}");
+    assert!(matches!(write.kind, WriteKind::Full { .. }), "no write of its own: {entry}");
     let transitions = entry["transitions"].as_array().unwrap().iter();
     Some((transitions.map(|row| row["type"].as_str().unwrap().to_owned()).collect(), entry))
 }
 
 /// What is told while everybody lives for a while.
-fn told_while_living(bench: &mut Bench, clients: &mut [&mut Client]) -> Vec<(Vec<String>, Value)> {
+fn collect_entries(fixture: &mut Fixture, clients: &mut [&mut Client]) -> Vec<(Vec<String>, Value)> {
     let mut entries = Vec::new();
     for _ in 0..20 {
         for client in &mut *clients {
-            client.beat(bench);
-            entries.extend(told(bench));
+            client.heartbeat(fixture);
+            entries.extend(last_entry(fixture));
         }
-        bench.pass(3_000);
+        fixture.advance(3_000);
     }
     entries
 }
 
 #[test]
 fn protocol_2_history_gets_one_compact_entry_per_observable_transition() {
-    let (mut bench, mut p, mut m) = two_of_four();
-    let mut q = Client::full("q", "q-1");
-    q.beat(&mut bench);
-    let group = bench.group();
-    let (kinds, entry) = told(&bench).unwrap();
+    let (mut fixture, mut p, mut m) = two_members();
+    let mut q = Client::with_token("q", "q-1");
+    q.heartbeat(&mut fixture);
+    let group = fixture.group();
+    let (kinds, entry) = last_entry(&fixture).unwrap();
     assert_eq!(kinds, ["MEMBER_JOINED", "TARGET_CHANGED"]);
     assert_eq!(entry["metadataVersion"], json!(group.metadata_version));
     assert_eq!(entry["groupEpoch"], json!(group.group_epoch));
-    q.beat(&mut bench);
-    assert_eq!(told(&bench), None, "STARTING to ACTIVE is no transition of that kind");
+    q.heartbeat(&mut fixture);
+    assert_eq!(last_entry(&fixture), None, "STARTING to ACTIVE is no transition of that kind");
 
     // The end of the rebalance is told once, with the commit that records it.
-    let entries = told_while_living(&mut bench, &mut [&mut p, &mut m, &mut q]);
+    let entries = collect_entries(&mut fixture, &mut [&mut p, &mut m, &mut q]);
     let kinds: Vec<_> = entries.iter().map(|(kinds, _)| kinds.join(" ")).collect();
     assert_eq!(kinds, ["RELEASED", "GRANTED", "GROUP_STABLE"]);
     let states: Vec<_> = entries.iter().map(|(_, entry)| entry["state"].as_str().unwrap()).collect();
@@ -51,34 +51,34 @@ fn protocol_2_history_gets_one_compact_entry_per_observable_transition() {
 
 #[test]
 fn protocol_5_history_tells_when_a_round_begins_and_ends() {
-    let (mut bench, mut p, mut m) = two_of_four();
-    notice(&mut bench);
-    assert_eq!(told(&bench).unwrap().0, ["CORRECTION_BEGUN"]);
+    let (mut fixture, mut p, mut m) = two_members();
+    detect_loss(&mut fixture);
+    assert_eq!(last_entry(&fixture).unwrap().0, ["CORRECTION_BEGUN"]);
     // Further signs of the same loss are not.
-    notice(&mut bench);
-    assert_eq!(told(&bench), None);
-    let entries = told_while_living(&mut bench, &mut [&mut p, &mut m]);
+    detect_loss(&mut fixture);
+    assert_eq!(last_entry(&fixture), None);
+    let entries = collect_entries(&mut fixture, &mut [&mut p, &mut m]);
     let kinds: Vec<_> = entries.iter().map(|(kinds, _)| kinds.join(" ")).collect();
     assert_eq!(kinds, ["CORRECTION_ENDED"]);
 }
 
 #[test]
 fn a_member_that_never_reads_what_it_is_granted_is_told_of_once_and_since_when_is_on_record() {
-    let mut bench = Bench::new(4);
-    let mut lazy = Client::full("lazy", "l-1");
-    lazy.beat(&mut bench);
-    let granted_at = bench.now;
-    let (mut told_of, mut versions) = (Vec::new(), Vec::new());
+    let mut fixture = Fixture::new(4);
+    let mut lazy = Client::with_token("lazy", "l-1");
+    lazy.heartbeat(&mut fixture);
+    let granted_at = fixture.now;
+    let (mut logged, mut versions) = (Vec::new(), Vec::new());
     for _ in 0..30 {
-        bench.pass(1_000);
+        fixture.advance(1_000);
         lazy.owned.clear();
-        lazy.beat(&mut bench);
-        told_of.extend(told(&bench).map(|(kinds, _)| kinds.join(" ")));
-        versions.push(bench.group().metadata_version);
-        let member = &bench.group().members["lazy"];
-        assert_eq!(member.unread.unwrap().since, granted_at);
+        lazy.heartbeat(&mut fixture);
+        logged.extend(last_entry(&fixture).map(|(kinds, _)| kinds.join(" ")));
+        versions.push(fixture.group().metadata_version);
+        let member = &fixture.group().members["lazy"];
+        assert_eq!(member.unconfirmed.unwrap().since, granted_at);
         assert_eq!(member.granted.len(), 4, "protocol 4.1.10 and 4.2: given back, and granted anew");
     }
-    assert_eq!(told_of, ["RELEASED GRANTED"]);
+    assert_eq!(logged, ["RELEASED GRANTED"]);
     assert!(versions.is_sorted_by(|one, next| one < next), "a late report must not release the new grant");
 }

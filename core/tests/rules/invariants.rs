@@ -51,7 +51,7 @@ fn healthy() -> Group {
     settle(&mut stream.groups[0], &mut [&mut p]);
     stream.now = stream.groups[0].now;
     stream.scale(2);
-    Client::new("m", "m-1").beat(&mut stream.groups[0]);
+    Client::new("m", "m-1").heartbeat(&mut stream.groups[0]);
     stream.groups[0].group()
 }
 
@@ -65,15 +65,15 @@ fn partial_write(before: &Group, now: &Group) -> Write {
     let differs =
         |id: &&String| (before.members.get(*id), before.target(id)) != (now.members.get(*id), now.target(id));
     let members = now.members.keys().filter(differs).map(|id| (id.clone(), String::new())).collect();
-    let kind = WriteKind::Partial { group: String::new(), members, revision: 0, overlay: Default::default() };
-    Write::of(kind, None, now.updated_at)
+    let kind = WriteKind::Partial { group: String::new(), members, revision: 0, delta: Default::default() };
+    Write::new(kind, None, now.updated_at)
 }
 
 type Break = fn(&mut Group);
 
 #[test]
 fn every_invariant_is_found_broken_by_the_check_that_the_document_names() {
-    let of_a_state: [(&str, Break); 12] = [
+    let state_cases: [(&str, Break); 12] = [
         ("one-holder", |group| {
             group.members.get_mut("m").unwrap().current.insert(1);
         }),
@@ -86,7 +86,7 @@ fn every_invariant_is_found_broken_by_the_check_that_the_document_names() {
         }),
         ("epoch-order", |group| group.assignment_epoch = group.group_epoch + 1),
         ("grant-not-from-the-future", |group| {
-            let grant = Grant { metadata_version: group.metadata_version + 1, left_out: false };
+            let grant = Grant { metadata_version: group.metadata_version + 1, revoked: false };
             group.members.get_mut("p").unwrap().granted.insert(0, grant);
         }),
         ("terminal-holds-nothing", |group| {
@@ -110,11 +110,11 @@ fn every_invariant_is_found_broken_by_the_check_that_the_document_names() {
             group.members.get_mut("p").unwrap().superseded.push(former);
         }),
     ];
-    let of_a_step: [(&str, Break); 6] = [
+    let transition_cases: [(&str, Break); 6] = [
         ("version-monotonic", |group| group.metadata_version -= 1),
-        ("epoch-monotonic", |group| group.members.get_mut("p").unwrap().live.member_epoch -= 1),
+        ("epoch-monotonic", |group| group.members.get_mut("p").unwrap().lease.member_epoch -= 1),
         ("lease-monotonic", |group| {
-            let live = &mut group.members.get_mut("p").unwrap().live;
+            let live = &mut group.members.get_mut("p").unwrap().lease;
             live.member_lease_expires_at = live.member_lease_expires_at.plus(-1);
         }),
         ("fencing-monotonic", |group| {
@@ -135,7 +135,7 @@ fn every_invariant_is_found_broken_by_the_check_that_the_document_names() {
                 moves,
             };
             group.holds.push(hold);
-            let grant = Grant { metadata_version: group.metadata_version, left_out: false };
+            let grant = Grant { metadata_version: group.metadata_version, revoked: false };
             group.members.get_mut("m").unwrap().granted.insert(1, grant);
         }),
         ("observable-moves-version", |group| {
@@ -147,10 +147,10 @@ fn every_invariant_is_found_broken_by_the_check_that_the_document_names() {
     assert_eq!(healthy.validate(), []);
     assert_eq!(validate_transition(&healthy, &healthy, now), []);
     let mut found = BTreeSet::new();
-    for (id, broken, by) in of_a_state
+    for (id, broken, by) in state_cases
         .into_iter()
         .map(|(id, broken)| (id, broken, "Group::validate"))
-        .chain(of_a_step.into_iter().map(|(id, broken)| (id, broken, "validate_transition")))
+        .chain(transition_cases.into_iter().map(|(id, broken)| (id, broken, "validate_transition")))
     {
         let mut group = healthy.clone();
         broken(&mut group);
@@ -187,8 +187,8 @@ fn a_shard_on_hold_may_stay_with_its_holder_but_not_be_granted_anew() {
     let mut after = before.clone();
     after.metadata_version += 1;
     after.metadata_token = "next".to_owned();
-    let stamp = Grant { metadata_version: after.metadata_version, left_out: false };
-    after.members.get_mut("p").unwrap().granted.insert(1, stamp);
+    let grant = Grant { metadata_version: after.metadata_version, revoked: false };
+    after.members.get_mut("p").unwrap().granted.insert(1, grant);
     let found = validate_transition(&before, &after, now);
     assert_eq!(found.iter().map(|violation| violation.invariant).collect::<Vec<_>>(), ["hold-blocks-grant"]);
     assert_eq!(validate_transition(&before, &after, until), [], "once it has ended");
@@ -200,13 +200,13 @@ fn members_that_a_write_leaves_alone_are_spared_only_once_they_were_found_valid(
     let healthy = healthy();
     let mut write = partial_write(&healthy, &healthy);
     let mut loaded = healthy.clone();
-    loaded.members.get_mut("m").unwrap().live.member_epoch += 9;
+    loaded.members.get_mut("m").unwrap().lease.member_epoch += 9;
     let mut validator = Validator::default();
     for before in [&loaded, &next(&loaded)] {
         assert_eq!(validator.check(before, &next(before), &write).len(), 1, "as long as it is broken");
     }
     assert_eq!(validator.check(&healthy, &next(&healthy), &write), []);
-    write.live.push(("m".to_owned(), String::new()));
+    write.leases.push(("m".to_owned(), String::new()));
     assert_eq!(
         validator.check(&next(&healthy), &next(&next(&loaded)), &write).len(),
         1,

@@ -8,127 +8,128 @@ use rsc_core::{Command, LoadError, Settings, load};
 use serde_json::{Value, json};
 
 /// Eight members, of four shards each, that have what is theirs; written partially from now on.
-fn large() -> Bench {
-    let mut bench = Bench::new(32);
-    let joins: Vec<_> = (0..8).map(|number| heartbeat(bench.request(&format!("m{number}")))).collect();
-    bench.turn(&joins);
+fn large() -> Fixture {
+    let mut fixture = Fixture::new(32);
+    let joins: Vec<_> = (0..8).map(|number| heartbeat(fixture.request(&format!("m{number}")))).collect();
+    fixture.run(&joins);
     for number in 0..8 {
         let member = format!("m{number}");
-        let (epoch, version) = (bench.group().group_epoch, bench.group().metadata_version);
-        let shards: Vec<u32> = bench.group().target(&member).iter().collect();
-        let beat = bench.request(&member).epoch(epoch.cast_signed()).version(version).owned(&shards);
-        bench.send(beat);
+        let (epoch, version) = (fixture.group().group_epoch, fixture.group().metadata_version);
+        let shards: Vec<u32> = fixture.group().target(&member).iter().collect();
+        let request = fixture.request(&member).epoch(epoch.cast_signed()).version(version).owned(&shards);
+        fixture.send(request);
     }
-    bench.settings.partial_writes = PartialWrites::from(8);
-    bench
+    fixture.settings.partial_writes = PartialWrites::new(8);
+    fixture
 }
 
 /// `member` says that it drains its first shard, or no longer does.
-fn report(bench: &mut Bench, member: &str, drains: bool) {
-    let (epoch, version) = (bench.group().group_epoch, bench.group().metadata_version);
-    let mut shards: Vec<u32> = bench.group().target(member).iter().collect();
+fn report(fixture: &mut Fixture, member: &str, drains: bool) {
+    let (epoch, version) = (fixture.group().group_epoch, fixture.group().metadata_version);
+    let mut shards: Vec<u32> = fixture.group().target(member).iter().collect();
     let draining: Vec<u32> = drains.then(|| shards.remove(0)).into_iter().collect();
-    let beat = bench.request(member).epoch(epoch.cast_signed()).version(version);
-    bench.send(beat.owned(&shards).draining(&draining));
+    let request = fixture.request(member).epoch(epoch.cast_signed()).version(version);
+    fixture.send(request.owned(&shards).draining(&draining));
 }
 
 fn fields_of_members(fields: &RawFields) -> Vec<&str> {
     fields.keys().filter_map(|field| field.strip_prefix("member:")).collect()
 }
 
-fn layout(bench: &Bench) -> &[u8] {
-    &bench.fields["layoutVersion"]
+fn layout(fixture: &Fixture) -> &[u8] {
+    &fixture.fields["layoutVersion"]
 }
 
 #[test]
 fn protocol_2_a_change_of_a_large_group_writes_the_member_that_changed() {
-    let mut bench = large();
-    let aggregate = bench.fields["aggregate"].clone();
-    report(&mut bench, "m3", true);
-    let Some(WriteKind::Partial { group, members, revision, .. }) = bench.last_write().map(|it| &it.kind)
+    let mut fixture = large();
+    let snapshot = fixture.fields["aggregate"].clone();
+    report(&mut fixture, "m3", true);
+    let Some(WriteKind::Partial { group, members, revision, .. }) = fixture.last_write().map(|it| &it.kind)
     else {
-        panic!("{:?}", bench.last_write())
+        panic!("{:?}", fixture.last_write())
     };
-    assert_eq!(*revision, bench.group().store_revision);
+    assert_eq!(*revision, fixture.group().store_revision);
     let ids: Vec<&str> = members.iter().map(|(id, _)| id.as_str()).collect();
     assert_eq!(ids, ["m3"]);
-    assert!(group.len() + members[0].1.len() < aggregate.len() / 3, "{group} {members:?}");
-    assert_eq!(bench.fields["aggregate"], aggregate);
-    assert_eq!((layout(&bench), fields_of_members(&bench.fields)), (&b"3"[..], vec!["m3"]));
-    assert_eq!(bench.group().members["m3"].revoking.len(), 1);
+    assert!(group.len() + members[0].1.len() < snapshot.len() / 3, "{group} {members:?}");
+    assert_eq!(fixture.fields["aggregate"], snapshot);
+    assert_eq!((layout(&fixture), fields_of_members(&fixture.fields)), (&b"3"[..], vec!["m3"]));
+    assert_eq!(fixture.group().members["m3"].revoking.len(), 1);
 
     // What only renews leases leaves the layout alone.
-    bench.pass(1_000);
-    report(&mut bench, "m3", true);
-    assert!(bench.is_lease_only());
-    assert_eq!(layout(&bench), b"3");
+    fixture.advance(1_000);
+    report(&mut fixture, "m3", true);
+    assert!(fixture.is_lease_only());
+    assert_eq!(layout(&fixture), b"3");
 }
 
 #[test]
 fn protocol_2_a_group_of_few_members_is_written_whole() {
-    let mut bench = large();
-    bench.settings.partial_writes = PartialWrites::from(9);
-    report(&mut bench, "m3", true);
-    assert!(matches!(bench.last_write().unwrap().kind, WriteKind::Structural { .. }));
-    bench.settings.partial_writes = PartialWrites::from(0);
-    report(&mut bench, "m3", false);
-    assert!(matches!(bench.last_write().unwrap().kind, WriteKind::Structural { .. }), "switched off");
-    assert_eq!(layout(&bench), b"2");
+    let mut fixture = large();
+    fixture.settings.partial_writes = PartialWrites::new(9);
+    report(&mut fixture, "m3", true);
+    assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
+    fixture.settings.partial_writes = PartialWrites::new(0);
+    report(&mut fixture, "m3", false);
+    assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }), "switched off");
+    assert_eq!(layout(&fixture), b"2");
 }
 
 #[test]
 fn protocol_2_when_much_has_changed_the_whole_group_is_written_and_nothing_is_left_over_it() {
-    let mut bench = large();
+    let mut fixture = large();
     for member in ["m1", "m2", "m1"] {
-        report(&mut bench, member, true);
-        report(&mut bench, member, false);
-        assert_eq!(layout(&bench), b"3");
+        report(&mut fixture, member, true);
+        report(&mut fixture, member, false);
+        assert_eq!(layout(&fixture), b"3");
     }
-    assert_eq!(fields_of_members(&bench.fields), ["m1", "m2"]);
-    report(&mut bench, "m5", true);
-    assert_eq!((layout(&bench), fields_of_members(&bench.fields)), (&b"2"[..], vec![]));
-    assert!(!bench.fields.contains_key("group"));
-    let aggregate: Value = serde_json::from_slice(&bench.fields["aggregate"]).unwrap();
-    assert_eq!(aggregate["storeRevision"], bench.group().store_revision);
-    assert_eq!(aggregate["members"]["m5"]["revoking"].as_array().unwrap().len(), 1);
+    assert_eq!(fields_of_members(&fixture.fields), ["m1", "m2"]);
+    report(&mut fixture, "m5", true);
+    assert_eq!((layout(&fixture), fields_of_members(&fixture.fields)), (&b"2"[..], vec![]));
+    assert!(!fixture.fields.contains_key("group"));
+    let snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
+    assert_eq!(snapshot["storeRevision"], fixture.group().store_revision);
+    assert_eq!(snapshot["members"]["m5"]["revoking"].as_array().unwrap().len(), 1);
 
-    report(&mut bench, "m5", false);
-    bench.settings.partial_writes = PartialWrites::from(0);
-    report(&mut bench, "m6", true);
-    assert_eq!(fields_of_members(&bench.fields), [""; 0], "switched off, everything is written");
+    report(&mut fixture, "m5", false);
+    fixture.settings.partial_writes = PartialWrites::new(0);
+    report(&mut fixture, "m6", true);
+    assert_eq!(fields_of_members(&fixture.fields), [""; 0], "switched off, everything is written");
 }
 
 #[test]
 fn protocol_2_a_member_that_joins_or_goes_is_laid_over_the_aggregate() {
-    let mut bench = Bench::new(4);
-    bench.settings.partial_writes = PartialWrites { from_members: 1, one_in: 1 };
+    let mut fixture = Fixture::new(4);
+    fixture.settings.partial_writes = PartialWrites { from_members: 1, one_in: 1 };
     for member in ["a", "b", "c"] {
-        let join = bench.request(member);
-        bench.send(join);
+        let join = fixture.request(member);
+        fixture.send(join);
     }
-    bench.pass(LEASE + 1);
-    bench.tick();
-    let join = bench.request("d");
-    bench.send(join);
-    bench.pass(RETENTION - LEASE);
-    let known = bench.group();
-    let d = &known.members["d"];
-    let beat = bench.request("d").epoch(d.live.member_epoch.cast_signed()).version(known.metadata_version);
+    fixture.advance(LEASE + 1);
+    fixture.tick();
+    let join = fixture.request("d");
+    fixture.send(join);
+    fixture.advance(RETENTION - LEASE);
+    let cached = fixture.group();
+    let d = &cached.members["d"];
+    let request =
+        fixture.request("d").epoch(d.lease.member_epoch.cast_signed()).version(cached.metadata_version);
     let shards: Vec<u32> = d.granted.keys().copied().collect();
-    bench.send(beat.owned(&shards));
-    bench.pass(LEASE);
-    bench.turn(&[Command::Tick]);
-    let left: Vec<_> = bench.group().members.keys().cloned().collect();
+    fixture.send(request.owned(&shards));
+    fixture.advance(LEASE);
+    fixture.run(&[Command::Tick]);
+    let left: Vec<_> = fixture.group().members.keys().cloned().collect();
     assert_eq!(left, ["d"], "the others were forgotten");
 }
 
 /// What a load says of a large group's record that somebody has changed.
-fn refused(change: impl FnOnce(&mut RawFields)) -> LoadError {
-    let mut bench = large();
-    report(&mut bench, "m1", true);
-    report(&mut bench, "m2", true);
-    change(&mut bench.fields);
-    load(&bench.key, &bench.fields, &Settings::default()).expect_err("not what was written")
+fn rejected(change: impl FnOnce(&mut RawFields)) -> LoadError {
+    let mut fixture = large();
+    report(&mut fixture, "m1", true);
+    report(&mut fixture, "m2", true);
+    change(&mut fixture.fields);
+    load(&fixture.key, &fixture.fields, &Settings::default()).expect_err("not what was written")
 }
 
 fn edit(fields: &mut RawFields, field: &str, change: impl FnOnce(&mut Value)) {
@@ -139,69 +140,75 @@ fn edit(fields: &mut RawFields, field: &str, change: impl FnOnce(&mut Value)) {
 
 #[test]
 fn protocol_2_what_does_not_belong_together_is_refused() {
-    let is_overlay = |error: LoadError, about: &str| {
+    let assert_delta_error = |error: LoadError, about: &str| {
         let text = error.to_string();
-        assert!(matches!(error, LoadError::Overlay(_)) && text.contains(about), "{text}");
+        assert!(matches!(error, LoadError::Delta(_)) && text.contains(about), "{text}");
     };
     let together = "were not written one after the other";
-    is_overlay(refused(|fields| drop(fields.remove("member:m1"))), together);
-    is_overlay(
-        refused(|fields| edit(fields, "member:m1", |it| it["storeRevision"] = json!(1_000))),
+    assert_delta_error(rejected(|fields| drop(fields.remove("member:m1"))), together);
+    assert_delta_error(
+        rejected(|fields| edit(fields, "member:m1", |it| it["storeRevision"] = json!(1_000))),
         together,
     );
-    is_overlay(refused(|fields| edit(fields, "group", |it| drop(it["overlay"].take()))), together);
-    is_overlay(refused(|fields| edit(fields, "aggregate", |it| it["storeRevision"] = json!(2))), together);
-    is_overlay(refused(|fields| drop(fields.insert("member:m1".to_owned(), b"{".to_vec()))), "member:m1");
-    is_overlay(refused(|fields| drop(fields.insert("group".to_owned(), b"{".to_vec()))), "group");
-    is_overlay(
-        refused(|fields| edit(fields, "group", |it| it["consumerGroup"] = json!("x"))),
+    assert_delta_error(rejected(|fields| edit(fields, "group", |it| drop(it["overlay"].take()))), together);
+    assert_delta_error(
+        rejected(|fields| edit(fields, "aggregate", |it| it["storeRevision"] = json!(2))),
+        together,
+    );
+    assert_delta_error(
+        rejected(|fields| drop(fields.insert("member:m1".to_owned(), b"{".to_vec()))),
+        "member:m1",
+    );
+    assert_delta_error(rejected(|fields| drop(fields.insert("group".to_owned(), b"{".to_vec()))), "group");
+    assert_delta_error(
+        rejected(|fields| edit(fields, "group", |it| it["consumerGroup"] = json!("x"))),
         "another group",
     );
-    let error = refused(|fields| drop(fields.remove("group")));
+    let error = rejected(|fields| drop(fields.remove("group")));
     assert!(matches!(error, LoadError::Field { field: "group", .. }), "{error}");
-    let error = refused(|fields| drop(fields.insert("revision".to_owned(), b"3".to_vec())));
+    let error = rejected(|fields| drop(fields.insert("revision".to_owned(), b"3".to_vec())));
     assert!(matches!(error, LoadError::RevisionMismatch { .. }), "{error}");
-    let error = refused(|fields| edit(fields, "member:m1", |it| it["member"]["memberId"] = json!("m2")));
+    let error = rejected(|fields| edit(fields, "member:m1", |it| it["member"]["memberId"] = json!("m2")));
     assert!(error.to_string().contains("calls itself"), "{error}");
     // An instance that knows no layout 3 and looks at nothing else has a reason to refuse it, too.
-    let error = refused(|fields| drop(fields.insert("layoutVersion".to_owned(), b"2".to_vec())));
+    let error = rejected(|fields| drop(fields.insert("layoutVersion".to_owned(), b"2".to_vec())));
     assert!(matches!(error, LoadError::RevisionMismatch { .. }), "{error}");
 }
 
 #[test]
 fn protocol_2_what_is_older_than_the_aggregate_is_left_over() {
-    let mut bench = large();
-    report(&mut bench, "m1", true);
-    let left = bench.fields["member:m1"].clone();
-    bench.settings.partial_writes = PartialWrites::from(0);
-    report(&mut bench, "m1", false);
-    bench.fields.insert("member:m1".to_owned(), left);
-    assert!(bench.group().members["m1"].revoking.is_empty());
-    bench.settings.partial_writes = PartialWrites::from(8);
-    report(&mut bench, "m2", true);
-    assert_eq!(layout(&bench), b"3");
-    assert!(bench.group().members["m1"].revoking.is_empty());
+    let mut fixture = large();
+    report(&mut fixture, "m1", true);
+    let left = fixture.fields["member:m1"].clone();
+    fixture.settings.partial_writes = PartialWrites::new(0);
+    report(&mut fixture, "m1", false);
+    fixture.fields.insert("member:m1".to_owned(), left);
+    assert!(fixture.group().members["m1"].revoking.is_empty());
+    fixture.settings.partial_writes = PartialWrites::new(8);
+    report(&mut fixture, "m2", true);
+    assert_eq!(layout(&fixture), b"3");
+    assert!(fixture.group().members["m1"].revoking.is_empty());
 }
 
 #[test]
 fn protocol_2_who_remembers_a_late_state_takes_in_what_was_written_since() {
-    let mut bench = large();
-    let before = bench.taken_in;
+    let mut fixture = large();
+    let before = fixture.peer_catch_ups;
     for turn in 0..12 {
-        bench.pass(1_000);
-        report(&mut bench, ["m1", "m2", "m3"][turn % 3], turn % 2 == 0);
+        fixture.advance(1_000);
+        report(&mut fixture, ["m1", "m2", "m3"][turn % 3], turn % 2 == 0);
     }
     // `Bench::turn` compares it with the whole each time.
-    assert!(bench.taken_in >= before + 3, "{} of 4 times", bench.taken_in - before);
+    assert!(fixture.peer_catch_ups >= before + 3, "{} of 4 times", fixture.peer_catch_ups - before);
 }
 
 #[test]
 fn a_change_ends_the_quiet_of_a_group_when_a_member_that_it_writes_is_due() {
-    let mut bench = large();
-    report(&mut bench, "m3", true);
-    let (group, write) = (bench.group(), bench.last_write().unwrap());
-    let lease_end = group.members["m3"].live.member_lease_expires_at;
-    let quiet = |until| group.quiet_after(until, write, &bench.settings);
+    let mut fixture = large();
+    report(&mut fixture, "m3", true);
+    let (group, write) = (fixture.group(), fixture.last_write().unwrap());
+    let lease_end = group.members["m3"].lease.member_lease_expires_at;
+    let quiet = |until| group.idle_until_after(until, write, &fixture.settings);
     assert_eq!(quiet(lease_end.plus(1)), Some(lease_end));
     assert_eq!(quiet(lease_end.plus(-1)), Some(lease_end.plus(-1)), "another one is due before");
 }

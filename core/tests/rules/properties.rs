@@ -21,7 +21,7 @@ const SHARDS: u32 = 5;
 struct Process {
     id: &'static str,
     instance: Option<String>,
-    orders: bool,
+    sends_sequence: bool,
     /// Knows no drain: what is taken from it, it stops at once and no longer names.
     legacy: bool,
     /// When it was allowed each shard that it reads.
@@ -44,7 +44,7 @@ impl Process {
         Process {
             id,
             instance,
-            orders: matches!(kind, Kind::Full),
+            sends_sequence: matches!(kind, Kind::Full),
             legacy: matches!(kind, Kind::Legacy),
             started: std::collections::BTreeMap::new(),
             sequence: 0,
@@ -61,7 +61,7 @@ impl Process {
         }
     }
 
-    fn forget(&mut self) {
+    fn reset(&mut self) {
         self.reading.clear();
         self.draining.clear();
         self.finished.clear();
@@ -70,23 +70,23 @@ impl Process {
     }
 
     /// What this process may be touching now, as far as it knows itself.
-    fn touches(&self, now: Timestamp) -> impl Iterator<Item = u32> + '_ {
+    fn shards_in_use(&self, now: Timestamp) -> impl Iterator<Item = u32> + '_ {
         let alive = self.running && now < self.lease_until;
         self.reading.iter().chain(&self.draining).copied().filter(move |_| alive)
     }
 
-    fn notice_time(&mut self, now: Timestamp) {
+    fn check_lease(&mut self, now: Timestamp) {
         if self.epoch != 0 && now >= self.lease_until {
-            self.forget();
+            self.reset();
             self.in_flight = None;
         }
     }
 
-    fn request(&mut self, bench: &mut Bench) -> HeartbeatRequest {
+    fn request(&mut self, fixture: &mut Fixture) -> HeartbeatRequest {
         self.sequence += 1;
         let list = |shards: &BTreeSet<u32>| shards.iter().copied().collect::<Vec<_>>();
         let epoch = if self.leaving && self.epoch > 0 { -1 } else { self.epoch };
-        let mut request = bench
+        let mut request = fixture
             .request(self.id)
             .epoch(epoch)
             .version(self.version)
@@ -96,9 +96,9 @@ impl Process {
         if let Some(instance) = &self.instance {
             request = request.instance(instance, self.sequence);
             request.metadata_token = Some(self.token.clone());
-            request.sequence = request.sequence.filter(|_| self.orders);
+            request.sequence = request.sequence.filter(|_| self.sends_sequence);
         }
-        self.in_flight = Some((request.request_id.clone(), bench.now));
+        self.in_flight = Some((request.request_id.clone(), fixture.now));
         request
     }
 
@@ -138,11 +138,11 @@ impl Process {
             }
             Status::Retry => {}
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
-                self.forget();
+                self.reset();
                 self.version = response.metadata_version;
             }
             Status::InvalidRequest | Status::UnsupportedProtocol => {
-                self.forget();
+                self.reset();
                 self.running = false;
             }
             Status::SyncMetadata | Status::RevokePending => {
@@ -205,7 +205,7 @@ enum Action {
         one: usize,
         other: usize,
     },
-    Pass(i64),
+    Advance(i64),
     FinishDrains(usize),
     /// A process dies; a new one of the same id starts.
     Restart {
@@ -220,16 +220,16 @@ enum Action {
     Leave(usize),
     /// A broken client claims shards that it does not read, besides those that it does. (One that hides what
     /// it reads cannot be told from one that has stopped.)
-    Lie {
+    FalseClaim {
         process: usize,
         shards: BTreeSet<u32>,
     },
-    Service(bool),
-    Grants(bool),
+    MayExpire(bool),
+    MayGrant(bool),
     /// Redis loses its last writes.
     Rollback(usize),
     /// The running actor notices.
-    Notice,
+    DetectLoss,
     Tick,
 }
 
@@ -241,23 +241,23 @@ fn action() -> impl Strategy<Value = Action> {
             .prop_map(|(message, keep, lost)| Action::Deliver { message: message.index(64), keep, lost }),
         5 => (0_usize..64, 0_usize..64).prop_map(|(one, other)| Action::DeliverTwo { one, other }),
         12 => prop_oneof![Just(100_i64), Just(3_000), Just(7_000), Just(14_900), Just(15_100), Just(61_000)]
-            .prop_map(Action::Pass),
+            .prop_map(Action::Advance),
         12 => process.clone().prop_map(Action::FinishDrains),
         3 => (process.clone(), kind()).prop_map(|(process, kind)| Action::Restart { process, kind }),
         2 => (0_usize..3, kind()).prop_map(|(id, kind)| Action::Second { id, kind }),
         3 => process.clone().prop_map(Action::Leave),
         3 => (process, prop::collection::btree_set(0_u32..SHARDS + 2, 1..4))
-            .prop_map(|(process, shards)| Action::Lie { process, shards }),
-        2 => any::<bool>().prop_map(Action::Service),
-        1 => any::<bool>().prop_map(Action::Grants),
+            .prop_map(|(process, shards)| Action::FalseClaim { process, shards }),
+        2 => any::<bool>().prop_map(Action::MayExpire),
+        1 => any::<bool>().prop_map(Action::MayGrant),
         4 => Just(Action::Tick),
         2 => (1_usize..8).prop_map(Action::Rollback),
-        1 => Just(Action::Notice),
+        1 => Just(Action::DetectLoss),
     ]
 }
 
 /// One line of the trace: what a member said.
-fn told(command: &rsc_core::Command, now: Timestamp) -> String {
+fn trace_request(command: &rsc_core::Command, now: Timestamp) -> String {
     let rsc_core::Command::Heartbeat { request, .. } = command else { return format!("{command:?}") };
     let owned: Vec<u32> = request.owned_shards.iter().map(|shard| shard.shard_index).collect();
     let revoking: Vec<_> =
@@ -276,7 +276,7 @@ fn told(command: &rsc_core::Command, now: Timestamp) -> String {
 }
 
 /// One line of the trace: what it was answered.
-fn answered(reply: &Reply, lost: bool) -> String {
+fn trace_reply(reply: &Reply, lost: bool) -> String {
     let Reply::Heartbeat(response) = reply else { return format!("       {reply:?}") };
     format!(
         "       {} <- {:?} epoch {} v{} assigned {:?} pending {:?}{} {}",
@@ -292,7 +292,7 @@ fn answered(reply: &Reply, lost: bool) -> String {
 }
 
 struct World {
-    bench: Bench,
+    fixture: Fixture,
     processes: Vec<Process>,
     network: Vec<HeartbeatRequest>,
     instances: u64,
@@ -305,7 +305,7 @@ struct World {
 impl World {
     fn new() -> Self {
         let mut world = World {
-            bench: Bench::new(SHARDS),
+            fixture: Fixture::new(SHARDS),
             processes: Vec::new(),
             network: Vec::new(),
             instances: 0,
@@ -331,10 +331,10 @@ impl World {
         }
         match action {
             Action::Send(process) => {
-                let now = self.bench.now;
+                let now = self.fixture.now;
                 if let Some(process) = self.processes.get_mut(*process).filter(|process| process.running) {
-                    process.notice_time(now);
-                    let request = process.request(&mut self.bench);
+                    process.check_lease(now);
+                    let request = process.request(&mut self.fixture);
                     self.network.push(request);
                 }
             }
@@ -356,10 +356,10 @@ impl World {
                     self.deliver(batch, false);
                 }
             }
-            Action::Pass(millis) => {
-                self.bench.pass(*millis);
-                let now = self.bench.now;
-                self.processes.iter_mut().for_each(|process| process.notice_time(now));
+            Action::Advance(millis) => {
+                self.fixture.advance(*millis);
+                let now = self.fixture.now;
+                self.processes.iter_mut().for_each(|process| process.check_lease(now));
             }
             Action::FinishDrains(process) => {
                 if let Some(process) = self.processes.get_mut(*process) {
@@ -383,51 +383,51 @@ impl World {
                     process.begin_leaving();
                 }
             }
-            Action::Lie { process, shards } => {
+            Action::FalseClaim { process, shards } => {
                 let joined = self.processes.get_mut(*process).filter(|process| process.epoch > 0);
                 if let Some(process) = joined {
                     process.sequence += 1;
                     let draining: Vec<u32> = process.draining.difference(shards).copied().collect();
                     let owned: Vec<u32> = process.reading.union(shards).copied().collect();
-                    let mut lie = self
-                        .bench
+                    let mut claim = self
+                        .fixture
                         .request(process.id)
                         .epoch(process.epoch)
                         .version(process.version)
                         .owned(&owned)
                         .draining(&draining);
                     // A lie in the name of a client with an order is the next message of that client.
-                    lie.instance_id.clone_from(&process.instance);
-                    lie.sequence = process.orders.then_some(process.sequence);
-                    self.network.push(lie);
+                    claim.instance_id.clone_from(&process.instance);
+                    claim.sequence = process.sends_sequence.then_some(process.sequence);
+                    self.network.push(claim);
                 }
             }
-            Action::Service(in_service) => self.bench.may_expire = *in_service,
-            Action::Grants(may_grant) => self.bench.may_grant = *may_grant,
-            Action::Tick => self.bench.tick(),
+            Action::MayExpire(may_expire) => self.fixture.may_expire = *may_expire,
+            Action::MayGrant(may_grant) => self.fixture.may_grant = *may_grant,
+            Action::Tick => self.fixture.tick(),
             Action::Rollback(writes) => self.roll_back(*writes),
-            Action::Notice => {
+            Action::DetectLoss => {
                 if !self.losses.is_empty() {
-                    self.bench.turn(&[rsc_core::Command::LostWrites { observed_metadata_version: 0 }]);
+                    self.fixture.run(&[rsc_core::Command::LostWrites { observed_metadata_version: 0 }]);
                 }
             }
         }
         // An old round that comes back with the old record is no sign; one that begins is.
-        let begun: u64 = self.bench.counts.drain(..).map(|counts| counts.corrections_begun).sum();
-        if begun > 0 {
+        let started: u64 = self.fixture.stats.drain(..).map(|counts| counts.corrections_started).sum();
+        if started > 0 {
             self.losses
                 .iter_mut()
-                .for_each(|(_, noticed_at)| *noticed_at = noticed_at.or(Some(self.bench.now)));
+                .for_each(|(_, noticed_at)| *noticed_at = noticed_at.or(Some(self.fixture.now)));
         }
-        self.nobody_reads_twice(action);
+        self.assert_single_reader(action);
     }
 
     fn deliver(&mut self, batch: Vec<HeartbeatRequest>, lost: bool) {
-        let now = self.bench.now;
+        let now = self.fixture.now;
         let commands: Vec<_> = batch.into_iter().map(heartbeat).collect();
-        self.trace.extend(commands.iter().map(|command| told(command, self.bench.now)));
-        for reply in self.bench.turn(&commands) {
-            self.trace.push(answered(&reply, lost));
+        self.trace.extend(commands.iter().map(|command| trace_request(command, self.fixture.now)));
+        for reply in self.fixture.run(&commands) {
+            self.trace.push(trace_reply(&reply, lost));
             if let Reply::Heartbeat(response) = reply
                 && !lost
             {
@@ -436,12 +436,12 @@ impl World {
         }
     }
 
-    fn nobody_reads_twice(&self, action: &Action) {
+    fn assert_single_reader(&self, action: &Action) {
         let mut readers = std::collections::BTreeMap::new();
         for (index, process) in self.processes.iter().enumerate() {
-            for shard in process.touches(self.bench.now) {
+            for shard in process.shards_in_use(self.fixture.now) {
                 if let Some(other) = readers.insert(shard, index) {
-                    if self.excused(shard, other, index) {
+                    if self.is_tolerated_overlap(shard, other, index) {
                         continue;
                     }
                     panic!(
@@ -449,7 +449,7 @@ impl World {
                         self.trace.join("\n"),
                         self.processes[other],
                         self.processes[index],
-                        self.bench.group()
+                        self.fixture.group()
                     );
                 }
             }
@@ -457,25 +457,25 @@ impl World {
     }
 
     /// What remains (protocol 5): a grant made between a loss and its first sign, for one lease.
-    fn excused(&self, shard: u32, one: usize, other: usize) -> bool {
+    fn is_tolerated_overlap(&self, shard: u32, one: usize, other: usize) -> bool {
         self.losses.iter().any(|(lost_at, noticed_at)| {
-            let by_an_unaware_grant = [one, other].iter().any(|index| {
+            let granted_before_detection = [one, other].iter().any(|index| {
                 let started = self.processes[*index].started.get(&shard);
                 started.is_some_and(|at| at >= lost_at && noticed_at.is_none_or(|noticed| *at <= noticed))
             });
-            by_an_unaware_grant && self.bench.now < lost_at.plus(LEASE)
+            granted_before_detection && self.fixture.now < lost_at.plus(LEASE)
         })
     }
 
     fn roll_back(&mut self, writes: usize) {
-        let history = &mut self.bench.history;
+        let history = &mut self.fixture.history;
         if history.is_empty() {
             return;
         }
         let keep = history.len().saturating_sub(writes);
         if let Some(fields) = history.drain(keep..).next() {
-            self.bench.fields = fields;
-            self.losses.push((self.bench.now, None));
+            self.fixture.fields = fields;
+            self.losses.push((self.fixture.now, None));
         }
     }
 
@@ -483,8 +483,8 @@ impl World {
     /// rebalance timeout the group must be stable with every shard read.
     fn heal(&mut self) {
         self.network.clear();
-        self.bench.may_expire = true;
-        self.bench.may_grant = true;
+        self.fixture.may_expire = true;
+        self.fixture.may_grant = true;
         for id in IDS {
             let mut alive: Vec<usize> = (0..self.processes.len())
                 .filter(|i| self.processes[*i].id == id && self.processes[*i].running)
@@ -495,33 +495,33 @@ impl World {
         if self.processes.iter().all(|process| !process.running || process.leaving) {
             self.start("a", Kind::Full);
         }
-        let bound = self.bench.now.plus(REBALANCE + 4 * LEASE);
+        let bound = self.fixture.now.plus(REBALANCE + 4 * LEASE);
         loop {
             for index in 0..self.processes.len() {
                 self.act(&Action::FinishDrains(index));
                 if self.processes[index].running {
                     self.act(&Action::Send(index));
                     self.act(&Action::Deliver { message: 0, keep: false, lost: false });
-                } else if self.processes[index].id != "stopped" && self.was_told_to_stop(index) {
+                } else if self.processes[index].id != "stopped" && self.needs_restart(index) {
                     // A person restarts what stopped with INVALID_REQUEST.
                     let id = self.processes[index].id;
                     self.processes[index].id = "stopped";
                     self.start(id, Kind::Full);
                 }
             }
-            let group = self.bench.group();
+            let group = self.fixture.group();
             let reading: BTreeSet<u32> =
-                self.processes.iter().flat_map(|process| process.touches(self.bench.now)).collect();
+                self.processes.iter().flat_map(|process| process.shards_in_use(self.fixture.now)).collect();
             if group.state == GroupState::Stable && reading.len() == SHARDS as usize {
                 return;
             }
             let trace = self.trace.join("\n");
-            assert!(self.bench.now < bound, "{trace}\ndoes not heal: {:#?}\n{group:#?}", self.processes);
-            self.bench.pass(1_000);
+            assert!(self.fixture.now < bound, "{trace}\ndoes not heal: {:#?}\n{group:#?}", self.processes);
+            self.fixture.advance(1_000);
         }
     }
 
-    fn was_told_to_stop(&self, index: usize) -> bool {
+    fn needs_restart(&self, index: usize) -> bool {
         let id = self.processes[index].id;
         !self.processes.iter().any(|process| process.running && process.id == id)
             && self.processes.iter().rposition(|process| process.id == id) == Some(index)

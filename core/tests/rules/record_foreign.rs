@@ -27,7 +27,7 @@ fn member(id: &str, current: &[u32]) -> Value {
 }
 
 /// Two members, a with 0 and 1, b with 2 and 3, converged.
-fn aggregate() -> Value {
+fn snapshot() -> Value {
     json!({
         "streamPrefix": "orders", "consumerGroup": "billing", "schemaVersion": 1, "storeRevision": 7,
         "groupEpoch": 12, "metadataVersion": VERSION, "assignmentEpoch": 12, "state": "STABLE", "shardCount": 4,
@@ -39,89 +39,89 @@ fn aggregate() -> Value {
     })
 }
 
-fn bench_with(aggregate: &Value) -> Bench {
-    let mut bench = Bench::new(1);
-    bench.fields = RawFields::from([
-        ("aggregate".to_owned(), aggregate.to_string().into_bytes()),
+fn fixture_with(snapshot: &Value) -> Fixture {
+    let mut fixture = Fixture::new(1);
+    fixture.fields = RawFields::from([
+        ("aggregate".to_owned(), snapshot.to_string().into_bytes()),
         ("revision".to_owned(), b"7".to_vec()),
         ("schemaVersion".to_owned(), b"1".to_vec()),
         ("layoutVersion".to_owned(), b"1".to_vec()),
-        ("updatedAt".to_owned(), aggregate["updatedAt"].as_str().unwrap().as_bytes().to_vec()),
+        ("updatedAt".to_owned(), snapshot["updatedAt"].as_str().unwrap().as_bytes().to_vec()),
     ]);
-    bench.pass(1_000);
-    bench
+    fixture.advance(1_000);
+    fixture
 }
 
 /// `edit` on the aggregate, then a bench with it.
-fn edited(edit: impl FnOnce(&mut Value)) -> Bench {
-    let mut aggregate = aggregate();
-    edit(&mut aggregate);
-    bench_with(&aggregate)
+fn edited(edit: impl FnOnce(&mut Value)) -> Fixture {
+    let mut snapshot = snapshot();
+    edit(&mut snapshot);
+    fixture_with(&snapshot)
 }
 
-fn steady(bench: &mut Bench, id: &str, owned: &[u32]) -> HeartbeatRequest {
-    bench.request(id).epoch(12).version(VERSION).owned(owned)
+fn steady(fixture: &mut Fixture, id: &str, owned: &[u32]) -> HeartbeatRequest {
+    fixture.request(id).epoch(12).version(VERSION).owned(owned)
 }
 
 #[test]
 fn protocol_2_an_aggregate_without_our_additions_loads_with_their_defaults() {
-    let group = bench_with(&aggregate()).group();
+    let group = fixture_with(&snapshot()).group();
     assert_eq!((group.store_revision, group.group_epoch, group.metadata_version), (7, 12, VERSION));
     assert_eq!((group.state, group.metadata_token.as_str()), (GroupState::Stable, ""));
     assert!(group.holds.is_empty() && group.fencing_tokens.is_empty() && !group.provisioning_pending);
     assert_eq!(group.max_routing_cache_ttl_ms, 30_000);
     let a = &group.members["a"];
-    assert_eq!(a.live.confirmed_member_epoch, a.live.member_epoch);
-    let grant = Grant { metadata_version: VERSION, left_out: false };
+    assert_eq!(a.lease.confirmed_member_epoch, a.lease.member_epoch);
+    let grant = Grant { metadata_version: VERSION, revoked: false };
     assert_eq!(a.granted.iter().collect::<Vec<_>>(), [(&0, &grant), (&1, &grant)], "as old as the aggregate");
-    assert_eq!(a.live.member_lease_expires_at, Timestamp::from_millis(START + LEASE));
+    assert_eq!(a.lease.member_lease_expires_at, Timestamp::from_millis(START + LEASE));
     assert!(group.validate().is_empty());
 }
 
 #[test]
 fn protocol_2_its_group_goes_on_as_if_it_had_always_been_ours() {
-    let mut bench = bench_with(&aggregate());
+    let mut fixture = fixture_with(&snapshot());
     for (id, owned) in [("a", [0, 1]), ("b", [2, 3])] {
-        let request = steady(&mut bench, id, &owned);
-        let answer = bench.send(request);
-        assert_eq!((answer.status, answer.member_epoch), (Status::Ok, 12));
-        assert_eq!((assigned(&answer), answer.metadata_version), (owned.to_vec(), VERSION));
-        assert!(bench.is_lease_only());
+        let request = steady(&mut fixture, id, &owned);
+        let response = fixture.send(request);
+        assert_eq!((response.status, response.member_epoch), (Status::Ok, 12));
+        assert_eq!((assigned(&response), response.metadata_version), (owned.to_vec(), VERSION));
+        assert!(fixture.is_lease_only());
     }
     let mut c = Client::new("c", "c-1");
-    assert_eq!(pending(&c.beat(&mut bench)).len(), 1);
-    let request = steady(&mut bench, "b", &[2, 3]);
-    let drained = awaited(&bench.send(request));
+    assert_eq!(pending(&c.heartbeat(&mut fixture)).len(), 1);
+    let request = steady(&mut fixture, "b", &[2, 3]);
+    let drained = to_revoke(&fixture.send(request));
     assert_eq!(drained.len() + 2, 3);
 }
 
 #[test]
 fn protocol_2_what_another_implementation_may_have_granted_counts_as_held() {
     // b's target is 2 and 3, it has reported 2 only: an OK with 3 may be on its way.
-    let mut bench = edited(|group| group["members"]["b"]["currentAssignment"] = shard_list(&[2]));
-    assert!(bench.group().members["b"].holds(3));
-    let leave = steady(&mut bench, "b", &[]).epoch(-1);
-    let answer = bench.send(leave.version(VERSION - 1).owned(&[2]));
-    assert_eq!(awaited(&answer), [2, 3], "who has not seen that version cannot have given 3 back");
+    let mut fixture = edited(|group| group["members"]["b"]["currentAssignment"] = shard_list(&[2]));
+    assert!(fixture.group().members["b"].owns(3));
+    let leave = steady(&mut fixture, "b", &[]).epoch(-1);
+    let response = fixture.send(leave.version(VERSION - 1).owned(&[2]));
+    assert_eq!(to_revoke(&response), [2, 3], "who has not seen that version cannot have given 3 back");
     // But what another still drains is not: two would hold it.
-    let bench = edited(|group| {
+    let fixture = edited(|group| {
         group["members"]["a"]["revoking"] =
             json!([{ "shard": { "shardIndex": 3 }, "state": "DRAINING", "inFlight": 1 }]);
         group["members"]["a"]["rebalanceDeadlineAt"] = json!(Timestamp::from_millis(START + 5_000));
         group["members"]["b"]["currentAssignment"] = shard_list(&[2]);
     });
-    let group = bench.group();
-    assert!(!group.members["b"].holds(3) && group.members["a"].holds(3));
+    let group = fixture.group();
+    assert!(!group.members["b"].owns(3) && group.members["a"].owns(3));
     assert_eq!(group.validate(), []);
 }
 
 #[test]
 fn protocol_2_a_granted_list_without_versions_is_as_old_as_the_aggregate() {
-    let bench = edited(|group| group["members"]["b"]["grantedAssignment"] = shard_list(&[3]));
-    let b = &bench.group().members["b"];
-    let grant = Grant { metadata_version: VERSION, left_out: false };
+    let fixture = edited(|group| group["members"]["b"]["grantedAssignment"] = shard_list(&[3]));
+    let b = &fixture.group().members["b"];
+    let grant = Grant { metadata_version: VERSION, revoked: false };
     assert_eq!(b.granted.iter().collect::<Vec<_>>(), [(&3, &grant)]);
-    assert_eq!(b.holding().iter().collect::<Vec<_>>(), [2, 3]);
+    assert_eq!(b.ownership().iter().collect::<Vec<_>>(), [2, 3]);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn protocol_2_nulls_and_absent_fields_are_defaults() {
     let nullable = nullable.into_iter().chain(["maxRoutingCacheTtlMs", "migrations", "activeReshardingId"]);
     for field in nullable.chain(["metadataCorrection", "createdAt", "updatedAt", "provisioningPending"]) {
         for null in [true, false] {
-            let mut value = aggregate();
+            let mut value = snapshot();
             if field == "members" {
                 value["targetAssignments"] = Value::Null;
             }
@@ -139,9 +139,9 @@ fn protocol_2_nulls_and_absent_fields_are_defaults() {
             if null {
                 object.insert(field.to_owned(), Value::Null);
             }
-            let mut bench = bench_with(&aggregate());
-            bench.fields.insert("aggregate".to_owned(), value.to_string().into_bytes());
-            let group = bench.group();
+            let mut fixture = fixture_with(&snapshot());
+            fixture.fields.insert("aggregate".to_owned(), value.to_string().into_bytes());
+            let group = fixture.group();
             assert_eq!((group.metadata_version, group.shard_count), (VERSION, 4), "{field} null: {null}");
         }
     }
@@ -151,46 +151,46 @@ fn protocol_2_nulls_and_absent_fields_are_defaults() {
     let times = ["lastHeartbeatAt", "memberLeaseExpiresAt", "memberLeaseTtlMs", "rebalanceTimeoutMs"];
     let ours = ["rebalanceDeadlineAt", "instanceId", "sequence", "superseded", "joinRequestId", "heard"];
     for field in of_member.into_iter().chain(more).chain(times).chain(ours) {
-        let bench = edited(|group| group["members"]["a"][field] = Value::Null);
-        assert!(bench.group().members["a"].is_live(), "{field}");
-        let bench = edited(|group| {
+        let fixture = edited(|group| group["members"]["a"][field] = Value::Null);
+        assert!(fixture.group().members["a"].is_live(), "{field}");
+        let fixture = edited(|group| {
             group["members"]["a"].as_object_mut().unwrap().remove(field);
         });
-        assert!(bench.group().members["a"].is_live(), "{field}");
+        assert!(fixture.group().members["a"].is_live(), "{field}");
     }
 }
 
 #[test]
 fn protocol_2_unknown_fields_stay_through_our_structural_writes() {
-    let mut bench = edited(|group| {
+    let mut fixture = edited(|group| {
         group["migrations"] = json!({ "reshard-1": { "state": "DEPRECATED", "toShardCount": 4 } });
     });
     for id in ["c", "d"] {
-        Client::new(id, id).beat(&mut bench);
-        assert!(matches!(bench.last_write().unwrap().kind, WriteKind::Structural { .. }));
+        Client::new(id, id).heartbeat(&mut fixture);
+        assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
     }
     // Also of a member that starts over.
-    Client::new("a", "a-2").beat(&mut bench);
-    let stored: Value = serde_json::from_slice(&bench.fields["aggregate"]).unwrap();
+    Client::new("a", "a-2").heartbeat(&mut fixture);
+    let stored: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
     assert_eq!(stored["labels"], json!({ "team": "payments" }));
     assert_eq!(stored["members"]["b"]["zone"], json!("eu-west-1b"));
     assert_eq!(stored["members"]["a"]["zone"], json!("eu-west-1b"));
     assert_eq!(stored["members"]["c"].get("zone"), None);
     assert_eq!(stored["migrations"]["reshard-1"]["toShardCount"], json!(4));
     assert_eq!(stored["createdAt"], json!("2027-01-15T07:00:00.000Z"));
-    assert_eq!(bench.fields["layoutVersion"], b"2");
+    assert_eq!(fixture.fields["layoutVersion"], b"2");
 }
 
 #[test]
 fn protocol_2_what_we_write_names_every_field_of_the_shared_format() {
-    let mut bench = bench_with(&aggregate());
-    Client::new("c", "c-1").beat(&mut bench);
-    let stored: Value = serde_json::from_slice(&bench.fields["aggregate"]).unwrap();
-    for field in aggregate().as_object().unwrap().keys() {
+    let mut fixture = fixture_with(&snapshot());
+    Client::new("c", "c-1").heartbeat(&mut fixture);
+    let stored: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
+    for field in snapshot().as_object().unwrap().keys() {
         assert!(stored.get(field).is_some(), "{field}");
     }
     let written = &stored["members"]["c"];
-    let shared = aggregate()["members"]["a"].as_object().unwrap().clone();
+    let shared = snapshot()["members"]["a"].as_object().unwrap().clone();
     for field in shared.keys().filter(|field| *field != "zone") {
         assert!(written.get(field).is_some(), "{field}");
     }
@@ -209,18 +209,18 @@ fn protocol_2_what_we_write_names_every_field_of_the_shared_format() {
 fn protocol_3_a_target_that_was_not_computed_yet_is_computed_by_the_next_turn() {
     // Its writer died between the change of membership and the assignment.
     for command in [true, false] {
-        let mut bench = edited(|group| {
+        let mut fixture = edited(|group| {
             group["groupEpoch"] = json!(13);
             group["state"] = json!("ASSIGNING");
         });
-        assert_eq!(bench.group().state, GroupState::Assigning);
+        assert_eq!(fixture.group().state, GroupState::Assigning);
         if command {
-            bench.turn(&[Command::Tick]);
+            fixture.run(&[Command::Tick]);
         } else {
-            let request = steady(&mut bench, "a", &[0, 1]);
-            assert_eq!(bench.send(request).assignment_epoch, 13);
+            let request = steady(&mut fixture, "a", &[0, 1]);
+            assert_eq!(fixture.send(request).assignment_epoch, 13);
         }
-        let group = bench.group();
+        let group = fixture.group();
         assert_eq!((group.assignment_epoch, group.state), (13, GroupState::Stable));
         assert_eq!(group.metadata_version, VERSION + 1);
     }
@@ -238,9 +238,9 @@ fn rule_4_1_11_a_target_that_no_assignment_could_have_made_is_computed_anew() {
         ("none at all", Value::Null),
     ];
     for (what, targets) in illegal {
-        let mut bench = edited(|group| group["targetAssignments"] = targets);
-        bench.tick();
-        let group = bench.group();
+        let mut fixture = edited(|group| group["targetAssignments"] = targets);
+        fixture.tick();
+        let group = fixture.group();
         let named: Vec<u32> = group.targets.values().flat_map(rsc_core::ShardSet::iter).collect();
         assert_eq!(named.len(), 4, "{what}: {named:?}");
         assert!(group.metadata_version > VERSION && group.group_epoch == group.assignment_epoch, "{what}");
@@ -249,59 +249,59 @@ fn rule_4_1_11_a_target_that_no_assignment_could_have_made_is_computed_anew() {
 
 #[test]
 fn rule_4_2_a_drain_without_a_deadline_in_the_record_gets_one_that_does_not_move() {
-    let mut bench = edited(|group| {
+    let mut fixture = edited(|group| {
         group["members"]["a"]["currentAssignment"] = shard_list(&[0, 1, 2]);
         group["members"]["b"]["currentAssignment"] = shard_list(&[3]);
     });
     let recorded = Timestamp::from_millis(START);
     let deadline = recorded.plus(REBALANCE);
-    while bench.now < deadline {
+    while fixture.now < deadline {
         for (id, owned) in [("a", vec![0, 1, 2]), ("b", vec![3])] {
-            let request = steady(&mut bench, id, &owned).version(bench.group().metadata_version);
-            assert_eq!(bench.send(request).status, Status::Ok);
+            let request = steady(&mut fixture, id, &owned).version(fixture.group().metadata_version);
+            assert_eq!(fixture.send(request).status, Status::Ok);
         }
-        assert_eq!(bench.group().members["a"].rebalance_deadline_at, Some(deadline));
-        bench.pass(3_000);
+        assert_eq!(fixture.group().members["a"].rebalance_deadline_at, Some(deadline));
+        fixture.advance(3_000);
     }
-    bench.tick();
-    assert_eq!(bench.group().members["a"].termination, Some(Termination::RebalanceTimeout));
+    fixture.tick();
+    assert_eq!(fixture.group().members["a"].termination, Some(Termination::RebalanceTimeout));
 }
 
 #[test]
 fn rule_4_2_a_deadline_in_the_record_of_a_member_that_drains_nothing_hits_nobody() {
-    let mut bench = edited(|group| {
+    let mut fixture = edited(|group| {
         group["members"]["a"]["rebalanceDeadlineAt"] = json!(Timestamp::from_millis(START + 500));
     });
-    bench.tick();
-    assert_eq!(bench.group().members["a"].state, MemberState::Active);
-    assert_eq!(bench.group().members["a"].rebalance_deadline_at, None);
+    fixture.tick();
+    assert_eq!(fixture.group().members["a"].state, MemberState::Active);
+    assert_eq!(fixture.group().members["a"].rebalance_deadline_at, None);
 }
 
 #[test]
 fn protocol_1_what_a_terminal_member_is_recorded_to_own_is_nobodys() {
-    let mut bench = edited(|group| {
+    let mut fixture = edited(|group| {
         group["members"]["b"]["state"] = json!("EXPIRED");
         group["targetAssignments"] = json!({ "a": shard_list(&[0, 1, 2, 3]) });
     });
-    assert!(bench.group().members["b"].holds_nothing());
-    assert_eq!(bench.group().validate(), []);
-    let request = steady(&mut bench, "a", &[0, 1]);
-    assert_eq!(assigned(&bench.send(request)), [0, 1, 2, 3]);
+    assert!(fixture.group().members["b"].owns_nothing());
+    assert_eq!(fixture.group().validate(), []);
+    let request = steady(&mut fixture, "a", &[0, 1]);
+    assert_eq!(assigned(&fixture.send(request)), [0, 1, 2, 3]);
     // How long it has been gone is not recorded: at the latest its lease tells.
-    let terminated = bench.group().members["b"].terminated_at;
+    let terminated = fixture.group().members["b"].terminated_at;
     assert_eq!(terminated, Some(Timestamp::from_millis(START + LEASE)));
 }
 
 #[test]
 fn a_drain_that_names_its_shard_directly_is_read() {
-    let mut bench = Bench::new(2);
+    let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
-    settle(&mut bench, &mut [&mut p]);
-    let mut aggregate: serde_json::Value = serde_json::from_slice(&bench.fields["aggregate"]).unwrap();
-    aggregate["members"]["p"]["revoking"] = serde_json::json!([{"shardIndex": 1}]);
-    aggregate["assignmentEpoch"] = serde_json::json!(77);
-    bench.fields.insert("aggregate".to_owned(), aggregate.to_string().into_bytes());
-    let group = bench.group();
+    settle(&mut fixture, &mut [&mut p]);
+    let mut snapshot: serde_json::Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
+    snapshot["members"]["p"]["revoking"] = serde_json::json!([{"shardIndex": 1}]);
+    snapshot["assignmentEpoch"] = serde_json::json!(77);
+    fixture.fields.insert("aggregate".to_owned(), snapshot.to_string().into_bytes());
+    let group = fixture.group();
     assert!(group.members["p"].revoking.contains_key(&1));
     assert_eq!(
         (group.group_epoch, group.assignment_epoch),

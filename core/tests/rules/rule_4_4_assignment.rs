@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use rsc_core::ShardSet;
-use rsc_core::assignment::{assign, assign_around};
+use rsc_core::assignment::{assign, assign_with_history};
 use rsc_core::members::Targets;
 
 fn targets(rows: &[(&str, &[u32])]) -> Targets {
@@ -20,7 +20,7 @@ fn shards_of(targets: &Targets, id: &str) -> Vec<u32> {
 ///
 /// Members keep min(own, share); shares are q or q + 1 with exactly r of the latter. The best choice of
 /// those r is found by dynamic programming over members, not by a greedy order.
-fn least_moves(previous: &Targets, members: &[String], shard_count: u32) -> usize {
+fn min_moves(previous: &Targets, members: &[String], shard_count: u32) -> usize {
     let total = shard_count as usize;
     let (quota, remainder) = (total / members.len(), total % members.len());
     let own = |id: &String| previous.get(id).map_or(0, |set| set.iter().filter(|s| *s < shard_count).count());
@@ -101,7 +101,7 @@ proptest! {
     #[test]
     fn rule_4_4_no_more_shards_move_than_balance_needs(case in case()) {
         let result = case.assign();
-        let least = least_moves(&case.previous, &case.members, case.shard_count);
+        let least = min_moves(&case.previous, &case.members, case.shard_count);
         prop_assert_eq!(moves(&case.previous, &result), least, "{:?}", result);
     }
 
@@ -198,7 +198,7 @@ fn rule_4_4_a_thousand_members_and_ten_thousand_shards() {
 #[test]
 fn who_has_too_many_gives_up_first_what_it_only_waits_for() {
     let (previous, none) = (targets(&[("b", &[0, 1, 2, 3])]), Targets::default());
-    let result = assign_around(
+    let result = assign_with_history(
         &previous,
         &["a", "b"],
         0..4,
@@ -207,7 +207,7 @@ fn who_has_too_many_gives_up_first_what_it_only_waits_for() {
     );
     assert_eq!(result, targets(&[("a", &[1, 2]), ("b", &[0, 3])]));
     let result =
-        assign_around(&previous, &["a", "b", "c"], 0..4, |_, shard| (shard != 2).then_some(0), &none);
+        assign_with_history(&previous, &["a", "b", "c"], 0..4, |_, shard| (shard != 2).then_some(0), &none);
     assert_eq!(result["b"], targets(&[("b", &[0, 1])])["b"], "what it waits for, then the last ones");
 }
 
@@ -215,15 +215,15 @@ fn who_has_too_many_gives_up_first_what_it_only_waits_for() {
 fn who_has_too_many_gives_up_what_came_to_it_last() {
     let previous = targets(&[("b", &[0, 1, 2, 3])]);
     let received = |_: &str, shard| Some([7, 9, 8, 3][shard as usize]);
-    let result = assign_around(&previous, &["a", "b"], 0..4, received, &Targets::default());
+    let result = assign_with_history(&previous, &["a", "b"], 0..4, received, &Targets::default());
     assert_eq!(result, targets(&[("a", &[1, 2]), ("b", &[0, 3])]));
     // What belonged to who comes back goes first, and to it.
     let returning = targets(&[("c", &[0]), ("d", &[3])]);
-    let result = assign_around(&previous, &["a", "b", "c", "d"], 0..4, received, &returning);
+    let result = assign_with_history(&previous, &["a", "b", "c", "d"], 0..4, received, &returning);
     assert_eq!(result, targets(&[("a", &[1]), ("b", &[2]), ("c", &[0]), ("d", &[3])]));
     // What is only waited for goes before that.
     let waits = |_: &str, shard| (shard != 2).then_some(0);
-    let result = assign_around(&previous, &["b", "c"], 0..4, waits, &targets(&[("c", &[0, 1])]));
+    let result = assign_with_history(&previous, &["b", "c"], 0..4, waits, &targets(&[("c", &[0, 1])]));
     assert_eq!(result, targets(&[("b", &[0, 3]), ("c", &[1, 2])]));
 }
 
@@ -239,7 +239,7 @@ fn a_rolling_restart_moves_nothing_but_the_shards_of_who_restarts() {
         let others: Vec<&str> = all.iter().copied().filter(|id| id != leaver).collect();
         for members in [&others, &all] {
             let since = |_: &str, shard| Some(received.get(&shard).copied().unwrap_or_default());
-            let next = assign_around(&current, members, 0..1_000, since, &Targets::default());
+            let next = assign_with_history(&current, members, 0..1_000, since, &Targets::default());
             for (id, shards) in &next {
                 let before = current.get(id).cloned().unwrap_or_default();
                 for shard in shards.minus(&before).iter() {

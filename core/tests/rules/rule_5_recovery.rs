@@ -20,8 +20,8 @@ enum Kind {
 
 fn client(kind: Kind, id: &str, run: u32) -> Client {
     match kind {
-        Kind::Full => Client::full(id, &format!("{id}-{run}")),
-        Kind::Old => Client::old(id),
+        Kind::Full => Client::with_token(id, &format!("{id}-{run}")),
+        Kind::Old => Client::without_instance(id),
         Kind::Legacy => Client::legacy(id),
     }
 }
@@ -29,7 +29,7 @@ fn client(kind: Kind, id: &str, run: u32) -> Client {
 /// The processes that run, and when each was allowed what it reads.
 #[derive(Clone)]
 struct World {
-    bench: Bench,
+    fixture: Fixture,
     kind: Kind,
     processes: Vec<Process>,
 }
@@ -52,32 +52,35 @@ impl World {
         self.processes.retain(|process| process.client.id != id);
     }
 
-    fn beat(&mut self, index: usize) -> Status {
+    fn heartbeat(&mut self, index: usize) -> Status {
         let Process { client, started, beats } = &mut self.processes[index];
-        client.notice_time(self.bench.now);
+        client.check_lease(self.fixture.now);
         *beats += 1;
         // A client with drains takes three heartbeats for one.
         let finish = *beats % 3 == 0 || self.kind == Kind::Legacy;
-        let answer =
-            if finish { client.beat(&mut self.bench) } else { client.beat_draining(&mut self.bench) };
+        let response = if finish {
+            client.heartbeat(&mut self.fixture)
+        } else {
+            client.heartbeat_draining(&mut self.fixture)
+        };
         started.retain(|shard, _| client.owned.contains(shard) || client.draining.contains(shard));
         for shard in &client.owned {
-            started.entry(*shard).or_insert(self.bench.now);
+            started.entry(*shard).or_insert(self.fixture.now);
         }
-        assert_ne!(answer.status, Status::InvalidRequest, "{answer:?}");
-        answer.status
+        assert_ne!(response.status, Status::InvalidRequest, "{response:?}");
+        response.status
     }
 
     fn leave(&mut self, id: &str) {
         let Some(index) = self.processes.iter().position(|process| process.client.id == id) else { return };
         let mut leaver = self.processes.remove(index).client;
         leaver.draining.append(&mut leaver.owned);
-        let request = leaver.request(&mut self.bench, true).epoch(-1);
-        self.bench.send(request);
+        let request = leaver.request(&mut self.fixture, true).epoch(-1);
+        self.fixture.send(request);
     }
 
     fn is_stable(&self) -> bool {
-        let group = self.bench.group();
+        let group = self.fixture.group();
         let reading: usize = self.processes.iter().map(|process| process.client.owned.len()).sum();
         group.state == GroupState::Stable
             && group.metadata_correction.is_none()
@@ -88,7 +91,7 @@ impl World {
     fn read_twice(&self) -> Option<(u32, Timestamp)> {
         let mut readers: BTreeMap<u32, Timestamp> = BTreeMap::new();
         for process in &self.processes {
-            for shard in process.client.touches(self.bench.now) {
+            for shard in process.client.shards_in_use(self.fixture.now) {
                 let started = process.started[&shard];
                 if let Some(other) = readers.insert(shard, started) {
                     return Some((shard, started.max(other)));
@@ -100,63 +103,64 @@ impl World {
 }
 
 /// A life of the group, and how the world was after each heartbeat of it.
-fn life(kind: Kind) -> Vec<World> {
-    let mut world = World { bench: Bench::new(SHARDS), kind, processes: Vec::new() };
-    let mut moments = Vec::new();
-    let mut go_on = |world: &mut World, rounds: u32| {
+fn record_states(kind: Kind) -> Vec<World> {
+    let mut world = World { fixture: Fixture::new(SHARDS), kind, processes: Vec::new() };
+    let mut states = Vec::new();
+    let mut run = |world: &mut World, rounds: u32| {
         for _ in 0..rounds {
             for index in 0..world.processes.len() {
-                world.beat(index);
+                world.heartbeat(index);
                 assert_eq!(world.read_twice(), None);
-                world.bench.pass(400);
-                moments.push(world.clone());
+                world.fixture.advance(400);
+                states.push(world.clone());
             }
-            world.bench.pass(1_800);
+            world.fixture.advance(1_800);
         }
     };
     world.start("a", 1);
-    go_on(&mut world, 2);
+    run(&mut world, 2);
     world.start("b", 1);
-    go_on(&mut world, 4);
+    run(&mut world, 4);
     world.start("c", 1);
-    go_on(&mut world, 4);
+    run(&mut world, 4);
     world.leave("b");
-    go_on(&mut world, 2);
+    run(&mut world, 2);
     world.start("b", 2);
-    go_on(&mut world, 5);
+    run(&mut world, 5);
     world.crash("a");
     world.start("a", 2);
-    go_on(&mut world, 6);
+    run(&mut world, 6);
     world.crash("c");
-    go_on(&mut world, 10);
+    run(&mut world, 10);
     assert!(world.is_stable());
-    moments
+    states
 }
 
 /// What follows after Redis has lost `writes` writes; the time until everybody is stable again.
 fn recover(mut world: World, writes: usize, noticed: bool) -> i64 {
-    let lost_at = world.bench.now;
-    let mark = world.bench.mark().saturating_sub(writes);
-    world.bench.restore(mark);
-    let mut sign = None;
+    let lost_at = world.fixture.now;
+    let checkpoint = world.fixture.checkpoint().saturating_sub(writes);
+    world.fixture.lose_writes_since(checkpoint);
+    let mut detected_at = None;
     // The instance that finds this record has just started, or is behind its own last commit.
-    world.bench.may_expire = false;
+    world.fixture.may_expire = false;
     if noticed {
-        notice(&mut world.bench);
+        detect_loss(&mut world.fixture);
     }
-    let before = rounds_begun(&world.bench) - u64::from(noticed);
+    let before = corrections_started(&world.fixture) - u64::from(noticed);
     loop {
-        let now = world.bench.now;
-        world.bench.may_expire = now.since(lost_at) >= LEASE;
+        let now = world.fixture.now;
+        world.fixture.may_expire = now.since(lost_at) >= LEASE;
         for index in 0..world.processes.len() {
-            world.beat(index);
-            if sign.is_none() && rounds_begun(&world.bench) > before {
-                sign = Some(now);
+            world.heartbeat(index);
+            if detected_at.is_none() && corrections_started(&world.fixture) > before {
+                detected_at = Some(now);
             }
             if let Some((shard, granted_at)) = world.read_twice() {
-                let unaware = granted_at >= lost_at && sign.is_none_or(|sign| granted_at <= sign);
+                let before_detection =
+                    granted_at >= lost_at && detected_at.is_none_or(|detected_at| granted_at <= detected_at);
                 assert!(
-                    unaware && now.since(lost_at) < LEASE,
+                    before_detection && now.since(lost_at) < LEASE,
                     "shard {shard} is read twice {} ms after the loss of {writes} writes",
                     now.since(lost_at)
                 );
@@ -168,27 +172,27 @@ fn recover(mut world: World, writes: usize, noticed: bool) -> i64 {
         assert!(
             now.since(lost_at) <= LEASE + REBALANCE,
             "not stable after the loss of {writes} writes: {:#?}",
-            world.bench.group()
+            world.fixture.group()
         );
-        world.bench.pass(3_000);
+        world.fixture.advance(3_000);
     }
 }
 
 fn recovers_from_every_loss(kind: Kind) {
-    let moments = life(kind);
-    let last = moments.last().unwrap();
-    for writes in 1..=last.bench.mark() {
+    let states = record_states(kind);
+    let last = states.last().unwrap();
+    for writes in 1..=last.fixture.checkpoint() {
         recover(last.clone(), writes, writes % 2 == 0);
     }
-    for (number, moment) in moments.iter().enumerate() {
+    for (number, state) in states.iter().enumerate() {
         // A third of these for each moment, another one each time.
         for (_, writes) in [1, 2, 3, 5, 8, 13].into_iter().enumerate().filter(|(i, _)| (i + number) % 3 == 0)
         {
-            let mut world = moment.clone();
+            let mut world = state.clone();
             // Who speaks first is another one each time.
             let processes = world.processes.len();
             world.processes.rotate_left(number % processes);
-            if writes <= world.bench.mark() {
+            if writes <= world.fixture.checkpoint() {
                 recover(world, writes, (number + writes) % 4 == 0);
             }
         }

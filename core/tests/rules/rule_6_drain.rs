@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::support::drivers::Driver;
 use crate::support::streams::*;
-use rsc_core::migration::stream::{ShardFacts, Todo};
+use rsc_core::migration::stream::{Action, DrainCheck};
 use rsc_core::{Command, MigrationStep, Settings, ShardSet};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, Retire};
@@ -16,26 +16,26 @@ fn draining(retire: Retire) -> (Stream, String) {
     let mut stream = Stream::new(3, &GROUPS);
     let mut spec = stream.spec(1);
     spec.retire = retire;
-    let id = stream.begin(&spec);
-    stream.pass(CACHES);
+    let id = stream.start(&spec);
+    stream.advance(ROUTING_WAIT);
     (stream, id)
 }
 
 /// Does what is next until a step of this name is what comes next.
-fn before(stream: &mut Stream, driver: &mut Driver, step: &str) {
+fn run_until_step(stream: &mut Stream, driver: &mut Driver, step: &str) {
     for _ in 0..100 {
-        if let Some(Todo::Step { step: next, .. }) = driver.intends()
+        if let Some(Action::Step { step: next, .. }) = driver.next_action()
             && next.name() == step
         {
             return;
         }
-        if driver.intends().is_none()
-            && let Some(Todo::Step { step: next, .. }) = driver.look(stream).todo.first()
+        if driver.next_action().is_none()
+            && let Some(Action::Step { step: next, .. }) = driver.plan(stream).actions.first()
             && next.name() == step
         {
             return;
         }
-        assert_eq!(driver.one(stream).unwrap(), None, "before {step}");
+        assert_eq!(driver.step(stream).unwrap(), None, "before {step}");
     }
     panic!("no {step}");
 }
@@ -48,17 +48,17 @@ fn protocol_6_removed_shards_are_read_until_they_are_proven_empty() {
     }
     stream.drive();
     assert_eq!(stream.states(&id), [Some(MigrationState::Draining); 2]);
-    assert_eq!(stream.reads(), vec![vec![0, 1, 2]; 2]);
+    assert_eq!(stream.read_sets(), vec![vec![0, 1, 2]; 2]);
     // One group is through with one of them, the other has not even begun.
     stream.deliver(0, [1, 2]);
     stream.acknowledge(0);
     stream.drive();
-    assert_eq!(stream.reads(), vec![vec![0, 1, 2]; 2]);
+    assert_eq!(stream.read_sets(), vec![vec![0, 1, 2]; 2]);
     stream.deliver(1, [1]);
     assert_eq!(stream.drive().waits_for, "shards 1-2 are not proven empty", "1 is pending");
     stream.acknowledge(1);
     assert_eq!(stream.drive().waits_for, "shard 2 is not proven empty");
-    assert_eq!(stream.reads(), vec![vec![0, 2]; 2], "the proven one has left");
+    assert_eq!(stream.read_sets(), vec![vec![0, 2]; 2], "the proven one has left");
     let billing = stream.groups[0].group();
     let migration = billing.migration(&id).unwrap();
     assert_eq!((migration.draining(), &migration.retired), (&[2].into(), &[1].into()));
@@ -101,7 +101,7 @@ fn protocol_6_provisioning_that_fails_holds_the_drain_up_and_loses_nothing() {
     stream.provisioning_fails = true;
     let (code, _) = Driver::default().run(&mut stream).unwrap_err();
     assert_eq!(code, ErrorCode::ProvisioningFailed);
-    assert_eq!(stream.reads()[1], [0, 1, 2]);
+    assert_eq!(stream.read_sets()[1], [0, 1, 2]);
     stream.provisioning_fails = false;
     stream.settle();
     assert_eq!(stream.states(&id), [Some(MigrationState::Deprecated); 2]);
@@ -127,7 +127,7 @@ fn protocol_6_provisioning_that_fails_leaves_it_preparing_and_can_be_tried_again
 fn protocol_6_a_key_that_does_not_exist_is_proven() {
     let (mut stream, _) = draining(Retire::Keep);
     stream.shards.remove(&2);
-    assert!(stream.drive().has_settled());
+    assert!(stream.drive().is_settled());
 }
 
 #[test]
@@ -136,15 +136,15 @@ fn protocol_6_a_record_that_slips_in_puts_its_shard_back_into_the_target() {
     for (step, steps) in [("retire", 1), ("retire", 2), ("finish", 0), ("finish", 1)] {
         let (mut stream, id) = draining(Retire::Keep);
         let mut driver = Driver::default();
-        before(&mut stream, &mut driver, step);
+        run_until_step(&mut stream, &mut driver, step);
         for _ in 0..steps {
-            assert_eq!(driver.one(&mut stream).unwrap(), None);
+            assert_eq!(driver.step(&mut stream).unwrap(), None);
         }
         // Somebody who knows no lease.
         stream.publish(2);
         let next = Driver::default().run(&mut stream).unwrap();
         assert_eq!(next.waits_for, "shard 2 is not proven empty", "{step} {steps}");
-        assert!(stream.reads().iter().all(|reads| reads.contains(&2)), "{step} {steps}");
+        assert!(stream.read_sets().iter().all(|reads| reads.contains(&2)), "{step} {steps}");
         assert_eq!(stream.states(&id), [Some(MigrationState::Draining); 2]);
         stream.settle();
         stream.assert_settled(1);
@@ -156,8 +156,8 @@ fn protocol_6_with_delete_a_late_record_is_seen_or_refused() {
     let (mut stream, id) = draining(Retire::Delete);
     let mut driver = Driver::default();
     loop {
-        assert_eq!(driver.one(&mut stream).unwrap(), None);
-        if matches!(driver.look(&stream).todo.first(), Some(Todo::Delete(_))) {
+        assert_eq!(driver.step(&mut stream).unwrap(), None);
+        if matches!(driver.plan(&stream).actions.first(), Some(Action::Delete(_))) {
             break;
         }
     }
@@ -166,7 +166,7 @@ fn protocol_6_with_delete_a_late_record_is_seen_or_refused() {
     let next = driver.run(&mut stream).unwrap();
     assert_eq!(next.waits_for, "shard 2 is not proven empty");
     assert!(!stream.publish(1), "refused: its key has been deleted");
-    assert!(stream.reads().iter().all(|reads| *reads == [0, 2]));
+    assert!(stream.read_sets().iter().all(|reads| *reads == [0, 2]));
     assert_eq!(stream.roll_back(&id), Err(ErrorCode::RollbackNotAllowed));
     stream.settle();
     stream.assert_settled(1);
@@ -183,40 +183,40 @@ fn protocol_6_the_largest_cache_lease_that_was_handed_out_passes_first() {
     stream.groups[1].tick();
     stream.groups[1].settings = Settings::default();
     let spec = stream.spec(1);
-    let id = stream.begin(&spec);
-    let begun = stream.now;
-    let end = begun.plus(longer + margin);
+    let id = stream.start(&spec);
+    let started = stream.now;
+    let end = started.plus(longer + margin);
     assert_eq!(stream.drive().wake_at, Some(end));
-    stream.pass(longer + margin - 1);
+    stream.advance(longer + margin - 1);
     assert_eq!(stream.drive().wake_at, Some(end));
     assert_eq!(stream.states(&id), [Some(MigrationState::Active); 2]);
-    stream.pass(1);
-    assert!(stream.drive().has_settled());
+    stream.advance(1);
+    assert!(stream.drive().is_settled());
 }
 
 /// Found by a scenario: after an hour's jump draining began at once, while producers held routes they had just been given.
 #[test]
 fn protocol_6_redis_time_that_jumps_forward_does_not_shorten_the_wait() {
-    for jump in [3_600_000, CACHES / 2] {
+    for jump in [3_600_000, ROUTING_WAIT / 2] {
         let mut stream = Stream::new(3, &GROUPS);
         let id = stream.scale(1);
-        stream.pass(1_000);
-        stream.pass(jump);
+        stream.advance(1_000);
+        stream.advance(jump);
         let jumped = stream.now;
-        stream.groups.iter_mut().for_each(|bench| bench.may_grant = false);
+        stream.groups.iter_mut().for_each(|fixture| fixture.may_grant = false);
         // Whoever drives does not know of it; each group's actor does.
-        if jump > CACHES {
-            let refused = stream.step_in(0, &id, MigrationStep::BeginDrain);
-            assert_eq!(refused, Err(ErrorCode::StateVersionConflict));
+        if jump > ROUTING_WAIT {
+            let rejected = stream.step_in(0, &id, MigrationStep::BeginDrain);
+            assert_eq!(rejected, Err(ErrorCode::StateVersionConflict));
         }
-        stream.groups.iter_mut().for_each(|bench| bench.tick());
-        stream.groups.iter_mut().for_each(|bench| bench.may_grant = true);
-        assert_eq!(stream.drive().wake_at, Some(jumped.plus(CACHES)), "after {jump} ms");
-        stream.pass(CACHES - 1);
+        stream.groups.iter_mut().for_each(|fixture| fixture.tick());
+        stream.groups.iter_mut().for_each(|fixture| fixture.may_grant = true);
+        assert_eq!(stream.drive().wake_at, Some(jumped.plus(ROUTING_WAIT)), "after {jump} ms");
+        stream.advance(ROUTING_WAIT - 1);
         stream.drive();
         assert_eq!(stream.states(&id), [Some(MigrationState::Active); 2]);
-        stream.pass(1);
-        assert!(stream.drive().has_settled());
+        stream.advance(1);
+        assert!(stream.drive().is_settled());
     }
 }
 
@@ -226,35 +226,35 @@ fn protocol_6_the_wait_begins_when_the_last_group_is_active() {
     let spec = stream.spec(1);
     stream.prepare(&spec).unwrap();
     let mut driver = Driver::default();
-    before(&mut stream, &mut driver, "activate");
-    driver.one(&mut stream).unwrap();
+    run_until_step(&mut stream, &mut driver, "activate");
+    driver.step(&mut stream).unwrap();
     assert_eq!(stream.counts(), [1, 3]);
-    stream.pass(CACHES);
+    stream.advance(ROUTING_WAIT);
     stream.drive();
     let activated = stream.now;
-    assert_eq!(stream.drive().wake_at, Some(activated.plus(CACHES)));
+    assert_eq!(stream.drive().wake_at, Some(activated.plus(ROUTING_WAIT)));
     // And no group takes part of that wait for the whole.
-    let refused = stream.step_in(1, &spec.resharding_id, MigrationStep::BeginDrain);
-    assert_eq!(refused, Err(ErrorCode::StateVersionConflict));
+    let rejected = stream.step_in(1, &spec.resharding_id, MigrationStep::BeginDrain);
+    assert_eq!(rejected, Err(ErrorCode::StateVersionConflict));
 }
 
 #[test]
 fn protocol_6_each_record_watches_over_its_own_wait() {
     let mut stream = Stream::new(3, &GROUPS);
     let id = stream.scale(1);
-    stream.pass(CACHES - 1);
+    stream.advance(ROUTING_WAIT - 1);
     let early = |stream: &mut Stream, step| stream.step_in(0, &id, step);
     let all = ShardSet::from([1, 2]);
     assert_eq!(early(&mut stream, MigrationStep::BeginDrain), Err(ErrorCode::StateVersionConflict));
     assert_eq!(early(&mut stream, MigrationStep::Retire(all.clone())), Err(ErrorCode::StateVersionConflict));
     assert_eq!(early(&mut stream, MigrationStep::BeginDelete), Err(ErrorCode::StateVersionConflict));
     assert_eq!(early(&mut stream, MigrationStep::Finish), Err(ErrorCode::StateVersionConflict));
-    stream.pass(1);
+    stream.advance(1);
     early(&mut stream, MigrationStep::BeginDrain).unwrap();
     assert_eq!(early(&mut stream, MigrationStep::Finish), Err(ErrorCode::StateVersionConflict), "unproven");
     assert_eq!(early(&mut stream, MigrationStep::BeginDelete), Err(ErrorCode::StateVersionConflict));
     early(&mut stream, MigrationStep::Retire([0, 1, 2].into())).unwrap();
-    assert_eq!(stream.reads()[0], [0], "a shard that producers route to is never given up");
+    assert_eq!(stream.read_sets()[0], [0], "a shard that producers route to is never given up");
     early(&mut stream, MigrationStep::Finish).unwrap();
 }
 
@@ -265,8 +265,8 @@ fn protocol_6_deprecated_after_is_the_earliest_end() {
         let mut spec = stream.spec(to);
         let at = stream.now.plus(3_600_000);
         spec.deprecated_after = Some(at);
-        let id = stream.begin(&spec);
-        stream.pass(CACHES);
+        let id = stream.start(&spec);
+        stream.advance(ROUTING_WAIT);
         let next = stream.drive();
         assert_eq!(next.wake_at, Some(at), "{next:?}");
         assert_eq!(stream.step_in(0, &id, MigrationStep::Finish), Err(ErrorCode::StateVersionConflict));
@@ -274,12 +274,12 @@ fn protocol_6_deprecated_after_is_the_earliest_end() {
             // Whoever looks meanwhile sees what has slipped in, and does not wait for the end with it.
             stream.publish(2);
             stream.drive();
-            assert_eq!(stream.reads(), vec![vec![0, 2]; 2]);
+            assert_eq!(stream.read_sets(), vec![vec![0, 2]; 2]);
             stream.consume();
             stream.drive();
         }
-        stream.pass(3_600_000 - CACHES - 1);
-        assert!(!stream.drive().has_settled());
+        stream.advance(3_600_000 - ROUTING_WAIT - 1);
+        assert!(!stream.drive().is_settled());
         let before = stream.loaded();
         stream.roll_back(&id).unwrap();
         assert_eq!(
@@ -295,12 +295,12 @@ fn protocol_6_deprecated_after_is_the_earliest_end() {
     let mut spec = stream.spec(1);
     spec.deprecated_after = Some(stream.now.plus(3_600_000));
     spec.retire = Retire::Delete;
-    let id = stream.begin(&spec);
-    stream.pass(3_599_999);
+    let id = stream.start(&spec);
+    stream.advance(3_599_999);
     stream.drive();
     assert_eq!(stream.shards.len(), 3);
-    stream.pass(1);
-    assert!(stream.drive().has_settled());
+    stream.advance(1);
+    assert!(stream.drive().is_settled());
     assert_eq!(stream.states(&id), [Some(MigrationState::Deprecated); 2]);
     assert_eq!(stream.shards.len(), 1);
 }
@@ -308,15 +308,19 @@ fn protocol_6_deprecated_after_is_the_earliest_end() {
 #[test]
 fn protocol_6_a_proof_is_about_the_shards_it_names() {
     let (mut stream, _) = draining(Retire::Keep);
-    stream.groups[0].turn(&[Command::Tick]);
+    stream.groups[0].run(&[Command::Tick]);
     stream.drive();
-    let empty = ShardFacts { is_empty: true, exists: true, ..ShardFacts::default() };
+    let empty = DrainCheck { is_empty: true, exists: true, ..DrainCheck::default() };
     let mut other = draining(Retire::Keep).0;
     other.publish(1);
     let mut driver = Driver::default();
-    before(&mut other, &mut driver, "retire");
-    let facts = BTreeMap::from([(2, empty)]);
-    assert_eq!(other.next(&facts).todo, [Todo::Prove([1].into())], "what is not known is looked up");
+    run_until_step(&mut other, &mut driver, "retire");
+    let checks = BTreeMap::from([(2, empty)]);
+    assert_eq!(
+        other.plan(&checks).actions,
+        [Action::CheckDrained([1].into())],
+        "what is not known is looked up"
+    );
 }
 
 /// Found by an attacker: the shard was read again and given up again without end, and nobody was told why.
@@ -324,18 +328,18 @@ fn protocol_6_a_proof_is_about_the_shards_it_names() {
 fn protocol_6_what_only_deleting_cannot_prove_waits_and_is_not_read_again() {
     let (mut stream, id) = draining(Retire::Delete);
     let mut driver = Driver::default();
-    before(&mut stream, &mut driver, "begin-delete");
-    let scattered = ShardFacts { is_empty: true, exists: true, is_scattered: true, ..ShardFacts::default() };
-    let facts: BTreeMap<u32, ShardFacts> = [1, 2].map(|shard| (shard, scattered.clone())).into();
+    run_until_step(&mut stream, &mut driver, "begin-delete");
+    let scattered = DrainCheck { is_empty: true, exists: true, is_scattered: true, ..DrainCheck::default() };
+    let checks: BTreeMap<u32, DrainCheck> = [1, 2].map(|shard| (shard, scattered.clone())).into();
     for group in &mut stream.groups {
-        group.turn(&[Command::Migrate { resharding_id: id.clone(), step: MigrationStep::BeginDelete }]);
+        group.run(&[Command::Migrate { resharding_id: id.clone(), step: MigrationStep::BeginDelete }]);
     }
-    let next = stream.next(&facts);
-    assert_eq!(next.todo, [], "nothing is given back to be read");
+    let next = stream.plan(&checks);
+    assert_eq!(next.actions, [], "nothing is given back to be read");
     assert!(next.waits_for.contains("1-2") && next.waits_for.contains("XACK"), "{}", next.waits_for);
     assert_eq!(next.wake_at, Some(stream.now.plus(10_000)), "the proof is work for redis");
     // One that became provable goes by itself.
-    let mut facts = facts;
-    facts.insert(2, ShardFacts { is_scattered: false, ..scattered });
-    assert_eq!(stream.next(&facts).todo, [Todo::Delete([2].into())]);
+    let mut checks = checks;
+    checks.insert(2, DrainCheck { is_scattered: false, ..scattered });
+    assert_eq!(stream.plan(&checks).actions, [Action::Delete([2].into())]);
 }

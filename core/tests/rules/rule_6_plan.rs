@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::support::streams::*;
 use crate::support::{Client, settle};
-use rsc_core::migration::plan::{of_group, share_of_keys_moved};
+use rsc_core::migration::plan::{plan_group, share_of_keys_moved};
 
 fn owners(stream: &Stream) -> BTreeMap<u32, String> {
     let targets = stream.groups[0].group().targets;
@@ -22,19 +22,19 @@ fn protocol_6_a_plan_names_who_moves_what_and_changes_nothing() {
         settle(&mut stream.groups[0], &mut clients.iter_mut().collect::<Vec<_>>());
         stream.now = stream.groups[0].now;
         let group = stream.groups[0].group();
-        let plan = of_group(&group, to);
+        let plan = plan_group(&group, to);
         assert_eq!(stream.groups[0].group(), group);
         assert_eq!(plan.consumer_group, "billing");
         let before = owners(&stream);
         if from != to {
             stream.scale(to);
-            let end = stream.now.plus(CACHES + 30_000);
+            let end = stream.now.plus(ROUTING_WAIT + 30_000);
             while stream.now < end {
                 for client in &mut clients {
-                    client.beat(&mut stream.groups[0]);
+                    client.heartbeat(&mut stream.groups[0]);
                 }
                 stream.drive();
-                stream.pass(3_000);
+                stream.advance(3_000);
             }
         }
         stream.assert_settled(to);
@@ -56,10 +56,10 @@ fn protocol_6_a_plan_names_who_holds_a_shard_and_not_who_is_next() {
     let mut stream = Stream::new(2, &["billing"]);
     let (mut slow, mut next) = (Client::new("slow", "slow"), Client::new("next", "next"));
     settle(&mut stream.groups[0], &mut [&mut slow]);
-    next.beat(&mut stream.groups[0]);
+    next.heartbeat(&mut stream.groups[0]);
     let group = stream.groups[0].group();
     let moving = group.target("next").iter().next().unwrap();
-    let plan = of_group(&group, 0);
+    let plan = plan_group(&group, 0);
     let row = plan.moves.iter().find(|row| row.shard_index == moving).unwrap();
     assert_eq!((row.from.as_deref(), row.to.as_deref()), (Some("slow"), None));
 }
@@ -67,7 +67,7 @@ fn protocol_6_a_plan_names_who_holds_a_shard_and_not_who_is_next() {
 #[test]
 fn protocol_6_a_plan_without_members_moves_nothing() {
     let stream = Stream::new(3, &["billing"]);
-    let plan = of_group(&stream.groups[0].group(), 5);
+    let plan = plan_group(&stream.groups[0].group(), 5);
     assert!(plan.moves.is_empty() && plan.shards_per_member.is_empty());
 }
 

@@ -9,7 +9,7 @@ use crate::support::drivers::Driver;
 use crate::support::streams::*;
 use proptest::prelude::*;
 use rsc_core::Command;
-use rsc_core::migration::stream::Todo;
+use rsc_core::migration::stream::Action;
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::Retire;
 
@@ -20,12 +20,12 @@ const PRODUCERS: usize = 3;
 enum Op {
     Drive {
         driver: usize,
-        todos: usize,
+        actions: usize,
     },
     Crash {
         driver: usize,
     },
-    Pass {
+    Advance {
         millis: i64,
     },
     Fetch {
@@ -54,17 +54,17 @@ enum Op {
         noticed: bool,
     },
     /// A producer that knows no lease writes into a shard that is going away.
-    Slip {
+    LateWrite {
         which: usize,
     },
 }
 
 fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
-        10 => (0..2_usize, 1..8_usize).prop_map(|(driver, todos)| Op::Drive { driver, todos }),
+        10 => (0..2_usize, 1..8_usize).prop_map(|(driver, actions)| Op::Drive { driver, actions }),
         1 => (0..2_usize).prop_map(|driver| Op::Crash { driver }),
         4 => prop_oneof![Just(500_i64), Just(5_000), Just(16_000), Just(36_000)]
-            .prop_map(|millis| Op::Pass { millis }),
+            .prop_map(|millis| Op::Advance { millis }),
         3 => (0..PRODUCERS, 0..GROUPS.len()).prop_map(|(producer, group)| Op::Fetch { producer, group }),
         6 => (0..PRODUCERS, any::<u32>()).prop_map(|(producer, hash)| Op::Publish { producer, hash }),
         2 => (0..GROUPS.len(), 0..4_u32).prop_map(|(group, from)| Op::Deliver { group, from }),
@@ -72,7 +72,7 @@ fn op() -> impl Strategy<Value = Op> {
         3 => (0..6_u32, any::<bool>(), 1..6_usize)
             .prop_map(|(to, delete, recorded_in)| Op::Scale { to, delete, recorded_in }),
         1 => Just(Op::Rollback),
-        2 => (0..8_usize).prop_map(|which| Op::Slip { which }),
+        2 => (0..8_usize).prop_map(|which| Op::LateWrite { which }),
         2 => (1..9_usize, any::<bool>()).prop_map(|(writes, noticed)| Op::Lose { writes, noticed }),
     ]
 }
@@ -98,17 +98,17 @@ impl World {
     fn apply(&mut self, op: &Op) {
         let stream = &mut self.stream;
         match op {
-            Op::Drive { driver, todos } => {
-                let deletes = |it: &Driver| matches!(it.intends(), Some(Todo::Delete(_)));
+            Op::Drive { driver, actions } => {
+                let deletes = |it: &Driver| matches!(it.next_action(), Some(Action::Delete(_)));
                 self.late_deletion |= deletes(&self.drivers[1 - *driver]);
-                for _ in 0..*todos {
-                    if !matches!(self.drivers[*driver].one(stream), Ok(None)) {
+                for _ in 0..*actions {
+                    if !matches!(self.drivers[*driver].step(stream), Ok(None)) {
                         break;
                     }
                 }
             }
             Op::Crash { driver } => self.drivers[*driver] = Driver::default(),
-            Op::Pass { millis } => stream.pass(*millis),
+            Op::Advance { millis } => stream.advance(*millis),
             Op::Fetch { producer, group } => {
                 let group = stream.groups[*group].group();
                 let routing = group.routing(stream.settings.routing_cache_ttl_ms);
@@ -147,7 +147,7 @@ impl World {
                     stream.roll_back(&id).ok();
                 }
             }
-            Op::Slip { which } => {
+            Op::LateWrite { which } => {
                 let removed: Vec<u32> = stream
                     .loaded()
                     .iter()
@@ -161,11 +161,11 @@ impl World {
             }
             Op::Lose { writes, noticed } => {
                 let Some(victim) = self.victim else { return };
-                stream.lose(victim, *writes);
+                stream.lose_writes(victim, *writes);
                 if *noticed {
-                    let bench = &mut stream.groups[victim];
-                    let observed_metadata_version = bench.group().metadata_version + 1;
-                    bench.turn(&[Command::LostWrites { observed_metadata_version }]);
+                    let fixture = &mut stream.groups[victim];
+                    let observed_metadata_version = fixture.group().metadata_version + 1;
+                    fixture.run(&[Command::LostWrites { observed_metadata_version }]);
                 }
             }
         }
@@ -175,15 +175,15 @@ impl World {
     fn heal(&mut self) {
         for _ in 0..40 {
             if let Ok(next) = Driver::default().run(&mut self.stream)
-                && next.has_settled()
+                && next.is_settled()
             {
                 return;
             }
             self.stream.consume();
-            self.stream.pass(10_000);
-            self.stream.groups.iter_mut().for_each(crate::support::Bench::tick);
+            self.stream.advance(10_000);
+            self.stream.groups.iter_mut().for_each(crate::support::Fixture::tick);
         }
-        let next = self.stream.next(&BTreeMap::new());
+        let next = self.stream.plan(&BTreeMap::new());
         panic!("it does not end: {next:#?} {:#?}", self.stream.loaded());
     }
 }

@@ -10,7 +10,7 @@ use rsc_protocol::resharding::MigrationState;
 const GROUPS: [&str; 2] = ["billing", "mail"];
 
 fn prepare(spec: &MigrationSpec, compare: bool) -> MigrationStep {
-    MigrationStep::Prepare { spec: Box::new(spec.clone()), compare }
+    MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: compare }
 }
 
 /// A migration from 2 to 4, recorded in both groups.
@@ -47,17 +47,17 @@ fn protocol_6_one_group_that_refuses_makes_it_none() {
     assert_eq!(stream.loaded()[1].active_resharding_id, Some(other.resharding_id));
 
     let mut stream = Stream::new(2, &GROUPS);
-    stream.groups[1].turn(&[Command::LostWrites { observed_metadata_version: 9 }]);
+    stream.groups[1].run(&[Command::LostWrites { observed_metadata_version: 9 }]);
     let spec = stream.spec(4);
     assert_eq!(stream.prepare(&spec), Err(ErrorCode::MetadataSyncInProgress));
     assert!(stream.loaded().iter().all(|group| group.active_resharding_id.is_none()));
-    assert!(stream.drive().has_settled());
+    assert!(stream.drive().is_settled());
 
     let mut stream = Stream::new(2, &GROUPS);
     let key = stream.groups[1].key.clone();
     let creation = lifecycle::create(&key, 2, stream.now, "token", None, &stream.settings);
-    let rsc_core::WriteKind::Structural { aggregate, revision } = creation.write.kind else { panic!() };
-    stream.groups[1].fields.insert("aggregate".to_owned(), aggregate.into_bytes());
+    let rsc_core::WriteKind::Full { snapshot, revision } = creation.write.kind else { panic!() };
+    stream.groups[1].fields.insert("aggregate".to_owned(), snapshot.into_bytes());
     stream.groups[1].fields.insert("revision".to_owned(), revision.to_string().into_bytes());
     let spec = stream.spec(4);
     assert_eq!(stream.prepare(&spec), Err(ErrorCode::MutexUnavailable));
@@ -77,13 +77,13 @@ fn protocol_6_a_second_migration_is_told_which_one_runs() {
 #[test]
 fn protocol_6_nobody_activates_before_the_barrier() {
     let (mut stream, id) = prepared();
-    let refused = stream.step_in(0, &id, MigrationStep::Activate);
-    assert_eq!(refused, Err(ErrorCode::StateVersionConflict));
+    let rejected = stream.step_in(0, &id, MigrationStep::Activate);
+    assert_eq!(rejected, Err(ErrorCode::StateVersionConflict));
     let mut driver = Driver::default();
     let is_provisioned =
         |stream: &Stream, group: usize| stream.loaded()[group].migration(&id).unwrap().provisioned;
     while !is_provisioned(&stream, 0) {
-        driver.one(&mut stream).unwrap();
+        driver.step(&mut stream).unwrap();
     }
     // A recorded barrier, over all groups: while one is not there, nobody is told to.
     stream.provisioning_fails = true;
@@ -91,9 +91,9 @@ fn protocol_6_nobody_activates_before_the_barrier() {
     assert_eq!(stream.counts(), [2, 2]);
     stream.provisioning_fails = false;
     while stream.counts() == [2, 2] {
-        driver.one(&mut stream).unwrap();
+        driver.step(&mut stream).unwrap();
     }
-    assert!((2..4).all(|shard| stream.prove(&[shard].into())[&shard].missing_groups.is_empty()));
+    assert!((2..4).all(|shard| stream.check_drained(&[shard].into())[&shard].missing_groups.is_empty()));
 }
 
 #[test]
@@ -122,14 +122,14 @@ fn protocol_6_every_step_moves_the_version_once_and_is_told() {
     let mut names = Vec::new();
     loop {
         let version = stream.versions()[0];
-        if driver.one(&mut stream).unwrap().is_some() {
-            if stream.drive().has_settled() {
+        if driver.step(&mut stream).unwrap().is_some() {
+            if stream.drive().is_settled() {
                 break;
             }
-            stream.pass(CACHES);
+            stream.advance(ROUTING_WAIT);
             continue;
         }
-        if let Some(rsc_core::migration::stream::Todo::Step { .. }) = &driver.did {
+        if let Some(rsc_core::migration::stream::Action::Step { .. }) = &driver.last_action {
             // The second time is the bench's last turn; the first one is the one before.
             assert_eq!(stream.versions()[0], version + 1);
             names.push(stream.loaded()[0].migration(&spec.resharding_id).unwrap().state);
@@ -140,20 +140,20 @@ fn protocol_6_every_step_moves_the_version_once_and_is_told() {
     let again = stream.spec(3);
     stream.step_in(0, &again.resharding_id, prepare(&again, false)).unwrap();
     let last = stream.groups[0].last.clone().unwrap();
-    let told = Transition::MigrationStep {
+    let expected = Transition::MigrationStep {
         resharding_id: again.resharding_id,
         step: "prepare",
         state: MigrationState::Preparing,
         shard_count: 2,
     };
-    assert!(last.transitions.contains(&told), "{:?}", last.transitions);
+    assert!(last.transitions.contains(&expected), "{:?}", last.transitions);
     assert!(last.write.unwrap().history.unwrap().contains("MIGRATION_STEP"));
 }
 
 #[test]
 fn protocol_6_steps_that_do_not_fit_are_refused_and_change_nothing() {
     let (mut stream, id) = prepared();
-    let misfits = [
+    let invalid_steps = [
         MigrationStep::BeginDrain,
         MigrationStep::BeginDelete,
         MigrationStep::Finish,
@@ -161,7 +161,7 @@ fn protocol_6_steps_that_do_not_fit_are_refused_and_change_nothing() {
         MigrationStep::Reopen([7].into()),
     ];
     let before = stream.loaded();
-    for step in misfits {
+    for step in invalid_steps {
         let name = step.name();
         assert_eq!(stream.step_in(0, &id, step), Err(ErrorCode::StateVersionConflict), "{name}");
     }
@@ -177,7 +177,7 @@ fn protocol_6_steps_that_do_not_fit_are_refused_and_change_nothing() {
 fn protocol_6_what_comes_late_does_not_undo_what_came_after_it() {
     let mut stream = Stream::new(2, &["billing"]);
     let first = stream.spec(4);
-    stream.begin(&first);
+    stream.start(&first);
     stream.settle();
     let second = stream.scale(3);
     stream.settle();
@@ -197,7 +197,7 @@ fn protocol_6_the_newest_is_the_newest_also_when_time_ran_backwards() {
     stream.settle();
     let newest = stream.loaded()[0].migration(&first).unwrap().created_at;
     // A failover to a replica whose clock is an hour behind.
-    stream.pass(-3_600_000);
+    stream.advance(-3_600_000);
     let mut spec = stream.spec(3);
     assert_eq!(spec.created_at, newest.plus(1));
     assert_eq!(creation_time(&stream.loaded(), newest.plus(50)), newest.plus(50));
@@ -208,13 +208,13 @@ fn protocol_6_the_newest_is_the_newest_also_when_time_ran_backwards() {
         assert_eq!(stream.prepare(&careless), Err(ErrorCode::StateVersionConflict));
     }
     spec.reason = "time ran backwards".to_owned();
-    let second = stream.begin(&spec);
+    let second = stream.start(&spec);
     assert_eq!(stream.counts(), [3, 3]);
-    stream.lose(1, 4);
+    stream.lose_writes(1, 4);
     for _ in 0..10 {
         stream.drive();
         stream.consume();
-        stream.pass(3_600_000);
+        stream.advance(3_600_000);
     }
     assert_eq!(stream.states(&second), [Some(MigrationState::Deprecated); 2]);
     stream.assert_settled(3);
@@ -224,11 +224,11 @@ fn protocol_6_the_newest_is_the_newest_also_when_time_ran_backwards() {
 fn protocol_6_the_same_id_is_not_used_twice() {
     let mut stream = Stream::new(2, &GROUPS);
     let mut spec = stream.spec(4);
-    stream.begin(&spec);
+    stream.start(&spec);
     stream.settle();
     spec.created_at = creation_time(&stream.loaded(), stream.now);
     assert_eq!(stream.prepare(&spec), Err(ErrorCode::StateVersionConflict));
-    assert!(stream.drive().has_settled());
+    assert!(stream.drive().is_settled());
 }
 
 #[test]
@@ -237,15 +237,15 @@ fn protocol_6_a_record_remembers_fifty_migrations_and_never_forgets_the_newest()
     let mut ids = Vec::new();
     for round in 0..60 {
         ids.push(stream.scale(1 + (round + 1) % 2));
-        stream.pass(CACHES);
-        assert!(stream.drive().has_settled());
+        stream.advance(ROUTING_WAIT);
+        assert!(stream.drive().is_settled());
     }
     let group = stream.loaded().remove(0);
-    let remembered: Vec<&String> =
+    let retained: Vec<&String> =
         group.migrations_by_age().into_iter().map(|migration| &migration.resharding_id).collect();
     // One more was running when the oldest was last forgotten.
-    assert_eq!(remembered, ids[9..].iter().collect::<Vec<_>>());
-    stream.pass(1_000);
+    assert_eq!(retained, ids[9..].iter().collect::<Vec<_>>());
+    stream.advance(1_000);
     stream.scale(5);
     assert!(stream.loaded()[0].migration(&ids[9]).is_none());
 }
@@ -254,7 +254,7 @@ fn protocol_6_a_record_remembers_fifty_migrations_and_never_forgets_the_newest()
 fn protocol_6_a_migration_as_it_is_shown() {
     let mut stream = Stream::new(3, &["billing"]);
     let id = stream.scale(1);
-    stream.pass(CACHES);
+    stream.advance(ROUTING_WAIT);
     stream.publish(2);
     stream.drive();
     let group = stream.loaded().remove(0);

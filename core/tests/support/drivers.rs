@@ -2,40 +2,40 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use rsc_core::migration::stream::{Next, ShardFacts, Todo};
+use rsc_core::migration::stream::{Action, DrainCheck, Plan};
 
-use super::streams::{Refused, Stream};
+use super::streams::{Failure, Stream};
 
 /// Drives todo by todo, at most `todos` of them, under traffic: whenever there is nothing to do now, everything is read
 /// and time passes. `false`: it has settled before.
-pub fn walk(stream: &mut Stream, driver: &mut Driver, todos: usize) -> bool {
+pub fn run_with_traffic(stream: &mut Stream, driver: &mut Driver, actions: usize) -> bool {
     let mut done = 0;
     for _ in 0..1_000 {
-        if done == todos {
+        if done == actions {
             return true;
         }
         stream.traffic();
-        match driver.one(stream).unwrap() {
+        match driver.step(stream).unwrap() {
             None => done += 1,
-            Some(next) if next.has_settled() => return false,
+            Some(next) if next.is_settled() => return false,
             Some(_) => {
                 stream.consume();
-                stream.pass(7_000);
+                stream.advance(7_000);
             }
         }
     }
-    panic!("it never comes to a rest: {:#?}", stream.next(&BTreeMap::new()));
+    panic!("it never comes to a rest: {:#?}", stream.plan(&BTreeMap::new()));
 }
 
 /// One instance at work on the stream: what it has looked up and is about to do is lost with it.
 #[derive(Clone, Default)]
 pub struct Driver {
-    facts: BTreeMap<u32, ShardFacts>,
-    queue: VecDeque<Todo>,
+    checks: BTreeMap<u32, DrainCheck>,
+    queue: VecDeque<Action>,
     /// Every step is done twice; the second time nothing moves.
     pub twice: bool,
     /// What it did last.
-    pub did: Option<Todo>,
+    pub last_action: Option<Action>,
 }
 
 impl Driver {
@@ -44,18 +44,18 @@ impl Driver {
     }
 
     /// The next single thing; `Some`: there is nothing to do now.
-    pub fn one(&mut self, stream: &mut Stream) -> Result<Option<Next>, Refused> {
+    pub fn step(&mut self, stream: &mut Stream) -> Result<Option<Plan>, Failure> {
         if self.queue.is_empty() {
-            let next = stream.next(&self.facts);
-            if next.todo.is_empty() {
-                self.facts.clear();
+            let next = stream.plan(&self.checks);
+            if next.actions.is_empty() {
+                self.checks.clear();
                 return Ok(Some(next));
             }
-            self.queue.extend(next.todo);
+            self.queue.extend(next.actions);
         }
-        let todo = self.queue.pop_front().unwrap();
-        let result = self.execute(stream, &todo);
-        self.did = Some(todo);
+        let action = self.queue.pop_front().unwrap();
+        let result = self.execute(stream, &action);
+        self.last_action = Some(action);
         if result.is_err() {
             *self = Driver { twice: self.twice, ..Driver::default() };
         }
@@ -63,30 +63,30 @@ impl Driver {
     }
 
     /// What comes next as far as it knows.
-    pub fn look(&self, stream: &Stream) -> Next {
-        stream.next(&self.facts)
+    pub fn plan(&self, stream: &Stream) -> Plan {
+        stream.plan(&self.checks)
     }
 
     /// Whether it knows nothing and intends nothing.
     pub fn is_idle(&self) -> bool {
-        self.facts.is_empty() && self.queue.is_empty()
+        self.checks.is_empty() && self.queue.is_empty()
     }
 
     /// What it is about to do, if it has asked already.
-    pub fn intends(&self) -> Option<&Todo> {
+    pub fn next_action(&self) -> Option<&Action> {
         self.queue.front()
     }
 
-    fn execute(&mut self, stream: &mut Stream, todo: &Todo) -> Result<(), Refused> {
-        match todo {
-            Todo::Prove(shards) => self.facts.extend(stream.prove(shards)),
-            Todo::Delete(shards) => self.facts.extend(stream.delete(shards)),
-            Todo::Provision { group, shards } => {
-                self.facts.clear();
+    fn execute(&mut self, stream: &mut Stream, action: &Action) -> Result<(), Failure> {
+        match action {
+            Action::CheckDrained(shards) => self.checks.extend(stream.check_drained(shards)),
+            Action::Delete(shards) => self.checks.extend(stream.delete(shards)),
+            Action::Provision { group, shards } => {
+                self.checks.clear();
                 stream.provision(group, shards)?;
             }
-            Todo::Step { group, resharding_id, step } => {
-                self.facts.clear();
+            Action::Step { group, resharding_id, step } => {
+                self.checks.clear();
                 stream.step(group, resharding_id, step.clone())?;
                 if self.twice {
                     let before = (stream.versions(), stream.loaded());
@@ -99,12 +99,12 @@ impl Driver {
     }
 
     /// Until there is nothing to do now.
-    pub fn run(&mut self, stream: &mut Stream) -> Result<Next, Refused> {
+    pub fn run(&mut self, stream: &mut Stream) -> Result<Plan, Failure> {
         for _ in 0..1_000 {
-            if let Some(next) = self.one(stream)? {
+            if let Some(next) = self.step(stream)? {
                 return Ok(next);
             }
         }
-        panic!("it never comes to a rest: {:#?}", stream.next(&self.facts));
+        panic!("it never comes to a rest: {:#?}", stream.plan(&self.checks));
     }
 }

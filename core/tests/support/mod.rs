@@ -11,11 +11,13 @@ pub mod drivers;
 pub mod rounds;
 pub mod streams;
 
-use rsc_core::recent::written_since;
+use rsc_core::recent::changes_since;
 use rsc_core::settings::PartialWrites;
 use rsc_core::validate::validate_transition;
 use rsc_core::write::{RawFields, WriteKind};
-use rsc_core::{Command, Context, Counts, Decision, Group, Loaded, Reply, Settings, decide, lifecycle, load};
+use rsc_core::{
+    Command, Context, Decision, DecisionStats, Group, Loaded, Reply, Settings, decide, lifecycle, load,
+};
 use rsc_protocol::{
     CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, RevokingReport, RevokingState, ShardRef,
     Status, Timestamp,
@@ -30,64 +32,64 @@ pub const START: i64 = 1_800_000_000_000;
 
 /// A group in "Redis": what is stored is text, and every turn starts by loading it.
 #[derive(Clone)]
-pub struct Bench {
+pub struct Fixture {
     pub fields: RawFields,
     pub key: GroupKey,
     pub now: Timestamp,
     pub settings: Settings,
     pub may_expire: bool,
     pub may_grant: bool,
-    pub may_hand_out: bool,
+    pub replicas_in_sync: bool,
     pub routing_ttl_age_ms: u64,
-    turns: u64,
+    txn_count: u64,
     requests: u64,
     pub last: Option<Decision>,
-    pub counts: Vec<Counts>,
+    pub stats: Vec<DecisionStats>,
     /// The stored hash before each write, oldest first.
     pub history: Vec<RawFields>,
     /// The same record by partial writes, and what `fields` were then: every test is one of these, too.
     partial: (RawFields, RawFields),
     /// What another instance remembers, and how often it needed no more than what was written since.
-    other: Option<Loaded>,
-    pub taken_in: usize,
+    peer_cache: Option<Loaded>,
+    pub peer_catch_ups: usize,
 }
 
-impl Bench {
+impl Fixture {
     /// A provisioned, empty group.
     pub fn new(shard_count: u32) -> Self {
         Self::with_settings(shard_count, Settings::default())
     }
 
     pub fn with_settings(shard_count: u32, settings: Settings) -> Self {
-        Self::of("billing", shard_count, settings, Timestamp::from_millis(START))
+        Self::for_group("billing", shard_count, settings, Timestamp::from_millis(START))
     }
 
     /// One group of the stream `orders`, created at `now`.
-    pub fn of(consumer_group: &str, shard_count: u32, settings: Settings, now: Timestamp) -> Self {
+    pub fn for_group(consumer_group: &str, shard_count: u32, settings: Settings, now: Timestamp) -> Self {
         let key = GroupKey::new("orders", consumer_group).unwrap();
         let creation = lifecycle::create(&key, shard_count, now, "token-0", None, &settings);
-        let mut bench = Bench {
+        let mut fixture = Fixture {
             fields: RawFields::new(),
             key,
             now,
             settings,
             may_expire: true,
             may_grant: true,
-            may_hand_out: true,
+            replicas_in_sync: true,
             routing_ttl_age_ms: 0,
-            turns: 0,
+            txn_count: 0,
             requests: 0,
             last: None,
-            counts: Vec::new(),
+            stats: Vec::new(),
             history: Vec::new(),
             partial: (RawFields::new(), RawFields::new()),
-            other: None,
-            taken_in: 0,
+            peer_cache: None,
+            peer_catch_ups: 0,
         };
-        bench.store(&creation.write);
-        bench.turn(&[Command::Provisioned]);
-        bench.history.clear();
-        bench
+        fixture.store(&creation.write);
+        fixture.run(&[Command::Provisioned]);
+        fixture.history.clear();
+        fixture
     }
 
     pub fn group(&self) -> Group {
@@ -96,23 +98,23 @@ impl Bench {
 
     /// Writes as the commit script does.
     pub fn store(&mut self, write: &rsc_core::Write) {
-        let before = rsc_core::record::stamp(&self.fields).unwrap_or_default();
-        write.apply(&mut self.fields, &before, &format!("write-{}", self.turns));
+        let before = rsc_core::record::read_version(&self.fields).unwrap_or_default();
+        write.apply(&mut self.fields, &before, &format!("write-{}", self.txn_count));
     }
 
     /// One turn: load, decide, check every invariant, store.
-    pub fn turn(&mut self, commands: &[Command]) -> Vec<Reply> {
-        self.turns += 1;
+    pub fn run(&mut self, commands: &[Command]) -> Vec<Reply> {
+        self.txn_count += 1;
         let loaded = load(&self.key, &self.fields, &self.settings).expect("what we wrote loads");
         let context = Context {
             now: self.now,
             settings: self.settings.clone(),
             may_expire: self.may_expire,
             may_grant: self.may_grant,
-            may_hand_out: self.may_hand_out,
-            metadata_token: format!("token-{}", self.turns),
+            replicas_in_sync: self.replicas_in_sync,
+            metadata_token: format!("token-{}", self.txn_count),
             routing_ttl_age_ms: self.routing_ttl_age_ms,
-            quiet_until: None,
+            idle_until: None,
         };
         let before = loaded.group.clone();
         let decision = decide(&loaded, commands, &context);
@@ -127,81 +129,81 @@ impl Bench {
             }
             None => assert_eq!(before, decision.group, "no write, no change"),
         }
-        self.turn_partially(commands, context, &decision);
+        self.check_partial_writes(commands, context, &decision);
         let replies = decision.replies.clone();
-        self.counts.push(decision.counts.clone());
+        self.stats.push(decision.stats.clone());
         self.last = Some(decision);
         replies
     }
 
     /// The same turn on a record that is written partially: it loads as what was decided, whatever was written before.
-    fn turn_partially(&mut self, commands: &[Command], mut context: Context, expected: &Decision) {
+    fn check_partial_writes(&mut self, commands: &[Command], mut context: Context, expected: &Decision) {
         let (mut fields, of) = std::mem::take(&mut self.partial);
         let before = self.history.last().filter(|_| expected.write.is_some()).unwrap_or(&self.fields);
         if of != *before {
             // Somebody else has changed the record, as tests do: nobody remembers this one.
             fields.clone_from(before);
-            fields.insert("writeId".to_owned(), format!("changed-before-{}", self.turns).into_bytes());
+            fields.insert("writeId".to_owned(), format!("changed-before-{}", self.txn_count).into_bytes());
         }
         context.settings.partial_writes = PartialWrites { from_members: 1, one_in: 1 };
         let loaded = load(&self.key, &fields, &self.settings).expect("what we wrote partially loads");
         let decision = decide(&loaded, commands, &context);
         assert_eq!(decision.group, expected.group, "the record is another one after partial writes");
         if self.last.as_ref().is_some_and(|last| last.group == loaded.group) {
-            context.quiet_until = loaded.group.quiet_until(&self.settings);
-            let spared = decide(&loaded, commands, &context);
+            context.idle_until = loaded.group.idle_until(&self.settings);
+            let optimized = decide(&loaded, commands, &context);
             assert_eq!(
-                (&spared.group, &spared.write, &spared.replies),
+                (&optimized.group, &optimized.write, &optimized.replies),
                 (&decision.group, &decision.write, &decision.replies),
                 "who is not looked at in a quiet group makes no difference"
             );
         }
         if let Some(write) = &decision.write {
-            write.apply(&mut fields, &loaded.stamp, &format!("write-{}", self.turns));
+            write.apply(&mut fields, &loaded.store_version, &format!("write-{}", self.txn_count));
             let stored = load(&self.key, &fields, &self.settings).expect("what we wrote partially loads");
             assert_eq!(stored.group, decision.group, "what is written partially is what was decided");
             assert_eq!(decision.group.validate_write(&loaded.group, write), []);
-            let until = loaded.group.quiet_until(&self.settings).filter(|_| write.revision().is_some());
+            let until = loaded.group.idle_until(&self.settings).filter(|_| write.revision().is_some());
             if let Some(until) =
-                until.and_then(|until| decision.group.quiet_after(until, write, &self.settings))
+                until.and_then(|until| decision.group.idle_until_after(until, write, &self.settings))
             {
                 let next = decision.group.next_deadline(&self.settings);
-                assert_eq!(decision.group.quiet_until(&self.settings), next, "it is quiet");
+                assert_eq!(decision.group.idle_until(&self.settings), next, "it is quiet");
                 assert!(next.is_none_or(|next| until <= next), "{next:?} is due before {until}");
             }
-            let mut known = loaded;
-            known.follow(decision.group, stored.stamp.clone(), Some(write));
-            assert_eq!(known, stored, "what is remembered is what is stored");
-            self.others_take_in(&fields, stored);
+            let mut cached = loaded;
+            cached.apply_commit(decision.group, stored.store_version.clone(), Some(write));
+            assert_eq!(cached, stored, "what is remembered is what is stored");
+            self.check_peer_catches_up(&fields, stored);
         }
         self.partial = (fields, self.fields.clone());
     }
 
     /// Somebody who comes by after each third write, and has to make the same of what was written since.
-    fn others_take_in(&mut self, fields: &RawFields, stored: Loaded) {
-        if self.turns.is_multiple_of(3) {
+    fn check_peer_catches_up(&mut self, fields: &RawFields, stored: Loaded) {
+        if self.txn_count.is_multiple_of(3) {
             let settings = self.settings.clone();
-            let remembered = self.other.take();
-            let known = remembered.and_then(|mut known| {
-                let changes = written_since(fields, &known.stamp)?;
-                known.take_in(&changes, &settings).map(|_| known)
+            let retained = self.peer_cache.take();
+            let cached = retained.and_then(|mut cached| {
+                let changes = changes_since(fields, &cached.store_version)?;
+                cached.apply_changes(&changes, &settings).map(|_| cached)
             });
-            self.taken_in += usize::from(known.is_some());
-            if let Some(known) = known {
-                assert_eq!(known, stored, "what was written since makes the whole");
+            self.peer_catch_ups += usize::from(cached.is_some());
+            if let Some(cached) = cached {
+                assert_eq!(cached, stored, "what was written since makes the whole");
             }
-            self.other = Some(stored);
+            self.peer_cache = Some(stored);
         }
     }
 
     /// A moment to come back to with [`Bench::restore`].
-    pub fn mark(&self) -> usize {
+    pub fn checkpoint(&self) -> usize {
         self.history.len()
     }
 
     /// Redis loses every write since the mark.
-    pub fn restore(&mut self, mark: usize) {
-        if let Some(fields) = self.history.drain(mark..).next() {
+    pub fn lose_writes_since(&mut self, checkpoint: usize) {
+        if let Some(fields) = self.history.drain(checkpoint..).next() {
             self.fields = fields;
         }
     }
@@ -220,17 +222,17 @@ impl Bench {
 
     pub fn try_send(&mut self, request: HeartbeatRequest) -> Option<HeartbeatResponse> {
         request.check().expect("a well-formed request");
-        match self.turn(&[heartbeat(request)]).pop() {
+        match self.run(&[heartbeat(request)]).pop() {
             Some(Reply::Heartbeat(response)) => Some(*response),
             _ => None,
         }
     }
 
     pub fn tick(&mut self) {
-        self.turn(&[Command::Tick]);
+        self.run(&[Command::Tick]);
     }
 
-    pub fn pass(&mut self, millis: i64) {
+    pub fn advance(&mut self, millis: i64) {
         self.now = self.now.plus(millis);
     }
 
@@ -313,7 +315,7 @@ pub fn pending(response: &HeartbeatResponse) -> Vec<u32> {
     response.assignment.pending_shards.iter().map(|shard| shard.shard_index).collect()
 }
 
-pub fn awaited(response: &HeartbeatResponse) -> Vec<u32> {
+pub fn to_revoke(response: &HeartbeatResponse) -> Vec<u32> {
     response.assignment.revoking_shards.iter().map(|shard| shard.shard_index).collect()
 }
 
@@ -331,7 +333,7 @@ pub struct Client {
     pub token: String,
     pub sends_token: bool,
     /// Without it what is taken from the client is stopped at once and never named again.
-    pub knows_drains: bool,
+    pub reports_drains: bool,
     /// Until when the client goes on reading, as far as it knows itself.
     pub lease_until: Timestamp,
 }
@@ -339,11 +341,11 @@ pub struct Client {
 impl Client {
     /// With `instanceId` and `sequence`.
     pub fn new(id: &str, instance: &str) -> Self {
-        Client { instance: Some(instance.to_owned()), ..Self::old(id) }
+        Client { instance: Some(instance.to_owned()), ..Self::without_instance(id) }
     }
 
     /// Without our additions.
-    pub fn old(id: &str) -> Self {
+    pub fn without_instance(id: &str) -> Self {
         Client {
             id: id.to_owned(),
             instance: None,
@@ -354,25 +356,26 @@ impl Client {
             draining: Vec::new(),
             token: String::new(),
             sends_token: false,
-            knows_drains: true,
+            reports_drains: true,
             lease_until: Timestamp::MIN,
         }
     }
 
     /// With all of our additions.
-    pub fn full(id: &str, instance: &str) -> Self {
+    pub fn with_token(id: &str, instance: &str) -> Self {
         Client { sends_token: true, ..Self::new(id, instance) }
     }
 
     /// Without our additions and without drains: it replaces or intersects its set as the status says.
     pub fn legacy(id: &str) -> Self {
-        Client { knows_drains: false, ..Self::old(id) }
+        Client { reports_drains: false, ..Self::without_instance(id) }
     }
 
     /// The next heartbeat: whatever is being drained is reported `REVOKED` if `finish`, else `DRAINING`.
-    pub fn request(&mut self, bench: &mut Bench, finish: bool) -> HeartbeatRequest {
+    pub fn request(&mut self, fixture: &mut Fixture, finish: bool) -> HeartbeatRequest {
         self.sequence += 1;
-        let mut request = bench.request(&self.id).epoch(self.epoch).version(self.version).owned(&self.owned);
+        let mut request =
+            fixture.request(&self.id).epoch(self.epoch).version(self.version).owned(&self.owned);
         request = if finish { request.revoked(&self.draining) } else { request.draining(&self.draining) };
         if let Some(instance) = &self.instance {
             request = request.instance(instance, self.sequence);
@@ -400,7 +403,7 @@ impl Client {
                     // Keeps what it reads and starts nothing.
                     self.owned.retain(|shard| assigned.contains(shard));
                 }
-                if self.knows_drains {
+                if self.reports_drains {
                     self.draining.extend(stopped);
                 }
             }
@@ -415,19 +418,19 @@ impl Client {
     }
 
     /// One heartbeat, drains finished at once.
-    pub fn beat(&mut self, bench: &mut Bench) -> HeartbeatResponse {
-        self.exchange(bench, true)
+    pub fn heartbeat(&mut self, fixture: &mut Fixture) -> HeartbeatResponse {
+        self.exchange(fixture, true)
     }
 
     /// One heartbeat that keeps draining.
-    pub fn beat_draining(&mut self, bench: &mut Bench) -> HeartbeatResponse {
-        self.exchange(bench, false)
+    pub fn heartbeat_draining(&mut self, fixture: &mut Fixture) -> HeartbeatResponse {
+        self.exchange(fixture, false)
     }
 
-    fn exchange(&mut self, bench: &mut Bench, finish: bool) -> HeartbeatResponse {
-        let sent_at = bench.now;
-        let request = self.request(bench, finish);
-        let response = bench.send(request);
+    fn exchange(&mut self, fixture: &mut Fixture, finish: bool) -> HeartbeatResponse {
+        let sent_at = fixture.now;
+        let request = self.request(fixture, finish);
+        let response = fixture.send(request);
         self.apply(&response);
         let extends = matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending);
         if extends {
@@ -438,13 +441,13 @@ impl Client {
     }
 
     /// One heartbeat whose answer is lost; the client goes on as before.
-    pub fn beat_in_vain(&mut self, bench: &mut Bench) -> HeartbeatResponse {
-        let request = self.request(bench, false);
-        bench.send(request)
+    pub fn heartbeat_losing_response(&mut self, fixture: &mut Fixture) -> HeartbeatResponse {
+        let request = self.request(fixture, false);
+        fixture.send(request)
     }
 
     /// Stops everything if the lease is over; the next heartbeat is a join.
-    pub fn notice_time(&mut self, now: Timestamp) {
+    pub fn check_lease(&mut self, now: Timestamp) {
         if self.epoch != 0 && now >= self.lease_until {
             self.epoch = 0;
             self.owned.clear();
@@ -453,26 +456,26 @@ impl Client {
     }
 
     /// What the client may be touching now, as far as it knows itself.
-    pub fn touches(&self, now: Timestamp) -> Vec<u32> {
+    pub fn shards_in_use(&self, now: Timestamp) -> Vec<u32> {
         let alive = now < self.lease_until;
         self.owned.iter().chain(&self.draining).copied().filter(|_| alive).collect()
     }
 }
 
 /// Heartbeats of everybody in turn until nothing moves; panics after too many rounds.
-pub fn settle(bench: &mut Bench, clients: &mut [&mut Client]) {
+pub fn settle(fixture: &mut Fixture, clients: &mut [&mut Client]) {
     for _ in 0..50 {
-        let before = bench.group();
+        let before = fixture.group();
         for client in clients.iter_mut() {
-            client.beat(bench);
-            bench.pass(100);
+            client.heartbeat(fixture);
+            fixture.advance(100);
         }
-        let after = bench.group();
+        let after = fixture.group();
         if after.metadata_version == before.metadata_version
             && after.state == rsc_protocol::admin::GroupState::Stable
         {
             return;
         }
     }
-    panic!("the group did not settle: {:#?}", bench.group());
+    panic!("the group did not settle: {:#?}", fixture.group());
 }

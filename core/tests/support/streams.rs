@@ -3,40 +3,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_core::migration::stream::{Next, ShardFacts, StreamView, creation_time, next};
+use rsc_core::migration::stream::{DrainCheck, Plan, StreamView, creation_time, plan_next};
 use rsc_core::{Command, Group, MigrationSpec, MigrationStep, Reply, Settings, ShardSet};
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 
 use super::drivers::Driver;
-use super::{Bench, START};
+use super::{Fixture, START};
 
 /// What a routing cache lease and the margin last with the default settings, in milliseconds.
-pub const CACHES: i64 = 30_000 + 5_000;
+pub const ROUTING_WAIT: i64 = 30_000 + 5_000;
 
 /// One stream key as Redis has it.
 #[derive(Clone, Debug, Default)]
 pub struct Shard {
-    records: Vec<u64>,
-    groups: BTreeMap<String, Reads>,
+    messages: Vec<u64>,
+    groups: BTreeMap<String, GroupCursor>,
 }
 
 /// How far one Redis group is: records before `delivered` have been handed out.
 #[derive(Clone, Debug, Default)]
-struct Reads {
+struct GroupCursor {
     delivered: usize,
     pending: BTreeSet<u64>,
 }
 
 impl Shard {
     fn is_read_by_all(&self) -> bool {
-        self.groups.values().all(|it| it.delivered == self.records.len() && it.pending.is_empty())
+        self.groups.values().all(|it| it.delivered == self.messages.len() && it.pending.is_empty())
     }
 }
 
 /// The groups of the stream `orders`, each a Redis key of its own.
 pub struct Stream {
-    pub groups: Vec<Bench>,
+    pub groups: Vec<Fixture>,
     pub now: Timestamp,
     pub settings: Settings,
     pub shards: BTreeMap<u32, Shard>,
@@ -50,7 +50,7 @@ pub struct Stream {
 }
 
 /// Why something was not done.
-pub type Refused = (ErrorCode, String);
+pub type Failure = (ErrorCode, String);
 
 impl Stream {
     pub fn new(shard_count: u32, names: &[&str]) -> Self {
@@ -65,28 +65,28 @@ impl Stream {
             ids: 0,
         };
         names.iter().for_each(|name| stream.create(name, shard_count));
-        stream.pass(1_000);
+        stream.advance(1_000);
         stream
     }
 
     /// An operator creates a group; the next one is younger.
     pub fn create(&mut self, name: &str, shard_count: u32) {
-        let bench = Bench::of(name, shard_count, self.settings.clone(), self.now);
-        self.groups.push(bench);
+        let fixture = Fixture::for_group(name, shard_count, self.settings.clone(), self.now);
+        self.groups.push(fixture);
         let key = self.groups[self.groups.len() - 1].key.clone();
         self.provision(&key, &(0..shard_count).into()).unwrap();
-        self.pass(10);
+        self.advance(10);
     }
 
-    pub fn pass(&mut self, millis: i64) {
+    pub fn advance(&mut self, millis: i64) {
         self.now = self.now.plus(millis);
-        for bench in &mut self.groups {
-            bench.now = self.now;
+        for fixture in &mut self.groups {
+            fixture.now = self.now;
         }
     }
 
     pub fn loaded(&self) -> Vec<Group> {
-        self.groups.iter().map(Bench::group).collect()
+        self.groups.iter().map(Fixture::group).collect()
     }
 
     pub fn counts(&self) -> Vec<u32> {
@@ -100,7 +100,7 @@ impl Stream {
     }
 
     /// What each group's consumers read.
-    pub fn reads(&self) -> Vec<Vec<u32>> {
+    pub fn read_sets(&self) -> Vec<Vec<u32>> {
         self.loaded().iter().map(|group| group.read_set().iter().collect()).collect()
     }
 
@@ -108,30 +108,30 @@ impl Stream {
         self.loaded().iter().map(|group| group.metadata_version).collect()
     }
 
-    pub fn next(&self, facts: &BTreeMap<u32, ShardFacts>) -> Next {
+    pub fn plan(&self, checks: &BTreeMap<u32, DrainCheck>) -> Plan {
         let groups = self.loaded();
         let fresh_id = format!("reshard-repair-{}", self.ids);
-        next(&StreamView {
+        plan_next(&StreamView {
             groups: &groups,
             now: self.now,
             settings: &self.settings,
-            facts,
+            checks,
             fresh_id: &fresh_id,
         })
     }
 
     /// Redis loses the last `writes` of one group.
-    pub fn lose(&mut self, group: usize, writes: usize) {
-        let mark = self.groups[group].mark().saturating_sub(writes);
-        self.groups[group].restore(mark);
+    pub fn lose_writes(&mut self, group: usize, writes: usize) {
+        let checkpoint = self.groups[group].checkpoint().saturating_sub(writes);
+        self.groups[group].lose_writes_since(checkpoint);
     }
 
     /// One step in one group, as an actor records it.
-    pub fn step(&mut self, group: &GroupKey, id: &str, step: MigrationStep) -> Result<(), Refused> {
-        let bench = self.groups.iter_mut().find(|bench| bench.key == *group).unwrap();
-        bench.now = self.now;
-        match bench.turn(&[Command::Migrate { resharding_id: id.to_owned(), step }]).pop() {
-            Some(Reply::Refused { code, message }) => Err((code, message)),
+    pub fn step(&mut self, group: &GroupKey, id: &str, step: MigrationStep) -> Result<(), Failure> {
+        let fixture = self.groups.iter_mut().find(|fixture| fixture.key == *group).unwrap();
+        fixture.now = self.now;
+        match fixture.run(&[Command::Migrate { resharding_id: id.to_owned(), step }]).pop() {
+            Some(Reply::Rejected { code, message }) => Err((code, message)),
             _ => Ok(()),
         }
     }
@@ -143,7 +143,7 @@ impl Stream {
     }
 
     /// `XGROUP CREATE key group 0 MKSTREAM`.
-    pub fn provision(&mut self, group: &GroupKey, shards: &ShardSet) -> Result<(), Refused> {
+    pub fn provision(&mut self, group: &GroupKey, shards: &ShardSet) -> Result<(), Failure> {
         if self.provisioning_fails {
             return Err((ErrorCode::ProvisioningFailed, "the key holds something else".to_owned()));
         }
@@ -154,34 +154,34 @@ impl Stream {
         Ok(())
     }
 
-    pub fn prove(&self, shards: &ShardSet) -> BTreeMap<u32, ShardFacts> {
-        shards.iter().map(|shard| (shard, self.facts(shard))).collect()
+    pub fn check_drained(&self, shards: &ShardSet) -> BTreeMap<u32, DrainCheck> {
+        shards.iter().map(|shard| (shard, self.check_shard(shard))).collect()
     }
 
-    fn facts(&self, shard: u32) -> ShardFacts {
+    fn check_shard(&self, shard: u32) -> DrainCheck {
         let Some(key) = self.shards.get(&shard) else {
-            return ShardFacts { is_empty: true, ..ShardFacts::default() };
+            return DrainCheck { is_empty: true, ..DrainCheck::default() };
         };
-        let names = self.groups.iter().map(|bench| bench.key.consumer_group().to_owned());
+        let names = self.groups.iter().map(|fixture| fixture.key.consumer_group().to_owned());
         let missing_groups: Vec<String> = names.filter(|name| !key.groups.contains_key(name)).collect();
         let is_empty = missing_groups.is_empty() && key.is_read_by_all();
-        ShardFacts { is_empty, exists: true, missing_groups, ..ShardFacts::default() }
+        DrainCheck { is_empty, exists: true, missing_groups, ..DrainCheck::default() }
     }
 
-    pub fn delete(&mut self, shards: &ShardSet) -> BTreeMap<u32, ShardFacts> {
+    pub fn delete(&mut self, shards: &ShardSet) -> BTreeMap<u32, DrainCheck> {
         for shard in shards.iter() {
-            if self.facts(shard).is_empty {
+            if self.check_shard(shard).is_empty {
                 self.shards.remove(&shard);
             }
         }
-        self.prove(shards)
+        self.check_drained(shards)
     }
 
     /// `XADD NOMKSTREAM`; whether there is such a key.
     pub fn publish(&mut self, shard: u32) -> bool {
         let Some(key) = self.shards.get_mut(&shard) else { return false };
         self.ids += 1;
-        key.records.push(self.ids);
+        key.messages.push(self.ids);
         self.accepted.insert(self.ids, BTreeSet::new());
         true
     }
@@ -209,8 +209,8 @@ impl Stream {
         for shard in shards.into_iter().filter(|shard| read_set.contains(*shard)) {
             let Some(key) = self.shards.get_mut(&shard) else { continue };
             let Some(reads) = key.groups.get_mut(&name) else { continue };
-            reads.pending.extend(&key.records[reads.delivered..]);
-            reads.delivered = key.records.len();
+            reads.pending.extend(&key.messages[reads.delivered..]);
+            reads.delivered = key.messages.len();
         }
     }
 
@@ -236,7 +236,7 @@ impl Stream {
 
     /// Records that a group has never acknowledged: `(record, group)`.
     pub fn unread(&self) -> Vec<(u64, String)> {
-        let names: Vec<&str> = self.groups.iter().map(|bench| bench.key.consumer_group()).collect();
+        let names: Vec<&str> = self.groups.iter().map(|fixture| fixture.key.consumer_group()).collect();
         let of = |(id, by): (&u64, &BTreeSet<String>)| {
             let missing = names.iter().filter(|name| !by.contains(**name));
             missing.map(|name| (*id, (*name).to_owned())).collect::<Vec<_>>()
@@ -250,13 +250,15 @@ impl Stream {
 
     /// A Redis group that nobody coordinates.
     pub fn add_redis_group(&mut self, shard: u32, name: &str) {
-        self.shards.get_mut(&shard).unwrap().groups.insert(name.to_owned(), Reads::default());
+        self.shards.get_mut(&shard).unwrap().groups.insert(name.to_owned(), GroupCursor::default());
     }
 
     /// Every shard that producers route to exists, with every group on it.
     pub fn is_provisioned(&self) -> bool {
         let most = self.counts().into_iter().max().unwrap_or(0);
-        (0..most).all(|shard| self.shards.contains_key(&shard) && self.facts(shard).missing_groups.is_empty())
+        (0..most).all(|shard| {
+            self.shards.contains_key(&shard) && self.check_shard(shard).missing_groups.is_empty()
+        })
     }
 }
 
@@ -280,13 +282,14 @@ impl Stream {
 
     /// Records a migration in every group, or in none.
     pub fn prepare(&mut self, spec: &MigrationSpec) -> Result<(), ErrorCode> {
-        let keys: Vec<GroupKey> = self.groups.iter().map(|bench| bench.key.clone()).collect();
+        let keys: Vec<GroupKey> = self.groups.iter().map(|fixture| fixture.key.clone()).collect();
         for key in &keys {
-            let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), compare: false };
+            let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
             if let Err((code, _)) = self.step(key, &spec.resharding_id, step) {
-                let note = Box::new(self.note());
+                let note = Box::new(self.rollback_note());
                 for key in &keys {
-                    let step = MigrationStep::Rollback { note: note.clone(), whole: false, compare: false };
+                    let step =
+                        MigrationStep::Rollback { note: note.clone(), published: false, catch_up: false };
                     drop(self.step(key, &spec.resharding_id, step));
                 }
                 return Err(code);
@@ -295,7 +298,7 @@ impl Stream {
         Ok(())
     }
 
-    pub fn note(&self) -> RollbackNote {
+    pub fn rollback_note(&self) -> RollbackNote {
         RollbackNote { requested_by: "ops".to_owned(), reason: "test".to_owned(), requested_at: self.now }
     }
 
@@ -303,64 +306,65 @@ impl Stream {
     pub fn roll_back(&mut self, id: &str) -> Result<(), ErrorCode> {
         let groups = self.loaded();
         let records: Vec<_> = groups.iter().filter_map(|group| Some((group, group.migration(id)?))).collect();
-        let gone_too_far =
+        let is_irreversible =
             |state, deleting, repairs| state == MigrationState::Deprecated || deleting || repairs;
-        if records.iter().any(|(_, it)| gone_too_far(it.state, it.deleting, it.repairs)) {
+        if records.iter().any(|(_, it)| is_irreversible(it.state, it.deleting, it.repairs)) {
             return Err(ErrorCode::RollbackNotAllowed);
         }
         let Some((first, migration)) = records.first() else { return Err(ErrorCode::MigrationNotFound) };
-        let whole = records.iter().any(|(_, migration)| migration.activated_at.is_some());
-        let known = migration.from_shard_count.max(migration.to_shard_count);
-        if whole {
-            self.provision(&first.key, &(0..known).into()).map_err(|(code, _)| code)?;
+        let published = records.iter().any(|(_, migration)| migration.activated_at.is_some());
+        let cached = migration.from_shard_count.max(migration.to_shard_count);
+        if published {
+            self.provision(&first.key, &(0..cached).into()).map_err(|(code, _)| code)?;
         }
-        let step = MigrationStep::Rollback { note: Box::new(self.note()), whole, compare: false };
+        let step =
+            MigrationStep::Rollback { note: Box::new(self.rollback_note()), published, catch_up: false };
         self.step(&first.key, id, step).map_err(|(code, _)| code)
     }
 
     /// Prepares, and drives as far as it goes.
     pub fn scale(&mut self, to: u32) -> String {
         let spec = self.spec(to);
-        self.begin(&spec)
+        self.start(&spec)
     }
 
-    pub fn begin(&mut self, spec: &MigrationSpec) -> String {
+    pub fn start(&mut self, spec: &MigrationSpec) -> String {
         self.prepare(spec).unwrap();
         self.drive();
         spec.resharding_id.clone()
     }
 
     /// Does everything that can be done now; what it waits for then.
-    pub fn drive(&mut self) -> Next {
+    pub fn drive(&mut self) -> Plan {
         Driver::default().run(self).unwrap()
     }
 
     /// Drives, reads and lets time pass until nothing is under way.
     pub fn settle(&mut self) {
         for _ in 0..20 {
-            if self.drive().has_settled() {
+            if self.drive().is_settled() {
                 return;
             }
             self.consume();
-            self.pass(10_000);
-            self.groups.iter_mut().for_each(Bench::tick);
+            self.advance(10_000);
+            self.groups.iter_mut().for_each(Fixture::tick);
         }
-        panic!("it does not end: {:#?}", self.next(&BTreeMap::new()));
+        panic!("it does not end: {:#?}", self.plan(&BTreeMap::new()));
     }
 
     /// The groups agree, nothing runs, nothing is lost, and every shard is there with every group on it.
     pub fn assert_settled(&mut self, count: u32) {
-        self.assert_settled_but_provisioned(count);
+        self.assert_converged(count);
         assert!(self.is_provisioned());
     }
 
     /// The same of a stream whose keys somebody else has made.
-    pub fn assert_settled_but_provisioned(&mut self, count: u32) {
+    pub fn assert_converged(&mut self, count: u32) {
         self.consume();
-        assert!(self.next(&BTreeMap::new()).has_settled());
+        assert!(self.plan(&BTreeMap::new()).is_settled());
         assert!(self.counts().iter().all(|found| *found == count), "{:?}", self.counts());
         let only: Vec<u32> = (0..count).collect();
-        assert!(self.reads().iter().all(|reads| *reads == only), "{:?}", self.reads());
+        assert!(self.read_sets().iter().all(|reads| *reads == only), "{:?}", self.read_sets());
         assert_eq!(self.unread(), [], "every record was read by every group");
     }
 }

@@ -4,55 +4,55 @@ use std::sync::Arc;
 
 use ::redis::{Cmd, Value};
 
-use super::{Cluster, MOST_REDIRECTIONS, is_redirection, key_slot};
-use crate::link::{Failure, Patience, Refusal};
-use crate::servers::{Lane, every_one};
+use super::{Cluster, MAX_REDIRECTIONS, is_redirection, key_slot};
+use crate::link::{CommandError, Deadlines, ServerError};
+use crate::servers::{ConnectionRole, pad_replies};
 
 impl Cluster {
     /// As [`Servers::each`](crate::Servers::each).
-    pub(crate) async fn each(
+    pub(crate) async fn send_independent(
         self: &Arc<Self>,
-        lane: Lane,
+        role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        patience: Patience<'_>,
-    ) -> Vec<Result<Value, Failure>> {
+        deadlines: Deadlines<'_>,
+    ) -> Vec<Result<Value, CommandError>> {
         let slot = key_slot(key);
         let mut outcomes = Vec::with_capacity(commands.len());
-        let (mut to, mut asking) = match self.owner(slot, patience.deadline()).await {
+        let (mut to, mut asking) = match self.owner(slot, deadlines.deadline()).await {
             Ok(owner) => (owner, false),
             Err(failure) => return vec![Err(failure); commands.len()],
         };
         let mut redirections = 0;
         loop {
             // What is settled is a beginning of the list.
-            let open = &commands[outcomes.len()..];
-            let answer = self.send(&to, asking, lane, key, open, patience).await;
+            let remaining = &commands[outcomes.len()..];
+            let reply = self.send(&to, asking, role, key, remaining, deadlines).await;
             redirections += 1;
-            let unsettled = match answer {
-                Ok(answers) => {
-                    let kept = answers
+            let unsettled = match reply {
+                Ok(replies) => {
+                    let settled = replies
                         .iter()
-                        .rposition(|answer| !answer.as_ref().is_err_and(is_not_served))
+                        .rposition(|reply| !reply.as_ref().is_err_and(is_not_served))
                         .map_or(0, |last| last + 1);
-                    let mut every = every_one(answers, open.len());
-                    let left = every.split_off(kept.min(every.len()));
-                    outcomes.extend(every);
+                    let mut results = pad_replies(replies, remaining.len());
+                    let left = results.split_off(settled.min(results.len()));
+                    outcomes.extend(results);
                     left
                 }
-                Err(failure) => vec![Err(failure); open.len()],
+                Err(failure) => vec![Err(failure); remaining.len()],
             };
-            let next = match unsettled.first() {
+            let action = match unsettled.first() {
                 None => return outcomes,
-                Some(Err(failure)) if redirections <= MOST_REDIRECTIONS => {
-                    self.judge(slot, &to, &Err(failure.clone()))
+                Some(Err(failure)) if redirections <= MAX_REDIRECTIONS => {
+                    self.classify(slot, &to, &Err(failure.clone()))
                 }
-                Some(_) => super::Next::Keep,
+                Some(_) => super::RetryAction::Done,
             };
-            match self.follow(next, slot, &to, patience.deadline()).await {
-                Ok(Some(again)) => {
-                    (to, asking) = (again.to, again.asking);
-                    if again.waited {
+            match self.prepare_retry(action, slot, &to, deadlines.deadline()).await {
+                Ok(Some(retry)) => {
+                    (to, asking) = (retry.to, retry.asking);
+                    if retry.waited {
                         redirections = 0;
                     }
                 }
@@ -67,6 +67,6 @@ impl Cluster {
 }
 
 /// Whether the node did nothing because it is not the one, or not yet.
-fn is_not_served(refusal: &Refusal) -> bool {
-    is_redirection(refusal) || refusal.code == "LOADING"
+fn is_not_served(server_error: &ServerError) -> bool {
+    is_redirection(server_error) || server_error.code == "LOADING"
 }

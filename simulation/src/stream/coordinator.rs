@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use rsc_core::{Command, Decision, Loaded, MigrationStep, Stamp};
+use rsc_core::{Command, Decision, Loaded, MigrationStep, StoreVersion};
 use rsc_protocol::{HeartbeatRequest, Timestamp};
 
 use super::driver::Driver;
 use super::world::GROUPS;
 use crate::plan::Timing;
-use crate::watch::Watch;
+use crate::watch::GraceTracker;
 
 /// What a group's actor is asked to do.
 #[derive(Clone, Debug)]
@@ -28,12 +28,12 @@ pub(crate) enum Job {
         /// The step.
         step: Box<MigrationStep>,
         /// Which order of the driver it is.
-        order: u64,
+        call_id: u64,
     },
     /// The group's streams are there; the driver waits for the answer.
     Provisioned {
         /// Which order of the driver it is.
-        order: u64,
+        call_id: u64,
     },
 }
 
@@ -54,26 +54,26 @@ impl Job {
 
 /// A decision whose commit is on its way, or got no answer.
 #[derive(Clone, Debug)]
-pub(crate) struct Pending {
+pub(crate) struct PendingCommit {
     /// What was decided.
     pub(crate) decision: Rc<Decision>,
     /// The stamp it was decided on.
-    pub(crate) expected: Stamp,
+    pub(crate) expected: StoreVersion,
     /// Redis time as *enter* returned it.
     pub(crate) now: Timestamp,
     /// What it answers.
     pub(crate) jobs: Vec<Job>,
     /// Whether the first command was the actor's own evidence of a loss.
-    pub(crate) notices_loss: bool,
+    pub(crate) reports_loss: bool,
 }
 
 /// Where a turn is.
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
     /// *enter* is on its way since then.
-    Entering(i64),
+    Locking(i64),
     /// *commit* is on its way.
-    Committing(Box<Pending>),
+    Committing(Box<PendingCommit>),
     /// Something is to be done next.
     Waiting,
 }
@@ -82,26 +82,26 @@ pub(crate) enum Stage {
 #[derive(Debug)]
 pub(crate) enum Step {
     /// *enter* is sent (again).
-    Enter,
+    LockAndLoad,
     /// *commit* is sent.
-    Commit(Box<Pending>),
+    Commit(Box<PendingCommit>),
     /// The answers leave.
-    Reply(Box<Pending>),
+    Reply(Box<PendingCommit>),
 }
 
 /// A turn under way.
 #[derive(Clone, Debug)]
-pub(crate) struct Turn {
+pub(crate) struct Txn {
     pub(crate) jobs: Vec<Job>,
     pub(crate) stage: Stage,
     /// A commit without an answer.
-    pub(crate) lost: Option<Box<Pending>>,
+    pub(crate) in_doubt: Option<Box<PendingCommit>>,
     /// Conflicts and lost answers so far.
     pub(crate) attempts: u32,
     /// Until when the mutex may be waited for.
     pub(crate) deadline: i64,
     /// The round trip under way, 0 for none.
-    pub(crate) trip: u64,
+    pub(crate) rpc: u64,
     pub(crate) token: String,
 }
 
@@ -109,13 +109,13 @@ pub(crate) struct Turn {
 #[derive(Debug)]
 pub(crate) struct Actor {
     pub(crate) queue: VecDeque<Job>,
-    pub(crate) turn: Option<Turn>,
+    pub(crate) txn: Option<Txn>,
     /// The remembered state.
-    pub(crate) known: Option<Loaded>,
+    pub(crate) cached: Option<Loaded>,
     pub(crate) seen_version: u64,
     /// Tokens that may hold the mutex although nobody works under them.
-    pub(crate) lost_tokens: Vec<String>,
-    pub(crate) watch: Watch,
+    pub(crate) stale_tokens: Vec<String>,
+    pub(crate) grace: GraceTracker,
     /// It found that Redis lost writes, and has not recorded that yet.
     pub(crate) loss_to_report: bool,
     pub(crate) timer: u64,
@@ -125,7 +125,7 @@ pub(crate) struct Actor {
 #[derive(Debug)]
 pub(crate) struct Coordinator {
     /// Which run of the process this is; what was meant for an earlier one is lost.
-    pub(crate) life: u64,
+    pub(crate) generation: u64,
     /// Runs.
     pub(crate) alive: bool,
     /// Stands still until then.
@@ -139,19 +139,19 @@ pub(crate) struct Coordinator {
 impl Coordinator {
     /// A process that has just started.
     #[must_use]
-    pub(crate) fn new(life: u64, now: i64, timing: &Timing) -> Self {
+    pub(crate) fn new(generation: u64, now: i64, timing: &Timing) -> Self {
         let actor = |_| Actor {
             queue: VecDeque::new(),
-            turn: None,
-            known: None,
+            txn: None,
+            cached: None,
             seen_version: 0,
-            lost_tokens: Vec::new(),
-            watch: Watch::new(timing.lease, now),
+            stale_tokens: Vec::new(),
+            grace: GraceTracker::new(timing.lease, now),
             loss_to_report: false,
             timer: 0,
         };
         Coordinator {
-            life,
+            generation,
             alive: true,
             paused_until: 0,
             actors: (0..GROUPS.len()).map(actor).collect(),

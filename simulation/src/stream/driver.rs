@@ -3,20 +3,20 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use rsc_core::migration::stream::{self, Next, ShardFacts, StreamView, Todo};
+use rsc_core::migration::stream::{self, Action, DrainCheck, Plan, StreamView};
 use rsc_core::{Group, MigrationStep, Reply};
 use rsc_protocol::Timestamp;
 
 use super::coordinator::Job;
 use super::operator::Request;
-use super::plan::StreamFault;
-use super::world::{Asker, Event, Op, Said, StreamWorld};
+use super::plan::StreamModelMutant;
+use super::world::{Caller, Event, Op, RedisReply, StreamWorld};
 
 /// Something the driver does, one round trip or turn at a time.
 #[derive(Debug)]
-enum Piece {
-    Ask(Op),
-    Give { group: usize, job: Job },
+enum Call {
+    Redis(Op),
+    Actor { group: usize, job: Job },
 }
 
 /// Where the driver is.
@@ -30,7 +30,7 @@ pub(crate) enum Phase {
     /// Between two todos.
     Renewing,
     /// Asked Redis, or an actor.
-    Doing,
+    Executing,
 }
 
 /// The driver.
@@ -39,24 +39,24 @@ pub(crate) struct Driver {
     pub(crate) phase: Phase,
     token: String,
     /// The round trip or the order that is waited for; 0 for none.
-    waits_for: u64,
+    pending_call: u64,
     /// Groups still to be read.
-    unread: VecDeque<usize>,
+    groups_to_read: VecDeque<usize>,
     groups: Vec<Group>,
     now: i64,
-    facts: BTreeMap<u32, ShardFacts>,
-    todo: VecDeque<Todo>,
-    pieces: VecDeque<Piece>,
+    drain_checks: BTreeMap<u32, DrainCheck>,
+    actions: VecDeque<Action>,
+    calls: VecDeque<Call>,
     /// What an operator wants, until it is settled.
     pub(crate) requests: VecDeque<Request>,
     /// The todos prepare a change that an operator asked for: all groups, or none.
-    prepares: bool,
+    is_preparing: bool,
     prepared_id: String,
     /// None of the todos was begun: what was read under the mutex must still be ours to act upon. Later on it is
     /// renewed and not asked for.
     is_first: bool,
     /// A change that could not be prepared is taken back: whoever refuses that is left to the next pass.
-    takes_back: bool,
+    is_aborting: bool,
     pub(crate) timer: u64,
 }
 
@@ -70,8 +70,8 @@ impl StreamWorld {
         let driver = self.driver(index);
         driver.timer += 1;
         let timer = driver.timer;
-        let life = self.coordinators[index].life;
-        self.schedule(self.at + after, Event::Drive { coordinator: index, life, timer });
+        let generation = self.coordinators[index].generation;
+        self.schedule(self.now + after, Event::Drive { coordinator: index, generation, timer });
     }
 
     /// A pass begins.
@@ -81,155 +81,162 @@ impl StreamWorld {
         if coordinator.driver.timer != timer || !is_idle || !coordinator.alive {
             return;
         }
-        if !self.boundary(index, "before a pass", 0.002) {
+        if !self.crash_point(index, "before a pass", 0.002) {
             return;
         }
-        let token = format!("d{index}.{}", self.trips);
-        self.driver(index).facts.clear();
+        let token = format!("d{index}.{}", self.rpc_count);
+        self.driver(index).drain_checks.clear();
         self.driver(index).token.clone_from(&token);
-        self.driver_asks(index, Phase::Locking, Op::Lock { token });
+        self.driver_send(index, Phase::Locking, Op::Lock { token });
     }
 
-    fn driver_asks(&mut self, index: usize, phase: Phase, op: Op) {
-        let trip = self.ask(index, Asker::Driver, op);
+    fn driver_send(&mut self, index: usize, phase: Phase, op: Op) {
+        let rpc = self.send_to_redis(index, Caller::Driver, op);
         let driver = self.driver(index);
-        (driver.phase, driver.waits_for) = (phase, trip);
+        (driver.phase, driver.pending_call) = (phase, rpc);
     }
 
-    pub(crate) fn driver_hears_nothing(&mut self, index: usize, trip: u64) {
-        if self.driver(index).waits_for == trip {
+    pub(crate) fn on_driver_timeout(&mut self, index: usize, rpc: u64) {
+        if self.driver(index).pending_call == rpc {
             // Whoever takes over waits until the mutex has ended.
-            self.end_pass(index, self.shape.tick);
+            self.end_pass(index, self.params.tick);
         }
     }
 
     /// The pass is over. A request that it was about has got an error, and is forgotten.
     fn end_pass(&mut self, index: usize, again_after: i64) {
         let driver = self.driver(index);
-        (driver.phase, driver.waits_for) = (Phase::Idle, 0);
-        driver.todo.clear();
-        driver.pieces.clear();
-        (driver.prepares, driver.takes_back) = (false, false);
+        (driver.phase, driver.pending_call) = (Phase::Idle, 0);
+        driver.actions.clear();
+        driver.calls.clear();
+        (driver.is_preparing, driver.is_aborting) = (false, false);
         self.schedule_drive(index, again_after.max(1));
     }
 
     fn unlock(&mut self, index: usize) {
         let token = self.driver(index).token.clone();
-        self.ask(index, Asker::Driver, Op::Unlock { token });
+        self.send_to_redis(index, Caller::Driver, Op::Unlock { token });
     }
 
-    pub(crate) fn driver_hears(&mut self, index: usize, trip: u64, now: i64, said: Said) {
+    pub(crate) fn on_driver_reply(&mut self, index: usize, rpc: u64, now: i64, reply: RedisReply) {
         let driver = self.driver(index);
-        if driver.waits_for != trip {
+        if driver.pending_call != rpc {
             return;
         }
-        driver.waits_for = 0;
-        match (&driver.phase, said) {
-            (Phase::Locking, Said::Locked(true)) => self.read_all(index),
-            (Phase::Renewing, Said::Locked(holds)) if holds || !driver.is_first => self.go_on_driving(index),
+        driver.pending_call = 0;
+        match (&driver.phase, reply) {
+            (Phase::Locking, RedisReply::StreamLocked(true)) => self.read_all(index),
+            (Phase::Renewing, RedisReply::StreamLocked(holds)) if holds || !driver.is_first => {
+                self.start_action(index)
+            }
             (Phase::Locking | Phase::Renewing, _) => {
-                let pause = self.dice.between(1, self.shape.tick);
+                let pause = self.rng.between(1, self.params.tick);
                 self.end_pass(index, pause);
             }
-            (Phase::Reading, Said::Read(found)) => {
+            (Phase::Reading, RedisReply::Read(found)) => {
                 match found {
                     Some(snapshot) => {
                         driver.now = now;
                         driver.groups.push(snapshot.group.clone());
                     }
-                    None if self.plan.lacks(StreamFault::MissingRecordLeftOut) => {}
+                    None if self.plan.has_mutant(StreamModelMutant::MissingMetadataIgnored) => {}
                     None => {
                         // Nobody knows what its members read: nothing is decided without it.
                         self.unlock(index);
-                        self.end_pass(index, self.shape.tick);
+                        self.end_pass(index, self.params.tick);
                         return;
                     }
                 }
                 self.read_next(index);
             }
-            (Phase::Doing, Said::Locked(_)) => {
-                self.tell(|_| format!("driver {index}: the deletion came too late"));
-                self.end_pass(index, self.shape.tick);
+            (Phase::Executing, RedisReply::StreamLocked(_)) => {
+                self.log(|_| format!("driver {index}: the deletion came too late"));
+                self.end_pass(index, self.params.tick);
             }
-            (Phase::Doing, said) => {
-                if let Said::Facts(shard, facts) = said {
-                    driver.facts.insert(shard, facts);
+            (Phase::Executing, reply) => {
+                if let RedisReply::DrainCheck(shard, check) = reply {
+                    driver.drain_checks.insert(shard, check);
                 }
-                self.next_piece(index);
+                self.next_call(index);
             }
             _ => {}
         }
     }
 
     fn read_all(&mut self, index: usize) {
-        let unread = (0..self.groups.len()).filter(|group| self.groups[*group].exists).collect();
+        let groups_to_read = (0..self.groups.len()).filter(|group| self.groups[*group].exists).collect();
         let driver = self.driver(index);
-        driver.unread = unread;
+        driver.groups_to_read = groups_to_read;
         driver.groups.clear();
         self.read_next(index);
     }
 
     fn read_next(&mut self, index: usize) {
-        match self.driver(index).unread.pop_front() {
-            Some(group) => self.driver_asks(index, Phase::Reading, Op::Read { group }),
-            None => self.consider(index),
+        match self.driver(index).groups_to_read.pop_front() {
+            Some(group) => self.driver_send(index, Phase::Reading, Op::Read { group }),
+            None => self.plan_pass(index),
         }
     }
 
     /// What the stream needs, by the records that were read.
-    pub(crate) fn view_next(&self, groups: &[Group], now: i64, facts: &BTreeMap<u32, ShardFacts>) -> Next {
-        stream::next(&StreamView {
+    pub(crate) fn plan_next(
+        &self,
+        groups: &[Group],
+        now: i64,
+        drain_checks: &BTreeMap<u32, DrainCheck>,
+    ) -> Plan {
+        stream::plan_next(&StreamView {
             groups,
             now: Timestamp::from_millis(now),
-            settings: &self.shape.timing.core,
-            facts,
-            fresh_id: &format!("repair-{}", self.trips),
+            settings: &self.params.timing.core,
+            checks: drain_checks,
+            fresh_id: &format!("repair-{}", self.rpc_count),
         })
     }
 
     /// All records are read: what an operator asks for first, then what the stream needs.
-    fn consider(&mut self, index: usize) {
+    fn plan_pass(&mut self, index: usize) {
         let driver = self.driver(index);
-        let (groups, facts, now) =
-            (std::mem::take(&mut driver.groups), std::mem::take(&mut driver.facts), driver.now);
+        let (groups, drain_checks, now) =
+            (std::mem::take(&mut driver.groups), std::mem::take(&mut driver.drain_checks), driver.now);
         let request = driver.requests.pop_front();
-        let next = self.view_next(&groups, now, &facts);
+        let next = self.plan_next(&groups, now, &drain_checks);
         let pending = groups.iter().find(|group| group.provisioning_pending).map(|group| {
             let shards = (0..group.shard_count).collect();
-            Todo::Provision { group: group.key.clone(), shards }
+            Action::Provision { group: group.key.clone(), shards }
         });
-        let (mut todo, mut wake_at) = (VecDeque::from(next.todo.clone()), next.wake_at);
+        let (mut actions, mut wake_at) = (VecDeque::from(next.actions.clone()), next.wake_at);
         if let Some(request) = request {
-            match self.todos_of(&request, &groups, now, &next) {
+            match self.plan_request(&request, &groups, now, &next) {
                 Ok(of_request) => {
-                    todo = of_request.into();
+                    actions = of_request.into();
                     if let Request::CreateGroup = request {
                         let (group, count) = (super::world::GROUPS.len() - 1, groups[0].shard_count);
-                        let create = Piece::Ask(Op::Create { group, count });
-                        self.driver(index).pieces.push_back(create);
-                        self.next_piece(index);
+                        let create = Call::Redis(Op::Create { group, count });
+                        self.driver(index).calls.push_back(create);
+                        self.next_call(index);
                         return;
                     }
                     let is_new = matches!(
-                        todo.front(),
-                        Some(Todo::Step { step: MigrationStep::Prepare { compare: false, .. }, .. })
+                        actions.front(),
+                        Some(Action::Step { step: MigrationStep::Prepare { catch_up: false, .. }, .. })
                     );
-                    let id = super::operator::id_of(&todo);
+                    let id = super::operator::migration_id(&actions);
                     let driver = self.driver(index);
-                    (driver.prepares, driver.prepared_id) = (is_new, id);
+                    (driver.is_preparing, driver.prepared_id) = (is_new, id);
                 }
-                Err(why) => {
+                Err(reason) => {
                     self.counts.refused += 1;
-                    self.tell(|_| format!("operator: {request:?} is refused: {why}"));
+                    self.log(|_| format!("operator: {request:?} is refused: {reason}"));
                 }
             }
         }
         if let Some(provision) = pending {
-            todo = VecDeque::from([provision]);
+            actions = VecDeque::from([provision]);
             wake_at = None;
         }
-        if todo.is_empty() {
-            self.tell(|_| {
+        if actions.is_empty() {
+            self.log(|_| {
                 if next.waits_for.is_empty() {
                     String::new()
                 } else {
@@ -238,113 +245,115 @@ impl StreamWorld {
             });
             self.unlock(index);
             let due = wake_at.map_or(i64::MAX, |at| at.as_millis() - now);
-            let tick = self.dice.between(self.shape.tick / 2, self.shape.tick * 2);
+            let tick = self.rng.between(self.params.tick / 2, self.params.tick * 2);
             self.end_pass(index, due.min(tick));
             return;
         }
         let driver = self.driver(index);
-        (driver.groups, driver.facts, driver.todo) = (groups, facts, todo);
+        (driver.groups, driver.drain_checks, driver.actions) = (groups, drain_checks, actions);
         driver.is_first = true;
-        self.next_todo(index);
+        self.renew_before_action(index);
     }
 
     /// Before each todo the mutex is renewed.
-    fn next_todo(&mut self, index: usize) {
+    fn renew_before_action(&mut self, index: usize) {
         let token = self.driver(index).token.clone();
-        self.driver_asks(index, Phase::Renewing, Op::Renew { token });
+        self.driver_send(index, Phase::Renewing, Op::Renew { token });
     }
 
-    fn go_on_driving(&mut self, index: usize) {
+    fn start_action(&mut self, index: usize) {
         self.driver(index).is_first = false;
-        let Some(todo) = self.driver(index).todo.pop_front() else {
+        let Some(action) = self.driver(index).actions.pop_front() else {
             let driver = self.driver(index);
-            driver.prepares = false;
-            if std::mem::take(&mut driver.takes_back) {
+            driver.is_preparing = false;
+            if std::mem::take(&mut driver.is_aborting) {
                 self.unlock(index);
-                self.end_pass(index, self.shape.tick);
+                self.end_pass(index, self.params.tick);
             } else {
                 self.read_all(index);
             }
             return;
         };
-        if !self.boundary(index, "before a todo of the driver", 0.02) {
+        if !self.crash_point(index, "before a todo of the driver", 0.02) {
             return;
         }
-        self.tell(|_| format!("driver {index}: {}", brief(&todo)));
+        self.log(|_| format!("driver {index}: {}", format_action(&action)));
         let coordinated: Vec<(usize, String)> = self
             .driver(index)
             .groups
             .iter()
             .map(|group| (group_index(group), group.key.consumer_group().to_owned()))
             .collect();
-        let keeps_facts = matches!(todo, Todo::Prove(_)) || self.plan.lacks(StreamFault::FactsOutliveSteps);
-        let mutex = self.shape.timing.mutex;
+        let keeps_checks = matches!(action, Action::CheckDrained(_))
+            || self.plan.has_mutant(StreamModelMutant::StaleDrainCheckUsed);
+        let mutex = self.params.timing.mutex_ttl;
         let is_creation = self.driver(index).groups.iter().any(|group| group.provisioning_pending);
         let driver = self.driver(index);
-        if !keeps_facts {
-            driver.facts.clear();
+        if !keeps_checks {
+            driver.drain_checks.clear();
         }
-        let order = |pieces: &VecDeque<Piece>| u64::try_from(pieces.len()).unwrap_or(0);
-        match todo {
-            Todo::Provision { group, shards } => {
+        let call_id = |calls: &VecDeque<Call>| u64::try_from(calls.len()).unwrap_or(0);
+        match action {
+            Action::Provision { group, shards } => {
                 let Some(group) = index_of(group.consumer_group()) else { return };
-                driver.pieces.extend(shards.iter().map(|shard| Piece::Ask(Op::Provision { group, shard })));
+                driver.calls.extend(shards.iter().map(|shard| Call::Redis(Op::Provision { group, shard })));
                 if is_creation {
-                    let order = order(&driver.pieces);
-                    driver.pieces.push_back(Piece::Give { group, job: Job::Provisioned { order } });
+                    let call_id = call_id(&driver.calls);
+                    driver.calls.push_back(Call::Actor { group, job: Job::Provisioned { call_id } });
                 }
             }
-            Todo::Step { group, resharding_id, step } => {
+            Action::Step { group, resharding_id, step } => {
                 let Some(group) = index_of(group.consumer_group()) else { return };
-                let job = Job::Migrate { id: resharding_id, step: Box::new(step), order: 0 };
-                driver.pieces.push_back(Piece::Give { group, job });
+                let job = Job::Migrate { id: resharding_id, step: Box::new(step), call_id: 0 };
+                driver.calls.push_back(Call::Actor { group, job });
             }
-            Todo::Prove(shards) => {
-                let prove = |shard| Piece::Ask(Op::Prove { shard, coordinated: coordinated.clone() });
-                driver.pieces.extend(shards.iter().map(prove));
+            Action::CheckDrained(shards) => {
+                let check_drained =
+                    |shard| Call::Redis(Op::CheckDrained { shard, coordinated: coordinated.clone() });
+                driver.calls.extend(shards.iter().map(check_drained));
             }
-            Todo::Delete(shards) => {
+            Action::Delete(shards) => {
                 let before = driver.now + mutex;
                 let delete =
-                    |shard| Piece::Ask(Op::Delete { shard, coordinated: coordinated.clone(), before });
-                driver.pieces.extend(shards.iter().map(delete));
+                    |shard| Call::Redis(Op::Delete { shard, coordinated: coordinated.clone(), before });
+                driver.calls.extend(shards.iter().map(delete));
             }
         }
-        self.next_piece(index);
+        self.next_call(index);
     }
 
-    fn next_piece(&mut self, index: usize) {
-        if !self.boundary(index, "between two messages of the driver", 0.01) {
+    fn next_call(&mut self, index: usize) {
+        if !self.crash_point(index, "between two messages of the driver", 0.01) {
             return;
         }
-        match self.driver(index).pieces.pop_front() {
-            None => self.next_todo(index),
-            Some(Piece::Ask(op)) => self.driver_asks(index, Phase::Doing, op),
-            Some(Piece::Give { group, mut job }) => {
-                self.trips += 1;
-                let number = self.trips;
-                if let Job::Migrate { order, .. } | Job::Provisioned { order } = &mut job {
-                    *order = number;
+        match self.driver(index).calls.pop_front() {
+            None => self.renew_before_action(index),
+            Some(Call::Redis(op)) => self.driver_send(index, Phase::Executing, op),
+            Some(Call::Actor { group, mut job }) => {
+                self.rpc_count += 1;
+                let number = self.rpc_count;
+                if let Job::Migrate { call_id, .. } | Job::Provisioned { call_id } = &mut job {
+                    *call_id = number;
                 }
                 let driver = self.driver(index);
-                (driver.phase, driver.waits_for) = (Phase::Doing, number);
-                self.give(index, group, job);
+                (driver.phase, driver.pending_call) = (Phase::Executing, number);
+                self.enqueue(index, group, job);
             }
         }
     }
 
     /// An actor has taken a step, or could not.
-    pub(crate) fn driver_told(&mut self, index: usize, order: u64, reply: Option<Reply>) {
-        if self.driver(index).waits_for != order {
+    pub(crate) fn on_step_result(&mut self, index: usize, call_id: u64, reply: Option<Reply>) {
+        if self.driver(index).pending_call != call_id {
             return;
         }
-        self.driver(index).waits_for = 0;
+        self.driver(index).pending_call = 0;
         match reply {
             Some(Reply::Done) => {
-                if !self.boundary(index, "after a step of the driver", 0.02) {
+                if !self.crash_point(index, "after a step of the driver", 0.02) {
                     return;
                 }
-                self.next_piece(index);
+                self.next_call(index);
             }
             reply => self.step_failed(index, reply.as_ref()),
         }
@@ -353,27 +362,32 @@ impl StreamWorld {
     /// A refusal ends the pass. A change that one group refused, or that it could not be asked for, is taken back from
     /// all of them: an answer may have been lost.
     fn step_failed(&mut self, index: usize, reply: Option<&Reply>) {
-        self.tell(|_| format!("driver {index}: refused: {reply:?}"));
+        self.log(|_| format!("driver {index}: refused: {reply:?}"));
         let driver = self.driver(index);
-        if driver.takes_back {
-            self.next_piece(index);
+        if driver.is_aborting {
+            self.next_call(index);
             return;
         }
-        if std::mem::take(&mut driver.prepares) {
-            let (id, note) = (driver.prepared_id.clone(), super::operator::note(driver.now));
-            let taken_back = |group: &Group| Todo::Step {
+        if std::mem::take(&mut driver.is_preparing) {
+            let (id, rollback_note) =
+                (driver.prepared_id.clone(), super::operator::rollback_note(driver.now));
+            let rollback_step = |group: &Group| Action::Step {
                 group: group.key.clone(),
                 resharding_id: id.clone(),
-                step: MigrationStep::Rollback { note: Box::new(note.clone()), whole: false, compare: false },
+                step: MigrationStep::Rollback {
+                    note: Box::new(rollback_note.clone()),
+                    published: false,
+                    catch_up: false,
+                },
             };
-            driver.todo = driver.groups.iter().map(taken_back).collect();
-            driver.takes_back = true;
+            driver.actions = driver.groups.iter().map(rollback_step).collect();
+            driver.is_aborting = true;
             self.counts.refused += 1;
-            self.next_todo(index);
+            self.renew_before_action(index);
             return;
         }
         self.unlock(index);
-        self.end_pass(index, self.shape.tick);
+        self.end_pass(index, self.params.tick);
     }
 }
 
@@ -386,15 +400,15 @@ fn index_of(name: &str) -> Option<usize> {
 }
 
 /// A todo for people.
-fn brief(todo: &Todo) -> String {
-    match todo {
-        Todo::Provision { group, shards } => {
+fn format_action(action: &Action) -> String {
+    match action {
+        Action::Provision { group, shards } => {
             format!("provision {} on {:?}", group.consumer_group(), shards.iter().collect::<Vec<_>>())
         }
-        Todo::Step { group, resharding_id, step } => {
+        Action::Step { group, resharding_id, step } => {
             format!("{} {resharding_id} {}", group.consumer_group(), step.name())
         }
-        Todo::Prove(shards) => format!("prove {:?}", shards.iter().collect::<Vec<_>>()),
-        Todo::Delete(shards) => format!("delete {:?}", shards.iter().collect::<Vec<_>>()),
+        Action::CheckDrained(shards) => format!("prove {:?}", shards.iter().collect::<Vec<_>>()),
+        Action::Delete(shards) => format!("delete {:?}", shards.iter().collect::<Vec<_>>()),
     }
 }

@@ -14,7 +14,7 @@ fn bit(group: usize) -> Groups {
 
 /// One record.
 #[derive(Clone, Debug)]
-pub(crate) struct Record {
+pub(crate) struct Message {
     /// Its shard.
     pub(crate) shard: u32,
     /// When Redis took it.
@@ -22,7 +22,7 @@ pub(crate) struct Record {
     /// Which producer sent it.
     pub(crate) producer: usize,
     /// Deleted or trimmed by somebody who wanted that.
-    is_gone: bool,
+    is_deleted: bool,
     /// Groups that need not read it, or have acknowledged it.
     settled: Groups,
 }
@@ -30,7 +30,7 @@ pub(crate) struct Record {
 /// Shards that no group's record names any more, because Redis lost the activation of all of them (protocol 5, *What
 /// remains*).
 #[derive(Clone, Debug)]
-pub(crate) struct Forgotten {
+pub(crate) struct LostActivation {
     /// The shards it added.
     pub(crate) shards: Range<u32>,
     /// When it was first activated.
@@ -42,71 +42,73 @@ pub(crate) struct Forgotten {
 /// The ledger.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    records: BTreeMap<u64, Record>,
+    messages: BTreeMap<u64, Message>,
     groups: Groups,
     /// What is documented to remain.
-    pub(crate) forgotten: Vec<Forgotten>,
+    pub(crate) lost_activations: Vec<LostActivation>,
 }
 
 impl Ledger {
     /// A group is there from now on: of what has been written it owes what is in the shards it begins with.
     pub(crate) fn add_group(&mut self, group: usize, count: u32, streams: &Streams) {
         self.groups |= bit(group);
-        for (id, record) in &mut self.records {
-            let is_there = record.shard < count
-                && streams.keys.get(&record.shard).is_some_and(|stream| stream.records.contains(id));
-            if !is_there {
-                record.settled |= bit(group);
+        for (id, message) in &mut self.messages {
+            let exists = message.shard < count
+                && streams.keys.get(&message.shard).is_some_and(|stream| stream.messages.contains(id));
+            if !exists {
+                message.settled |= bit(group);
             }
         }
     }
 
     /// Redis took a record.
     pub(crate) fn added(&mut self, id: u64, shard: u32, producer: usize, at: i64) {
-        self.records.insert(id, Record { shard, added_at: at, producer, is_gone: false, settled: 0 });
+        self.messages.insert(id, Message { shard, added_at: at, producer, is_deleted: false, settled: 0 });
     }
 
     /// A group has acknowledged a record.
     pub(crate) fn acknowledged(&mut self, id: u64, group: usize) {
-        if let Some(record) = self.records.get_mut(&id) {
-            record.settled |= bit(group);
+        if let Some(message) = self.messages.get_mut(&id) {
+            message.settled |= bit(group);
         }
     }
 
     /// Somebody deleted or trimmed it.
     pub(crate) fn deleted(&mut self, id: u64) {
-        if let Some(record) = self.records.get_mut(&id) {
-            record.is_gone = true;
+        if let Some(message) = self.messages.get_mut(&id) {
+            message.is_deleted = true;
         }
     }
 
     /// Records that some group still owes, with the groups.
-    pub(crate) fn open(&self) -> impl Iterator<Item = (u64, &Record, Vec<usize>)> {
-        self.records.iter().filter_map(|(id, record)| {
-            let owed = self.groups & !record.settled;
-            let open = !record.is_gone && owed != 0;
-            let groups = (0..8).filter(|group| owed & bit(*group) != 0);
-            open.then(|| (*id, record, groups.collect()))
+    pub(crate) fn unacknowledged(&self) -> impl Iterator<Item = (u64, &Message, Vec<usize>)> {
+        self.messages.iter().filter_map(|(id, message)| {
+            let remaining = self.groups & !message.settled;
+            let open = !message.is_deleted && remaining != 0;
+            let groups = (0..8).filter(|group| remaining & bit(*group) != 0);
+            open.then(|| (*id, message, groups.collect()))
         })
     }
 
     /// The same, of one shard.
-    pub(crate) fn open_in(&self, shard: u32) -> impl Iterator<Item = (u64, Vec<usize>)> {
-        self.open().filter(move |(_, record, _)| record.shard == shard).map(|(id, _, groups)| (id, groups))
+    pub(crate) fn unacknowledged_in(&self, shard: u32) -> impl Iterator<Item = (u64, Vec<usize>)> {
+        self.unacknowledged()
+            .filter(move |(_, message, _)| message.shard == shard)
+            .map(|(id, _, groups)| (id, groups))
     }
 
     /// Whether a record that nobody reads is one of those that are documented to remain.
     #[must_use]
-    pub(crate) fn is_forgotten(&self, record: &Record) -> bool {
-        self.forgotten.iter().any(|forgotten| {
-            forgotten.shards.contains(&record.shard)
-                && (forgotten.since..=forgotten.until).contains(&record.added_at)
+    pub(crate) fn in_lost_activation(&self, message: &Message) -> bool {
+        self.lost_activations.iter().any(|activation| {
+            activation.shards.contains(&message.shard)
+                && (activation.since..=activation.until).contains(&message.added_at)
         })
     }
 
     /// How many there were.
     #[must_use]
     pub(crate) fn len(&self) -> usize {
-        self.records.len()
+        self.messages.len()
     }
 }

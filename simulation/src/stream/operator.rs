@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
-use rsc_core::migration::stream::{self, Next, Todo};
+use rsc_core::migration::stream::{self, Action, Plan};
 use rsc_core::{Group, Migration, MigrationSpec, MigrationStep};
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
 
-use super::plan::StreamFault;
-use super::world::{Event, GROUPS, MOST_SHARDS, StreamWorld};
+use super::plan::StreamModelMutant;
+use super::world::{Event, GROUPS, MAX_SHARDS, StreamWorld};
 
 /// A request of an operator.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub(crate) enum Request {
 }
 
 /// Who asks for a rollback.
-pub(crate) fn note(now: i64) -> RollbackNote {
+pub(crate) fn rollback_note(now: i64) -> RollbackNote {
     RollbackNote {
         requested_by: "operator".to_owned(),
         reason: "simulated".to_owned(),
@@ -38,10 +38,11 @@ pub(crate) fn note(now: i64) -> RollbackNote {
 }
 
 /// The migration that steps are about.
-pub(crate) fn id_of(todo: &VecDeque<Todo>) -> String {
-    todo.iter()
-        .find_map(|todo| match todo {
-            Todo::Step { resharding_id, .. } => Some(resharding_id.clone()),
+pub(crate) fn migration_id(actions: &VecDeque<Action>) -> String {
+    actions
+        .iter()
+        .find_map(|actions| match actions {
+            Action::Step { resharding_id, .. } => Some(resharding_id.clone()),
             _ => None,
         })
         .unwrap_or_default()
@@ -50,44 +51,44 @@ pub(crate) fn id_of(todo: &VecDeque<Todo>) -> String {
 impl StreamWorld {
     /// An operator asks whichever instance the load balancer picks.
     pub(crate) fn operate(&mut self) {
-        if !self.is_faulty {
+        if !self.faults_enabled {
             return;
         }
-        let request = match self.dice.between(0, 20) {
+        let request = match self.rng.between(0, 20) {
             0..=1 => Request::Rollback,
             5 if !self.groups[GROUPS.len() - 1].exists => Request::CreateGroup,
             _ => {
-                let target = u32::try_from(self.dice.between(0, MOST_SHARDS)).unwrap_or(0);
-                let deletes = self.shape.has_forgotten_producer || self.dice.chance(0.5);
+                let target = u32::try_from(self.rng.between(0, MAX_SHARDS)).unwrap_or(0);
+                let deletes = self.params.has_static_producer || self.rng.chance(0.5);
                 let retire = if deletes { Retire::Delete } else { Retire::Keep };
-                let latest = self.shape.timing.lease * 2;
-                let deprecated_after = self.dice.chance(0.15).then(|| self.dice.between(1, latest));
+                let latest = self.params.timing.lease * 2;
+                let deprecated_after = self.rng.chance(0.15).then(|| self.rng.between(1, latest));
                 Request::Scale { target, retire, deprecated_after }
             }
         };
-        let creates = matches!(request, Request::Scale { .. }) && self.dice.chance(0.25);
+        let creates = matches!(request, Request::Scale { .. }) && self.rng.chance(0.25);
         self.request(request);
         if creates {
             // Somebody else, who does not know of the change.
-            let soon = self.at + self.dice.between(0, 200);
+            let soon = self.now + self.rng.between(0, 200);
             self.schedule(soon, Event::CreateGroup);
         }
-        let pause = self.dice.between(1, 2 * self.shape.timing.lease);
-        self.schedule(self.at + pause, Event::Operate);
+        let pause = self.rng.between(1, 2 * self.params.timing.lease);
+        self.schedule(self.now + pause, Event::Operate);
     }
 
     /// Everything that has just been taken away is wanted again.
     pub(crate) fn scale_out(&mut self) {
-        if self.is_faulty {
-            let target = u32::try_from(MOST_SHARDS).unwrap_or(1);
+        if self.faults_enabled {
+            let target = u32::try_from(MAX_SHARDS).unwrap_or(1);
             self.request(Request::Scale { target, retire: Retire::Delete, deprecated_after: None });
         }
     }
 
     fn request(&mut self, request: Request) {
-        let index = self.dice.below(self.coordinators.len());
+        let index = self.rng.below(self.coordinators.len());
         if self.coordinators[index].alive {
-            self.tell(|_| format!("operator asks coordinator {index}: {request:?}"));
+            self.log(|_| format!("operator asks coordinator {index}: {request:?}"));
             self.coordinators[index].driver.requests.push_back(request);
             if matches!(self.coordinators[index].driver.phase, super::driver::Phase::Idle) {
                 self.schedule_drive(index, 1);
@@ -96,19 +97,21 @@ impl StreamWorld {
     }
 
     /// Another group is asked for.
-    pub(crate) fn ask_for_a_group(&mut self) {
+    pub(crate) fn request_group(&mut self) {
         let group = GROUPS.len() - 1;
-        if !self.is_faulty || self.groups[group].exists {
+        if !self.faults_enabled || self.groups[group].exists {
             return;
         }
         let count = self.groups[0].redis.stored.as_ref().map(|stored| stored.group.shard_count);
-        if let (true, Some(count)) = (self.plan.lacks(StreamFault::GroupBornDuringMigration), count) {
-            self.tell(|_| "a group is created whatever runs".to_owned());
+        if let (true, Some(count)) =
+            (self.plan.has_mutant(StreamModelMutant::GroupCreatedDuringMigration), count)
+        {
+            self.log(|_| "a group is created whatever runs".to_owned());
             self.create_group(group, count);
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
-            let index = self.dice.below(self.coordinators.len());
+            let index = self.rng.below(self.coordinators.len());
             if self.coordinators[index].alive {
-                self.give(index, group, super::coordinator::Job::Provisioned { order: 0 });
+                self.enqueue(index, group, super::coordinator::Job::Provisioned { call_id: 0 });
             }
         } else {
             self.request(Request::CreateGroup);
@@ -116,27 +119,27 @@ impl StreamWorld {
     }
 
     /// What a request amounts to, by the records of all groups; or why it is refused.
-    pub(crate) fn todos_of(
+    pub(crate) fn plan_request(
         &mut self,
         request: &Request,
         groups: &[Group],
         now: i64,
-        next: &Next,
-    ) -> Result<Vec<Todo>, &'static str> {
+        next: &Plan,
+    ) -> Result<Vec<Action>, &'static str> {
         let running = groups.iter().filter_map(Group::active_migration);
         let running =
             running.max_by_key(|migration| (migration.created_at, migration.resharding_id.as_str()));
-        let in_round = groups.iter().any(|group| group.metadata_correction.is_some());
+        let in_correction = groups.iter().any(|group| group.metadata_correction.is_some());
         match request {
             Request::Scale { target, retire, deprecated_after } => {
                 if let Some(running) = running {
-                    let same = running.to_shard_count == *target && !running.state.is_back();
-                    return if same { Ok(next.todo.clone()) } else { Err("another migration runs") };
+                    let same = running.to_shard_count == *target && !running.state.is_rollback();
+                    return if same { Ok(next.actions.clone()) } else { Err("another migration runs") };
                 }
-                if in_round {
+                if in_correction {
                     return Err("members are being brought back");
                 }
-                if !next.has_settled() {
+                if !next.is_settled() {
                     return Err("the groups are being brought to one count");
                 }
                 let Some(first) = groups.first() else { return Err("there is no group") };
@@ -148,7 +151,7 @@ impl StreamWorld {
                 }
                 self.counts.scales += 1;
                 let spec = MigrationSpec {
-                    resharding_id: format!("m{}", self.trips),
+                    resharding_id: format!("m{}", self.rpc_count),
                     from_shard_count: first.shard_count,
                     to_shard_count: *target,
                     created_at: stream::creation_time(groups, Timestamp::from_millis(now)),
@@ -158,43 +161,47 @@ impl StreamWorld {
                     retire: *retire,
                     repairs: false,
                 };
-                let prepare = |group: &Group| Todo::Step {
+                let prepare = |group: &Group| Action::Step {
                     group: group.key.clone(),
                     resharding_id: spec.resharding_id.clone(),
-                    step: MigrationStep::Prepare { spec: Box::new(spec.clone()), compare: false },
+                    step: MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false },
                 };
                 Ok(groups.iter().map(prepare).collect())
             }
             Request::Rollback => {
                 let Some(running) = running else { return Err("nothing runs") };
-                if in_round {
+                if in_correction {
                     return Err("members are being brought back");
                 }
-                if self.shape.has_forgotten_producer && running.state == MigrationState::Preparing {
+                if self.params.has_static_producer && running.state == MigrationState::Preparing {
                     // Its shards stay, and who does not know this protocol may write into them.
                     return Err("not in this run");
                 }
                 let id = running.resharding_id.clone();
-                let known = running.from_shard_count.max(running.to_shard_count);
-                let records = || groups.iter().filter_map(|group| Some((group, group.migration(&id)?)));
+                let max_count = running.from_shard_count.max(running.to_shard_count);
+                let migrations = || groups.iter().filter_map(|group| Some((group, group.migration(&id)?)));
                 let too_far = |migration: &Migration| {
                     migration.state == MigrationState::Deprecated || migration.deleting || migration.repairs
                 };
-                if records().any(|(_, migration)| too_far(migration)) {
+                if migrations().any(|(_, migration)| too_far(migration)) {
                     return Err("it has gone too far");
                 }
-                if records().any(|(_, migration)| migration.state.is_back()) {
-                    return Ok(next.todo.clone());
+                if migrations().any(|(_, migration)| migration.state.is_rollback()) {
+                    return Ok(next.actions.clone());
                 }
-                let whole = records().any(|(_, migration)| migration.activated_at.is_some());
-                let Some((first, _)) = records().next() else { return Err("nothing runs") };
-                let step = MigrationStep::Rollback { note: Box::new(note(now)), whole, compare: false };
-                let step = Todo::Step { group: first.key.clone(), resharding_id: id.clone(), step };
-                let create = Todo::Provision { group: first.key.clone(), shards: (0..known).collect() };
-                Ok(if whole { vec![create, step] } else { vec![step] })
+                let was_activated = migrations().any(|(_, migration)| migration.activated_at.is_some());
+                let Some((first, _)) = migrations().next() else { return Err("nothing runs") };
+                let step = MigrationStep::Rollback {
+                    note: Box::new(rollback_note(now)),
+                    published: was_activated,
+                    catch_up: false,
+                };
+                let step = Action::Step { group: first.key.clone(), resharding_id: id.clone(), step };
+                let create = Action::Provision { group: first.key.clone(), shards: (0..max_count).collect() };
+                Ok(if was_activated { vec![create, step] } else { vec![step] })
             }
             Request::CreateGroup => {
-                let is_free = running.is_none() && next.has_settled();
+                let is_free = running.is_none() && next.is_settled();
                 let group = GROUPS.len() - 1;
                 if self.groups[group].exists || !is_free {
                     return Err("a migration runs");

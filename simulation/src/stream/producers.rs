@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use rsc_client::decision::{Producer, ProducerAction, ProducerEvent, ProducerSettings};
+use rsc_client::decision::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState};
 use rsc_protocol::routing::ProducerRouting;
 
-use super::plan::StreamFault;
-use super::world::{Asker, Event, Op, Said, StreamWorld};
+use super::plan::StreamModelMutant;
+use super::world::{Caller, Event, Op, RedisReply, StreamWorld};
 
 /// A producer process.
 #[derive(Debug)]
 pub(crate) struct ProducerProcess {
-    machine: Producer,
+    machine: ProducerState,
     /// Whose routing it asks for.
     pub(crate) group: usize,
     /// It was started with this count and never asks (a program without this protocol).
-    fixed: Option<u32>,
+    static_shard_count: Option<u32>,
     /// It does not run until then.
     pub(crate) paused_until: i64,
     /// It reaches no coordinator until then.
-    pub(crate) cut_off_until: i64,
+    pub(crate) partitioned_until: i64,
     /// How much faster its clock runs, in millionths.
     fast_ppm: i64,
     timer: u64,
@@ -36,31 +36,31 @@ impl StreamWorld {
     pub(crate) fn start_producers(&mut self) {
         let millis = |millis: i64| Duration::from_millis(u64::try_from(millis).unwrap_or(0));
         let settings = ProducerSettings {
-            request_timeout: millis(self.shape.producer_timeout),
-            retry_pause: millis(self.shape.timing.heartbeat / 4),
-            longest_pause: millis(self.shape.timing.heartbeat),
-            assumed_ttl: millis(self.shape.cache),
+            request_timeout: millis(self.params.producer_timeout),
+            retry_backoff: millis(self.params.timing.heartbeat / 4),
+            max_backoff: millis(self.params.timing.heartbeat),
+            assumed_ttl: millis(self.params.routing_ttl),
             seed: 0,
         };
-        let most = if self.shape.has_forgotten_producer { 3 } else { 2 };
-        for producer in 0..most {
-            let fixed = (producer == 2).then(|| {
-                let record = self.groups[0].redis.stored.as_ref();
-                record.map_or(1, |stored| stored.group.shard_count)
+        let producer_count = if self.params.has_static_producer { 3 } else { 2 };
+        for producer in 0..producer_count {
+            let static_shard_count = (producer == 2).then(|| {
+                let storage = self.groups[0].redis.stored.as_ref();
+                storage.map_or(1, |stored| stored.group.shard_count)
             });
-            let seed = self.dice.below(usize::MAX) as u64;
-            let fast_ppm = if self.dice.chance(0.3) { self.dice.between(0, 2_000) } else { 0 };
+            let seed = self.rng.below(usize::MAX) as u64;
+            let fast_ppm = if self.rng.chance(0.3) { self.rng.between(0, 2_000) } else { 0 };
             self.producers.push(ProducerProcess {
-                machine: Producer::new(ProducerSettings { seed, ..settings }),
-                group: producer % self.shape.groups,
-                fixed,
+                machine: ProducerState::new(ProducerSettings { seed, ..settings }),
+                group: producer % self.params.groups,
+                static_shard_count,
                 paused_until: 0,
-                cut_off_until: 0,
+                partitioned_until: 0,
                 fast_ppm,
                 timer: 0,
                 tickets: 0,
             });
-            let at = self.dice.between(1, self.shape.timing.heartbeat);
+            let at = self.rng.between(1, self.params.timing.heartbeat);
             self.schedule(at, Event::Publish { producer });
             self.schedule(0, Event::ProducerWakes { producer, timer: 0 });
         }
@@ -71,7 +71,7 @@ impl StreamWorld {
             Event::Publish { producer } => self.publish(producer),
             Event::PublishOne { producer } => self.publish_one(producer),
             Event::ProducerWakes { producer, timer } if self.producers[producer].timer == timer => {
-                self.tell_producer(producer, ProducerEvent::Time);
+                self.notify_producer(producer, ProducerEvent::Tick);
             }
             Event::Route { coordinator, producer, request, tag, sent_at } => {
                 if self.coordinators[coordinator].alive {
@@ -85,47 +85,51 @@ impl StreamWorld {
                     None => ProducerEvent::Failed { request, retry_after: None },
                     Some(None) => ProducerEvent::Unchanged { request },
                     Some(Some(mut routing)) => {
-                        if self.plan.lacks(StreamFault::ProducerLeaseFromReceipt) {
-                            let late = u64::try_from(self.at - sent_at).unwrap_or(0);
+                        if self.plan.has_mutant(StreamModelMutant::ProducerLeaseFromReceipt) {
+                            let late = u64::try_from(self.now - sent_at).unwrap_or(0);
                             routing.routing_cache_ttl_ms += late;
                         }
                         let tag = Some(tag_of(&routing));
-                        ProducerEvent::Routing { request, routing, tag }
+                        ProducerEvent::Routing { request, routing, etag: tag }
                     }
                 };
-                self.tell_producer(producer, event);
+                self.notify_producer(producer, event);
             }
-            Event::Hand { producer, ticket, shard, before } => {
-                let now = self.producers[producer].clock(self.at);
+            Event::SendAdd { producer, ticket, shard, before } => {
+                let now = self.producers[producer].clock(self.now);
                 let is_late = i64::try_from(now.as_micros()).unwrap_or(i64::MAX) >= before;
-                if is_late && !self.plan.lacks(StreamFault::PublishedAfterLease) {
-                    self.tell_producer(producer, ProducerEvent::TooLate { ticket });
+                if is_late && !self.plan.has_mutant(StreamModelMutant::PublishedAfterLease) {
+                    self.notify_producer(producer, ProducerEvent::RouteExpired { publish_id: ticket });
                 } else {
-                    let flight = if self.is_faulty && self.dice.chance(0.5) { self.shape.flight } else { 5 };
-                    let arrives = self.at + self.dice.between(0, flight);
+                    let flight = if self.faults_enabled && self.rng.chance(0.5) {
+                        self.params.max_publish_delay
+                    } else {
+                        5
+                    };
+                    let arrives = self.now + self.rng.between(0, flight);
                     self.schedule(arrives, Event::Add { producer, ticket, shard });
                 }
             }
             Event::Add { producer, ticket, shard } => self.add(producer, ticket, shard),
-            Event::Added { producer, ticket, is_taken } => {
-                let event = if is_taken {
-                    ProducerEvent::Added { ticket }
+            Event::Added { producer, ticket, is_added } => {
+                let event = if is_added {
+                    ProducerEvent::Added { publish_id: ticket }
                 } else {
-                    ProducerEvent::NoStream { ticket }
+                    ProducerEvent::NoStream { publish_id: ticket }
                 };
-                self.tell_producer(producer, event);
+                self.notify_producer(producer, event);
             }
             _ => {}
         }
     }
 
     fn publish(&mut self, producer: usize) {
-        let is_forgotten = self.producers[producer].fixed.is_some();
-        let timing = &self.shape.timing;
+        let is_static = self.producers[producer].static_shard_count.is_some();
+        let timing = &self.params.timing;
         // Who is forgotten writes seldom enough for a drain to come to its end.
-        let longest = if is_forgotten { 3 * timing.lease } else { timing.heartbeat * 2 / 3 };
-        let pause = self.dice.between(10, longest);
-        self.schedule(self.at + pause, Event::Publish { producer });
+        let max = if is_static { 3 * timing.lease } else { timing.heartbeat * 2 / 3 };
+        let pause = self.rng.between(10, max);
+        self.schedule(self.now + pause, Event::Publish { producer });
         self.publish_one(producer);
     }
 
@@ -134,40 +138,40 @@ impl StreamWorld {
         let process = &mut self.producers[producer];
         process.tickets += 1;
         let ticket = process.tickets;
-        match process.fixed {
+        match process.static_shard_count {
             None => {
-                let key = format!("key-{}", self.dice.below(64)).into_bytes();
-                self.tell_producer(producer, ProducerEvent::Publish { ticket, key });
+                let key = format!("key-{}", self.rng.below(64)).into_bytes();
+                self.notify_producer(producer, ProducerEvent::Publish { publish_id: ticket, key });
             }
             Some(0) => {}
             Some(count) => {
-                let shard = u32::try_from(self.dice.between(0, i64::from(count))).unwrap_or(0);
-                self.schedule(self.at, Event::Add { producer, ticket, shard });
+                let shard = u32::try_from(self.rng.between(0, i64::from(count))).unwrap_or(0);
+                self.schedule(self.now, Event::Add { producer, ticket, shard });
             }
         }
     }
 
-    fn tell_producer(&mut self, producer: usize, event: ProducerEvent) {
-        if self.producers[producer].fixed.is_some() {
+    fn notify_producer(&mut self, producer: usize, event: ProducerEvent) {
+        if self.producers[producer].static_shard_count.is_some() {
             return;
         }
-        let now = self.producers[producer].clock(self.at);
+        let now = self.producers[producer].clock(self.now);
         for action in self.producers[producer].machine.handle(now, event) {
             match action {
-                ProducerAction::Fetch { request, tag } => {
-                    if self.producers[producer].cut_off_until <= self.at && !self.is_lost() {
-                        let coordinator = self.dice.below(self.coordinators.len());
-                        let (sent_at, arrives) = (self.at, self.at + self.travel());
+                ProducerAction::Fetch { request, etag: tag } => {
+                    if self.producers[producer].partitioned_until <= self.now && !self.is_lost() {
+                        let coordinator = self.rng.below(self.coordinators.len());
+                        let (sent_at, arrives) = (self.now, self.now + self.network_delay());
                         self.schedule(arrives, Event::Route { coordinator, producer, request, tag, sent_at });
                     }
                 }
-                ProducerAction::Add { ticket, shard, before, .. } => {
+                ProducerAction::Add { publish_id: ticket, shard, valid_until: before, .. } => {
                     let before = i64::try_from(before.as_micros()).unwrap_or(i64::MAX);
                     // A record may wait for its connection.
-                    let waits = self.is_faulty && self.dice.chance(0.2);
-                    let takes = self.dice.between(0, if waits { self.shape.timing.lease } else { 3 });
-                    self.schedule(self.at + takes, Event::Hand { producer, ticket, shard, before });
-                    self.publish_at_the_last_moment(producer, before);
+                    let waits = self.faults_enabled && self.rng.chance(0.2);
+                    let delay = self.rng.between(0, if waits { self.params.timing.lease } else { 3 });
+                    self.schedule(self.now + delay, Event::SendAdd { producer, ticket, shard, before });
+                    self.publish_near_lease_end(producer, before);
                 }
                 ProducerAction::Fail { .. } => self.counts.not_published += 1,
             }
@@ -175,17 +179,17 @@ impl StreamWorld {
         let process = &mut self.producers[producer];
         process.timer += 1;
         let timer = process.timer;
-        let micros = i64::try_from(process.machine.wakes_at().as_micros()).unwrap_or(i64::MAX / 2_000);
+        let micros = i64::try_from(process.machine.next_wakeup().as_micros()).unwrap_or(i64::MAX / 2_000);
         let at = micros * 1_000 / (1_000_000 + process.fast_ppm) + 1;
-        self.schedule(at.max(self.at + 1), Event::ProducerWakes { producer, timer });
+        self.schedule(at.max(self.now + 1), Event::ProducerWakes { producer, timer });
     }
 
     /// Who hears no more often has something to publish just before its lease ends.
-    fn publish_at_the_last_moment(&mut self, producer: usize, before: i64) {
+    fn publish_near_lease_end(&mut self, producer: usize, before: i64) {
         let process = &self.producers[producer];
         let ends_at = before * 1_000 / (1_000_000 + process.fast_ppm);
-        if process.cut_off_until > ends_at && self.dice.chance(0.1) {
-            let at = ends_at - self.dice.between(0, self.shape.flight / 4);
+        if process.partitioned_until > ends_at && self.rng.chance(0.1) {
+            let at = ends_at - self.rng.between(0, self.params.max_publish_delay / 4);
             self.schedule(at, Event::PublishOne { producer });
         }
     }
@@ -200,28 +204,28 @@ impl StreamWorld {
         sent_at: i64,
     ) {
         let group = self.producers[producer].group;
-        if self.plan.lacks(StreamFault::RoutingFromMemory)
-            && let Some(known) = &self.coordinators[coordinator].actors[group].known
+        if self.plan.has_mutant(StreamModelMutant::RoutingFromMemory)
+            && let Some(cached) = &self.coordinators[coordinator].actors[group].cached
         {
-            let routing = Box::new(known.group.routing(self.shape.timing.core.routing_cache_ttl_ms));
+            let routing = Box::new(cached.group.routing(self.params.timing.core.routing_cache_ttl_ms));
             self.send_routing(producer, request, Some(Some(routing)), sent_at);
             return;
         }
-        let asker = Asker::Routing { producer, request, tag, sent_at };
-        self.ask(coordinator, asker, Op::Read { group });
+        let caller = Caller::Routing { producer, request, tag, sent_at };
+        self.send_to_redis(coordinator, caller, Op::Read { group });
     }
 
-    pub(crate) fn answer_routing(
+    pub(crate) fn respond_with_routing(
         &mut self,
         producer: usize,
         request: u64,
         tag: Option<&str>,
         sent_at: i64,
-        said: Said,
+        reply: RedisReply,
     ) {
-        let ttl = self.shape.timing.core.routing_cache_ttl_ms;
-        let routing = match said {
-            Said::Read(Some(stored)) if !stored.group.provisioning_pending => {
+        let ttl = self.params.timing.core.routing_cache_ttl_ms;
+        let routing = match reply {
+            RedisReply::Read(Some(stored)) if !stored.group.provisioning_pending => {
                 let routing = stored.group.routing(ttl);
                 let is_known = tag == Some(tag_of(&routing).as_str());
                 Some((!is_known).then(|| Box::new(routing)))
@@ -238,11 +242,11 @@ impl StreamWorld {
         routing: Option<Option<Box<ProducerRouting>>>,
         sent_at: i64,
     ) {
-        if self.producers[producer].cut_off_until <= self.at && !self.is_lost() {
-            let is_slow = self.is_faulty && self.plan.faults.network() && self.dice.chance(0.3);
-            let takes = self.travel();
-            let takes = if is_slow { self.dice.between(0, self.shape.producer_timeout) } else { takes };
-            let arrives = self.at + takes;
+        if self.producers[producer].partitioned_until <= self.now && !self.is_lost() {
+            let is_slow = self.faults_enabled && self.plan.faults.network() && self.rng.chance(0.3);
+            let delay = self.network_delay();
+            let delay = if is_slow { self.rng.between(0, self.params.producer_timeout) } else { delay };
+            let arrives = self.now + delay;
             self.schedule(arrives, Event::Routed { producer, request, routing, sent_at });
         }
     }
@@ -251,43 +255,45 @@ impl StreamWorld {
     fn add(&mut self, producer: usize, ticket: u64, shard: u32) {
         let id = self.streams.add(shard);
         if let Some(id) = id {
-            self.ledger.added(id, shard, producer, self.at);
-            self.tell(|_| format!("producer {producer} adds record {id} to shard {shard}"));
-            self.check_in_time(producer, shard);
+            self.ledger.added(id, shard, producer, self.now);
+            self.log(|_| format!("producer {producer} adds record {id} to shard {shard}"));
+            self.check_no_late_publish(producer, shard);
         }
         if !self.is_lost() {
-            let arrives = self.at + self.dice.between(0, 5);
-            self.schedule(arrives, Event::Added { producer, ticket, is_taken: id.is_some() });
+            let arrives = self.now + self.rng.between(0, 5);
+            self.schedule(arrives, Event::Added { producer, ticket, is_added: id.is_some() });
         }
     }
 
     /// A shard was just found empty: now and then somebody who does not know of that writes into it.
-    pub(crate) fn write_behind_the_proof(&mut self, shard: u32) {
-        let writer =
-            self.producers.iter().position(|producer| producer.fixed.is_some_and(|count| shard < count));
+    pub(crate) fn write_after_drain_check(&mut self, shard: u32) {
+        let writer = self
+            .producers
+            .iter()
+            .position(|producer| producer.static_shard_count.is_some_and(|count| shard < count));
         if let Some(producer) = writer
-            && self.is_faulty
-            && self.dice.chance(0.2)
+            && self.faults_enabled
+            && self.rng.chance(0.2)
         {
-            let at = self.at + self.dice.between(0, 4 * self.shape.latency);
+            let at = self.now + self.rng.between(0, 4 * self.params.latency);
             self.schedule(at, Event::Add { producer, ticket: 0, shard });
         }
     }
 
     /// Once the drain has begun in any group nobody publishes into a shard that goes away (protocol 6).
-    fn check_in_time(&mut self, producer: usize, shard: u32) {
-        if self.losses > 0 || self.producers[producer].fixed.is_some() {
+    fn check_no_late_publish(&mut self, producer: usize, shard: u32) {
+        if self.losses > 0 || self.producers[producer].static_shard_count.is_some() {
             return;
         }
         let late = self.stored().iter().find_map(|stored| {
             let running = stored.group.active_migration()?;
-            let drains = running.draining_since.is_some() && !running.state.is_back();
+            let drains = running.draining_since.is_some() && !running.state.is_rollback();
             let is_removed = shard >= stored.group.shard_count;
             let is_late = is_removed && (drains || running.retired.contains(shard));
             is_late.then(|| running.resharding_id.clone())
         });
         if let Some(id) = late {
-            self.violate(format!(
+            self.report_violation(format!(
                 "published-in-time: producer {producer} adds to shard {shard}, which {id} drains"
             ));
         }

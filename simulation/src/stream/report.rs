@@ -5,34 +5,34 @@ use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
 
-use super::run::{Counted, StreamOutcome};
+use super::run::{Counters, StreamOutcome};
 
 /// Sums over the runs of one kind.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct StreamFigures {
+pub struct StreamSummary {
     /// Runs without a violation.
     pub runs: u64,
     /// Simulated milliseconds in them.
     pub simulated_ms: i64,
     /// What happened in them.
-    pub counts: Counted,
+    pub counts: Counters,
     /// The longest healing, in simulated milliseconds.
     pub longest_healing_ms: i64,
 }
 
-impl StreamFigures {
+impl StreamSummary {
     /// Adds a run.
     pub fn add(&mut self, outcome: &StreamOutcome) {
         self.runs += 1;
-        self.simulated_ms += outcome.simulated;
+        self.simulated_ms += outcome.simulated_ms;
         self.counts.add(&outcome.counts);
-        self.longest_healing_ms = self.longest_healing_ms.max(outcome.healing);
+        self.longest_healing_ms = self.longest_healing_ms.max(outcome.convergence_ms);
     }
 }
 
 /// Figures by fault mix, as a table.
 #[must_use]
-pub fn stream_table(figures: &BTreeMap<String, StreamFigures>) -> String {
+pub fn stream_table(figures: &BTreeMap<String, StreamSummary>) -> String {
     let mut text = String::from(
         "| faults | runs | simulated hours | decisions | changes begun | rolled back | keys deleted | records | \
          losses of redis | left as documented | longest healing, s |\n\

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use rsc_protocol::admin::GroupState;
 use serde::{Deserialize, Serialize};
 
-use super::plan::{StreamPlan, StreamPlanted};
+use super::plan::{StreamMutant, StreamPlan};
 use super::world::{GROUPS, StreamWorld};
 use crate::plan::FaultMix;
 
 /// What happened in runs, counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counted {
+pub struct Counters {
     /// Decisions of the groups' actors.
     pub decisions: u64,
     /// Changes of the count that were begun.
@@ -36,9 +36,9 @@ pub struct Counted {
     pub forgotten: u64,
 }
 
-impl Counted {
+impl Counters {
     /// Adds what happened in another run.
-    pub fn add(&mut self, other: &Counted) {
+    pub fn add(&mut self, other: &Counters) {
         self.decisions += other.decisions;
         self.scales += other.scales;
         self.refused += other.refused;
@@ -61,38 +61,38 @@ pub struct StreamOutcome {
     /// What happened, if it was asked for.
     pub trace: Vec<String>,
     /// Simulated milliseconds.
-    pub simulated: i64,
+    pub simulated_ms: i64,
     /// From the last fault until everything was read and nothing was under way, in simulated milliseconds.
-    pub healing: i64,
+    pub convergence_ms: i64,
     /// What happened, counted.
-    pub counts: Counted,
+    pub counts: Counters,
 }
 
 /// Runs `plan` to its end, or to the first violation.
 #[must_use]
 pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
     let mut world = StreamWorld::new(plan, with_trace);
-    let planted = match plan.planted {
-        Some(StreamPlanted::Core(fault)) => Some(fault),
+    let mutant = match plan.mutant {
+        Some(StreamMutant::Core(fault)) => Some(fault),
         _ => None,
     };
-    rsc_core::fault::plant(planted);
-    let calm_at = world.shape.timing.faulty;
-    advance(&mut world, calm_at);
-    let mut healing = 0;
+    rsc_core::fault::activate(mutant);
+    let faults_end = world.params.timing.fault_period;
+    advance(&mut world, faults_end);
+    let mut convergence_ms = 0;
     if world.violation.is_none() {
-        world.at = calm_at;
-        let runs_at = world.calm_down();
-        healing = heal(&mut world, runs_at);
+        world.now = faults_end;
+        let runs_at = world.stop_faults();
+        convergence_ms = converge(&mut world, runs_at);
     }
-    rsc_core::fault::plant(None);
+    rsc_core::fault::activate(None);
     world.counts.losses = u64::try_from(world.losses).unwrap_or(0);
     world.counts.published = u64::try_from(world.ledger.len()).unwrap_or(0);
     StreamOutcome {
         violation: world.violation,
         trace: world.trace.unwrap_or_default(),
-        simulated: world.at,
-        healing,
+        simulated_ms: world.now,
+        convergence_ms,
         counts: world.counts,
     }
 }
@@ -105,48 +105,51 @@ fn advance(world: &mut StreamWorld, until: i64) {
 }
 
 /// Within its bound every migration ends, and every record is read.
-fn heal(world: &mut StreamWorld, began: i64) -> i64 {
-    let shape = &world.shape;
-    let late = if world.plan.faults == FaultMix::None { 0 } else { 2 * shape.timing.lease };
-    let margin = i64::try_from(shape.timing.core.publish_margin_ms).unwrap_or(0);
+fn converge(world: &mut StreamWorld, started: i64) -> i64 {
+    let params = &world.params;
+    let late = if world.plan.faults == FaultMix::None { 0 } else { 2 * params.timing.lease };
+    let margin = i64::try_from(params.timing.core.publish_margin_ms).unwrap_or(0);
     // Two waits for the producers' caches (a change, and what brings a group that lost it to the same count), two
     // healings of a group, and what an operator asked for as the earliest end.
-    let bound =
-        began + late + 2 * (shape.cache + margin) + 2 * shape.timing.healing_bound() + 2 * shape.timing.lease;
-    let step = shape.timing.heartbeat / 2;
+    let bound = started
+        + late
+        + 2 * (params.routing_ttl + margin)
+        + 2 * params.timing.convergence_bound()
+        + 2 * params.timing.lease;
+    let step = params.timing.heartbeat / 2;
     while world.violation.is_none() {
-        let until = world.at + step;
+        let until = world.now + step;
         advance(world, until);
-        world.at = until;
-        let starts = staff(world);
-        world.look_after_streams();
-        let missing = missing(world);
-        if missing.is_none() && !starts && world.at >= began + late {
+        world.now = until;
+        let starts = restart_members(world);
+        world.repair_streams();
+        let missing = unmet_condition(world);
+        if missing.is_none() && !starts && world.now >= started + late {
             break;
         }
-        if world.at >= bound {
+        if world.now >= bound {
             let missing = missing.unwrap_or_default();
-            world.tell(|world| {
+            world.log(|world| {
                 let groups: Vec<String> =
                     world.stored().iter().map(|stored| format!("{:#?}", stored.group)).collect();
                 groups.join("\n")
             });
-            world.violate(format!("{missing} {} ms after the last fault", bound - began));
+            world.report_violation(format!("{missing} {} ms after the last fault", bound - started));
         }
     }
     if world.violation.is_none() {
-        world.counts.forgotten = u64::try_from(world.ledger.open().count()).unwrap_or(0);
+        world.counts.forgotten = u64::try_from(world.ledger.unacknowledged().count()).unwrap_or(0);
     }
-    world.at - began
+    world.now - started
 }
 
 /// Somebody of each group stays.
-fn staff(world: &mut StreamWorld) -> bool {
+fn restart_members(world: &mut StreamWorld) -> bool {
     let mut starts = false;
     for group in 0..GROUPS.len() {
         let stays = (0..world.processes.len()).any(|index| {
             let process = &world.processes[index];
-            world.readers[index].group == group && !process.is_over() && !process.is_leaving
+            world.readers[index].group == group && !process.is_stopped() && !process.is_leaving
         });
         if !stays {
             starts |= world.start_missing_member(group);
@@ -156,7 +159,7 @@ fn staff(world: &mut StreamWorld) -> bool {
 }
 
 /// What is still to be done, if anything: the invariant that would not hold, and where.
-fn missing(world: &StreamWorld) -> Option<String> {
+fn unmet_condition(world: &StreamWorld) -> Option<String> {
     let stored = world.stored();
     let groups: Vec<rsc_core::Group> = stored.iter().map(|stored| stored.group.clone()).collect();
     for group in &groups {
@@ -173,8 +176,8 @@ fn missing(world: &StreamWorld) -> Option<String> {
             ));
         }
     }
-    let now = world.groups[0].redis.time(world.at);
-    if !world.view_next(&groups, now, &BTreeMap::new()).has_settled() {
+    let now = world.groups[0].redis.time(world.now);
+    if !world.plan_next(&groups, now, &BTreeMap::new()).is_settled() {
         return Some("migrations-end: something is left to be done".to_owned());
     }
     for group in &groups {
@@ -190,15 +193,15 @@ fn missing(world: &StreamWorld) -> Option<String> {
             }
         }
     }
-    let lost = world.ledger.open().find(|(_, record, _)| {
-        let is_documented = record.shard >= count && world.ledger.is_forgotten(record);
+    let lost = world.ledger.unacknowledged().find(|(_, message, _)| {
+        let is_documented = message.shard >= count && world.ledger.in_lost_activation(message);
         !is_documented
     });
-    lost.map(|(id, record, groups)| {
+    lost.map(|(id, message, groups)| {
         let groups: Vec<&str> = groups.into_iter().map(|group| world.name(group)).collect();
         format!(
             "record-lost: record {id} of shard {} (by producer {} at {}) is not read by {groups:?}",
-            record.shard, record.producer, record.added_at
+            message.shard, message.producer, message.added_at
         )
     })
 }

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_core::migration::stream::ShardFacts;
+use rsc_core::migration::stream::DrainCheck;
 
 /// A consumer group of one stream.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Cursor {
+pub(crate) struct ConsumerGroup {
     /// The last delivered id.
     pub(crate) delivered: u64,
     /// Records delivered, as `XINFO GROUPS` counts them.
@@ -20,32 +20,32 @@ pub(crate) struct Cursor {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stream {
     /// Ids of the records that are there.
-    pub(crate) records: Vec<u64>,
+    pub(crate) messages: Vec<u64>,
     added: u64,
     /// By group index.
-    pub(crate) groups: BTreeMap<usize, Cursor>,
+    pub(crate) groups: BTreeMap<usize, ConsumerGroup>,
 }
 
 impl Stream {
-    fn holds(&self, id: u64) -> bool {
-        self.records.binary_search(&id).is_ok()
+    fn contains(&self, id: u64) -> bool {
+        self.messages.binary_search(&id).is_ok()
     }
 
     /// Whether a record behind this id is there.
-    fn has_behind(&self, id: u64) -> bool {
-        self.records.last().is_some_and(|last| *last > id)
+    fn has_entries_after(&self, id: u64) -> bool {
+        self.messages.last().is_some_and(|last| *last > id)
     }
 }
 
 /// How a proof is made; everything `true` but `by_lag` and `ghosts_count` is what the protocol says.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ProofRules {
+pub(crate) struct DrainCheckRules {
     /// Every coordinated group must exist.
-    pub(crate) asks_everybody: bool,
+    pub(crate) requires_all_groups: bool,
     /// `lag` of `XINFO GROUPS` is believed.
     pub(crate) by_lag: bool,
     /// Pending entries whose record is gone count.
-    pub(crate) ghosts_count: bool,
+    pub(crate) counts_dangling: bool,
 }
 
 /// Every shard's stream.
@@ -62,7 +62,7 @@ impl Streams {
         let stream = self.keys.get_mut(&shard)?;
         self.last_id += 1;
         stream.added += 1;
-        stream.records.push(self.last_id);
+        stream.messages.push(self.last_id);
         Some(self.last_id)
     }
 
@@ -81,8 +81,8 @@ impl Streams {
     pub(crate) fn read(&mut self, shard: u32, group: usize, consumer: usize, count: usize) -> Vec<u64> {
         let Some(stream) = self.keys.get_mut(&shard) else { return Vec::new() };
         let Some(cursor) = stream.groups.get_mut(&group) else { return Vec::new() };
-        let from = stream.records.partition_point(|id| *id <= cursor.delivered);
-        let ids: Vec<u64> = stream.records.iter().skip(from).take(count).copied().collect();
+        let from = stream.messages.partition_point(|id| *id <= cursor.delivered);
+        let ids: Vec<u64> = stream.messages.iter().skip(from).take(count).copied().collect();
         for id in &ids {
             cursor.delivered = *id;
             cursor.read += 1;
@@ -98,18 +98,18 @@ impl Streams {
         shard: u32,
         group: usize,
         consumer: usize,
-        in_hand: Option<&BTreeSet<u64>>,
-        drops_ghosts: bool,
+        in_flight: Option<&BTreeSet<u64>>,
+        drops_dangling: bool,
     ) -> Vec<u64> {
         let Some(stream) = self.keys.get_mut(&shard) else { return Vec::new() };
-        let records = &stream.records;
+        let messages = &stream.messages;
         let Some(cursor) = stream.groups.get_mut(&group) else { return Vec::new() };
-        let has = |id: &u64| in_hand.is_some_and(|ids| ids.contains(id));
-        let there = |id: &u64| records.binary_search(id).is_ok();
-        if drops_ghosts {
-            cursor.pending.retain(|id, _| has(id) || there(id));
+        let has = |id: &u64| in_flight.is_some_and(|ids| ids.contains(id));
+        let exists = |id: &u64| messages.binary_search(id).is_ok();
+        if drops_dangling {
+            cursor.pending.retain(|id, _| has(id) || exists(id));
         }
-        let free = cursor.pending.iter_mut().filter(|(id, _)| !has(id) && there(id));
+        let free = cursor.pending.iter_mut().filter(|(id, _)| !has(id) && exists(id));
         free.map(|(id, owner)| {
             *owner = consumer;
             *id
@@ -128,26 +128,37 @@ impl Streams {
     /// `XDEL`.
     pub(crate) fn delete(&mut self, shard: u32, id: u64) {
         if let Some(stream) = self.keys.get_mut(&shard) {
-            stream.records.retain(|one| *one != id);
+            stream.messages.retain(|one| *one != id);
         }
     }
 
     /// One look at a shard, at one instant (protocol 6, *Drain*).
     #[must_use]
-    pub(crate) fn prove(&self, shard: u32, coordinated: &[(usize, String)], rules: ProofRules) -> ShardFacts {
+    pub(crate) fn check_drained(
+        &self,
+        shard: u32,
+        coordinated: &[(usize, String)],
+        rules: DrainCheckRules,
+    ) -> DrainCheck {
         let Some(stream) = self.keys.get(&shard) else {
-            return ShardFacts { is_empty: true, ..ShardFacts::default() };
+            return DrainCheck { is_empty: true, ..DrainCheck::default() };
         };
         let missing = coordinated.iter().filter(|(group, _)| !stream.groups.contains_key(group));
-        let missing_groups: Vec<String> =
-            if rules.asks_everybody { missing.map(|(_, name)| name.clone()).collect() } else { Vec::new() };
-        let done = |cursor: &Cursor| {
-            let all_delivered =
-                if rules.by_lag { cursor.read >= stream.added } else { !stream.has_behind(cursor.delivered) };
-            let waits = |id: &u64| rules.ghosts_count || stream.holds(*id);
+        let missing_groups: Vec<String> = if rules.requires_all_groups {
+            missing.map(|(_, name)| name.clone()).collect()
+        } else {
+            Vec::new()
+        };
+        let done = |cursor: &ConsumerGroup| {
+            let all_delivered = if rules.by_lag {
+                cursor.read >= stream.added
+            } else {
+                !stream.has_entries_after(cursor.delivered)
+            };
+            let waits = |id: &u64| rules.counts_dangling || stream.contains(*id);
             all_delivered && !cursor.pending.keys().any(waits)
         };
         let is_empty = missing_groups.is_empty() && stream.groups.values().all(done);
-        ShardFacts { is_empty, exists: true, missing_groups, ..ShardFacts::default() }
+        DrainCheck { is_empty, exists: true, missing_groups, ..DrainCheck::default() }
     }
 }

@@ -4,31 +4,31 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::rc::Rc;
 
-use rsc_core::migration::stream::ShardFacts;
+use rsc_core::migration::stream::DrainCheck;
 use rsc_core::{Command, Context, Loaded, decide, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Timestamp};
 
-use super::coordinator::{Coordinator, Pending, Step};
+use super::coordinator::{Coordinator, PendingCommit, Step};
 use super::ledger::Ledger;
-use super::plan::{Shape, StreamFault, StreamPlan};
+use super::plan::{Parameters, StreamModelMutant, StreamPlan};
 use super::producers::ProducerProcess;
 use super::readers::Reader;
-use super::streams::{ProofRules, Streams};
-use crate::dice::Dice;
+use super::streams::{DrainCheckRules, Streams};
+use crate::dice::Rng;
 use crate::process::Process;
-use crate::redis::{Committed, Entered, Redis, Snapshot};
+use crate::redis::{CommitResult, LockResult, Redis, Snapshot};
 
 /// The groups of the stream; the last one is created while the run lasts.
 pub(crate) const GROUPS: [&str; 3] = ["billing", "audit", "search"];
 /// The members' ids of each group.
 pub(crate) const MEMBERS: [&str; 3] = ["a", "b", "c"];
 /// The operator asks for fewer shards than this.
-pub(crate) const MOST_SHARDS: i64 = 7;
+pub(crate) const MAX_SHARDS: i64 = 7;
 
 /// One group's record in Redis.
 #[derive(Debug)]
-pub(crate) struct GroupRecord {
+pub(crate) struct GroupStorage {
     /// Which group.
     pub(crate) key: GroupKey,
     /// Its hash, its mutex, its past.
@@ -45,7 +45,7 @@ pub(crate) struct GroupRecord {
 
 /// Who asked Redis.
 #[derive(Clone, Debug)]
-pub(crate) enum Asker {
+pub(crate) enum Caller {
     /// A group's actor.
     Actor(usize),
     /// The driver.
@@ -57,14 +57,14 @@ pub(crate) enum Asker {
 /// What Redis is asked.
 #[derive(Debug)]
 pub(crate) enum Op {
-    Enter {
+    LockAndLoad {
         group: usize,
         token: String,
     },
     Commit {
         group: usize,
         token: String,
-        pending: Box<Pending>,
+        pending: Box<PendingCommit>,
     },
     Release {
         group: usize,
@@ -90,7 +90,7 @@ pub(crate) enum Op {
         group: usize,
         shard: u32,
     },
-    Prove {
+    CheckDrained {
         shard: u32,
         coordinated: Vec<(usize, String)>,
     },
@@ -104,39 +104,39 @@ pub(crate) enum Op {
 
 /// What it says.
 #[derive(Debug)]
-pub(crate) enum Said {
-    Entered(Entered),
-    Committed(Committed),
+pub(crate) enum RedisReply {
+    GroupLocked(LockResult),
+    Committed(CommitResult),
     Read(Option<Rc<Snapshot>>),
-    Locked(bool),
-    Facts(u32, ShardFacts),
+    StreamLocked(bool),
+    DrainCheck(u32, DrainCheck),
     Done,
 }
 
 /// Something that happens at an instant.
 #[derive(Debug)]
 pub(crate) enum Event {
-    Ask { asker: Asker, coordinator: usize, life: u64, trip: u64, op: Op },
-    Said { asker: Asker, coordinator: usize, life: u64, trip: u64, now: i64, said: Said },
-    TimedOut { asker: Asker, coordinator: usize, life: u64, trip: u64 },
-    Continue { coordinator: usize, life: u64, group: usize, step: Step },
+    RedisRequest { caller: Caller, coordinator: usize, generation: u64, rpc: u64, op: Op },
+    RedisReply { caller: Caller, coordinator: usize, generation: u64, rpc: u64, now: i64, reply: RedisReply },
+    TimedOut { caller: Caller, coordinator: usize, generation: u64, rpc: u64 },
+    Continue { coordinator: usize, generation: u64, group: usize, step: Step },
     Request { coordinator: usize, process: usize, request: Rc<HeartbeatRequest> },
-    Answer { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>> },
-    Tick { coordinator: usize, life: u64, group: usize, timer: u64 },
-    Drive { coordinator: usize, life: u64, timer: u64 },
+    Response { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>> },
+    Tick { coordinator: usize, generation: u64, group: usize, timer: u64 },
+    Drive { coordinator: usize, generation: u64, timer: u64 },
     Wake { process: usize, timer: u64 },
     Drained { process: usize, shard: u32 },
     Poll { process: usize },
-    Worked { process: usize, shard: u32, id: u64 },
+    Processed { process: usize, shard: u32, id: u64 },
     Acknowledge { process: usize, shard: u32, id: u64 },
     Publish { producer: usize },
     PublishOne { producer: usize },
     ProducerWakes { producer: usize, timer: u64 },
     Route { coordinator: usize, producer: usize, request: u64, tag: Option<String>, sent_at: i64 },
     Routed { producer: usize, request: u64, routing: Option<Option<Box<ProducerRouting>>>, sent_at: i64 },
-    Hand { producer: usize, ticket: u64, shard: u32, before: i64 },
+    SendAdd { producer: usize, ticket: u64, shard: u32, before: i64 },
     Add { producer: usize, ticket: u64, shard: u32 },
-    Added { producer: usize, ticket: u64, is_taken: bool },
+    Added { producer: usize, ticket: u64, is_added: bool },
     StartCoordinator { coordinator: usize },
     StartMember { group: usize, member: usize },
     Restore { group: usize },
@@ -152,16 +152,16 @@ pub(crate) struct StreamWorld {
     /// What is simulated.
     pub(crate) plan: StreamPlan,
     /// Its times and traits.
-    pub(crate) shape: Shape,
+    pub(crate) params: Parameters,
     /// Chance.
-    pub(crate) dice: Dice,
+    pub(crate) rng: Rng,
     /// The simulated instant, in milliseconds.
-    pub(crate) at: i64,
+    pub(crate) now: i64,
     queue: BinaryHeap<Reverse<(i64, u64)>>,
     events: HashMap<u64, Event>,
-    numbered: u64,
+    event_count: u64,
     /// Every group there may be.
-    pub(crate) groups: Vec<GroupRecord>,
+    pub(crate) groups: Vec<GroupStorage>,
     /// The shards' streams.
     pub(crate) streams: Streams,
     /// Every record ever taken.
@@ -179,21 +179,21 @@ pub(crate) struct StreamWorld {
     /// When migrations were first activated.
     pub(crate) activated_at: BTreeMap<String, i64>,
     /// Shards whose deletion Redis forgot.
-    pub(crate) undone: Vec<u32>,
+    pub(crate) lost_deletions: Vec<u32>,
     /// Consumer groups of Redis that somebody destroyed: shard and group.
     pub(crate) destroyed: Vec<(u32, usize)>,
     /// Losses so far.
     pub(crate) losses: usize,
     /// Faults happen.
-    pub(crate) is_faulty: bool,
+    pub(crate) faults_enabled: bool,
     /// What is wrong.
     pub(crate) violation: Option<String>,
     /// What happened, for people; only kept when asked for.
     pub(crate) trace: Option<Vec<String>>,
     /// What happened, counted.
-    pub(crate) counts: super::run::Counted,
-    pub(crate) lives: u64,
-    pub(crate) trips: u64,
+    pub(crate) counts: super::run::Counters,
+    pub(crate) generations: u64,
+    pub(crate) rpc_count: u64,
     tokens: u64,
 }
 
@@ -201,16 +201,16 @@ impl StreamWorld {
     /// The world of a plan before anything happened.
     #[must_use]
     pub(crate) fn new(plan: StreamPlan, with_trace: bool) -> Self {
-        let mut dice = Dice::new(plan.seed ^ 0x5eed_57e4);
-        let shape = Shape::draw(&mut dice, &plan);
+        let mut rng = Rng::new(plan.seed ^ 0x5eed_57e4);
+        let params = Parameters::random(&mut rng, &plan);
         let mut world = StreamWorld {
             plan,
-            shape,
-            dice,
-            at: 0,
+            params,
+            rng,
+            now: 0,
             queue: BinaryHeap::new(),
             events: HashMap::new(),
-            numbered: 0,
+            event_count: 0,
             groups: Vec::new(),
             streams: Streams::default(),
             ledger: Ledger::default(),
@@ -220,15 +220,15 @@ impl StreamWorld {
             readers: Vec::new(),
             producers: Vec::new(),
             activated_at: BTreeMap::new(),
-            undone: Vec::new(),
+            lost_deletions: Vec::new(),
             destroyed: Vec::new(),
             losses: 0,
-            is_faulty: true,
+            faults_enabled: true,
             violation: None,
             trace: with_trace.then(Vec::new),
-            counts: super::run::Counted::default(),
-            lives: 0,
-            trips: 0,
+            counts: super::run::Counters::default(),
+            generations: 0,
+            rpc_count: 0,
             tokens: 0,
         };
         world.create_groups();
@@ -240,7 +240,7 @@ impl StreamWorld {
         for name in GROUPS {
             #[expect(clippy::expect_used, reason = "two plain names")]
             let key = GroupKey::new("orders", name).expect("two plain names make a group");
-            self.groups.push(GroupRecord {
+            self.groups.push(GroupStorage {
                 key,
                 redis: Redis::default(),
                 replaced_at: Vec::new(),
@@ -249,19 +249,19 @@ impl StreamWorld {
                 restored_with: None,
             });
         }
-        let count = u32::try_from(self.dice.between(1, 5)).unwrap_or(1);
-        for group in 0..self.shape.groups {
+        let count = u32::try_from(self.rng.between(1, 5)).unwrap_or(1);
+        for group in 0..self.params.groups {
             self.create_group(group, count);
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
-            let record = &self.groups[group];
-            if let Some(stored) = record.redis.stored.clone() {
-                let context = self.context(record.redis.timestamp(0), true, true);
-                let created = Loaded::whole(stored.group.clone(), stored.stamp.clone());
+            let storage = &self.groups[group];
+            if let Some(stored) = storage.redis.stored.clone() {
+                let context = self.context(storage.redis.timestamp(0), true, true);
+                let created = Loaded::from_snapshot(stored.group.clone(), stored.version.clone());
                 let decision = decide(&created, &[Command::Provisioned], &context);
                 if let Some(write) = &decision.write {
                     let redis = &mut self.groups[group].redis;
-                    redis.commit(0, "", &stored.stamp, write, &decision.group, true, false);
-                    redis.past.clear();
+                    redis.commit(0, "", &stored.version, write, &decision.group, true, false);
+                    redis.history.clear();
                 }
             }
             self.admit(group, count);
@@ -270,12 +270,12 @@ impl StreamWorld {
 
     /// A group's record comes into being, not admitting anybody yet.
     pub(crate) fn create_group(&mut self, group: usize, count: u32) {
-        let record = &mut self.groups[group];
-        let now = record.redis.timestamp(self.at);
+        let storage = &mut self.groups[group];
+        let now = storage.redis.timestamp(self.now);
         let token = format!("born-{group}");
-        let creation = lifecycle::create(&record.key, count, now, &token, None, &self.shape.timing.core);
-        record.redis.create(&creation.write, &creation.group);
-        record.exists = true;
+        let creation = lifecycle::create(&storage.key, count, now, &token, None, &self.params.timing.core);
+        storage.redis.create(&creation.write, &creation.group);
+        storage.exists = true;
     }
 
     /// A group owes what is written from now on.
@@ -285,38 +285,38 @@ impl StreamWorld {
     }
 
     fn populate(&mut self) {
-        for _ in 0..self.dice.between(2, 4) {
-            self.lives += 1;
-            let coordinator = Coordinator::new(self.lives, 0, &self.shape.timing);
+        for _ in 0..self.rng.between(2, 4) {
+            self.generations += 1;
+            let coordinator = Coordinator::new(self.generations, 0, &self.params.timing);
             self.coordinators.push(coordinator);
         }
         for coordinator in 0..self.coordinators.len() {
-            self.schedule_drive(coordinator, self.shape.tick);
+            self.schedule_drive(coordinator, self.params.tick);
         }
-        for group in 0..self.shape.groups {
-            for member in 0..self.dice.below(MEMBERS.len() + 1) {
-                let at = self.dice.between(0, self.shape.timing.heartbeat);
+        for group in 0..self.params.groups {
+            for member in 0..self.rng.below(MEMBERS.len() + 1) {
+                let at = self.rng.between(0, self.params.timing.heartbeat);
                 self.schedule(at, Event::StartMember { group, member });
             }
         }
         self.start_producers();
-        let first = self.dice.between(0, self.shape.timing.lease);
+        let first = self.rng.between(0, self.params.timing.lease);
         self.schedule(first, Event::Disrupt);
-        let first = self.dice.between(self.shape.timing.heartbeat, self.shape.timing.lease);
+        let first = self.rng.between(self.params.timing.heartbeat, self.params.timing.lease);
         self.schedule(first, Event::Operate);
     }
 
     /// Puts an event into the future.
     pub(crate) fn schedule(&mut self, at: i64, event: Event) {
-        self.numbered += 1;
-        self.queue.push(Reverse((at.max(self.at), self.numbered)));
-        self.events.insert(self.numbered, event);
+        self.event_count += 1;
+        self.queue.push(Reverse((at.max(self.now), self.event_count)));
+        self.events.insert(self.event_count, event);
     }
 
     /// Adds a line to the trace.
-    pub(crate) fn tell(&mut self, line: impl FnOnce(&Self) -> String) {
+    pub(crate) fn log(&mut self, line: impl FnOnce(&Self) -> String) {
         if self.trace.is_some() {
-            let line = format!("{:8} {}", self.at, line(self));
+            let line = format!("{:8} {}", self.now, line(self));
             if let Some(trace) = &mut self.trace {
                 trace.push(line);
             }
@@ -324,9 +324,9 @@ impl StreamWorld {
     }
 
     /// Something is wrong; the first thing counts.
-    pub(crate) fn violate(&mut self, what: String) {
-        self.tell(|_| format!("VIOLATION {what}"));
-        self.violation.get_or_insert(what);
+    pub(crate) fn report_violation(&mut self, message: String) {
+        self.log(|_| format!("VIOLATION {message}"));
+        self.violation.get_or_insert(message);
     }
 
     /// What the core is told about the world.
@@ -334,27 +334,27 @@ impl StreamWorld {
         self.tokens += 1;
         Context {
             now,
-            settings: self.shape.timing.core.clone(),
+            settings: self.params.timing.core.clone(),
             may_expire,
             may_grant,
-            may_hand_out: true,
+            replicas_in_sync: true,
             metadata_token: format!("t{}", self.tokens),
             routing_ttl_age_ms: 0,
-            quiet_until: None,
+            idle_until: None,
         }
     }
 
     /// How shards are proven empty in this run.
-    pub(crate) fn proof_rules(&self) -> ProofRules {
-        ProofRules {
-            asks_everybody: !self.plan.lacks(StreamFault::MissingGroupIsDone),
-            by_lag: self.plan.lacks(StreamFault::LagInsteadOfRange),
-            ghosts_count: self.plan.lacks(StreamFault::GhostsCounted),
+    pub(crate) fn drain_check_rules(&self) -> DrainCheckRules {
+        DrainCheckRules {
+            requires_all_groups: !self.plan.has_mutant(StreamModelMutant::MissingGroupIsDone),
+            by_lag: self.plan.has_mutant(StreamModelMutant::LagInsteadOfRange),
+            counts_dangling: self.plan.has_mutant(StreamModelMutant::DanglingEntriesCounted),
         }
     }
 
     /// What was to start does not.
-    pub(crate) fn forget_starts(&mut self) {
+    pub(crate) fn cancel_starts(&mut self) {
         self.events.retain(|_, event| {
             !matches!(
                 event,
@@ -373,22 +373,22 @@ impl StreamWorld {
     pub(crate) fn step(&mut self) {
         let Some(Reverse((at, number))) = self.queue.pop() else { return };
         let Some(event) = self.events.remove(&number) else { return };
-        self.at = at;
-        match self.put_off(&event) {
+        self.now = at;
+        match self.resume_time(&event) {
             Some(later) => self.schedule(later, event),
-            None => self.happen(event),
+            None => self.dispatch(event),
         }
     }
 
     /// Whoever stands still takes nothing in.
-    fn put_off(&self, event: &Event) -> Option<i64> {
+    fn resume_time(&self, event: &Event) -> Option<i64> {
         let paused_until = match event {
-            Event::Answer { process, .. }
+            Event::Response { process, .. }
             | Event::Wake { process, .. }
             | Event::Drained { process, .. }
             | Event::Poll { process }
-            | Event::Worked { process, .. } => self.processes[*process].paused_until,
-            Event::Said { coordinator, .. }
+            | Event::Processed { process, .. } => self.processes[*process].paused_until,
+            Event::RedisReply { coordinator, .. }
             | Event::TimedOut { coordinator, .. }
             | Event::Continue { coordinator, .. }
             | Event::Request { coordinator, .. }
@@ -399,63 +399,68 @@ impl StreamWorld {
             | Event::PublishOne { producer }
             | Event::ProducerWakes { producer, .. }
             | Event::Routed { producer, .. }
-            | Event::Hand { producer, .. }
+            | Event::SendAdd { producer, .. }
             | Event::Added { producer, .. } => self.producers[*producer].paused_until,
             _ => 0,
         };
-        (paused_until > self.at).then_some(paused_until)
+        (paused_until > self.now).then_some(paused_until)
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         match event {
-            Event::Ask { asker, coordinator, life, trip, op } => {
-                let said = self.redis_does(coordinator, life, op);
-                let now = self.groups[0].redis.time(self.at);
-                if self.link_breaks() {
-                    self.tell(|_| "         the answer of redis is lost".to_owned());
+            Event::RedisRequest { caller, coordinator, generation, rpc, op } => {
+                let reply = self.execute(coordinator, generation, op);
+                let now = self.groups[0].redis.time(self.now);
+                if self.connection_fails() {
+                    self.log(|_| "         the answer of redis is lost".to_owned());
                 } else {
-                    let arrives = self.at + self.dice.between(0, self.shape.latency);
-                    self.schedule(arrives, Event::Said { asker, coordinator, life, trip, now, said });
+                    let arrives = self.now + self.rng.between(0, self.params.latency);
+                    self.schedule(
+                        arrives,
+                        Event::RedisReply { caller, coordinator, generation, rpc, now, reply },
+                    );
                 }
             }
-            Event::Said { coordinator, life, .. }
-            | Event::TimedOut { coordinator, life, .. }
-            | Event::Continue { coordinator, life, .. }
-            | Event::Tick { coordinator, life, .. }
-            | Event::Drive { coordinator, life, .. }
-                if self.coordinators[coordinator].life != life => {}
-            Event::Said { asker: Asker::Actor(group), coordinator, trip, now, said, .. } => {
-                self.actor_hears(coordinator, group, trip, now, said);
+            Event::RedisReply { coordinator, generation, .. }
+            | Event::TimedOut { coordinator, generation, .. }
+            | Event::Continue { coordinator, generation, .. }
+            | Event::Tick { coordinator, generation, .. }
+            | Event::Drive { coordinator, generation, .. }
+                if self.coordinators[coordinator].generation != generation => {}
+            Event::RedisReply { caller: Caller::Actor(group), coordinator, rpc, now, reply, .. } => {
+                self.on_actor_reply(coordinator, group, rpc, now, reply);
             }
-            Event::TimedOut { asker: Asker::Actor(group), coordinator, trip, .. } => {
-                self.actor_hears_nothing(coordinator, group, trip);
+            Event::TimedOut { caller: Caller::Actor(group), coordinator, rpc, .. } => {
+                self.on_actor_timeout(coordinator, group, rpc);
             }
-            Event::Said { asker: Asker::Driver, coordinator, trip, now, said, .. } => {
-                self.driver_hears(coordinator, trip, now, said);
+            Event::RedisReply { caller: Caller::Driver, coordinator, rpc, now, reply, .. } => {
+                self.on_driver_reply(coordinator, rpc, now, reply);
             }
-            Event::TimedOut { asker: Asker::Driver, coordinator, trip, .. } => {
-                self.driver_hears_nothing(coordinator, trip);
+            Event::TimedOut { caller: Caller::Driver, coordinator, rpc, .. } => {
+                self.on_driver_timeout(coordinator, rpc);
             }
-            Event::Said { asker: Asker::Routing { producer, request, tag, sent_at }, said, .. } => {
-                self.answer_routing(producer, request, tag.as_deref(), sent_at, said)
-            }
-            Event::TimedOut { asker: Asker::Routing { .. }, .. } => {}
-            Event::Continue { coordinator, group, step, .. } => self.continue_turn(coordinator, group, step),
+            Event::RedisReply {
+                caller: Caller::Routing { producer, request, tag, sent_at }, reply, ..
+            } => self.respond_with_routing(producer, request, tag.as_deref(), sent_at, reply),
+            Event::TimedOut { caller: Caller::Routing { .. }, .. } => {}
+            Event::Continue { coordinator, group, step, .. } => self.continue_txn(coordinator, group, step),
             Event::Tick { coordinator, group, timer, .. } => self.tick(coordinator, group, timer),
             Event::Drive { coordinator, timer, .. } => self.drive(coordinator, timer),
-            Event::Request { coordinator, process, request } => self.arrive(coordinator, process, request),
+            Event::Request { coordinator, process, request } => {
+                self.receive_heartbeat(coordinator, process, request)
+            }
             Event::StartCoordinator { coordinator } => self.start_coordinator(coordinator),
             Event::Restore { group } => self.restore(group),
             Event::Disrupt => self.disrupt(),
             Event::Operate => self.operate(),
-            Event::CreateGroup => self.ask_for_a_group(),
+            Event::CreateGroup => self.request_group(),
             Event::ScaleOut => self.scale_out(),
             Event::Publish { .. }
             | Event::PublishOne { .. }
             | Event::ProducerWakes { .. }
             | Event::Route { .. }
             | Event::Routed { .. }
-            | Event::Hand { .. }
+            | Event::SendAdd { .. }
             | Event::Add { .. }
             | Event::Added { .. } => self.producer_event(event),
             event => self.reader_event(event),

@@ -12,13 +12,13 @@ use tempfile::NamedTempFile;
 /// What the names end with.
 const SUFFIX: &str = ".rsc-unfinished";
 /// How often it is begun anew, because another backup took the file away before it was locked.
-const ATTEMPTS: u32 = 10;
+const MAX_ATTEMPTS: u32 = 10;
 
 /// Begins a file that is to become `path`, in its `directory`.
-pub(super) fn begin(directory: &Path, path: &Path) -> io::Result<NamedTempFile> {
+pub(super) fn create(directory: &Path, path: &Path) -> io::Result<NamedTempFile> {
     let prefix = prefix_of(path);
-    remove_leftovers(directory, &prefix);
-    for _ in 0..ATTEMPTS {
+    remove_abandoned(directory, &prefix);
+    for _ in 0..MAX_ATTEMPTS {
         let file = tempfile::Builder::new().prefix(&prefix).suffix(SUFFIX).tempfile_in(directory)?;
         // A file system without locks: nothing of it is ever taken for left over.
         let _unsupported = file.as_file().try_lock();
@@ -37,7 +37,7 @@ fn prefix_of(path: &Path) -> OsString {
 }
 
 /// Removes what nobody writes any more. What cannot be removed stays, and is in nobody's way.
-fn remove_leftovers(directory: &Path, prefix: &OsStr) {
+fn remove_abandoned(directory: &Path, prefix: &OsStr) {
     let Ok(entries) = fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name();
@@ -81,14 +81,14 @@ mod tests {
             fs::write(here.join(name), "x").unwrap();
         }
         fs::write(here.join(".groups.jsonl.Ab1.rsc-unfinished"), "left").unwrap();
-        let one = begin(here, &path).unwrap();
-        let two = begin(here, &path).unwrap();
+        let one = create(here, &path).unwrap();
+        let two = create(here, &path).unwrap();
         assert!(one.path().exists() && two.path().exists(), "each is locked by its backup");
         assert!(!here.join(".groups.jsonl.Ab1.rsc-unfinished").exists());
         assert_eq!(names(here).len(), others.len() + 2);
         // As if both had been killed.
         let kept = [one, two].map(|file| file.keep().unwrap().1);
-        let third = begin(here, &path).unwrap();
+        let third = create(here, &path).unwrap();
         assert!(kept.iter().all(|left| !left.exists()));
         drop(third);
         assert_eq!(

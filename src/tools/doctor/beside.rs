@@ -3,58 +3,58 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_core::Group;
-use rsc_protocol::quoted;
+use rsc_protocol::shell_quote;
 
-use super::facts::Patience;
-use super::groups::kind_of;
+use super::facts::FailureBudget;
+use super::groups::key_type;
 use super::report::Report;
-use crate::tools::{Redis, few};
+use crate::tools::{RedisContext, abbreviate_list};
 
 /// Looks at the history and the tombstone key of every group, and at those that a scan has found.
-pub(super) async fn examine(
-    redis: &Redis,
+pub(super) async fn check(
+    redis: &RedisContext,
     groups: &[Group],
     scanned: Option<&BTreeSet<String>>,
-    has_unread: bool,
-    patience: &mut Patience,
+    has_read_failures: bool,
+    budget: &mut FailureBudget,
     report: &mut Report,
 ) {
-    let of_groups =
+    let group_keys =
         groups.iter().flat_map(|group| [redis.keys.history(&group.key), redis.keys.tombstone(&group.key)]);
-    let is_meant = |key: &&String| key.ends_with("}:history") || key.ends_with("}:tombstone");
+    let is_auxiliary = |key: &&String| key.ends_with("}:history") || key.ends_with("}:tombstone");
     // A scan has found what there is.
     let keys: BTreeSet<String> = match scanned {
-        Some(scanned) => scanned.iter().filter(is_meant).cloned().collect(),
-        None => of_groups.collect(),
+        Some(scanned) => scanned.iter().filter(is_auxiliary).cloned().collect(),
+        None => group_keys.collect(),
     };
-    let mut unasked: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut failed: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for key in keys {
         let is_history = key.ends_with("}:history");
-        match patience.ask(kind_of(redis, &key)).await {
-            Err(why) => unasked.entry(why).or_default().push(key),
+        match budget.run(key_type(redis, &key)).await {
+            Err(reason) => failed.entry(reason).or_default().push(key),
             Ok(kind) if kind == "none" || kind == if is_history { "stream" } else { "hash" } => {}
             Ok(kind) if is_history => {
-                let remedy =
-                    format!("find out who put it there, and move it away: RENAME {} …", quoted(&key));
+                let hint =
+                    format!("find out who put it there, and move it away: RENAME {} …", shell_quote(&key));
                 let message = format!(
                     "holds a {kind}, not a history: nothing of what happens to the group is remembered"
                 );
-                report.error("history.type", key, message, remedy);
+                report.error("history.type", key, message, hint);
             }
             Ok(kind) => {
-                let remedy = format!("find out who put it there, then DEL {}", quoted(&key));
+                let hint = format!("find out who put it there, then DEL {}", shell_quote(&key));
                 let message = format!(
                     "holds a {kind}, not a tombstone: if the group was deleted, its key in the index passes for a lost record"
                 );
-                report.warning("record.tombstone", key, message, remedy);
+                report.warning("record.tombstone", key, message, hint);
             }
         }
     }
     // Why records could not be read has been said.
-    if has_unread {
+    if has_read_failures {
         return;
     }
-    for (why, keys) in unasked {
-        report.unknown("records", few(&keys), why);
+    for (reason, keys) in failed {
+        report.unknown("records", abbreviate_list(&keys), reason);
     }
 }

@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use redis::Value;
 use rsc_store::{RedisNode, StoreError};
 
-use crate::tools::Redis;
+use crate::tools::RedisContext;
 
 /// Something that was asked, or why it could not be.
-pub(super) type Known<T> = Result<T, String>;
+pub(super) type Queried<T> = Result<T, String>;
 
 /// One server and what it says about itself.
 #[derive(Clone, Debug)]
-pub(super) struct Server {
+pub(super) struct ServerInfo {
     pub(super) node: RedisNode,
-    pub(super) info: Known<Info>,
-    settings: BTreeMap<&'static str, Known<Option<String>>>,
+    pub(super) info: Queried<Info>,
+    settings: BTreeMap<&'static str, Queried<Option<String>>>,
 }
 
 /// The settings that are asked for.
@@ -31,32 +31,33 @@ const SETTINGS: [&str; 7] = [
     "lua-time-limit",
 ];
 
-impl Server {
+impl ServerInfo {
     /// Asks a server that answers.
     ///
     /// # Errors
     /// When it no longer does.
-    pub(super) async fn ask(redis: &Redis, node: &RedisNode) -> Result<Self, StoreError> {
-        let info = match redis.tools.on(node, &redis::cmd("INFO")).await {
-            Ok(answer) => text(&answer).map(|text| Info::of(&text)).ok_or("INFO answers no text".to_owned()),
-            Err(error) => Err(refusal(error)?),
+    pub(super) async fn fetch(redis: &RedisContext, node: &RedisNode) -> Result<Self, StoreError> {
+        let info = match redis.admin.send_to_node(node, &redis::cmd("INFO")).await {
+            Ok(reply) => text(&reply).map(|text| Info::parse(&text)).ok_or("INFO answers no text".to_owned()),
+            Err(error) => Err(rejection_reason(error)?),
         };
         let mut settings = BTreeMap::new();
         for name in SETTINGS {
-            let answer = match redis.tools.on(node, redis::cmd("CONFIG").arg("GET").arg(name)).await {
-                Ok(answer) => Ok(value_of_setting(&answer)),
-                Err(error) => Err(refusal(error)?),
+            let reply = match redis.admin.send_to_node(node, redis::cmd("CONFIG").arg("GET").arg(name)).await
+            {
+                Ok(reply) => Ok(parse_config_value(&reply)),
+                Err(error) => Err(rejection_reason(error)?),
             };
-            settings.insert(name, answer);
+            settings.insert(name, reply);
         }
-        Ok(Server { node: node.clone(), info, settings })
+        Ok(ServerInfo { node: node.clone(), info, settings })
     }
 
     /// A setting; `None` where the server has none of that name.
-    pub(super) fn setting(&self, name: &'static str) -> Known<Option<&str>> {
+    pub(super) fn setting(&self, name: &'static str) -> Queried<Option<&str>> {
         match self.settings.get(name) {
             Some(Ok(value)) => Ok(value.as_deref()),
-            Some(Err(why)) => Err(why.clone()),
+            Some(Err(reason)) => Err(reason.clone()),
             None => Err(format!("{name} was not asked for")),
         }
     }
@@ -67,9 +68,9 @@ impl Server {
 }
 
 /// The words of a server that refused; every other failure is one of the connection.
-pub(super) fn refusal(error: StoreError) -> Result<String, StoreError> {
+pub(super) fn rejection_reason(error: StoreError) -> Result<String, StoreError> {
     match error {
-        StoreError::Refused(text) => Ok(text),
+        StoreError::Rejected(text) => Ok(text),
         other => Err(other),
     }
 }
@@ -77,7 +78,7 @@ pub(super) fn refusal(error: StoreError) -> Result<String, StoreError> {
 /// The words of whatever went wrong: what could not be asked is unknown, with the reason, and the rest is asked all the same.
 pub(super) fn words(error: StoreError) -> String {
     match error {
-        StoreError::Refused(text) | StoreError::WrongType(text) => text,
+        StoreError::Rejected(text) | StoreError::WrongType(text) => text,
         other => other.to_string(),
     }
 }
@@ -85,23 +86,23 @@ pub(super) fn words(error: StoreError) -> String {
 /// How long the doctor waits in all for questions about keys that are not answered: with one master of a cluster dead, what
 /// lies on the others is still looked at, and the examination ends.
 #[derive(Debug)]
-pub(super) struct Patience {
-    left: Duration,
+pub(super) struct FailureBudget {
+    remaining: Duration,
 }
 
-impl Patience {
+impl FailureBudget {
     pub(super) fn new() -> Self {
-        Patience { left: Duration::from_secs(60) }
+        FailureBudget { remaining: Duration::from_secs(60) }
     }
 
     /// Asks, unless too much time has gone into questions without an answer.
-    pub(super) async fn ask<T>(&mut self, question: impl Future<Output = Result<T, StoreError>>) -> Known<T> {
-        if self.left.is_zero() {
+    pub(super) async fn run<T>(&mut self, query: impl Future<Output = Result<T, StoreError>>) -> Queried<T> {
+        if self.remaining.is_zero() {
             return Err("not asked: too many questions before were not answered".to_owned());
         }
-        let asked = Instant::now();
-        question.await.map_err(|error| {
-            self.left = self.left.saturating_sub(asked.elapsed());
+        let started = Instant::now();
+        query.await.map_err(|error| {
+            self.remaining = self.remaining.saturating_sub(started.elapsed());
             words(error)
         })
     }
@@ -112,7 +113,7 @@ impl Patience {
 pub(super) struct Info(BTreeMap<String, String>);
 
 impl Info {
-    pub(super) fn of(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let pairs = text.lines().filter_map(|line| line.trim_end().split_once(':'));
         Info(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
     }
@@ -140,20 +141,20 @@ impl Info {
 
 /// Which of the commands the server does not have.
 pub(super) async fn missing_commands<'c>(
-    redis: &Redis,
+    redis: &RedisContext,
     node: &RedisNode,
     commands: &[&'c str],
-) -> Result<Known<Vec<&'c str>>, StoreError> {
-    match redis.tools.missing_commands(node, commands).await {
+) -> Result<Queried<Vec<&'c str>>, StoreError> {
+    match redis.admin.missing_commands(node, commands).await {
         Ok(missing) => Ok(Ok(missing)),
-        Err(StoreError::Unexpected(why)) => Ok(Err(why)),
-        Err(error) => Ok(Err(refusal(error)?)),
+        Err(StoreError::Unexpected(reason)) => Ok(Err(reason)),
+        Err(error) => Ok(Err(rejection_reason(error)?)),
     }
 }
 
 /// Text of an answer.
-pub(super) fn text(answer: &Value) -> Option<String> {
-    match answer {
+pub(super) fn text(reply: &Value) -> Option<String> {
+    match reply {
         Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
         Value::VerbatimString { text, .. } | Value::SimpleString(text) => Some(text.clone()),
         Value::Int(number) => Some(number.to_string()),
@@ -163,8 +164,8 @@ pub(super) fn text(answer: &Value) -> Option<String> {
 }
 
 /// The one value of `CONFIG GET name`.
-fn value_of_setting(answer: &Value) -> Option<String> {
-    match answer {
+fn parse_config_value(reply: &Value) -> Option<String> {
+    match reply {
         Value::Array(items) => items.get(1).and_then(text),
         Value::Map(pairs) => pairs.first().and_then(|(_, value)| text(value)),
         _ => None,
@@ -177,11 +178,12 @@ mod tests {
 
     #[test]
     fn valkey_is_not_taken_for_the_redis_it_says_it_is() {
-        let info =
-            Info::of("# Server\r\nredis_version:7.2.4\r\nvalkey_version:8.1.8\r\nserver_mode:standalone\r\n");
+        let info = Info::parse(
+            "# Server\r\nredis_version:7.2.4\r\nvalkey_version:8.1.8\r\nserver_mode:standalone\r\n",
+        );
         assert_eq!((info.version().as_deref(), info.mode()), (Some("valkey 8.1.8"), Some("standalone")));
-        let info = Info::of("redis_version:6.2.14\nredis_mode:cluster\n");
+        let info = Info::parse("redis_version:6.2.14\nredis_mode:cluster\n");
         assert_eq!((info.version().as_deref(), info.mode()), (Some("redis 6.2.14"), Some("cluster")));
-        assert_eq!(Info::of("").version(), None);
+        assert_eq!(Info::parse("").version(), None);
     }
 }

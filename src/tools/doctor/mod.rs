@@ -17,13 +17,13 @@ mod timeouts;
 use std::process::ExitCode;
 
 use clap::Args;
-use rsc_protocol::counted;
+use rsc_protocol::pluralize;
 use rsc_store::{GroupStore, NodeRole, RedisNode, StoreError};
 
-use super::{Output, Redis};
+use super::{Output, RedisContext};
 use crate::cli::StoreArguments;
-use crate::config::{Loaded, RedisMode};
-use facts::{Patience, Server, words};
+use crate::config::{LoadedConfig, RedisMode};
+use facts::{FailureBudget, ServerInfo, words};
 use report::Report;
 
 /// Arguments of `rsc doctor`.
@@ -40,9 +40,9 @@ pub(crate) struct DoctorArguments {
 ///
 /// # Errors
 /// When the findings cannot be printed; whatever is wrong with Redis is one of them.
-pub(crate) fn run(loaded: Loaded, arguments: &DoctorArguments) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::Result<ExitCode> {
     super::run(loaded, async |redis| {
-        let report = examine(redis).await;
+        let report = run_checks(redis).await;
         let text = match arguments.output {
             Output::Text => report.text(),
             Output::Json => {
@@ -65,83 +65,96 @@ fn mode_name(mode: RedisMode) -> &'static str {
 }
 
 /// Every check, in an order in which what comes first explains what comes later.
-async fn examine(redis: &Redis) -> Report {
+async fn run_checks(redis: &RedisContext) -> Report {
     let mut report = Report::default();
-    let nodes = match redis.tools.nodes().await {
+    let nodes = match redis.admin.nodes().await {
         Ok(nodes) => nodes,
         Err(error) => {
-            not_connected(redis, &error, &mut report).await;
+            report_connection_error(redis, &error, &mut report).await;
             return report;
         }
     };
-    let who = if redis.config.redis.urls.len() > 1 { "one of them at least " } else { "" };
-    report.ok("connection", urls(redis), format!("{who}answers; {} known", count(nodes.len(), "server")));
+    let quantifier = if redis.config.redis.urls.len() > 1 { "one of them at least " } else { "" };
+    report.ok(
+        "connection",
+        urls(redis),
+        format!("{quantifier}answers; {} known", count(nodes.len(), "server")),
+    );
     report.checked_at = redis.store.ping().await.ok();
-    examine_servers(redis, &nodes, &mut report).await;
+    check_servers(redis, &nodes, &mut report).await;
     // Nothing could be asked because the servers are gone by now? Then the connection is what is wrong.
     if report.has_unknown()
-        && let Err(error) = redis.tools.nodes().await
+        && let Err(error) = redis.admin.nodes().await
     {
-        not_connected(redis, &error, &mut report).await;
+        report_connection_error(redis, &error, &mut report).await;
     }
     report
 }
 
 /// What could not be looked at is unknown and says why, and the rest is looked at: one server or one right that is missing
 /// hides nothing else.
-async fn examine_servers(redis: &Redis, nodes: &[RedisNode], report: &mut Report) {
-    let servers = announced(redis, nodes, report).await;
-    sentinels::examine(redis, report).await;
+async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut Report) {
+    let servers = reachable_servers(redis, nodes, report).await;
+    sentinels::check(redis, report).await;
     if servers.is_empty() {
         // Nobody is left to ask.
         return;
     }
-    let fits = server::mode(redis, &servers, report);
+    let mode_matches = server::mode(redis, &servers, report);
     let roles = server::roles(redis, &servers, report).await;
-    or_unknown("role", roles, redis, report);
+    report_if_aborted("role", roles, redis, report);
     server::version(&servers, report);
     let commands = server::commands(redis, &servers, report).await;
-    or_unknown("commands", commands, redis, report);
+    report_if_aborted("commands", commands, redis, report);
     durability::eviction(&servers, report);
     durability::persistence(&servers, report);
     durability::replicas(redis, &servers, report);
-    timeouts::of_servers(&servers, report);
-    timeouts::of_configuration(redis, report);
-    let clocks = clock::examine(redis, &servers, report).await;
-    or_unknown("clock", clocks, redis, report);
-    if !fits {
-        let why = "not looked at: the server is of another kind than configured, see mode";
+    timeouts::check_servers(&servers, report);
+    timeouts::check_config(redis, report);
+    let clocks = clock::check(redis, &servers, report).await;
+    report_if_aborted("clock", clocks, redis, report);
+    if !mode_matches {
+        let reason = "not looked at: the server is of another kind than configured, see mode";
         for id in ["acl", "index", "records", "mutexes", "shards"] {
-            report.unknown(id, urls(redis), why);
+            report.unknown(id, urls(redis), reason);
         }
         return;
     }
-    let rights = rights::examine(redis, &servers, report).await;
-    or_unknown("acl", rights, redis, report);
-    let mut patience = Patience::new();
-    let found = groups::examine(redis, &mut patience, report).await;
-    mutexes::examine(redis, &found, &mut patience, report).await;
-    shards::examine(redis, &found, &mut patience, report).await;
+    let acl = rights::check(redis, &servers, report).await;
+    report_if_aborted("acl", acl, redis, report);
+    let mut budget = FailureBudget::new();
+    let found = groups::check(redis, &mut budget, report).await;
+    mutexes::check(redis, &found, &mut budget, report).await;
+    shards::check(redis, &found, &mut budget, report).await;
 }
 
 /// A check that a server did not answer to its end.
-fn or_unknown(id: &'static str, checked: Result<(), StoreError>, redis: &Redis, report: &mut Report) {
+fn report_if_aborted(
+    id: &'static str,
+    checked: Result<(), StoreError>,
+    redis: &RedisContext,
+    report: &mut Report,
+) {
     if let Err(error) = checked {
         report.unknown(id, urls(redis), format!("could not be looked at to the end: {}", words(error)));
     }
 }
 
 /// Each server that is announced answers where it is announced. Returns those that do, and what they say.
-async fn announced(redis: &Redis, nodes: &[RedisNode], report: &mut Report) -> Vec<Server> {
+async fn reachable_servers(
+    redis: &RedisContext,
+    nodes: &[RedisNode],
+    report: &mut Report,
+) -> Vec<ServerInfo> {
     let mark = report.mark();
     let mut servers = Vec::new();
     for node in nodes {
-        let answers = match redis.tools.on(node, &redis::cmd("PING")).await {
+        let info = match redis.admin.send_to_node(node, &redis::cmd("PING")).await {
             // Who forbids PING answers too.
-            Ok(_) | Err(StoreError::Refused(_)) => Server::ask(redis, node).await,
+            Ok(_) | Err(StoreError::Rejected(_)) => ServerInfo::fetch(redis, node).await,
             Err(error) => Err(error),
         };
-        match answers {
+        match info {
             Ok(server) => servers.push(server),
             Err(error) => report.error(
                 "nodes",
@@ -149,12 +162,12 @@ async fn announced(redis: &Redis, nodes: &[RedisNode], report: &mut Report) -> V
                 format!("is known as a server of this deployment and does not answer there: {error}"),
                 format!(
                     "start it, or say in redis.node-mappings where the announced address can be reached from here{}",
-                    forgetting(redis.config.redis.mode)
+                    removal_hint(redis.config.redis.mode)
                 ),
             ),
         }
     }
-    named(redis, nodes, report).await;
+    check_seeds(redis, nodes, report).await;
     if report.is_clean_since(mark) {
         report.ok("nodes", addresses(&servers), "every server answers where it is announced");
     }
@@ -162,7 +175,7 @@ async fn announced(redis: &Redis, nodes: &[RedisNode], report: &mut Report) -> V
 }
 
 /// How a server is forgotten that is gone for good.
-fn forgetting(mode: RedisMode) -> &'static str {
+fn removal_hint(mode: RedisMode) -> &'static str {
     match mode {
         RedisMode::Standalone => "",
         RedisMode::Cluster => "; if it is gone for good: CLUSTER FORGET on every other node",
@@ -171,7 +184,7 @@ fn forgetting(mode: RedisMode) -> &'static str {
 }
 
 /// Nodes that a cluster is to be found by and that are none of its nodes any more: nobody misses them until the others are away.
-async fn named(redis: &Redis, nodes: &[RedisNode], report: &mut Report) {
+async fn check_seeds(redis: &RedisContext, nodes: &[RedisNode], report: &mut Report) {
     if redis.config.redis.mode != RedisMode::Cluster {
         return;
     }
@@ -181,7 +194,9 @@ async fn named(redis: &Redis, nodes: &[RedisNode], report: &mut Report) {
             continue;
         }
         let node = RedisNode { address, role: NodeRole::Replica };
-        if let Err(error @ StoreError::Unavailable(_)) = redis.tools.on(&node, &redis::cmd("PING")).await {
+        if let Err(error @ StoreError::Unavailable(_)) =
+            redis.admin.send_to_node(&node, &redis::cmd("PING")).await
+        {
             report.warning(
                 "nodes",
                 &node.address,
@@ -193,12 +208,12 @@ async fn named(redis: &Redis, nodes: &[RedisNode], report: &mut Report) {
 }
 
 /// No server, or none that lets this user in, or none of the configured kind.
-async fn not_connected(redis: &Redis, error: &StoreError, report: &mut Report) {
-    if matches!(error, StoreError::Misconfigured(_)) && server::mode_of_named(redis, report).await {
+async fn report_connection_error(redis: &RedisContext, error: &StoreError, report: &mut Report) {
+    if matches!(error, StoreError::Misconfigured(_)) && server::check_configured_modes(redis, report).await {
         return;
     }
-    let remedy = match error {
-        StoreError::Refused(text) => match text.split(' ').next().unwrap_or_default() {
+    let hint = match error {
+        StoreError::Rejected(text) => match text.split(' ').next().unwrap_or_default() {
             "NOPERM" => "give the user the rights that docs/operations.md lists",
             "CLUSTERDOWN" => {
                 "let redis.urls name nodes of the right cluster, or give this one its slots: redis-cli --cluster create, or \
@@ -217,22 +232,22 @@ async fn not_connected(redis: &Redis, error: &StoreError, report: &mut Report) {
         }
         StoreError::Unexpected(_) => "make sure that redis.urls leads to a Redis or Valkey server",
     };
-    report.error("connection", urls(redis), error.to_string(), remedy);
+    report.error("connection", urls(redis), error.to_string(), hint);
 }
 
 /// The configured URLs, without passwords.
-fn urls(redis: &Redis) -> String {
+fn urls(redis: &RedisContext) -> String {
     redis.config.redis.urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// The addresses of servers.
-fn addresses(servers: &[Server]) -> String {
-    super::few(&servers.iter().map(|server| server.address().to_owned()).collect::<Vec<_>>())
+fn addresses(servers: &[ServerInfo]) -> String {
+    super::abbreviate_list(&servers.iter().map(|server| server.address().to_owned()).collect::<Vec<_>>())
 }
 
 /// What several servers have in common, and which they are.
-fn grouped<'s>(rows: impl Iterator<Item = (&'s Server, String)>) -> Vec<(String, String)> {
-    let mut groups: std::collections::BTreeMap<String, Vec<Server>> = std::collections::BTreeMap::new();
+fn grouped<'s>(rows: impl Iterator<Item = (&'s ServerInfo, String)>) -> Vec<(String, String)> {
+    let mut groups: std::collections::BTreeMap<String, Vec<ServerInfo>> = std::collections::BTreeMap::new();
     for (server, what) in rows {
         groups.entry(what).or_default().push(server.clone());
     }
@@ -241,5 +256,5 @@ fn grouped<'s>(rows: impl Iterator<Item = (&'s Server, String)>) -> Vec<(String,
 
 /// `1 server`, `2 servers`.
 fn count(number: usize, what: &str) -> String {
-    counted(u64::try_from(number).unwrap_or(u64::MAX), what)
+    pluralize(u64::try_from(number).unwrap_or(u64::MAX), what)
 }

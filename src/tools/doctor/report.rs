@@ -120,14 +120,20 @@ impl Report {
         id: impl Into<Cow<'static, str>>,
         subject: impl Into<String>,
         message: impl Into<String>,
-        remedy: Option<String>,
+        hint: Option<String>,
     ) {
         let id = id.into();
         debug_assert!(
             IDS.contains(&id.as_ref()) || id.starts_with("invariant."),
             "{id} is not among the ids"
         );
-        self.findings.push(Finding { id, level, subject: subject.into(), message: message.into(), remedy });
+        self.findings.push(Finding {
+            id,
+            level,
+            subject: subject.into(),
+            message: message.into(),
+            remedy: hint,
+        });
     }
 
     pub(super) fn ok(&mut self, id: &'static str, subject: impl Into<String>, message: impl Into<String>) {
@@ -139,8 +145,13 @@ impl Report {
     }
 
     /// Could not be looked at, and why.
-    pub(super) fn unknown(&mut self, id: &'static str, subject: impl Into<String>, why: impl Into<String>) {
-        self.push(Level::Unknown, id, subject, why, None);
+    pub(super) fn unknown(
+        &mut self,
+        id: &'static str,
+        subject: impl Into<String>,
+        reason: impl Into<String>,
+    ) {
+        self.push(Level::Unknown, id, subject, reason, None);
     }
 
     pub(super) fn warning(
@@ -148,9 +159,9 @@ impl Report {
         id: &'static str,
         subject: impl Into<String>,
         message: impl Into<String>,
-        remedy: impl Into<String>,
+        hint: impl Into<String>,
     ) {
-        self.push(Level::Warning, id, subject, message, Some(remedy.into()));
+        self.push(Level::Warning, id, subject, message, Some(hint.into()));
     }
 
     pub(super) fn error(
@@ -158,9 +169,9 @@ impl Report {
         id: impl Into<Cow<'static, str>>,
         subject: impl Into<String>,
         message: impl Into<String>,
-        remedy: impl Into<String>,
+        hint: impl Into<String>,
     ) {
-        self.push(Level::Error, id, subject, message, Some(remedy.into()));
+        self.push(Level::Error, id, subject, message, Some(hint.into()));
     }
 
     /// How many findings there are so far; see [`Report::is_clean_since`].
@@ -192,9 +203,9 @@ impl Report {
         for finding in &self.findings {
             let level = finding.level.label();
             let mut line = format!("{level:<8} {:<20} {}: {}", finding.id, finding.subject, finding.message);
-            if let Some(remedy) = &finding.remedy {
+            if let Some(hint) = &finding.remedy {
                 line.push_str("; do: ");
-                line.push_str(remedy);
+                line.push_str(hint);
             }
             text.push_str(&one_line(&line));
             text.push('\n');

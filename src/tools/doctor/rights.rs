@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use redis::{Cmd, Value};
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::{GroupKey, quoted};
-use rsc_store::{GroupStore, LackingRights, NodeRole, RedisNode, StoreError};
+use rsc_protocol::{GroupKey, shell_quote};
+use rsc_store::{GroupStore, MissingPermissions, NodeRole, RedisNode, StoreError};
 
-use super::facts::{Server, text};
+use super::facts::{ServerInfo, text};
 use super::report::Report;
-use crate::tools::{Redis, few};
+use crate::tools::{RedisContext, abbreviate_list};
 
 const PROBE: &str = include_str!("../scripts/probe.lua");
 /// Commands without which things work, and less is shown.
@@ -42,9 +42,9 @@ const MOST_KEYS: u32 = 1_000;
 const MOST_GROUPS: usize = 1_000;
 
 /// Tries every command that the coordinator uses on its own keys, on every master.
-pub(super) async fn examine(
-    redis: &Redis,
-    servers: &[Server],
+pub(super) async fn check(
+    redis: &RedisContext,
+    servers: &[ServerInfo],
     report: &mut Report,
 ) -> Result<(), StoreError> {
     let user = redis.config.redis.user().unwrap_or("default").to_owned();
@@ -74,14 +74,18 @@ pub(super) async fn examine(
 
 /// The keys that are really used have names of their own, and what the user may do can depend on them.
 /// Returns the groups whose keys were asked about.
-async fn on_real_keys(redis: &Redis, user: &str, report: &mut Report) -> Result<Vec<GroupKey>, StoreError> {
+async fn on_real_keys(
+    redis: &RedisContext,
+    user: &str,
+    report: &mut Report,
+) -> Result<Vec<GroupKey>, StoreError> {
     // Who may not read the index is told so by what follows.
     let indexed = redis.store.index().await.unwrap_or_default();
-    let first = |key: &String| redis.keys.pairs_of_metadata(key).into_iter().next();
+    let first = |key: &String| redis.keys.candidate_groups(key).into_iter().next();
     let groups: Vec<GroupKey> = indexed.iter().filter_map(first).take(MOST_GROUPS).collect();
-    let lacking = redis.store.lacking_on_own_keys(&groups).await?;
+    let lacking = redis.store.missing_metadata_permissions(&groups).await?;
     let mut by_commands: BTreeMap<Vec<String>, Vec<String>> = BTreeMap::new();
-    for LackingRights { on, commands, .. } in lacking {
+    for MissingPermissions { key: on, commands, .. } in lacking {
         by_commands.entry(commands).or_default().push(on);
     }
     for (commands, keys) in by_commands {
@@ -89,10 +93,10 @@ async fn on_real_keys(redis: &Redis, user: &str, report: &mut Report) -> Result<
         report.error(
             "acl",
             format!("user {user}"),
-            format!("is refused on {}: {}", few(&keys), names.join(", ")),
+            format!("is refused on {}: {}", abbreviate_list(&keys), names.join(", ")),
             format!(
                 "ACL SETUSER {} {}; all rights are listed in docs/operations.md",
-                quoted(user),
+                shell_quote(user),
                 grants(redis, &names)
             ),
         );
@@ -101,24 +105,24 @@ async fn on_real_keys(redis: &Redis, user: &str, report: &mut Report) -> Result<
 }
 
 /// The optional command that is run on shards alone, if it is refused there. What is needed there is told by `shard.rights`.
-async fn on_a_shard(redis: &Redis, group: Option<&GroupKey>) -> Option<String> {
+async fn on_a_shard(redis: &RedisContext, group: Option<&GroupKey>) -> Option<String> {
     let key = shard_key(group?.stream_prefix(), 0);
     let mut call = redis::cmd("MEMORY");
     call.arg("USAGE").arg(&key);
-    match redis.tools.by_key(&key, &call).await {
-        Err(StoreError::Refused(words)) if is_about_rights(&words) => Some("MEMORY|USAGE".to_owned()),
+    match redis.admin.send_by_key(&key, &call).await {
+        Err(StoreError::Rejected(words)) if is_about_rights(&words) => Some("MEMORY|USAGE".to_owned()),
         _ => None,
     }
 }
 
 /// Of the doctor's own keys one that lies on this server.
-async fn key_on(redis: &Redis, node: &RedisNode) -> Result<Option<String>, StoreError> {
+async fn key_on(redis: &RedisContext, node: &RedisNode) -> Result<Option<String>, StoreError> {
     for number in 0..MOST_KEYS {
         let tag = if number == 0 { "doctor".to_owned() } else { format!("doctor:{number}") };
         let key = format!("{}:{{{tag}}}:probe", redis.keys.prefix());
-        match redis.tools.on(node, &nobodys_script(&key)).await {
-            Err(StoreError::Refused(words)) if ["MOVED", "ASK"].contains(&first_word(&words)) => {}
-            Ok(_) | Err(StoreError::Refused(_)) => return Ok(Some(key)),
+        match redis.admin.send_to_node(node, &nobodys_script(&key)).await {
+            Err(StoreError::Rejected(words)) if ["MOVED", "ASK"].contains(&first_word(&words)) => {}
+            Ok(_) | Err(StoreError::Rejected(_)) => return Ok(Some(key)),
             Err(error) => return Err(error),
         }
     }
@@ -138,8 +142,8 @@ fn first_word(words: &str) -> &str {
 
 /// What this server refuses. Returns the optional commands among it.
 async fn examine_one(
-    redis: &Redis,
-    server: &Server,
+    redis: &RedisContext,
+    server: &ServerInfo,
     key: &str,
     user: &str,
     report: &mut Report,
@@ -148,9 +152,9 @@ async fn examine_one(
     let subject = format!("user {user} on {}", server.address());
     let mut refused = direct(redis, node, key).await?;
     let mut tried = true;
-    match redis.tools.on(node, redis::cmd("EVAL").arg(PROBE).arg(1).arg(key)).await {
-        Ok(answer) => refused.extend(rows(answer)?),
-        Err(StoreError::Refused(words)) => {
+    match redis.admin.send_to_node(node, redis::cmd("EVAL").arg(PROBE).arg(1).arg(key)).await {
+        Ok(reply) => refused.extend(rows(reply)?),
+        Err(StoreError::Rejected(words)) => {
             tried = false;
             refused.push(("EVAL".to_owned(), words));
         }
@@ -188,7 +192,7 @@ async fn examine_one(
             format!("is refused on keys like {key}: {}{rest} (the server says: {words})", names.join(", ")),
             format!(
                 "ACL SETUSER {} {}; all rights are listed in docs/operations.md",
-                quoted(user),
+                shell_quote(user),
                 grants(redis, &names)
             ),
         );
@@ -203,14 +207,14 @@ fn is_unknown(words: &str) -> bool {
 }
 
 /// What would have to be granted.
-fn grants(redis: &Redis, commands: &[&str]) -> String {
+fn grants(redis: &RedisContext, commands: &[&str]) -> String {
     let commands: Vec<String> =
-        commands.iter().map(|command| quoted(&format!("+{}", command.to_lowercase()))).collect();
-    format!("{} {}", commands.join(" "), quoted(&format!("~{}:*", redis.keys.prefix())))
+        commands.iter().map(|command| shell_quote(&format!("+{}", command.to_lowercase()))).collect();
+    format!("{} {}", commands.join(" "), shell_quote(&format!("~{}:*", redis.keys.prefix())))
 }
 
 /// What cannot be tried from a script.
-async fn direct(redis: &Redis, node: &RedisNode, key: &str) -> Result<Vec<Refused>, StoreError> {
+async fn direct(redis: &RedisContext, node: &RedisNode, key: &str) -> Result<Vec<Refused>, StoreError> {
     let mut load = redis::cmd("SCRIPT");
     load.arg("LOAD").arg("return 0");
     let mut name = redis::cmd("CLIENT");
@@ -228,23 +232,23 @@ async fn direct(redis: &Redis, node: &RedisNode, key: &str) -> Result<Vec<Refuse
     }
     let mut refused = Vec::new();
     for (command, call, expected) in commands {
-        match redis.tools.on(node, &call).await {
+        match redis.admin.send_to_node(node, &call).await {
             Ok(_) => {}
-            Err(StoreError::Refused(words)) if first_word(&words) == expected => {}
-            Err(StoreError::Refused(words)) => refused.push((command.to_owned(), words)),
+            Err(StoreError::Rejected(words)) if first_word(&words) == expected => {}
+            Err(StoreError::Rejected(words)) => refused.push((command.to_owned(), words)),
             Err(error) => return Err(error),
         }
     }
     Ok(refused)
 }
 
-fn rows(answer: Value) -> Result<Vec<Refused>, StoreError> {
+fn rows(reply: Value) -> Result<Vec<Refused>, StoreError> {
     let unexpected = || StoreError::Unexpected("the probing script answers no rows".to_owned());
     let row = |row: Value| {
         let [command, words]: [Value; 2] = row.into_sequence().ok()?.try_into().ok()?;
         Some((text(&command)?, text(&words)?))
     };
-    let rows = answer.into_sequence().map_err(|_| unexpected())?;
+    let rows = reply.into_sequence().map_err(|_| unexpected())?;
     rows.into_iter().map(row).collect::<Option<_>>().ok_or_else(unexpected)
 }
 

@@ -1,33 +1,33 @@
 //! What kind of server it is and what it can do.
 
-use rsc_store::{NEEDED_COMMANDS, NodeRole, RedisNode, StoreError};
+use rsc_store::{NodeRole, REQUIRED_COMMANDS, RedisNode, StoreError};
 
-use super::facts::{Info, Server, missing_commands, refusal, text};
+use super::facts::{Info, ServerInfo, missing_commands, rejection_reason, text};
 use super::report::Report;
 use super::{addresses, grouped, mode_name};
 use crate::config::RedisMode;
-use crate::tools::Redis;
+use crate::tools::RedisContext;
 
 /// What consumers need besides.
-const NEEDED_BY_CONSUMERS: [&str; 2] = ["XREADGROUP", "XAUTOCLAIM"];
+const CONSUMER_COMMANDS: [&str; 2] = ["XREADGROUP", "XAUTOCLAIM"];
 /// What consumers use where it is there (protocol 11).
-const OF_NEWER_SERVERS: [&str; 2] = ["XACKDEL", "XNACK"];
+const OPTIONAL_CONSUMER_COMMANDS: [&str; 2] = ["XACKDEL", "XNACK"];
 
 /// Whether every server is of the configured kind; what cannot be asked is taken to be.
-pub(super) fn mode(redis: &Redis, servers: &[Server], report: &mut Report) -> bool {
+pub(super) fn mode(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) -> bool {
     let configured = redis.config.redis.mode;
     // Servers behind sentinels are standalone ones.
     let wanted = if configured == RedisMode::Cluster { "cluster" } else { "standalone" };
     let mark = report.mark();
-    let mut fits = true;
+    let mut all_match = true;
     for server in servers {
         match &server.info {
-            Err(why) => report.unknown("mode", server.address(), format!("INFO: {why}")),
+            Err(reason) => report.unknown("mode", server.address(), format!("INFO: {reason}")),
             Ok(info) => match info.mode() {
                 None => report.unknown("mode", server.address(), "INFO does not tell it"),
                 Some(found) if found == wanted => {}
                 Some(found) => {
-                    fits = false;
+                    all_match = false;
                     report.error(
                         "mode",
                         server.address(),
@@ -41,20 +41,22 @@ pub(super) fn mode(redis: &Redis, servers: &[Server], report: &mut Report) -> bo
     if report.is_clean_since(mark) {
         report.ok("mode", addresses(servers), format!("{wanted}, as redis.mode wants it"));
     }
-    fits
+    all_match
 }
 
 /// For when the configured kind of deployment cannot be found at all: which kind the named servers are. Returns whether
 /// that explains it.
-pub(super) async fn mode_of_named(redis: &Redis, report: &mut Report) -> bool {
+pub(super) async fn check_configured_modes(redis: &RedisContext, report: &mut Report) -> bool {
     let wanted = mode_name(redis.config.redis.mode);
-    let mut explains = false;
+    let mut mismatch = false;
     for url in &redis.config.redis.urls {
         let node = RedisNode { address: url.address(), role: NodeRole::Master };
-        let Ok(answer) = redis.tools.on(&node, redis::cmd("INFO").arg("server")).await else { continue };
-        let info = text(&answer).map(|text| Info::of(&text)).unwrap_or_default();
+        let Ok(reply) = redis.admin.send_to_node(&node, redis::cmd("INFO").arg("server")).await else {
+            continue;
+        };
+        let info = text(&reply).map(|text| Info::parse(&text)).unwrap_or_default();
         if let Some(found) = info.mode().filter(|found| *found != wanted) {
-            explains = true;
+            mismatch = true;
             report.error(
                 "mode",
                 &node.address,
@@ -63,21 +65,27 @@ pub(super) async fn mode_of_named(redis: &Redis, report: &mut Report) -> bool {
             );
         }
     }
-    explains
+    mismatch
 }
 
 /// Whoever is written to takes writes.
-pub(super) async fn roles(redis: &Redis, servers: &[Server], report: &mut Report) -> Result<(), StoreError> {
+pub(super) async fn roles(
+    redis: &RedisContext,
+    servers: &[ServerInfo],
+    report: &mut Report,
+) -> Result<(), StoreError> {
     let mut masters = Vec::new();
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master) {
         // Who does not let this user ask is only taken for a master.
-        match redis.tools.on(&server.node, &redis::cmd("ROLE")).await {
+        match redis.admin.send_to_node(&server.node, &redis::cmd("ROLE")).await {
             Ok(_) => masters.push(server.clone()),
             Err(error) if server.info.is_ok() => {
-                refusal(error)?;
+                rejection_reason(error)?;
                 masters.push(server.clone());
             }
-            Err(error) => report.unknown("role", server.address(), format!("ROLE: {}", refusal(error)?)),
+            Err(error) => {
+                report.unknown("role", server.address(), format!("ROLE: {}", rejection_reason(error)?))
+            }
         }
     }
     if redis.config.redis.mode == RedisMode::Standalone {
@@ -104,28 +112,28 @@ pub(super) async fn roles(redis: &Redis, servers: &[Server], report: &mut Report
 }
 
 /// Which server it is, for people; nothing is concluded from it.
-pub(super) fn version(servers: &[Server], report: &mut Report) {
-    let mut told = Vec::new();
+pub(super) fn version(servers: &[ServerInfo], report: &mut Report) {
+    let mut rows = Vec::new();
     for server in servers {
         match server.info.as_ref().map(Info::version) {
-            Err(why) => report.unknown("version", server.address(), format!("INFO: {why}")),
+            Err(reason) => report.unknown("version", server.address(), format!("INFO: {reason}")),
             Ok(None) => report.unknown("version", server.address(), "INFO does not tell it"),
-            Ok(Some(version)) => told.push((server, version)),
+            Ok(Some(version)) => rows.push((server, version)),
         }
     }
-    for (addresses, version) in grouped(told.into_iter()) {
+    for (addresses, version) in grouped(rows.into_iter()) {
         report.info("version", addresses, version);
     }
 }
 
 /// Which commands there are: asked for one by one, because version numbers do not tell (Valkey).
 pub(super) async fn commands(
-    redis: &Redis,
-    servers: &[Server],
+    redis: &RedisContext,
+    servers: &[ServerInfo],
     report: &mut Report,
 ) -> Result<(), StoreError> {
     let mark = report.mark();
-    let mut needed = NEEDED_COMMANDS.to_vec();
+    let mut needed = REQUIRED_COMMANDS.to_vec();
     if redis.config.redis.mode == RedisMode::Cluster {
         needed.extend(["CLUSTER", "ASKING"]);
     }
@@ -135,7 +143,7 @@ pub(super) async fn commands(
     for server in servers {
         let node = &server.node;
         match missing_commands(redis, node, &needed).await? {
-            Err(why) => report.unknown("commands", server.address(), format!("COMMAND INFO: {why}")),
+            Err(reason) => report.unknown("commands", server.address(), format!("COMMAND INFO: {reason}")),
             Ok(missing) if missing.is_empty() => {}
             Ok(missing) => report.error(
                 "commands",
@@ -148,10 +156,10 @@ pub(super) async fn commands(
     if report.is_clean_since(mark) {
         report.ok("commands", addresses(servers), "every command that the coordinator uses is there");
     }
-    let mut told = Vec::new();
+    let mut rows = Vec::new();
     for server in servers {
         let node = &server.node;
-        if let Ok(missing) = missing_commands(redis, node, &NEEDED_BY_CONSUMERS).await?
+        if let Ok(missing) = missing_commands(redis, node, &CONSUMER_COMMANDS).await?
             && !missing.is_empty()
         {
             report.warning(
@@ -161,14 +169,14 @@ pub(super) async fn commands(
                 "undo its rename-command, or use Redis 6.2, Valkey 7.2 or newer",
             );
         }
-        if let Ok(missing) = missing_commands(redis, node, &OF_NEWER_SERVERS).await? {
-            let has = OF_NEWER_SERVERS.map(|command| {
+        if let Ok(missing) = missing_commands(redis, node, &OPTIONAL_CONSUMER_COMMANDS).await? {
+            let has = OPTIONAL_CONSUMER_COMMANDS.map(|command| {
                 format!("{command}: {}", if missing.contains(&command) { "no" } else { "yes" })
             });
-            told.push((server, has.join(", ")));
+            rows.push((server, has.join(", ")));
         }
     }
-    for (addresses, has) in grouped(told.into_iter()) {
+    for (addresses, has) in grouped(rows.into_iter()) {
         report.info("commands.ack", addresses, has);
     }
     Ok(())
@@ -187,7 +195,7 @@ mod tests {
         let page = std::fs::read_to_string(page).unwrap();
         let table = page.split("What the Redis user must be allowed:").nth(1).unwrap();
         let table = table.split("\nThe prefix").next().unwrap();
-        let listed: BTreeSet<&str> = table
+        let documented: BTreeSet<&str> = table
             .split('`')
             .skip(1)
             .step_by(2)
@@ -200,6 +208,6 @@ mod tests {
                 !others.contains(word)
             })
             .collect();
-        assert_eq!(listed, BTreeSet::from(NEEDED_COMMANDS));
+        assert_eq!(documented, BTreeSet::from(REQUIRED_COMMANDS));
     }
 }

@@ -5,20 +5,20 @@ use std::time::Duration;
 use humantime::format_duration;
 
 use super::addresses;
-use super::facts::{Known, Server};
+use super::facts::{Queried, ServerInfo};
 use super::report::Report;
 use crate::config::Config;
-use crate::tools::Redis;
+use crate::tools::RedisContext;
 
 /// Scripts of the coordinator may take that long, and half of it to be sure.
-const SHORTEST_SCRIPT_LIMIT_MS: u64 = 200;
+const MIN_SCRIPT_LIMIT_MS: u64 = 200;
 
 /// Settings of the servers.
-pub(super) fn of_servers(servers: &[Server], report: &mut Report) {
+pub(super) fn check_servers(servers: &[ServerInfo], report: &mut Report) {
     let mark = report.mark();
     for server in servers {
-        if let Err(why) = judge_server(server, report) {
-            report.unknown("server-timeouts", server.address(), format!("CONFIG GET: {why}"));
+        if let Err(reason) = check_server(server, report) {
+            report.unknown("server-timeouts", server.address(), format!("CONFIG GET: {reason}"));
         }
     }
     if report.is_clean_since(mark) {
@@ -30,14 +30,14 @@ pub(super) fn of_servers(servers: &[Server], report: &mut Report) {
     }
 }
 
-fn judge_server(server: &Server, report: &mut Report) -> Known<()> {
+fn check_server(server: &ServerInfo, report: &mut Report) -> Queried<()> {
     const ID: &str = "server-timeouts";
-    let at = server.address();
+    let address = server.address();
     let number = |name| server.setting(name).map(|value| value.and_then(|value| value.parse::<u64>().ok()));
     if let Some(seconds) = number("timeout")?.filter(|seconds| *seconds > 0) {
         report.warning(
             ID,
-            at,
+            address,
             format!(
                 "timeout is {seconds}: connections idle for so many seconds are closed, and what is sent at that moment fails"
             ),
@@ -47,7 +47,7 @@ fn judge_server(server: &Server, report: &mut Report) -> Known<()> {
     if number("tcp-keepalive")? == Some(0) {
         report.warning(
             ID,
-            at,
+            address,
             "tcp-keepalive is 0: connections of hosts that vanished are never closed",
             "CONFIG SET tcp-keepalive 60, and in its configuration file",
         );
@@ -57,10 +57,10 @@ fn judge_server(server: &Server, report: &mut Report) -> Known<()> {
         None => number("lua-time-limit")?,
         limit => limit,
     };
-    if let Some(limit) = limit.filter(|limit| (1..SHORTEST_SCRIPT_LIMIT_MS).contains(limit)) {
+    if let Some(limit) = limit.filter(|limit| (1..MIN_SCRIPT_LIMIT_MS).contains(limit)) {
         report.warning(
             ID,
-            at,
+            address,
             format!("busy-reply-threshold (lua-time-limit) is {limit} ms: while a script of the coordinator looks at a long shard, others are refused (BUSY)"),
             "CONFIG SET busy-reply-threshold 5000, the default (lua-time-limit before Redis 7)",
         );
@@ -69,28 +69,28 @@ fn judge_server(server: &Server, report: &mut Report) -> Known<()> {
 }
 
 /// What would start, and still does not go together. What must not be is refused at the start already.
-pub(super) fn of_configuration(redis: &Redis, report: &mut Report) {
+pub(super) fn check_config(redis: &RedisContext, report: &mut Report) {
     let mark = report.mark();
-    for (key, message, remedy) in contradictions(&redis.config) {
-        report.warning("timeouts", key, message, remedy);
+    for (key, message, hint) in conflicts(&redis.config) {
+        report.warning("timeouts", key, message, hint);
     }
     if report.is_clean_since(mark) {
         report.ok("timeouts", "configuration", "the durations go together");
     }
 }
 
-fn contradictions(config: &Config) -> Vec<(&'static str, String, String)> {
+fn conflicts(config: &Config) -> Vec<(&'static str, String, String)> {
     let (redis, coordination, producer) = (&config.redis, &config.coordination, &config.producer);
     let mut found = Vec::new();
-    let shown = |duration: Duration| format_duration(duration).to_string();
+    let display = |duration: Duration| format_duration(duration).to_string();
     let ninth = coordination.member_lease_ttl / 9;
     if redis.command_timeout > ninth {
         found.push((
             "redis.command-timeout",
             format!(
                 "{} is longer than a ninth of coordination.member-lease-ttl ({}): while Redis hangs, answers take longer than a third of a lease",
-                shown(redis.command_timeout),
-                shown(coordination.member_lease_ttl)
+                display(redis.command_timeout),
+                display(coordination.member_lease_ttl)
             ),
             format!("at most {}ms, or a longer lease", ninth.as_millis()),
         ));
@@ -102,12 +102,12 @@ fn contradictions(config: &Config) -> Vec<(&'static str, String, String)> {
             format!(
                 "{} is shorter than coordination.mutex-ttl ({}): a removed shard that is kept (retire KEEP) may get a record after \
                  nobody reads it any more",
-                shown(producer.publish_margin),
-                shown(coordination.mutex_ttl),
+                display(producer.publish_margin),
+                display(coordination.mutex_ttl),
             ),
             format!(
                 "at least {} and what a publish takes, or scale in with retire DELETE",
-                shown(coordination.mutex_ttl)
+                display(coordination.mutex_ttl)
             ),
         ));
     }
@@ -122,7 +122,7 @@ mod tests {
     fn what_starts_and_does_not_go_together_is_named() {
         let keys = |toml: &str| {
             let config: Config = toml::from_str(toml).unwrap();
-            contradictions(&config).into_iter().map(|(key, ..)| key).collect::<Vec<_>>()
+            conflicts(&config).into_iter().map(|(key, ..)| key).collect::<Vec<_>>()
         };
         assert_eq!(keys(""), [""; 0], "the defaults go together");
         assert_eq!(keys("[producer]\npublish-margin = '4999ms'"), ["producer.publish-margin"]);

@@ -10,91 +10,91 @@ pub(super) enum Current {
     /// The very record of the file, field by field.
     Same,
     /// Another record that can be used.
-    Record(Box<Loaded>),
+    Valid(Box<Loaded>),
     /// A hash that cannot.
     Unreadable(String),
     /// Something else than a hash.
     WrongType(String),
     /// The healthy record of the pair whose names give the same key.
-    OtherGroups(String),
+    KeyCollision(String),
 }
 
 /// What is to be done.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Decision {
     /// Put it back.
     Restore {
         /// The highest version that is known to have been reached.
         observed: u64,
         /// What it is put over, for people.
-        why: String,
+        reason: String,
     },
     /// It stands.
     Unchanged,
     /// Leave everything as it is.
-    Refuse(String),
+    Reject(String),
 }
 
 /// Never over another group's record. Over what is newer or cannot be compared, and over a deletion, only if forced.
-pub(super) fn judge(backup: &Loaded, current: &Current, force: bool) -> Verdict {
+pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decision {
     let version = backup.group.metadata_version;
-    let restore = |reached: u64, what: &str| Verdict::Restore {
+    let restore = |reached: u64, what: &str| Decision::Restore {
         observed: reached.max(version),
-        why: format!("metadataVersion {version}, {what}"),
+        reason: format!("metadataVersion {version}, {what}"),
     };
     match current {
-        Current::OtherGroups(owner) => {
-            Verdict::Refuse(format!("the key belongs to the group {owner}, whose names give the same one"))
+        Current::KeyCollision(owner) => {
+            Decision::Reject(format!("the key belongs to the group {owner}, whose names give the same one"))
         }
         Current::Missing(None) => restore(0, "the record was missing"),
         Current::Missing(Some(tombstone)) if force => {
             restore(tombstone.metadata_version, "the group had been deleted")
         }
-        Current::Missing(Some(tombstone)) => Verdict::Refuse(format!(
+        Current::Missing(Some(tombstone)) => Decision::Reject(format!(
             "the group was deleted at {}: --force brings it back",
             tombstone.deleted_at
         )),
         Current::Unreadable(error) if force => {
             restore(0, &format!("over a record that cannot be used: {error}"))
         }
-        Current::Unreadable(error) => Verdict::Refuse(format!(
+        Current::Unreadable(error) => Decision::Reject(format!(
             "what is stored cannot be compared ({error}): --force puts the backup over it"
         )),
         Current::WrongType(found) if force => restore(0, &format!("in place of a {found}")),
         Current::WrongType(found) => {
-            Verdict::Refuse(format!("the key holds a {found}, not a record: --force removes it"))
+            Decision::Reject(format!("the key holds a {found}, not a record: --force removes it"))
         }
-        Current::Same => Verdict::Unchanged,
+        Current::Same => Decision::Unchanged,
         // A stamp is drawn for each write.
-        Current::Record(stored) if stored.stamp == backup.stamp && !force => Verdict::Refuse(
+        Current::Valid(stored) if stored.store_version == backup.store_version && !force => Decision::Reject(
             "what is stored was written with the same write as the file's and is another: somebody has edited one of the two; \
              --force puts the backup over it"
                 .to_owned(),
         ),
-        Current::Record(stored) => over_a_record(backup, stored, force, restore),
+        Current::Valid(stored) => decide_overwrite(backup, stored, force, restore),
     }
 }
 
-fn over_a_record(
+fn decide_overwrite(
     backup: &Loaded,
     stored: &Loaded,
     force: bool,
-    restore: impl Fn(u64, &str) -> Verdict,
-) -> Verdict {
-    let (revision, version) = (stored.stamp.revision, stored.group.metadata_version);
+    restore: impl Fn(u64, &str) -> Decision,
+) -> Decision {
+    let (revision, version) = (stored.store_version.revision, stored.group.metadata_version);
     let (created, saved) = (stored.group.created_at, backup.group.created_at);
     if created > saved && !force {
-        return Verdict::Refuse(format!(
+        return Decision::Reject(format!(
             "what is stored is another group of the same names, created at {created}, the backup's at {saved}: \
              --force puts the backup over it"
         ));
     }
-    let is_newer = revision > backup.stamp.revision || version >= backup.group.metadata_version;
+    let is_newer = revision > backup.store_version.revision || version >= backup.group.metadata_version;
     if is_newer && !force {
-        return Verdict::Refuse(format!(
+        return Decision::Reject(format!(
             "the stored record is not older: revision {revision} and metadataVersion {version}, the backup has {} and {}; \
              --force puts the backup over it",
-            backup.stamp.revision, backup.group.metadata_version
+            backup.store_version.revision, backup.group.metadata_version
         ));
     }
     restore(version, &format!("over revision {revision}, metadataVersion {version}"))
@@ -102,7 +102,7 @@ fn over_a_record(
 
 #[cfg(test)]
 mod tests {
-    use rsc_core::{Settings, Stamp, lifecycle};
+    use rsc_core::{Settings, StoreVersion, lifecycle};
     use rsc_protocol::{GroupKey, Timestamp};
 
     use super::*;
@@ -112,30 +112,30 @@ mod tests {
         let now = Timestamp::from_millis(1_000);
         let mut group = lifecycle::create(&key, 4, now, "token", None, &Settings::default()).group;
         (group.store_revision, group.metadata_version) = (revision, version);
-        let stamp = Stamp { revision, live_revision: 5, write_id: write_id.to_owned() };
-        Loaded::whole(group, stamp)
+        let stamp = StoreVersion { revision, live_revision: 5, write_id: write_id.to_owned() };
+        Loaded::from_snapshot(group, stamp)
     }
 
     fn stored(revision: u64, version: u64) -> Current {
-        Current::Record(Box::new(loaded(revision, version, "other")))
+        Current::Valid(Box::new(loaded(revision, version, "other")))
     }
 
     #[test]
     fn a_group_that_was_created_anew_is_another_one() {
         let backup = loaded(10, 20, "w");
-        let mut anew = loaded(1, 1, "other");
-        anew.group.created_at = Timestamp::from_millis(1_001);
-        let anew = Current::Record(Box::new(anew));
+        let mut recreated = loaded(1, 1, "other");
+        recreated.group.created_at = Timestamp::from_millis(1_001);
+        let recreated = Current::Valid(Box::new(recreated));
         assert!(
-            matches!(judge(&backup, &anew, false), Verdict::Refuse(why) if why.contains("another group"))
+            matches!(decide(&backup, &recreated, false), Decision::Reject(reason) if reason.contains("another group"))
         );
-        assert!(matches!(judge(&backup, &anew, true), Verdict::Restore { .. }));
+        assert!(matches!(decide(&backup, &recreated, true), Decision::Restore { .. }));
     }
 
     #[test]
     fn only_what_is_older_in_every_respect_is_written_over_without_force() {
         let backup = loaded(10, 20, "w");
-        for (current, may) in [
+        for (current, allowed) in [
             (Current::Missing(None), true),
             (stored(9, 19), true),
             (stored(10, 19), true),
@@ -147,25 +147,25 @@ mod tests {
             (Current::Unreadable("x".to_owned()), false),
             (Current::WrongType("list".to_owned()), false),
         ] {
-            let verdict = judge(&backup, &current, false);
-            assert_eq!(matches!(verdict, Verdict::Restore { .. }), may, "{current:?}: {verdict:?}");
-            assert!(matches!(judge(&backup, &current, true), Verdict::Restore { .. }), "{current:?}");
+            let decision = decide(&backup, &current, false);
+            assert_eq!(matches!(decision, Decision::Restore { .. }), allowed, "{current:?}: {decision:?}");
+            assert!(matches!(decide(&backup, &current, true), Decision::Restore { .. }), "{current:?}");
         }
-        assert_eq!(judge(&backup, &Current::Same, true), Verdict::Unchanged);
-        let edited = Current::Record(Box::new(loaded(10, 20, "w")));
+        assert_eq!(decide(&backup, &Current::Same, true), Decision::Unchanged);
+        let edited = Current::Valid(Box::new(loaded(10, 20, "w")));
         assert!(
-            matches!(judge(&backup, &edited, false), Verdict::Refuse(why) if why.contains("edited one of the two"))
+            matches!(decide(&backup, &edited, false), Decision::Reject(reason) if reason.contains("edited one of the two"))
         );
-        assert!(matches!(judge(&backup, &edited, true), Verdict::Restore { .. }));
-        let other = Current::OtherGroups("a:b".to_owned());
-        assert!(matches!(judge(&backup, &other, true), Verdict::Refuse(_)));
+        assert!(matches!(decide(&backup, &edited, true), Decision::Restore { .. }));
+        let other = Current::KeyCollision("a:b".to_owned());
+        assert!(matches!(decide(&backup, &other, true), Decision::Reject(_)));
     }
 
     #[test]
     fn the_round_knows_the_highest_version_that_was_reached() {
         let backup = loaded(10, 20, "w");
-        let observed = |current: &Current| match judge(&backup, current, true) {
-            Verdict::Restore { observed, .. } => observed,
+        let observed = |current: &Current| match decide(&backup, current, true) {
+            Decision::Restore { observed, .. } => observed,
             other => panic!("{other:?}"),
         };
         assert_eq!(observed(&stored(12, 31)), 31);

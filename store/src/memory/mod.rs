@@ -14,21 +14,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rsc_core::recent::written_since;
-use rsc_core::{RawFields, ShardSet, Stamp, Tombstone, Write, WriteKind};
+use rsc_core::recent::changes_since;
+use rsc_core::{RawFields, ShardSet, StoreVersion, Tombstone, Write, WriteKind};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 
 pub use self::clock::{Clock, ManualClock};
 pub use self::keyspace::{Content, Keyspace};
-use crate::drain::{ShardDeletion, ShardProof};
+use crate::drain::{DrainStatus, ShardDeletion};
 use crate::fields::{
-    Change, LIVE_REVISION, REVISION, TOMBSTONE_IDENTITY, WRITE_ID, before_creation, foreign_value,
-    partial_create, tombstone_fields, tombstone_of,
+    HashUpdate, LIVE_REVISION, REVISION, TOMBSTONE_IDENTITY_LEN, WRITE_ID, foreign_value, initial_version,
+    parse_tombstone, partial_create, tombstone_fields,
 };
 use crate::group_store::GroupStore;
 use crate::meter::{self, Operation};
-use crate::types::{Conflict, Entered, Found, MutexToken, Outcome, ProvisionError, StoreError};
+use crate::types::{Conflict, LockResult, MutexToken, ProvisionError, ReadResult, StoreError, WriteOutcome};
 
 /// Group metadata in this process. Clones share one content, so that two coordinators in one process can
 /// work on the same groups.
@@ -41,7 +41,7 @@ pub struct MemoryStore {
 }
 
 /// How many history entries a group keeps.
-const HISTORY_ENTRIES: usize = 1000;
+const MAX_HISTORY_ENTRIES: usize = 1000;
 
 impl MemoryStore {
     /// An empty store on the system clock; a mutex lasts `mutex_ttl` (at least 1 ms) unless renewed.
@@ -70,82 +70,82 @@ impl MemoryStore {
         (keyspace, now)
     }
 
-    fn write(
+    fn try_commit(
         &self,
         group: &GroupKey,
         token: &MutexToken,
-        expected: &Stamp,
+        expected: &StoreVersion,
         write: &Write,
-    ) -> Result<Outcome, StoreError> {
+    ) -> Result<WriteOutcome, StoreError> {
         let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
         let (mut keyspace, _) = self.locked();
         if !self.holds(&keyspace, &mutex, token)? {
-            return Ok(Outcome::Conflict(Conflict::MutexLost));
+            return Ok(WriteOutcome::Conflict(Conflict::MutexLost));
         }
         keyspace.remove(&mutex);
-        if let Some(conflict) = conflict_of(&keyspace, &metadata, expected) {
-            return Ok(Outcome::Conflict(conflict));
+        if let Some(conflict) = find_conflict(&keyspace, &metadata, expected) {
+            return Ok(WriteOutcome::Conflict(conflict));
         }
-        let change = Change::of(expected, write);
+        let update = HashUpdate::new(expected, write);
         if let Some(fields) = keyspace.hash_mut(&metadata) {
-            apply(fields, &change);
+            apply(fields, &update);
         }
         if keyspace.persist(&metadata) {
             meter::ttl_removed();
         }
         self.remove_tombstone(&mut keyspace, group);
         self.append_history(&mut keyspace, group, write);
-        Ok(Outcome::Applied(change.stamp))
+        Ok(WriteOutcome::Applied(update.version))
     }
 
-    fn make(
+    fn try_create(
         &self,
         group: &GroupKey,
         token: &MutexToken,
         tombstone: Option<&Tombstone>,
         write: &Write,
-    ) -> Result<Outcome, StoreError> {
-        if !matches!(write.kind, WriteKind::Structural { .. }) {
+    ) -> Result<WriteOutcome, StoreError> {
+        if !matches!(write.kind, WriteKind::Full { .. }) {
             return Err(partial_create());
         }
         let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
         let (mut keyspace, _) = self.locked();
-        let holder = holder_of(&keyspace, &mutex)?;
+        let holder = mutex_holder(&keyspace, &mutex)?;
         if holder.is_some_and(|holder| holder != token.as_str()) {
-            return Ok(Outcome::Conflict(Conflict::MutexLost));
+            return Ok(WriteOutcome::Conflict(Conflict::MutexLost));
         }
-        let stored = tombstone_in(&keyspace, &self.keys.tombstone(group));
+        let stored = read_tombstone(&keyspace, &self.keys.tombstone(group));
         let conflict = match keyspace.content(&metadata) {
             Some(Content::Hash(_)) => Some(Conflict::Exists),
             Some(_) => Some(Conflict::WrongType),
-            None if identity(stored.as_ref()) != identity(tombstone) => Some(Conflict::TombstoneMoved),
+            None if identity(stored.as_ref()) != identity(tombstone) => Some(Conflict::TombstoneMismatch),
             None => None,
         };
         if let Some(conflict) = conflict {
             keyspace.remove(&mutex);
-            return Ok(Outcome::Conflict(conflict));
+            return Ok(WriteOutcome::Conflict(conflict));
         }
-        let change = Change::of(&before_creation(tombstone), write);
+        let update = HashUpdate::new(&initial_version(tombstone), write);
         let mut fields = RawFields::new();
-        apply(&mut fields, &change);
+        apply(&mut fields, &update);
         keyspace.set(&metadata, Content::Hash(fields));
         self.remove_tombstone(&mut keyspace, group);
-        self.take(&mut keyspace, &mutex, token);
+        self.acquire_mutex(&mut keyspace, &mutex, token);
         self.append_history(&mut keyspace, group, write);
-        Ok(Outcome::Applied(change.stamp))
+        Ok(WriteOutcome::Applied(update.version))
     }
 
-    fn unmake(
+    fn try_delete(
         &self,
         group: &GroupKey,
         token: &MutexToken,
-        expected: Option<&Stamp>,
+        expected: Option<&StoreVersion>,
         tombstone: Option<&Tombstone>,
-    ) -> Result<Outcome, StoreError> {
+    ) -> Result<WriteOutcome, StoreError> {
         let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
         let (mut keyspace, _) = self.locked();
         if !self.holds(&keyspace, &mutex, token)? {
-            return Ok(Outcome::Conflict(Conflict::MutexLost));
+            return Ok(WriteOutcome::Conflict(Conflict::MutexLost));
         }
         for (key, kind, is_for) in [
             (self.keys.history(group), "stream", "history"),
@@ -156,8 +156,8 @@ impl MemoryStore {
             }
         }
         keyspace.remove(&mutex);
-        if let Some(conflict) = expected.and_then(|expected| conflict_of(&keyspace, &metadata, expected)) {
-            return Ok(Outcome::Conflict(conflict));
+        if let Some(conflict) = expected.and_then(|expected| find_conflict(&keyspace, &metadata, expected)) {
+            return Ok(WriteOutcome::Conflict(conflict));
         }
         keyspace.remove(&metadata);
         keyspace.remove(&self.keys.history(group));
@@ -170,7 +170,7 @@ impl MemoryStore {
             keyspace.set(&key, Content::Hash(fields));
             keyspace.expire_in(&key, i64::try_from(Tombstone::TTL_MS).unwrap_or(i64::MAX));
         }
-        Ok(Outcome::Applied(Stamp::default()))
+        Ok(WriteOutcome::Applied(StoreVersion::default()))
     }
 
     /// What somebody else put under the key stays.
@@ -181,13 +181,13 @@ impl MemoryStore {
         }
     }
 
-    fn take(&self, keyspace: &mut Keyspace, mutex: &str, token: &MutexToken) {
+    fn acquire_mutex(&self, keyspace: &mut Keyspace, mutex: &str, token: &MutexToken) {
         keyspace.set(mutex, Content::Text(token.as_str().as_bytes().to_vec()));
         keyspace.expire_in(mutex, self.mutex_ttl_ms);
     }
 
     /// Another's mutex ends no later than one that was taken now would, as the scripts have it.
-    fn shorten(&self, keyspace: &mut Keyspace, mutex: &str) {
+    fn cap_mutex_ttl(&self, keyspace: &mut Keyspace, mutex: &str) {
         if keyspace.ttl_ms(mutex).is_none_or(|left| left > self.mutex_ttl_ms) {
             keyspace.expire_in(mutex, self.mutex_ttl_ms);
         }
@@ -195,56 +195,58 @@ impl MemoryStore {
 
     fn append_history(&self, keyspace: &mut Keyspace, group: &GroupKey, write: &Write) {
         let Some(entry) = &write.history else { return };
-        if !keyspace.append(&self.keys.history(group), entry, HISTORY_ENTRIES) {
+        if !keyspace.append(&self.keys.history(group), entry, MAX_HISTORY_ENTRIES) {
             meter::history_failed();
         }
     }
 
-    fn state(&self, keyspace: &Keyspace, group: &GroupKey, now: Timestamp) -> Found {
+    fn read_group(&self, keyspace: &Keyspace, group: &GroupKey, now: Timestamp) -> ReadResult {
         let metadata = self.keys.metadata(group);
         match keyspace.content(&metadata) {
-            None => Found::Missing { now, tombstone: tombstone_in(keyspace, &self.keys.tombstone(group)) },
-            Some(Content::Hash(fields)) => Found::Record {
+            None => {
+                ReadResult::Missing { now, tombstone: read_tombstone(keyspace, &self.keys.tombstone(group)) }
+            }
+            Some(Content::Hash(fields)) => ReadResult::Metadata {
                 now,
                 fields: fields.clone(),
                 has_ttl: keyspace.ttl_ms(&metadata).is_some(),
-                no_mutex: None,
+                invalid_mutex_type: None,
             },
-            Some(other) => Found::WrongType { now, found: other.kind().to_owned() },
+            Some(other) => ReadResult::WrongType { now, found: other.kind().to_owned() },
         }
     }
 
-    fn try_enter(
+    fn try_lock_and_load(
         &self,
         group: &GroupKey,
         token: &MutexToken,
         takeover: Option<&MutexToken>,
-        known: Option<&Stamp>,
-    ) -> Result<Entered, StoreError> {
+        cached: Option<&StoreVersion>,
+    ) -> Result<LockResult, StoreError> {
         let mutex = self.keys.mutex(group);
         let (mut keyspace, now) = self.locked();
         let mine = |holder: &str| {
             holder == token.as_str() || takeover.is_some_and(|takeover| holder == takeover.as_str())
         };
-        if let Some(holder) = holder_of(&keyspace, &mutex)?.filter(|holder| !mine(holder)) {
-            self.shorten(&mut keyspace, &mutex);
-            return Ok(Entered::Busy { holder });
+        if let Some(holder) = mutex_holder(&keyspace, &mutex)?.filter(|holder| !mine(holder)) {
+            self.cap_mutex_ttl(&mut keyspace, &mutex);
+            return Ok(LockResult::Busy { holder });
         }
-        self.take(&mut keyspace, &mutex, token);
-        Ok(match self.state(&keyspace, group, now) {
-            Found::Record { now, fields, has_ttl, .. }
-                if known.is_some_and(|known| has_stamp(&fields, known)) =>
+        self.acquire_mutex(&mut keyspace, &mutex, token);
+        Ok(match self.read_group(&keyspace, group, now) {
+            ReadResult::Metadata { now, fields, has_ttl, .. }
+                if cached.is_some_and(|cached| has_version(&fields, cached)) =>
             {
-                Entered::Unchanged { now, has_ttl }
+                LockResult::Unchanged { now, has_ttl }
             }
-            Found::Record { now, fields, has_ttl, .. } => {
-                match known.and_then(|known| written_since(&fields, known)) {
-                    Some(changes) => Entered::Changed { now, changes, has_ttl },
-                    None => Entered::Loaded { now, fields, has_ttl },
+            ReadResult::Metadata { now, fields, has_ttl, .. } => {
+                match cached.and_then(|cached| changes_since(&fields, cached)) {
+                    Some(changes) => LockResult::Changed { now, changes, has_ttl },
+                    None => LockResult::Loaded { now, fields, has_ttl },
                 }
             }
-            Found::Missing { now, tombstone } => Entered::Missing { now, tombstone },
-            Found::WrongType { now, found } => Entered::WrongType { now, found },
+            ReadResult::Missing { now, tombstone } => LockResult::Missing { now, tombstone },
+            ReadResult::WrongType { now, found } => LockResult::WrongType { now, found },
         })
     }
 
@@ -259,7 +261,7 @@ impl MemoryStore {
 
     /// Whether `token` holds the mutex.
     fn holds(&self, keyspace: &Keyspace, mutex: &str, token: &MutexToken) -> Result<bool, StoreError> {
-        Ok(holder_of(keyspace, mutex)?.as_deref() == Some(token.as_str()))
+        Ok(mutex_holder(keyspace, mutex)?.as_deref() == Some(token.as_str()))
     }
 
     fn release_mutex(&self, mutex: &str, token: &MutexToken) -> Result<(), StoreError> {
@@ -281,7 +283,7 @@ impl MemoryStore {
 }
 
 /// The token in a mutex key. A key of another type is refused by name, as on Redis.
-fn holder_of(keyspace: &Keyspace, mutex: &str) -> Result<Option<String>, StoreError> {
+fn mutex_holder(keyspace: &Keyspace, mutex: &str) -> Result<Option<String>, StoreError> {
     match keyspace.content(mutex) {
         None => Ok(None),
         Some(Content::Text(token)) => Ok(Some(String::from_utf8_lossy(token).into_owned())),
@@ -292,9 +294,9 @@ fn holder_of(keyspace: &Keyspace, mutex: &str) -> Result<Option<String>, StoreEr
     }
 }
 
-fn tombstone_in(keyspace: &Keyspace, key: &str) -> Option<Tombstone> {
+fn read_tombstone(keyspace: &Keyspace, key: &str) -> Option<Tombstone> {
     match keyspace.content(key) {
-        Some(Content::Hash(fields)) => tombstone_of(fields),
+        Some(Content::Hash(fields)) => parse_tombstone(fields),
         _ => None,
     }
 }
@@ -302,61 +304,67 @@ fn tombstone_in(keyspace: &Keyspace, key: &str) -> Option<Tombstone> {
 /// What tells one tombstone from another.
 fn identity(tombstone: Option<&Tombstone>) -> Option<Vec<String>> {
     let fields = tombstone.map(tombstone_fields)?;
-    Some(fields.into_iter().take(TOMBSTONE_IDENTITY).map(|(_, text)| text).collect())
+    Some(fields.into_iter().take(TOMBSTONE_IDENTITY_LEN).map(|(_, text)| text).collect())
 }
 
-fn has_stamp(fields: &RawFields, stamp: &Stamp) -> bool {
+fn has_version(fields: &RawFields, version: &StoreVersion) -> bool {
     let is = |name: &str, absent: &str, text: &str| {
         fields.get(name).map_or(absent.as_bytes(), Vec::as_slice) == text.as_bytes()
     };
-    is(REVISION, "", &stamp.revision.to_string())
-        && is(LIVE_REVISION, "0", &stamp.live_revision.to_string())
-        && is(WRITE_ID, "", &stamp.write_id)
+    is(REVISION, "", &version.revision.to_string())
+        && is(LIVE_REVISION, "0", &version.live_revision.to_string())
+        && is(WRITE_ID, "", &version.write_id)
 }
 
-fn conflict_of(keyspace: &Keyspace, metadata: &str, expected: &Stamp) -> Option<Conflict> {
+fn find_conflict(keyspace: &Keyspace, metadata: &str, expected: &StoreVersion) -> Option<Conflict> {
     match keyspace.content(metadata) {
         None => Some(Conflict::Missing),
-        Some(Content::Hash(fields)) if has_stamp(fields, expected) => None,
-        Some(Content::Hash(_)) => Some(Conflict::Moved),
+        Some(Content::Hash(fields)) if has_version(fields, expected) => None,
+        Some(Content::Hash(_)) => Some(Conflict::VersionMismatch),
         Some(_) => Some(Conflict::WrongType),
     }
 }
 
-fn apply(fields: &mut RawFields, change: &Change<'_>) {
-    for (name, text) in &change.set {
+fn apply(fields: &mut RawFields, update: &HashUpdate<'_>) {
+    for (name, text) in &update.set {
         fields.insert(name.clone().into_owned(), text.as_bytes().to_vec());
     }
-    for name in &change.remove {
+    for name in &update.remove {
         fields.remove(name);
     }
 }
 
 #[async_trait]
 impl GroupStore for MemoryStore {
-    async fn enter(
+    async fn lock_and_load(
         &self,
         group: &GroupKey,
         token: &MutexToken,
         takeover: Option<&MutexToken>,
-        known: Option<&Stamp>,
-    ) -> Result<Entered, StoreError> {
-        let result = self.try_enter(group, token, takeover, known);
-        meter::entered(&result);
+        cached: Option<&StoreVersion>,
+    ) -> Result<LockResult, StoreError> {
+        let result = self.try_lock_and_load(group, token, takeover, cached);
+        meter::record_lock(&result);
         result
     }
 
-    async fn commit(&self, group: &GroupKey, token: &MutexToken, expected: &Stamp, write: &Write) -> Outcome {
-        let outcome = self.write(group, token, expected, write).unwrap_or_else(Outcome::NotApplied);
-        meter::wrote(Operation::of(&write.kind), &outcome);
+    async fn commit(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> WriteOutcome {
+        let outcome = self.try_commit(group, token, expected, write).unwrap_or_else(WriteOutcome::NotApplied);
+        meter::record_write(Operation::of(&write.kind), &outcome);
         outcome
     }
 
-    async fn release(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
+    async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
         self.release_mutex(&self.keys.mutex(group), token)
     }
 
-    async fn renew(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
+    async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
         self.renew_mutex(&self.keys.mutex(group), token)
     }
 
@@ -366,9 +374,10 @@ impl GroupStore for MemoryStore {
         token: &MutexToken,
         tombstone: Option<&Tombstone>,
         write: &Write,
-    ) -> Outcome {
-        let outcome = self.make(group, token, tombstone, write).unwrap_or_else(Outcome::NotApplied);
-        meter::wrote(Operation::Create, &outcome);
+    ) -> WriteOutcome {
+        let outcome =
+            self.try_create(group, token, tombstone, write).unwrap_or_else(WriteOutcome::NotApplied);
+        meter::record_write(Operation::Create, &outcome);
         outcome
     }
 
@@ -376,17 +385,18 @@ impl GroupStore for MemoryStore {
         &self,
         group: &GroupKey,
         token: &MutexToken,
-        expected: Option<&Stamp>,
+        expected: Option<&StoreVersion>,
         tombstone: Option<&Tombstone>,
-    ) -> Outcome {
-        let outcome = self.unmake(group, token, expected, tombstone).unwrap_or_else(Outcome::NotApplied);
-        meter::wrote(Operation::Delete, &outcome);
+    ) -> WriteOutcome {
+        let outcome =
+            self.try_delete(group, token, expected, tombstone).unwrap_or_else(WriteOutcome::NotApplied);
+        meter::record_write(Operation::Delete, &outcome);
         outcome
     }
 
-    async fn read(&self, group: &GroupKey) -> Result<Found, StoreError> {
+    async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
         let (keyspace, now) = self.locked();
-        Ok(self.state(&keyspace, group, now))
+        Ok(self.read_group(&keyspace, group, now))
     }
 
     async fn index(&self) -> Result<Vec<String>, StoreError> {
@@ -412,15 +422,15 @@ impl GroupStore for MemoryStore {
     ) -> Result<Option<String>, StoreError> {
         let mutex = self.keys.stream_mutex(stream_prefix);
         let (mut keyspace, _) = self.locked();
-        let other = holder_of(&keyspace, &mutex)?.filter(|holder| holder != token.as_str());
+        let other = mutex_holder(&keyspace, &mutex)?.filter(|holder| holder != token.as_str());
         match other {
-            None => self.take(&mut keyspace, &mutex, token),
-            Some(_) => self.shorten(&mut keyspace, &mutex),
+            None => self.acquire_mutex(&mut keyspace, &mutex, token),
+            Some(_) => self.cap_mutex_ttl(&mut keyspace, &mutex),
         }
         Ok(other)
     }
 
-    async fn renew_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
+    async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
         self.renew_mutex(&self.keys.stream_mutex(stream_prefix), token)
     }
 
@@ -432,13 +442,13 @@ impl GroupStore for MemoryStore {
         Ok(())
     }
 
-    async fn prove_empty(
+    async fn check_drained(
         &self,
         _: &str,
         shards: &ShardSet,
         _: &[String],
-    ) -> Result<BTreeMap<u32, ShardProof>, StoreError> {
-        let proof = ShardProof::Empty { key_exists: false, ghosts: 0 };
+    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
+        let proof = DrainStatus::Empty { key_exists: false, dangling: 0 };
         Ok(shards.iter().map(|shard| (shard, proof.clone())).collect())
     }
 

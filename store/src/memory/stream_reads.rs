@@ -6,11 +6,11 @@ use std::ops::Range;
 use async_trait::async_trait;
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
-use rsc_protocol::monitoring::RecordId;
+use rsc_protocol::monitoring::EntryId;
 
 use super::MemoryStore;
 use super::keyspace::Content;
-use crate::stream_reads::{HistoryPage, RecordPage, RecordRange, ShardView, StreamReads};
+use crate::stream_reads::{HistoryPage, MessagePage, MessageRange, ShardView, StreamReads};
 use crate::types::StoreError;
 
 #[async_trait]
@@ -38,14 +38,14 @@ impl StreamReads for MemoryStore {
         Ok(shards.iter().map(|shard| (shard, None)).collect())
     }
 
-    async fn records(&self, _: &str, _: u32, _: &RecordRange) -> Result<RecordPage, StoreError> {
-        Ok(RecordPage::default())
+    async fn messages(&self, _: &str, _: u32, _: &MessageRange) -> Result<MessagePage, StoreError> {
+        Ok(MessagePage::default())
     }
 
     async fn history(
         &self,
         group: &GroupKey,
-        before: Option<RecordId>,
+        before: Option<EntryId>,
         limit: usize,
     ) -> Result<HistoryPage, StoreError> {
         let (keyspace, _) = self.locked();

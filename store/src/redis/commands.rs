@@ -4,14 +4,14 @@
 use std::sync::atomic::Ordering;
 
 use ::redis::{Cmd, Value};
-use rsc_link::{Failure, Lane};
+use rsc_link::{CommandError, ConnectionRole};
 use tokio::time::Instant;
 
 use super::RedisStore;
 use crate::types::StoreError;
 
 /// What the coordinator cannot work without (docs/operations.md), scripts' own calls among it.
-pub const NEEDED_COMMANDS: [&str; 27] = [
+pub const REQUIRED_COMMANDS: [&str; 27] = [
     "EVALSHA",
     "EVAL",
     "SCRIPT",
@@ -47,25 +47,25 @@ impl RedisStore {
     ///
     /// # Errors
     /// When a master does not answer.
-    pub(super) async fn lacking_commands(&self) -> Result<Option<String>, StoreError> {
-        let command = command_info(&NEEDED_COMMANDS);
-        if self.may_not_ask.load(Ordering::Relaxed) {
+    pub(super) async fn missing_commands(&self) -> Result<Option<String>, StoreError> {
+        let command = command_info(&REQUIRED_COMMANDS);
+        if self.command_info_denied.load(Ordering::Relaxed) {
             return Ok(None);
         }
         for key in self.probe_keys() {
             let deadline = Instant::now() + self.command_timeout;
-            let answer = match self.servers.command(Lane::Work, &key, &command, deadline).await {
-                Ok(answer) => answer,
-                Err(Failure::Refused(_)) => {
+            let reply = match self.client.command(ConnectionRole::Default, &key, &command, deadline).await {
+                Ok(reply) => reply,
+                Err(CommandError::Rejected(_)) => {
                     // Not again with each look: servers keep a log of what they refuse.
-                    self.may_not_ask.store(true, Ordering::Relaxed);
+                    self.command_info_denied.store(true, Ordering::Relaxed);
                     return Ok(None);
                 }
                 Err(failure) => return Err(failure.into_error()),
             };
-            let Some(lacking) = lacking(answer, &NEEDED_COMMANDS) else { return Ok(None) };
-            if !lacking.is_empty() {
-                return Ok(Some(sentence(&lacking.join(", "))));
+            let Some(missing) = parse_missing(reply, &REQUIRED_COMMANDS) else { return Ok(None) };
+            if !missing.is_empty() {
+                return Ok(Some(sentence(&missing.join(", "))));
             }
         }
         Ok(None)
@@ -80,8 +80,8 @@ pub(super) fn command_info(commands: &[&str]) -> Cmd {
 }
 
 /// Which of them it does not have by these names; `None` where it does not answer for each.
-pub(super) fn lacking<'c>(answer: Value, commands: &[&'c str]) -> Option<Vec<&'c str>> {
-    let rows = answer.into_sequence().unwrap_or_default();
+pub(super) fn parse_missing<'c>(reply: Value, commands: &[&'c str]) -> Option<Vec<&'c str>> {
+    let rows = reply.into_sequence().unwrap_or_default();
     if rows.len() != commands.len() {
         return None;
     }
@@ -98,12 +98,12 @@ fn sentence(commands: &str) -> String {
 }
 
 /// The same for a refusal of one that nobody could be asked about beforehand.
-pub(super) fn unknown_command(said: &str) -> Option<String> {
-    let (_, rest) = said.split_once("unknown command")?;
+pub(super) fn unknown_command(message: &str) -> Option<String> {
+    let (_, rest) = message.split_once("unknown command")?;
     let name: String = rest
         .chars()
-        .skip_while(|letter| !letter.is_alphanumeric())
-        .take_while(|letter| letter.is_alphanumeric())
+        .skip_while(|character| !character.is_alphanumeric())
+        .take_while(|character| character.is_alphanumeric())
         .collect();
     (!name.is_empty()).then(|| sentence(&name.to_uppercase()))
 }
@@ -114,11 +114,11 @@ mod tests {
 
     #[test]
     fn a_command_that_is_unknown_is_named() {
-        for said in [
+        for message in [
             "ERR unknown command 'EVALSHA', with args beginning with: 'x'",
             "ERR unknown command `evalsha`, with args",
         ] {
-            let found = unknown_command(said).unwrap();
+            let found = unknown_command(message).unwrap();
             assert!(found.starts_with("the server has no command EVALSHA:"), "{found}");
         }
         assert_eq!(unknown_command("ERR wrong number of arguments for 'get' command"), None);

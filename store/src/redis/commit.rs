@@ -4,42 +4,48 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
-use rsc_core::{Stamp, Write};
-use rsc_link::{Failure, Lane};
+use rsc_core::{StoreVersion, Write};
+use rsc_link::{CommandError, ConnectionRole};
 use rsc_protocol::{GroupKey, Timestamp};
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::scripts::SCRIPTS;
 use super::start_check::is_about_rights;
-use super::{RedisStore, reply, script_call, stamp_texts};
-use crate::fields::Change;
+use super::{RedisStore, reply, script_call, version_args};
+use crate::fields::HashUpdate;
 use crate::meter::{self, Operation};
-use crate::types::{AtOnce, MutexToken, Outcome, Shortfall};
+use crate::types::{MutexToken, RenewOutcome, ReplicaShortfall, WriteOutcome};
 
 /// How long replicas are waited for that were not there the last time.
-const ONLY_A_LOOK: Duration = Duration::from_millis(20);
+const LAGGING_WAIT_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Keys and arguments of one call of the script.
-struct Call {
+struct CommitCall {
     keys: [String; 4],
     arguments: Vec<String>,
-    stamp: Stamp,
+    version: StoreVersion,
 }
 
-impl Call {
-    fn of(store: &RedisStore, group: &GroupKey, token: &MutexToken, expected: &Stamp, write: &Write) -> Self {
-        let change = Change::of(expected, write);
+impl CommitCall {
+    fn new(
+        store: &RedisStore,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> Self {
+        let update = HashUpdate::new(expected, write);
         let mut arguments = vec![token.as_str().to_owned()];
-        arguments.extend(stamp_texts(expected));
+        arguments.extend(version_args(expected));
         arguments.push(write.history.clone().unwrap_or_default());
-        arguments.push((change.set.len() * 2).to_string());
+        arguments.push((update.set.len() * 2).to_string());
         arguments
-            .extend(change.set.into_iter().flat_map(|(name, text)| [name.into_owned(), text.into_owned()]));
-        arguments.extend(change.remove);
+            .extend(update.set.into_iter().flat_map(|(name, text)| [name.into_owned(), text.into_owned()]));
+        arguments.extend(update.remove);
         let keys = &store.keys;
         let keys = [keys.metadata(group), keys.mutex(group), keys.history(group), keys.tombstone(group)];
-        Call { keys, arguments, stamp: change.stamp }
+        CommitCall { keys, arguments, version: update.version }
     }
 
     fn keys(&self) -> [&str; 4] {
@@ -52,44 +58,44 @@ pub(super) async fn commit(
     store: &RedisStore,
     group: &GroupKey,
     token: &MutexToken,
-    expected: &Stamp,
+    expected: &StoreVersion,
     write: &Write,
-) -> Outcome {
-    let call = Call::of(store, group, token, expected, write);
-    let answer = store.run(&SCRIPTS.commit, &call.keys(), &call.arguments).await;
-    let outcome = store.outcome(answer, &call.keys[1], call.stamp);
-    meter::wrote(Operation::of(&write.kind), &outcome);
+) -> WriteOutcome {
+    let call = CommitCall::new(store, group, token, expected, write);
+    let reply = store.run(&SCRIPTS.commit, &call.keys(), &call.arguments).await;
+    let outcome = store.write_outcome(reply, &call.keys[1], call.version);
+    meter::record_write(Operation::of(&write.kind), &outcome);
     outcome
 }
 
 /// [`GroupStore::commit_at_once`](crate::GroupStore::commit_at_once).
-pub(super) async fn commit_at_once(
+pub(super) async fn try_renew_leases(
     store: &RedisStore,
     group: &GroupKey,
-    expected: &Stamp,
+    expected: &StoreVersion,
     write: Option<&Write>,
     times: RangeInclusive<Timestamp>,
-) -> AtOnce {
-    if !write.is_none_or(Write::renews_leases) {
-        return AtOnce::Declined;
+) -> RenewOutcome {
+    if !write.is_none_or(Write::only_renews_leases) {
+        return RenewOutcome::Declined;
     }
-    let change = write.map(|write| Change::of(expected, write));
-    let (stamp, times) =
-        (stamp_texts(expected), [times.start(), times.end()].map(|time| time.as_millis().to_string()));
-    let set = change.as_ref().map_or(&[][..], |change| &change.set);
+    let update = write.map(|write| HashUpdate::new(expected, write));
+    let (version, times) =
+        (version_args(expected), [times.start(), times.end()].map(|time| time.as_millis().to_string()));
+    let set = update.as_ref().map_or(&[][..], |update| &update.set);
     let fields = set.iter().flat_map(|(name, text)| [name.as_ref(), text.as_ref()]);
-    let arguments: Vec<&str> = stamp.iter().chain(&times).map(String::as_str).chain(fields).collect();
+    let arguments: Vec<&str> = version.iter().chain(&times).map(String::as_str).chain(fields).collect();
     let keys = [store.keys.metadata(group), store.keys.mutex(group), store.keys.tombstone(group)];
-    let answer = store.run(&SCRIPTS.at_once, &keys.each_ref().map(String::as_str), &arguments).await;
-    let outcome = match answer.map(reply::at_once) {
+    let reply = store.run(&SCRIPTS.renew_leases, &keys.each_ref().map(String::as_str), &arguments).await;
+    let outcome = match reply.map(reply::parse_renewal) {
         Ok(Ok(Some(now))) => {
-            AtOnce::Applied { stamp: change.map_or_else(|| expected.clone(), |it| it.stamp), now }
+            RenewOutcome::Applied { version: update.map_or_else(|| expected.clone(), |it| it.version), now }
         }
-        Ok(Ok(None)) => AtOnce::Declined,
-        Ok(Err(error)) | Err(Failure::Unknown(error)) => AtOnce::Unknown(error),
-        Err(failure) => AtOnce::NotApplied(failure.into_error()),
+        Ok(Ok(None)) => RenewOutcome::Declined,
+        Ok(Err(error)) | Err(CommandError::Unknown(error)) => RenewOutcome::Unknown(error),
+        Err(failure) => RenewOutcome::NotApplied(failure.into_error()),
     };
-    meter::wrote_at_once(&outcome);
+    meter::record_fast_path(&outcome);
     outcome
 }
 
@@ -99,69 +105,69 @@ pub(super) async fn commit_replicated(
     store: &RedisStore,
     group: &GroupKey,
     token: &MutexToken,
-    expected: &Stamp,
+    expected: &StoreVersion,
     write: &Write,
-) -> (Outcome, Option<Shortfall>) {
+) -> (WriteOutcome, Option<ReplicaShortfall>) {
     if store.wait_replicas == 0 {
         return (commit(store, group, token, expected, write).await, None);
     }
-    let call = Call::of(store, group, token, expected, write);
+    let call = CommitCall::new(store, group, token, expected, write);
     let started = Instant::now();
     let by_hash = script_call("EVALSHA", &SCRIPTS.commit.sha, &call.keys(), &call.arguments);
     let span = meter::span("commit_replicated", &call.keys[0]);
-    let mut answer = send(store, &call, by_hash, started).instrument(span.clone()).await;
-    if matches!(&answer, Err(Failure::Refused(refusal)) if refusal.code == "NOSCRIPT") {
+    let mut reply = send_and_wait(store, &call, by_hash, started).instrument(span.clone()).await;
+    if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
         meter::script_resent(SCRIPTS.commit.name);
         let by_text = script_call("EVAL", SCRIPTS.commit.source, &call.keys(), &call.arguments);
-        answer = send(store, &call, by_text, started).instrument(span).await;
+        reply = send_and_wait(store, &call, by_text, started).instrument(span).await;
     }
     metrics::histogram!("rsc_store_command_seconds", "command" => "commit_replicated")
         .record(started.elapsed().as_secs_f64());
-    let (answer, confirmed) = match answer {
+    let (reply, confirmed) = match reply {
         Ok((value, confirmed)) => (Ok(value), confirmed),
-        Err(Failure::Refused(refusal)) if is_about_rights(&refusal) => {
+        Err(CommandError::Rejected(server_error)) if is_about_rights(&server_error) => {
             let keys: Vec<&str> = call.keys.iter().map(String::as_str).collect();
-            let named = store.name_missing_rights(refusal, &SCRIPTS.commit, &keys).await;
-            (Err(Failure::Refused(named.about(&call.keys[0]))), 0)
+            let named = store.name_missing_rights(server_error, &SCRIPTS.commit, &keys).await;
+            (Err(CommandError::Rejected(named.with_key(&call.keys[0]))), 0)
         }
-        Err(failure) => (Err(failure.about(&call.keys[0])), 0),
+        Err(failure) => (Err(failure.with_key(&call.keys[0])), 0),
     };
-    let outcome = store.outcome(answer, &call.keys[1], call.stamp);
-    meter::wrote(Operation::of(&write.kind), &outcome);
-    let wanted = store.wait_replicas;
-    (outcome, (confirmed < wanted).then_some(Shortfall { wanted, confirmed }))
+    let outcome = store.write_outcome(reply, &call.keys[1], call.version);
+    meter::record_write(Operation::of(&write.kind), &outcome);
+    let required = store.wait_replicas;
+    (outcome, (confirmed < required).then_some(ReplicaShortfall { required, confirmed }))
 }
 
 /// The answer of the script, and how many replicas have what it wrote.
-async fn send(
+async fn send_and_wait(
     store: &RedisStore,
-    call: &Call,
+    call: &CommitCall,
     script: Cmd,
     started: Instant,
-) -> Result<(Value, u32), Failure> {
+) -> Result<(Value, u32), CommandError> {
     // What is left of the command timeout is for the script, the way, and whoever is before us on this connection. Once a
     // wait has come short the next ones only look: each blocks a connection that other groups use too.
-    let patience = store.command_timeout / 6;
-    let is_short = store.servers.replicas_are_short(&call.keys[0]);
-    let patience = if is_short { patience.min(ONLY_A_LOOK) } else { patience };
+    let wait_timeout = store.command_timeout / 6;
+    let lagging = store.client.replicas_lagging(&call.keys[0]);
+    let wait_timeout = if lagging { wait_timeout.min(LAGGING_WAIT_TIMEOUT) } else { wait_timeout };
     let mut wait = ::redis::cmd("WAIT");
-    wait.arg(store.wait_replicas).arg(u64::try_from(patience.as_millis()).unwrap_or(u64::MAX).max(1));
+    wait.arg(store.wait_replicas).arg(u64::try_from(wait_timeout.as_millis()).unwrap_or(u64::MAX).max(1));
     let key = &call.keys[0];
     let deadline = started + store.command_timeout;
-    let mut answers =
-        store.servers.pipeline(Lane::Durable, key, &[script, wait], deadline).await?.into_iter();
-    let value = match answers.next() {
-        Some(answer) => answer.map_err(Failure::Refused)?,
-        None => return Err(Failure::Unknown(super::reply::unexpected("fewer answers than commands"))),
+    let mut replies =
+        store.client.pipeline(ConnectionRole::Durable, key, &[script, wait], deadline).await?.into_iter();
+    let value = match replies.next() {
+        Some(reply) => reply.map_err(CommandError::Rejected)?,
+        None => return Err(CommandError::Unknown(super::reply::unexpected("fewer answers than commands"))),
     };
-    let confirmed = match answers.next() {
+    let confirmed = match replies.next() {
         Some(Ok(Value::Int(count))) => u32::try_from(count).unwrap_or(0),
-        Some(Err(refusal)) => {
-            tracing::warn!(said = refusal.said, "WAIT was refused; redis.wait-replicas needs it");
+        Some(Err(server_error)) => {
+            tracing::warn!(said = server_error.message, "WAIT was refused; redis.wait-replicas needs it");
             0
         }
         _ => 0,
     };
-    store.servers.note_replicas(key, confirmed < store.wait_replicas);
+    store.client.set_replicas_lagging(key, confirmed < store.wait_replicas);
     Ok((value, confirmed))
 }

@@ -43,41 +43,42 @@ use std::time::Duration;
 
 use ::redis::{Cmd, ToRedisArgs, Value};
 use async_trait::async_trait;
-use rsc_core::{ShardSet, Stamp, Tombstone, Write, WriteKind};
-use rsc_link::{Deployment, Failure, Home, Lane, Servers, SettingsError};
+use rsc_core::{ShardSet, StoreVersion, Tombstone, Write, WriteKind};
+use rsc_link::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient, SettingsError};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-pub use self::commands::NEEDED_COMMANDS;
-use self::reply::{Reply, Wrote};
+pub use self::commands::REQUIRED_COMMANDS;
+use self::reply::{ScriptReply, WriteReply};
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
-pub use self::tools::{NodeRole, RedisNode, RedisTools};
-use crate::drain::{ShardDeletion, ShardProof};
-use crate::fields::{Change, TOMBSTONE_IDENTITY, before_creation, partial_create, tombstone_fields};
+pub use self::tools::{NodeRole, RedisAdmin, RedisNode};
+use crate::drain::{DrainStatus, ShardDeletion};
+use crate::fields::{HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields};
 use crate::group_store::GroupStore;
 use crate::meter::{self, Operation};
 use crate::types::{
-    AtOnce, Entered, Found, Hindrances, MutexToken, Outcome, ProvisionError, Shortfall, StoreError,
+    AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
+    StoreError, WriteOutcome,
 };
 
 /// Group metadata in Redis.
 #[derive(Debug)]
 pub struct RedisStore {
     keys: Keys,
-    servers: Servers,
+    client: RedisClient,
     mutex_ttl: String,
     command_timeout: Duration,
     connect_timeout: Duration,
     wait_replicas: u32,
-    keeps_audit: bool,
-    is_quiet: Arc<AtomicBool>,
+    audit_enabled: bool,
+    suppress_warnings: Arc<AtomicBool>,
     /// `COMMAND INFO` was refused.
-    may_not_ask: AtomicBool,
-    is_found_by_sentinels: bool,
-    _home: Home,
+    command_info_denied: AtomicBool,
+    uses_sentinel: bool,
+    _io_runtime: IoRuntime,
 }
 
 impl RedisStore {
@@ -88,19 +89,20 @@ impl RedisStore {
     /// # Errors
     /// When the settings cannot work with any server.
     pub fn new(settings: &RedisSettings) -> Result<Self, SettingsError> {
-        let Deployment { servers, home, is_quiet, sentinels, .. } = Deployment::new(&settings.checked()?)?;
+        let Deployment { client, io_runtime: home, suppress_warnings, sentinels, .. } =
+            Deployment::new(&settings.validated_connection()?)?;
         Ok(RedisStore {
             keys: settings.keys.clone(),
-            servers,
+            client,
             mutex_ttl: settings.mutex_ttl.as_millis().to_string(),
             command_timeout: settings.command_timeout,
-            connect_timeout: settings.link.connect_timeout,
+            connect_timeout: settings.connection.connect_timeout,
             wait_replicas: settings.wait_replicas,
-            keeps_audit: settings.keeps_audit,
-            is_quiet,
-            may_not_ask: AtomicBool::new(false),
-            is_found_by_sentinels: sentinels.is_some(),
-            _home: home,
+            audit_enabled: settings.audit_enabled,
+            suppress_warnings,
+            command_info_denied: AtomicBool::new(false),
+            uses_sentinel: sentinels.is_some(),
+            _io_runtime: home,
         })
     }
 
@@ -110,69 +112,75 @@ impl RedisStore {
         script: &'static Script,
         keys: &[&str],
         arguments: &[A],
-    ) -> Result<Value, Failure> {
-        self.run_on(Lane::Work, script, keys, arguments).await
+    ) -> Result<Value, CommandError> {
+        self.run_on(ConnectionRole::Default, script, keys, arguments).await
     }
 
     /// Runs a script through this lane.
     async fn run_on<A: ToRedisArgs + Sync>(
         &self,
-        lane: Lane,
+        role: ConnectionRole,
         script: &'static Script,
         keys: &[&str],
         arguments: &[A],
-    ) -> Result<Value, Failure> {
+    ) -> Result<Value, CommandError> {
         let span = meter::span(script.name, keys.first().copied().unwrap_or_default());
-        self.run_script(lane, script, keys, arguments).instrument(span).await
+        self.run_script(role, script, keys, arguments).instrument(span).await
     }
 
     async fn run_script<A: ToRedisArgs + Sync>(
         &self,
-        lane: Lane,
+        role: ConnectionRole,
         script: &'static Script,
         keys: &[&str],
         arguments: &[A],
-    ) -> Result<Value, Failure> {
+    ) -> Result<Value, CommandError> {
         let started = Instant::now();
         let deadline = started + self.command_timeout;
         let key = keys.first().copied().unwrap_or_default();
         let command = script_call("EVALSHA", &script.sha, keys, arguments);
-        let mut answer = self.servers.command(lane, key, &command, deadline).await;
-        if matches!(&answer, Err(Failure::Refused(refusal)) if refusal.code == "NOSCRIPT") {
+        let mut reply = self.client.command(role, key, &command, deadline).await;
+        if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
             tracing::debug!(script = script.name, "the server had forgotten a script");
             meter::script_resent(script.name);
             let command = script_call("EVAL", script.source, keys, arguments);
-            answer = Box::pin(self.servers.command(lane, key, &command, deadline)).await;
+            reply = Box::pin(self.client.command(role, key, &command, deadline)).await;
         }
-        meter::ran(script.name, started.elapsed());
-        match answer {
-            Err(Failure::Refused(refusal)) if start_check::is_about_rights(&refusal) => {
-                let named = Box::pin(self.name_missing_rights(refusal, script, keys)).await;
-                Err(Failure::Refused(named.about(key)))
+        meter::record_latency(script.name, started.elapsed());
+        match reply {
+            Err(CommandError::Rejected(server_error)) if start_check::is_about_rights(&server_error) => {
+                let named = Box::pin(self.name_missing_rights(server_error, script, keys)).await;
+                Err(CommandError::Rejected(named.with_key(key)))
             }
-            answer => answer.map_err(|failure| failure.about(key)),
+            reply => reply.map_err(|failure| failure.with_key(key)),
         }
     }
 
     /// Runs a command that is no script.
-    async fn plain(&self, name: &'static str, key: &str, command: &Cmd) -> Result<Value, StoreError> {
+    async fn run_command(&self, name: &'static str, key: &str, command: &Cmd) -> Result<Value, StoreError> {
         let started = Instant::now();
-        let asked = self.servers.command(Lane::Work, key, command, started + self.command_timeout);
-        let answer = asked.instrument(meter::span(name, key)).await;
+        let request =
+            self.client.command(ConnectionRole::Default, key, command, started + self.command_timeout);
+        let reply = request.instrument(meter::span(name, key)).await;
         metrics::histogram!("rsc_store_command_seconds", "command" => name)
             .record(started.elapsed().as_secs_f64());
-        answer.map_err(|failure| failure.about(key).into_error())
+        reply.map_err(|failure| failure.with_key(key).into_error())
     }
 
     /// Turns what a writing script answered, or how it failed, into one of the four outcomes.
-    fn outcome(&self, answer: Result<Value, Failure>, mutex: &str, stamp: Stamp) -> Outcome {
-        let value = match answer {
+    fn write_outcome(
+        &self,
+        reply: Result<Value, CommandError>,
+        mutex: &str,
+        version: StoreVersion,
+    ) -> WriteOutcome {
+        let value = match reply {
             Ok(value) => value,
-            Err(Failure::Unknown(error)) => return Outcome::Unknown(error),
-            Err(failure) => return Outcome::NotApplied(failure.into_error()),
+            Err(CommandError::Unknown(error)) => return WriteOutcome::Unknown(error),
+            Err(failure) => return WriteOutcome::NotApplied(failure.into_error()),
         };
-        match reply::wrote(value, mutex) {
-            Ok(Wrote::Applied { ttl_removed, history_error }) => {
+        match reply::parse_write(value, mutex) {
+            Ok(WriteReply::Applied { ttl_removed, history_error }) => {
                 if ttl_removed {
                     tracing::warn!(mutex, "removed a TTL from the metadata key beside this mutex");
                     meter::ttl_removed();
@@ -181,12 +189,12 @@ impl RedisStore {
                     tracing::warn!(mutex, error = history_error, "could not append to the history");
                     meter::history_failed();
                 }
-                Outcome::Applied(stamp)
+                WriteOutcome::Applied(version)
             }
-            Ok(Wrote::Conflict(conflict)) => Outcome::Conflict(conflict),
+            Ok(WriteReply::Conflict(conflict)) => WriteOutcome::Conflict(conflict),
             // The one refusal of ours: the mutex key holds something else.
-            Err(error @ StoreError::WrongType(_)) => Outcome::NotApplied(error),
-            Err(error) => Outcome::Unknown(error),
+            Err(error @ StoreError::WrongType(_)) => WriteOutcome::NotApplied(error),
+            Err(error) => WriteOutcome::Unknown(error),
         }
     }
 
@@ -197,36 +205,38 @@ impl RedisStore {
         group: &GroupKey,
     ) -> Result<Value, StoreError> {
         let key = self.keys.groups();
-        let answer =
-            self.plain(name, &key, ::redis::cmd(command).arg(&key).arg(self.keys.metadata(group))).await;
-        answer.map_err(|error| no_index(error, &key))
+        let reply = self
+            .run_command(name, &key, ::redis::cmd(command).arg(&key).arg(self.keys.metadata(group)))
+            .await;
+        reply.map_err(|error| no_index(error, &key))
     }
 
-    async fn hold(
+    async fn run_mutex_script(
         &self,
         script: &'static Script,
         mutex: &str,
         arguments: &[&str],
     ) -> Result<String, StoreError> {
-        let value = self.run(script, &[mutex], arguments).await.map_err(Failure::into_error)?;
-        Ok(Reply::of(value, mutex)?.0)
+        let value = self.run(script, &[mutex], arguments).await.map_err(CommandError::into_error)?;
+        Ok(ScriptReply::parse(value, mutex)?.0)
     }
 
     async fn renew_mutex(&self, mutex: &str, token: &MutexToken) -> Result<bool, StoreError> {
-        Ok(self.hold(&SCRIPTS.renew, mutex, &[token.as_str(), &self.mutex_ttl]).await? == "held")
+        Ok(self.run_mutex_script(&SCRIPTS.extend_lock, mutex, &[token.as_str(), &self.mutex_ttl]).await?
+            == "held")
     }
 
     async fn release_mutex(&self, mutex: &str, token: &MutexToken) -> Result<(), StoreError> {
-        self.hold(&SCRIPTS.release, mutex, &[token.as_str()]).await.map(|_| ())
+        self.run_mutex_script(&SCRIPTS.unlock, mutex, &[token.as_str()]).await.map(|_| ())
     }
 }
 
 /// Adds to the refusal of a command on the index what to do about it, when the key holds something else than a set.
 fn no_index(error: StoreError, key: &str) -> StoreError {
     match error {
-        StoreError::Refused(said) if said.starts_with("WRONGTYPE") => StoreError::WrongType(format!(
-            "{said}: the index of groups holds something else than a set: move it away (RENAME {} …), then rsc repair index",
-            rsc_protocol::quoted(key)
+        StoreError::Rejected(message) if message.starts_with("WRONGTYPE") => StoreError::WrongType(format!(
+            "{message}: the index of groups holds something else than a set: move it away (RENAME {} …), then rsc repair index",
+            rsc_protocol::shell_quote(key)
         )),
         error => error,
     }
@@ -242,77 +252,83 @@ fn script_call<A: ToRedisArgs>(command: &str, script: &str, keys: &[&str], argum
 }
 
 /// A stamp as the scripts take it: three texts.
-fn stamp_texts(stamp: &Stamp) -> [String; 3] {
-    [stamp.revision.to_string(), stamp.live_revision.to_string(), stamp.write_id.clone()]
+fn version_args(version: &StoreVersion) -> [String; 3] {
+    [version.revision.to_string(), version.live_revision.to_string(), version.write_id.clone()]
 }
 
 #[async_trait]
 impl GroupStore for RedisStore {
-    async fn enter(
+    async fn lock_and_load(
         &self,
         group: &GroupKey,
         token: &MutexToken,
         takeover: Option<&MutexToken>,
-        known: Option<&Stamp>,
-    ) -> Result<Entered, StoreError> {
+        cached: Option<&StoreVersion>,
+    ) -> Result<LockResult, StoreError> {
         let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
         let takeover = takeover.map_or("", MutexToken::as_str);
-        let remembered = if known.is_some() { "1" } else { "0" };
-        let [revision, live_revision, write_id] = stamp_texts(known.unwrap_or(&Stamp::default()));
+        let has_cached = if cached.is_some() { "1" } else { "0" };
+        let [revision, live_revision, write_id] = version_args(cached.unwrap_or(&StoreVersion::default()));
         let result = self
             .run(
-                &SCRIPTS.enter,
+                &SCRIPTS.lock_and_load,
                 &[&metadata, &mutex, &self.keys.tombstone(group)],
                 &[
                     token.as_str(),
                     takeover,
                     &self.mutex_ttl,
-                    remembered,
+                    has_cached,
                     &revision,
                     &live_revision,
                     &write_id,
                 ],
             )
             .await
-            .map_err(Failure::into_error)
-            .and_then(|value| reply::entered(value, &mutex));
-        meter::entered(&result);
+            .map_err(CommandError::into_error)
+            .and_then(|value| reply::parse_lock(value, &mutex));
+        meter::record_lock(&result);
         result
     }
 
-    async fn commit(&self, group: &GroupKey, token: &MutexToken, expected: &Stamp, write: &Write) -> Outcome {
+    async fn commit(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> WriteOutcome {
         commit::commit(self, group, token, expected, write).await
     }
 
-    fn renews_at_once(&self) -> bool {
+    fn supports_fast_path(&self) -> bool {
         true
     }
 
-    async fn commit_at_once(
+    async fn try_renew_leases(
         &self,
         group: &GroupKey,
-        expected: &Stamp,
+        expected: &StoreVersion,
         write: Option<&Write>,
         times: RangeInclusive<Timestamp>,
-    ) -> AtOnce {
-        commit::commit_at_once(self, group, expected, write, times).await
+    ) -> RenewOutcome {
+        commit::try_renew_leases(self, group, expected, write, times).await
     }
 
     async fn commit_replicated(
         &self,
         group: &GroupKey,
         token: &MutexToken,
-        expected: &Stamp,
+        expected: &StoreVersion,
         write: &Write,
-    ) -> (Outcome, Option<Shortfall>) {
+    ) -> (WriteOutcome, Option<ReplicaShortfall>) {
         commit::commit_replicated(self, group, token, expected, write).await
     }
 
-    async fn release(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
+    async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
         self.release_mutex(&self.keys.mutex(group), token).await
     }
 
-    async fn renew(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
+    async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
         self.renew_mutex(&self.keys.mutex(group), token).await
     }
 
@@ -322,22 +338,22 @@ impl GroupStore for RedisStore {
         token: &MutexToken,
         tombstone: Option<&Tombstone>,
         write: &Write,
-    ) -> Outcome {
-        if !matches!(write.kind, WriteKind::Structural { .. }) {
-            return Outcome::NotApplied(partial_create());
+    ) -> WriteOutcome {
+        if !matches!(write.kind, WriteKind::Full { .. }) {
+            return WriteOutcome::NotApplied(partial_create());
         }
         let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
-        let change = Change::of(&before_creation(tombstone), write);
+        let update = HashUpdate::new(&initial_version(tombstone), write);
         let read = if tombstone.is_some() { "1" } else { "0" };
         let identity = tombstone_fields(tombstone.unwrap_or(&Tombstone::default()));
         let history = write.history.as_deref().unwrap_or_default();
         let mut arguments: Vec<&str> = vec![token.as_str(), &self.mutex_ttl, history, read];
-        arguments.extend(identity.iter().take(TOMBSTONE_IDENTITY).map(|(_, text)| text.as_str()));
-        arguments.extend(change.set.iter().flat_map(|(name, text)| [name.as_ref(), text.as_ref()]));
+        arguments.extend(identity.iter().take(TOMBSTONE_IDENTITY_LEN).map(|(_, text)| text.as_str()));
+        arguments.extend(update.set.iter().flat_map(|(name, text)| [name.as_ref(), text.as_ref()]));
         let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
-        let answer = self.run(&SCRIPTS.create, &keys, &arguments).await;
-        let outcome = self.outcome(answer, &mutex, change.stamp);
-        meter::wrote(Operation::Create, &outcome);
+        let reply = self.run(&SCRIPTS.create, &keys, &arguments).await;
+        let outcome = self.write_outcome(reply, &mutex, update.version);
+        meter::record_write(Operation::Create, &outcome);
         outcome
     }
 
@@ -345,36 +361,36 @@ impl GroupStore for RedisStore {
         &self,
         group: &GroupKey,
         token: &MutexToken,
-        expected: Option<&Stamp>,
+        expected: Option<&StoreVersion>,
         tombstone: Option<&Tombstone>,
-    ) -> Outcome {
+    ) -> WriteOutcome {
         let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
         let checked = if expected.is_some() { "1" } else { "0" };
-        let [revision, live_revision, write_id] = stamp_texts(expected.unwrap_or(&Stamp::default()));
+        let [revision, live_revision, write_id] = version_args(expected.unwrap_or(&StoreVersion::default()));
         let ttl = Tombstone::TTL_MS.to_string();
         let fields = tombstone.map(tombstone_fields);
         let mut arguments: Vec<&str> =
             vec![token.as_str(), checked, &revision, &live_revision, &write_id, &ttl];
         arguments.extend(fields.iter().flatten().flat_map(|(name, text)| [*name, text.as_str()]));
         let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
-        let answer = self.run(&SCRIPTS.delete, &keys, &arguments).await;
-        let outcome = self.outcome(answer, &mutex, Stamp::default());
-        meter::wrote(Operation::Delete, &outcome);
+        let reply = self.run(&SCRIPTS.delete, &keys, &arguments).await;
+        let outcome = self.write_outcome(reply, &mutex, StoreVersion::default());
+        meter::record_write(Operation::Delete, &outcome);
         outcome
     }
 
-    async fn read(&self, group: &GroupKey) -> Result<Found, StoreError> {
+    async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
         let (metadata, tombstone) = (self.keys.metadata(group), self.keys.tombstone(group));
         let keys = [metadata.as_str(), &tombstone, &self.keys.mutex(group)];
-        let answer = self.run::<&str>(&SCRIPTS.read, &keys, &[]).await;
-        reply::found(answer.map_err(Failure::into_error)?)
+        let reply = self.run::<&str>(&SCRIPTS.read, &keys, &[]).await;
+        reply::parse_read(reply.map_err(CommandError::into_error)?)
     }
 
-    async fn stamp(&self, group: &GroupKey) -> Result<Option<Stamp>, StoreError> {
+    async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
         const FIELDS: [&str; 3] = ["revision", "liveRevision", "writeId"];
         let metadata = self.keys.metadata(group);
         let command = ::redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
-        let values = self.plain("stamp", &metadata, &command).await?;
+        let values = self.run_command("stamp", &metadata, &command).await?;
         let values = values.into_sequence().map_err(|_| reply::unexpected("HMGET answers no list"))?;
         let mut fields = rsc_core::RawFields::new();
         for (field, value) in FIELDS.into_iter().zip(values) {
@@ -382,20 +398,20 @@ impl GroupStore for RedisStore {
                 fields.insert(field.to_owned(), reply::text(value)?.into_bytes());
             }
         }
-        Ok(rsc_core::record::stamp(&fields).ok())
+        Ok(rsc_core::record::read_version(&fields).ok())
     }
 
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         let key = self.keys.groups();
-        let members = self.plain("index", &key, ::redis::cmd("SMEMBERS").arg(&key)).await;
+        let members = self.run_command("index", &key, ::redis::cmd("SMEMBERS").arg(&key)).await;
         let members = members.map_err(|error| no_index(error, &key))?;
         let members = members.into_sequence().map_err(|_| reply::unexpected("the index is no list"))?;
         members.into_iter().map(reply::text).collect()
     }
 
     async fn index_contains(&self, group: &GroupKey) -> Result<bool, StoreError> {
-        let answer = self.index_command("SISMEMBER", "index_contains", group).await?;
-        Ok(answer == Value::Int(1))
+        let reply = self.index_command("SISMEMBER", "index_contains", group).await?;
+        Ok(reply == Value::Int(1))
     }
 
     async fn index_add(&self, group: &GroupKey) -> Result<(), StoreError> {
@@ -413,11 +429,11 @@ impl GroupStore for RedisStore {
     ) -> Result<Option<String>, StoreError> {
         let mutex = self.keys.stream_mutex(stream_prefix);
         let answer = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
-        let (kind, mut reply) = Reply::of(answer.map_err(Failure::into_error)?, &mutex)?;
+        let (kind, mut reply) = ScriptReply::parse(answer.map_err(CommandError::into_error)?, &mutex)?;
         if kind == "busy" { reply.text().map(Some) } else { Ok(None) }
     }
 
-    async fn renew_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
+    async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
         self.renew_mutex(&self.keys.stream_mutex(stream_prefix), token).await
     }
 
@@ -432,17 +448,17 @@ impl GroupStore for RedisStore {
         consumer_group: &str,
         shards: &ShardSet,
     ) -> Result<(), ProvisionError> {
-        provision::provision(&self.servers, stream_prefix, consumer_group, shards, self.command_timeout).await
+        provision::provision(&self.client, stream_prefix, consumer_group, shards, self.command_timeout).await
     }
 
     /// As the trait says; each call of the script has the command timeout for itself.
-    async fn prove_empty(
+    async fn check_drained(
         &self,
         stream_prefix: &str,
         shards: &ShardSet,
         coordinated: &[String],
-    ) -> Result<BTreeMap<u32, ShardProof>, StoreError> {
-        drain::prove_all_empty(self, stream_prefix, shards, coordinated).await
+    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
+        drain::check_drained(self, stream_prefix, shards, coordinated).await
     }
 
     async fn shard_times(
@@ -450,7 +466,7 @@ impl GroupStore for RedisStore {
         stream_prefix: &str,
         shards: &ShardSet,
     ) -> Result<BTreeMap<u32, Timestamp>, StoreError> {
-        drain::times(self, stream_prefix, shards).await
+        drain::shard_times(self, stream_prefix, shards).await
     }
 
     async fn delete_shard(
@@ -464,15 +480,15 @@ impl GroupStore for RedisStore {
     }
 
     async fn ping(&self) -> Result<Timestamp, StoreError> {
-        reply::times(self.plain("ping", &self.keys.groups(), &::redis::cmd("TIME")).await?)
+        reply::parse_time(self.run_command("ping", &self.keys.groups(), &::redis::cmd("TIME")).await?)
     }
 
-    async fn check(&self) -> Result<(), StoreError> {
+    async fn preflight(&self) -> Result<(), StoreError> {
         start_check::check(self).await
     }
 
-    async fn hindrances(&self, groups: &[GroupKey], provisions: bool) -> Result<Hindrances, StoreError> {
-        rights::hindrances(self, groups, provisions).await
+    async fn check_access(&self, groups: &[GroupKey], provisioning: bool) -> Result<AccessCheck, StoreError> {
+        rights::check_access(self, groups, provisioning).await
     }
 
     fn kind(&self) -> &'static str {

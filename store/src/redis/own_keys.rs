@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use ::redis::{Cmd, Value};
-use rsc_link::{Failure, Lane};
+use rsc_link::{CommandError, ConnectionRole};
 use rsc_protocol::GroupKey;
 use tokio::time::Instant;
 
@@ -13,10 +13,10 @@ use super::RedisStore;
 use super::reply::unexpected;
 use super::scripts::SCRIPTS;
 use super::start_check::is_about_rights;
-use crate::types::{LackingRights, StoreError};
+use crate::types::{MissingPermissions, StoreError};
 
 /// How many keys are asked about in one round trip, which has the command timeout for itself.
-const BATCH: usize = 250;
+const BATCH_SIZE: usize = 250;
 
 /// What is called on a key: the command with its subcommand, and what comes after the key.
 type Call = (&'static str, &'static [&'static str]);
@@ -51,21 +51,21 @@ const AUDIT: &[Call] = &[("TYPE", &[]), ("XADD", &["*", "f", "v"]), ("XREVRANGE"
 
 /// A key, and what is called on it.
 #[derive(Clone, Debug)]
-struct Used {
+struct KeyUsage {
     key: String,
     calls: &'static [Call],
     stream_prefix: Option<String>,
 }
 
-impl Used {
-    fn words(&self, (command, after): &Call) -> Vec<String> {
-        let mut words: Vec<String> = command.split('|').map(str::to_owned).collect();
+impl KeyUsage {
+    fn command_line(&self, (command, after): &Call) -> Vec<String> {
+        let mut args: Vec<String> = command.split('|').map(str::to_owned).collect();
         if *command == SCRIPT.0 {
-            words.extend(["0".repeat(40), "1".to_owned()]);
+            args.extend(["0".repeat(40), "1".to_owned()]);
         }
-        words.push(self.key.clone());
-        words.extend(after.iter().map(|word| (*word).to_owned()));
-        words
+        args.push(self.key.clone());
+        args.extend(after.iter().map(|word| (*word).to_owned()));
+        args
     }
 }
 
@@ -75,20 +75,23 @@ impl RedisStore {
     ///
     /// # Errors
     /// When the store does not answer, or refuses for another reason than rights.
-    pub async fn lacking_on_own_keys(&self, groups: &[GroupKey]) -> Result<Vec<LackingRights>, StoreError> {
-        let nobody = GroupKey::new("rsc-probe", "rsc-probe").ok();
+    pub async fn missing_metadata_permissions(
+        &self,
+        groups: &[GroupKey],
+    ) -> Result<Vec<MissingPermissions>, StoreError> {
+        let placeholder = GroupKey::new("rsc-probe", "rsc-probe").ok();
         let groups: Vec<&GroupKey> =
-            if groups.is_empty() { nobody.iter().collect() } else { groups.iter().collect() };
-        let of_all = |key, calls| Used { key, calls, stream_prefix: None };
-        let mut used = vec![of_all(self.keys.groups(), INDEX)];
-        if self.keeps_audit {
-            used.push(of_all(self.keys.audit(), AUDIT));
+            if groups.is_empty() { placeholder.iter().collect() } else { groups.iter().collect() };
+        let global = |key, calls| KeyUsage { key, calls, stream_prefix: None };
+        let mut usage = vec![global(self.keys.groups(), INDEX)];
+        if self.audit_enabled {
+            usage.push(global(self.keys.audit(), AUDIT));
         }
         let mut streams = BTreeSet::new();
         for group in groups {
             let prefix = group.stream_prefix();
             if streams.insert(prefix) {
-                used.push(self.used(self.keys.stream_mutex(prefix), MUTEX, prefix));
+                usage.push(self.usage(self.keys.stream_mutex(prefix), MUTEX, prefix));
             }
             for (key, calls) in [
                 (self.keys.metadata(group), METADATA),
@@ -96,14 +99,17 @@ impl RedisStore {
                 (self.keys.history(group), HISTORY),
                 (self.keys.tombstone(group), TOMBSTONE),
             ] {
-                used.push(self.used(key, calls, prefix));
+                usage.push(self.usage(key, calls, prefix));
             }
         }
-        self.lacking_on(&used).await
+        self.check_usages(&usage).await
     }
 
     /// The same for these keys of the coordinator's own, whichever they are.
-    pub(super) async fn lacking_on_keys(&self, keys: &[&str]) -> Result<Vec<LackingRights>, StoreError> {
+    pub(super) async fn missing_key_permissions(
+        &self,
+        keys: &[&str],
+    ) -> Result<Vec<MissingPermissions>, StoreError> {
         let calls = |key: &str| match key.rsplit(':').next().unwrap_or_default() {
             "metadata" => METADATA,
             "history" => HISTORY,
@@ -113,108 +119,112 @@ impl RedisStore {
             _ => MUTEX,
         };
         let is_ours = |key: &&&str| key.starts_with(&format!("{}:", self.keys.prefix()));
-        let used: Vec<Used> = keys
+        let usage: Vec<KeyUsage> = keys
             .iter()
             .filter(is_ours)
-            .map(|key| Used { key: (*key).to_owned(), calls: calls(key), stream_prefix: None })
+            .map(|key| KeyUsage { key: (*key).to_owned(), calls: calls(key), stream_prefix: None })
             .collect();
-        self.lacking_on(&used).await
+        self.check_usages(&usage).await
     }
 
-    fn used(&self, key: String, calls: &'static [Call], stream_prefix: &str) -> Used {
-        Used { key, calls, stream_prefix: Some(stream_prefix.to_owned()) }
+    fn usage(&self, key: String, calls: &'static [Call], stream_prefix: &str) -> KeyUsage {
+        KeyUsage { key, calls, stream_prefix: Some(stream_prefix.to_owned()) }
     }
 
-    async fn lacking_on(&self, used: &[Used]) -> Result<Vec<LackingRights>, StoreError> {
-        let mut lacking = Vec::new();
-        for used in used.chunks(BATCH) {
-            let asked = used.iter().map(|used| (used.key.clone(), may(used))).collect::<Vec<_>>();
-            for (used, answer) in used.iter().zip(self.asked(&asked).await?) {
-                let commands = match answer {
-                    Ok(Value::Nil) => self.before_redis_7(used).await?,
-                    Ok(positions) => refused(used, positions)?,
+    async fn check_usages(&self, usage: &[KeyUsage]) -> Result<Vec<MissingPermissions>, StoreError> {
+        let mut missing = Vec::new();
+        for usage in usage.chunks(BATCH_SIZE) {
+            let calls =
+                usage.iter().map(|usage| (usage.key.clone(), acl_check_args(usage))).collect::<Vec<_>>();
+            for (usage, reply) in usage.iter().zip(self.run_acl_check(&calls).await?) {
+                let commands = match reply {
+                    Ok(Value::Nil) => self.denied_before_redis_7(usage).await?,
+                    Ok(positions) => parse_denied(usage, positions)?,
                     // Without scripts nothing works, and the probe has told so.
-                    Err(refusal) if is_about_rights(&refusal) => return Ok(lacking),
-                    Err(refusal) => return Err(refusal.about(&used.key).into_error()),
+                    Err(server_error) if is_about_rights(&server_error) => return Ok(missing),
+                    Err(server_error) => return Err(server_error.with_key(&usage.key).into_error()),
                 };
                 if !commands.is_empty() {
-                    lacking.push(LackingRights {
-                        on: used.key.clone(),
+                    missing.push(MissingPermissions {
+                        key: usage.key.clone(),
                         pattern: format!("{}:*", self.keys.prefix()),
-                        stream_prefix: used.stream_prefix.clone(),
-                        is_locked_out: commands.len() == used.calls.len(),
+                        stream_prefix: usage.stream_prefix.clone(),
+                        key_denied: commands.len() == usage.calls.len(),
                         commands,
                     });
                 }
             }
         }
-        Ok(lacking)
+        Ok(missing)
     }
 
     /// Asks the script about each of these keys; whoever has forgotten it is told its text.
-    async fn asked(&self, calls: &[(String, Vec<String>)]) -> Result<Vec<rsc_link::Answer>, StoreError> {
+    async fn run_acl_check(
+        &self,
+        calls: &[(String, Vec<String>)],
+    ) -> Result<Vec<rsc_link::Reply>, StoreError> {
         let command = |name: &str, script: &str, arguments: &[String]| {
             ::redis::cmd(name).arg(script).arg(0).arg(arguments).to_owned()
         };
-        let script = &SCRIPTS.may;
+        let script = &SCRIPTS.acl_check;
         let commands: Vec<(String, Cmd)> = calls
             .iter()
             .map(|(key, arguments)| (key.clone(), command("EVALSHA", &script.sha, arguments)))
             .collect();
-        let mut answers = self.sent(&commands).await?;
-        let is_forgotten =
-            |answer: &rsc_link::Answer| matches!(answer, Err(refusal) if refusal.code == "NOSCRIPT");
-        let forgotten: Vec<usize> =
-            (0..answers.len()).filter(|position| is_forgotten(&answers[*position])).collect();
-        let again: Vec<(String, Cmd)> = forgotten
+        let mut replies = self.send_probes(&commands).await?;
+        let is_noscript =
+            |reply: &rsc_link::Reply| matches!(reply, Err(server_error) if server_error.code == "NOSCRIPT");
+        let uncached: Vec<usize> =
+            (0..replies.len()).filter(|position| is_noscript(&replies[*position])).collect();
+        let retries: Vec<(String, Cmd)> = uncached
             .iter()
             .map(|position| {
                 let (key, arguments) = &calls[*position];
                 (key.clone(), command("EVAL", script.source, arguments))
             })
             .collect();
-        for (position, answer) in forgotten.into_iter().zip(self.sent(&again).await?) {
-            answers[position] = answer;
+        for (position, reply) in uncached.into_iter().zip(self.send_probes(&retries).await?) {
+            replies[position] = reply;
         }
-        Ok(answers)
+        Ok(replies)
     }
 
-    async fn sent(&self, commands: &[(String, Cmd)]) -> Result<Vec<rsc_link::Answer>, StoreError> {
+    async fn send_probes(&self, commands: &[(String, Cmd)]) -> Result<Vec<rsc_link::Reply>, StoreError> {
         if commands.is_empty() {
             return Ok(Vec::new());
         }
         let deadline = Instant::now() + self.command_timeout;
-        let answers = self.servers.commands(Lane::Monitoring, commands, deadline).await;
-        answers.map_err(Failure::into_error)
+        let replies = self.client.multi_key_pipeline(ConnectionRole::Monitoring, commands, deadline).await;
+        replies.map_err(CommandError::into_error)
     }
 
     /// Which commands are refused on this key by a server that cannot be asked: all, or none.
-    async fn before_redis_7(&self, used: &Used) -> Result<Vec<String>, StoreError> {
-        let kind = ::redis::cmd("TYPE").arg(&used.key).to_owned();
-        match self.sent(&[(used.key.clone(), kind)]).await?.pop() {
-            Some(Err(refusal)) if is_about_rights(&refusal) => {
-                Ok(used.calls.iter().map(|(name, _)| (*name).to_owned()).collect())
+    async fn denied_before_redis_7(&self, usage: &KeyUsage) -> Result<Vec<String>, StoreError> {
+        let kind = ::redis::cmd("TYPE").arg(&usage.key).to_owned();
+        match self.send_probes(&[(usage.key.clone(), kind)]).await?.pop() {
+            Some(Err(server_error)) if is_about_rights(&server_error) => {
+                Ok(usage.calls.iter().map(|(name, _)| (*name).to_owned()).collect())
             }
-            Some(Err(refusal)) => Err(refusal.about(&used.key).into_error()),
+            Some(Err(server_error)) => Err(server_error.with_key(&usage.key).into_error()),
             Some(Ok(_)) | None => Ok(Vec::new()),
         }
     }
 }
 
 /// The script's arguments that ask about everything that is called on a key.
-fn may(used: &Used) -> Vec<String> {
-    let of_call = |call| {
-        let words = used.words(call);
-        std::iter::once(words.len().to_string()).chain(words)
+fn acl_check_args(usage: &KeyUsage) -> Vec<String> {
+    let encode = |call| {
+        let args = usage.command_line(call);
+        std::iter::once(args.len().to_string()).chain(args)
     };
-    used.calls.iter().flat_map(of_call).collect()
+    usage.calls.iter().flat_map(encode).collect()
 }
 
 /// The commands at these positions.
-fn refused(used: &Used, positions: Value) -> Result<Vec<String>, StoreError> {
+fn parse_denied(usage: &KeyUsage, positions: Value) -> Result<Vec<String>, StoreError> {
     let positions = positions.into_sequence().map_err(|_| unexpected("refused calls are no list"))?;
     let command = |position| match position {
-        Value::Int(position) => usize::try_from(position).ok().and_then(|at| used.calls.get(at)),
+        Value::Int(position) => usize::try_from(position).ok().and_then(|at| usage.calls.get(at)),
         _ => None,
     };
     positions

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ::redis::Value;
 use rsc_core::ShardSet;
-use rsc_link::{Lane, Refusal, Servers};
+use rsc_link::{ConnectionRole, RedisClient, ServerError};
 use rsc_protocol::keys::shard_key;
 use tokio::time::Instant;
 
@@ -12,18 +12,18 @@ use super::reply::text;
 use crate::types::ProvisionError;
 
 /// How many shards go into one round trip, which has the command timeout for itself.
-const BATCH: usize = 250;
+const BATCH_SIZE: usize = 250;
 
 /// Creates `consumer_group` at the beginning of every shard's stream, and the streams where there are none.
 pub(super) async fn provision(
-    servers: &Servers,
+    client: &RedisClient,
     stream_prefix: &str,
     consumer_group: &str,
     shards: &ShardSet,
     command_timeout: Duration,
 ) -> Result<(), ProvisionError> {
     let shards: Vec<u32> = shards.iter().collect();
-    for batch in shards.chunks(BATCH) {
+    for batch in shards.chunks(BATCH_SIZE) {
         let deadline = Instant::now() + command_timeout;
         let commands: Vec<_> = batch
             .iter()
@@ -34,14 +34,14 @@ pub(super) async fn provision(
                 (key, command)
             })
             .collect();
-        let answers = servers
-            .commands(Lane::Work, &commands, deadline)
+        let replies = client
+            .multi_key_pipeline(ConnectionRole::Default, &commands, deadline)
             .await
             .map_err(|failure| ProvisionError::Store(failure.into_error()))?;
-        for ((key, _), answer) in commands.into_iter().zip(answers) {
-            let Err(refusal) = answer else { continue };
-            if refusal.code != "BUSYGROUP" {
-                return Err(explained(servers, key, refusal, deadline).await);
+        for ((key, _), reply) in commands.into_iter().zip(replies) {
+            let Err(server_error) = reply else { continue };
+            if server_error.code != "BUSYGROUP" {
+                return Err(provision_error(client, key, server_error, deadline).await);
             }
         }
     }
@@ -49,11 +49,17 @@ pub(super) async fn provision(
 }
 
 /// Asks what a key holds that is not a stream; the server's own words do not name the key.
-async fn explained(servers: &Servers, key: String, refusal: Refusal, deadline: Instant) -> ProvisionError {
-    if refusal.code == "WRONGTYPE" {
-        let asked = servers.command(Lane::Work, &key, ::redis::cmd("TYPE").arg(&key), deadline).await;
-        let found = asked.ok().and_then(|kind: Value| text(kind).ok());
+async fn provision_error(
+    client: &RedisClient,
+    key: String,
+    server_error: ServerError,
+    deadline: Instant,
+) -> ProvisionError {
+    if server_error.code == "WRONGTYPE" {
+        let reply =
+            client.command(ConnectionRole::Default, &key, ::redis::cmd("TYPE").arg(&key), deadline).await;
+        let found = reply.ok().and_then(|kind: Value| text(kind).ok());
         return ProvisionError::WrongType { key, found: found.unwrap_or_else(|| "value".to_owned()) };
     }
-    ProvisionError::Store(refusal.about(&key).into_error())
+    ProvisionError::Store(server_error.with_key(&key).into_error())
 }

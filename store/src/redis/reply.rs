@@ -7,12 +7,12 @@ use rsc_core::recent::Changes;
 pub(super) use rsc_link::{text, unexpected};
 use rsc_protocol::Timestamp;
 
-use crate::fields::{foreign_value, tombstone_of};
-use crate::types::{Conflict, Entered, Found, StoreError};
+use crate::fields::{foreign_value, parse_tombstone};
+use crate::types::{Conflict, LockResult, ReadResult, StoreError};
 
 /// What *commit*, *create* and *delete* answer.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Wrote {
+pub(super) enum WriteReply {
     /// Written.
     Applied {
         /// The key carried a TTL, which is gone now.
@@ -26,24 +26,24 @@ pub(super) enum Wrote {
 
 /// The items of one script's answer, taken one after the other.
 #[derive(Debug)]
-pub(super) struct Reply {
+pub(super) struct ScriptReply {
     items: std::vec::IntoIter<Value>,
 }
 
-impl Reply {
+impl ScriptReply {
     /// Reads a script's answer: its first item, which says what kind it is, and the rest. An answer that
     /// says that the mutex key holds something else is an error that names the key.
-    pub(super) fn of(value: Value, mutex: &str) -> Result<(String, Self), StoreError> {
+    pub(super) fn parse(value: Value, mutex: &str) -> Result<(String, Self), StoreError> {
         let Value::Array(items) = value else {
             return Err(unexpected("a script's answer is no list"));
         };
-        let mut reply = Reply { items: items.into_iter() };
+        let mut reply = ScriptReply { items: items.into_iter() };
         let kind = reply.text()?;
         if kind == "mutex_type" {
             let found = reply.text()?;
             return Err(StoreError::WrongType(format!(
                 "key {mutex} holds a {found}, not a mutex: find out who put it there, then DEL {}",
-                rsc_protocol::quoted(mutex)
+                rsc_protocol::shell_quote(mutex)
             )));
         }
         Ok((kind, reply))
@@ -67,7 +67,7 @@ impl Reply {
 
     fn now(&mut self) -> Result<Timestamp, StoreError> {
         let (seconds, microseconds) = (self.next()?, self.next()?);
-        time([seconds, microseconds])
+        timestamp([seconds, microseconds])
     }
 
     fn fields(&mut self) -> Result<RawFields, StoreError> {
@@ -85,29 +85,29 @@ impl Reply {
 }
 
 /// What *enter* answered.
-pub(super) fn entered(value: Value, mutex: &str) -> Result<Entered, StoreError> {
-    let (kind, mut reply) = Reply::of(value, mutex)?;
+pub(super) fn parse_lock(value: Value, mutex: &str) -> Result<LockResult, StoreError> {
+    let (kind, mut reply) = ScriptReply::parse(value, mutex)?;
     if kind == "busy" {
-        return Ok(Entered::Busy { holder: reply.text()? });
+        return Ok(LockResult::Busy { holder: reply.text()? });
     }
     if kind == "unchanged" {
-        return Ok(Entered::Unchanged { now: reply.now()?, has_ttl: reply.flag()? });
+        return Ok(LockResult::Unchanged { now: reply.now()?, has_ttl: reply.flag()? });
     }
     if kind == "changed" {
         let (now, has_ttl, fields) = (reply.now()?, reply.flag()?, reply.fields()?);
         let removed = reply.next()?.into_sequence().map_err(|_| unexpected("no list where one belongs"))?;
         let removed = removed.into_iter().map(text).collect::<Result<_, _>>()?;
-        return Ok(Entered::Changed { now, changes: Changes { fields, removed }, has_ttl });
+        return Ok(LockResult::Changed { now, changes: Changes { fields, removed }, has_ttl });
     }
-    Ok(match state(&kind, &mut reply)? {
-        Found::Record { now, fields, has_ttl, .. } => Entered::Loaded { now, fields, has_ttl },
-        Found::Missing { now, tombstone } => Entered::Missing { now, tombstone },
-        Found::WrongType { now, found } => Entered::WrongType { now, found },
+    Ok(match parse_state(&kind, &mut reply)? {
+        ReadResult::Metadata { now, fields, has_ttl, .. } => LockResult::Loaded { now, fields, has_ttl },
+        ReadResult::Missing { now, tombstone } => LockResult::Missing { now, tombstone },
+        ReadResult::WrongType { now, found } => LockResult::WrongType { now, found },
     })
 }
 
 /// What *at once* answered: Redis time if it was written.
-pub(super) fn at_once(value: Value) -> Result<Option<Timestamp>, StoreError> {
+pub(super) fn parse_renewal(value: Value) -> Result<Option<Timestamp>, StoreError> {
     match value {
         Value::Int(now) => Ok(Some(Timestamp::from_millis(now))),
         Value::Nil => Ok(None),
@@ -116,40 +116,40 @@ pub(super) fn at_once(value: Value) -> Result<Option<Timestamp>, StoreError> {
 }
 
 /// What *read* answered.
-pub(super) fn found(value: Value) -> Result<Found, StoreError> {
-    let (kind, mut reply) = Reply::of(value, "")?;
-    let mut found = state(&kind, &mut reply)?;
-    if let Found::Record { no_mutex, .. } = &mut found {
-        *no_mutex = Some(reply.text()?).filter(|kind| !kind.is_empty());
+pub(super) fn parse_read(value: Value) -> Result<ReadResult, StoreError> {
+    let (kind, mut reply) = ScriptReply::parse(value, "")?;
+    let mut found = parse_state(&kind, &mut reply)?;
+    if let ReadResult::Metadata { invalid_mutex_type, .. } = &mut found {
+        *invalid_mutex_type = Some(reply.text()?).filter(|kind| !kind.is_empty());
     }
     Ok(found)
 }
 
-fn state(kind: &str, reply: &mut Reply) -> Result<Found, StoreError> {
+fn parse_state(kind: &str, reply: &mut ScriptReply) -> Result<ReadResult, StoreError> {
     let now = reply.now()?;
     match kind {
         "loaded" => {
             let has_ttl = reply.flag()?;
-            Ok(Found::Record { now, fields: reply.fields()?, has_ttl, no_mutex: None })
+            Ok(ReadResult::Metadata { now, fields: reply.fields()?, has_ttl, invalid_mutex_type: None })
         }
-        "missing" => Ok(Found::Missing { now, tombstone: tombstone_of(&reply.fields()?) }),
-        "wrong_type" => Ok(Found::WrongType { now, found: reply.text()? }),
+        "missing" => Ok(ReadResult::Missing { now, tombstone: parse_tombstone(&reply.fields()?) }),
+        "wrong_type" => Ok(ReadResult::WrongType { now, found: reply.text()? }),
         other => Err(unexpected(&format!("a script answered {other:?}"))),
     }
 }
 
 /// What *commit*, *create* or *delete* answered.
-pub(super) fn wrote(value: Value, mutex: &str) -> Result<Wrote, StoreError> {
-    let (kind, mut reply) = Reply::of(value, mutex)?;
+pub(super) fn parse_write(value: Value, mutex: &str) -> Result<WriteReply, StoreError> {
+    let (kind, mut reply) = ScriptReply::parse(value, mutex)?;
     match kind.as_str() {
-        "applied" => Ok(Wrote::Applied { ttl_removed: reply.flag()?, history_error: reply.text()? }),
-        "conflict" => Ok(Wrote::Conflict(match reply.text()?.as_str() {
-            "moved" => Conflict::Moved,
+        "applied" => Ok(WriteReply::Applied { ttl_removed: reply.flag()?, history_error: reply.text()? }),
+        "conflict" => Ok(WriteReply::Conflict(match reply.text()?.as_str() {
+            "moved" => Conflict::VersionMismatch,
             "mutex_lost" => Conflict::MutexLost,
             "missing" => Conflict::Missing,
             "wrong_type" => Conflict::WrongType,
             "exists" => Conflict::Exists,
-            "tombstone_moved" => Conflict::TombstoneMoved,
+            "tombstone_moved" => Conflict::TombstoneMismatch,
             other => return Err(unexpected(&format!("a script reported the conflict {other:?}"))),
         })),
         "foreign" => {
@@ -161,7 +161,7 @@ pub(super) fn wrote(value: Value, mutex: &str) -> Result<Wrote, StoreError> {
 }
 
 /// Reads what `TIME` answers: seconds and microseconds.
-pub(super) fn time(parts: [Value; 2]) -> Result<Timestamp, StoreError> {
+pub(super) fn timestamp(parts: [Value; 2]) -> Result<Timestamp, StoreError> {
     let mut numbers = [0_i64; 2];
     for (number, part) in numbers.iter_mut().zip(parts) {
         *number = text(part)?.parse().map_err(|_| unexpected("the time is no number"))?;
@@ -171,9 +171,9 @@ pub(super) fn time(parts: [Value; 2]) -> Result<Timestamp, StoreError> {
 }
 
 /// Reads a whole answer to `TIME`.
-pub(super) fn times(answer: Value) -> Result<Timestamp, StoreError> {
-    let parts = answer.into_sequence().map_err(|_| unexpected("the time is no list"))?;
-    time(parts.try_into().map_err(|_| unexpected("the time has not two parts"))?)
+pub(super) fn parse_time(reply: Value) -> Result<Timestamp, StoreError> {
+    let parts = reply.into_sequence().map_err(|_| unexpected("the time is no list"))?;
+    timestamp(parts.try_into().map_err(|_| unexpected("the time has not two parts"))?)
 }
 
 #[cfg(test)]
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn what_no_script_says_is_unexpected_and_no_panic() {
-        let answers = [
+        let replies = [
             Value::Nil,
             Value::Okay,
             Value::Array(vec![]),
@@ -205,17 +205,17 @@ mod tests {
             Value::Array(vec![bulk("conflict"), bulk("weather")]),
             Value::Array(vec![bulk("applied"), bulk("0")]),
         ];
-        for answer in answers {
-            assert!(matches!(entered(answer.clone(), "m"), Err(StoreError::Unexpected(_))), "{answer:?}");
-            assert!(matches!(found(answer.clone()), Err(StoreError::Unexpected(_))), "{answer:?}");
-            assert!(matches!(wrote(answer.clone(), "m"), Err(StoreError::Unexpected(_))), "{answer:?}");
+        for reply in replies {
+            assert!(matches!(parse_lock(reply.clone(), "m"), Err(StoreError::Unexpected(_))), "{reply:?}");
+            assert!(matches!(parse_read(reply.clone()), Err(StoreError::Unexpected(_))), "{reply:?}");
+            assert!(matches!(parse_write(reply.clone(), "m"), Err(StoreError::Unexpected(_))), "{reply:?}");
         }
     }
 
     #[test]
     fn fields_are_bytes() {
         let pairs = vec![bulk("aggregate"), Value::BulkString(vec![0, 255, 10])];
-        let answer = Value::Array(vec![
+        let reply = Value::Array(vec![
             bulk("loaded"),
             bulk("1"),
             bulk("999"),
@@ -223,7 +223,8 @@ mod tests {
             Value::Array(pairs),
             bulk(""),
         ]);
-        let Ok(Found::Record { now, fields, has_ttl, no_mutex: None }) = found(answer) else {
+        let Ok(ReadResult::Metadata { now, fields, has_ttl, invalid_mutex_type: None }) = parse_read(reply)
+        else {
             panic!("no record")
         };
         assert_eq!((now.as_millis(), has_ttl), (1000, true));

@@ -4,51 +4,51 @@
 use std::collections::BTreeSet;
 
 use ::redis::Cmd;
-use rsc_link::{Lane, Refusal};
+use rsc_link::{ConnectionRole, ServerError};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::shard_key;
 use tokio::time::Instant;
 
 use super::RedisStore;
 use super::start_check::{is_about_rights, why_no_writes};
-use crate::types::{Hindrances, LackingRights, StoreError};
+use crate::types::{AccessCheck, MissingPermissions, StoreError};
 
 /// As [`GroupStore::hindrances`](crate::GroupStore::hindrances). One key of each stream stands for all.
-pub(super) async fn hindrances(
+pub(super) async fn check_access(
     store: &RedisStore,
     groups: &[GroupKey],
-    provisions: bool,
-) -> Result<Hindrances, StoreError> {
-    let (mut lacking, mut no_writes) = (Vec::new(), store.lacking_commands().await?);
-    if no_writes.is_some() {
-        return Ok(Hindrances { lacking, no_writes, is_everywhere: true });
+    provisioning: bool,
+) -> Result<AccessCheck, StoreError> {
+    let (mut missing, mut write_error) = (Vec::new(), store.missing_commands().await?);
+    if write_error.is_some() {
+        return Ok(AccessCheck { missing_permissions: missing, write_error, all_masters_affected: true });
     }
-    let mut is_everywhere = true;
+    let mut all_masters_affected = true;
     for key in store.probe_keys() {
         let (commands, trouble) = store.rights(&key).await?;
-        is_everywhere &= !trouble.is_empty();
+        all_masters_affected &= !trouble.is_empty();
         if !trouble.is_empty() {
-            no_writes.get_or_insert(why_no_writes(trouble).into_error().to_string());
+            write_error.get_or_insert(why_no_writes(trouble).into_error().to_string());
         }
         if !commands.is_empty() {
             let keys = format!("{}:*", store.keys.prefix());
-            lacking.push(LackingRights {
-                on: keys.clone(),
+            missing.push(MissingPermissions {
+                key: keys.clone(),
                 pattern: keys,
                 stream_prefix: None,
                 commands,
-                is_locked_out: false,
+                key_denied: false,
             });
             break;
         }
     }
-    if lacking.is_empty() {
+    if missing.is_empty() {
         // What is missing on all keys is missing on these.
-        lacking.extend(store.lacking_on_own_keys(groups).await?);
+        missing.extend(store.missing_metadata_permissions(groups).await?);
     }
     let streams: BTreeSet<&str> = groups.iter().map(GroupKey::stream_prefix).collect();
-    lacking.extend(on_shards(store, &streams, provisions).await?);
-    Ok(Hindrances { lacking, no_writes, is_everywhere })
+    missing.extend(on_shards(store, &streams, provisioning).await?);
+    Ok(AccessCheck { missing_permissions: missing, write_error, all_masters_affected })
 }
 
 impl RedisStore {
@@ -57,60 +57,60 @@ impl RedisStore {
     ///
     /// # Errors
     /// When the store does not answer.
-    pub async fn lacking_on_shards(
+    pub async fn missing_shard_permissions(
         &self,
         stream_prefixes: &BTreeSet<&str>,
-        provisions: bool,
-    ) -> Result<Vec<LackingRights>, StoreError> {
-        on_shards(self, stream_prefixes, provisions).await
+        provisioning: bool,
+    ) -> Result<Vec<MissingPermissions>, StoreError> {
+        on_shards(self, stream_prefixes, provisioning).await
     }
 }
 
 async fn on_shards(
     store: &RedisStore,
     stream_prefixes: &BTreeSet<&str>,
-    provisions: bool,
-) -> Result<Vec<LackingRights>, StoreError> {
-    let tried: Vec<(&str, &'static str, (String, Cmd))> = stream_prefixes
+    provisioning: bool,
+) -> Result<Vec<MissingPermissions>, StoreError> {
+    let probes: Vec<(&str, &'static str, (String, Cmd))> = stream_prefixes
         .iter()
         .flat_map(|prefix| {
             let key = shard_key(prefix, 0);
-            harmless(&key, provisions)
+            shard_probes(&key, provisioning)
                 .into_iter()
                 .map(move |(name, command)| (*prefix, name, (key.clone(), command)))
         })
         .collect();
-    let commands: Vec<(String, Cmd)> = tried.iter().map(|(_, _, command)| command.clone()).collect();
+    let commands: Vec<(String, Cmd)> = probes.iter().map(|(_, _, command)| command.clone()).collect();
     let deadline = Instant::now() + store.command_timeout;
-    let answers = store.servers.commands(Lane::Monitoring, &commands, deadline).await;
-    let answers = answers.map_err(rsc_link::Failure::into_error)?;
-    let mut lacking: Vec<LackingRights> = Vec::new();
-    for ((prefix, name, (key, _)), answer) in tried.into_iter().zip(answers) {
-        let Err(refusal) = answer else { continue };
-        if !is_about_rights(&refusal) {
+    let replies = store.client.multi_key_pipeline(ConnectionRole::Monitoring, &commands, deadline).await;
+    let replies = replies.map_err(rsc_link::CommandError::into_error)?;
+    let mut missing: Vec<MissingPermissions> = Vec::new();
+    for ((prefix, name, (key, _)), reply) in probes.into_iter().zip(replies) {
+        let Err(server_error) = reply else { continue };
+        if !is_about_rights(&server_error) {
             continue;
         }
-        if lacking.last().is_none_or(|last| last.on != key) {
+        if missing.last().is_none_or(|last| last.key != key) {
             let pattern = format!("{prefix}:*");
-            lacking.push(LackingRights {
-                on: key,
+            missing.push(MissingPermissions {
+                key,
                 pattern,
                 stream_prefix: Some(prefix.to_owned()),
                 commands: Vec::new(),
-                is_locked_out: true,
+                key_denied: true,
             });
         }
-        if let Some(last) = lacking.last_mut() {
+        if let Some(last) = missing.last_mut() {
             last.commands.push(name.to_owned());
-            last.is_locked_out &= is_about_the_key(&refusal);
+            last.key_denied &= is_about_the_key(&server_error);
         }
     }
-    Ok(lacking)
+    Ok(missing)
 }
 
 /// Calls of what the coordinator needs on a shard's key that change nothing, whether there is a stream or not: a right is asked
 /// for before anything else. `UNLINK` has none, and needs one only for `retire: DELETE`.
-fn harmless(key: &str, provisions: bool) -> Vec<(&'static str, Cmd)> {
+fn shard_probes(key: &str, provisioning: bool) -> Vec<(&'static str, Cmd)> {
     let call = |name: &'static str, before: &[&str], after: &[&str]| {
         let mut words = name.split('|');
         let mut command = ::redis::cmd(words.next().unwrap_or_default());
@@ -127,7 +127,7 @@ fn harmless(key: &str, provisions: bool) -> Vec<(&'static str, Cmd)> {
         call("XPENDING", &[], &[""]),
         call("XACK", &[], &["", "0-0"]),
     ];
-    if provisions {
+    if provisioning {
         // Without MKSTREAM, and with an id that is none.
         calls.push(call("XGROUP|CREATE", &[], &["", "x"]));
     }
@@ -135,6 +135,6 @@ fn harmless(key: &str, provisions: bool) -> Vec<(&'static str, Cmd)> {
 }
 
 /// Whether it is the key that the user may not touch, and not the command that it may not run.
-fn is_about_the_key(refusal: &Refusal) -> bool {
-    refusal.said.contains("access")
+fn is_about_the_key(server_error: &ServerError) -> bool {
+    server_error.message.contains("access")
 }

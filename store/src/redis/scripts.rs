@@ -24,11 +24,11 @@ impl Script {
 #[derive(Debug)]
 pub(super) struct Scripts {
     /// Takes a group's mutex and returns what is stored.
-    pub(super) enter: Script,
+    pub(super) lock_and_load: Script,
     /// Writes a group under its mutex.
     pub(super) commit: Script,
     /// Renews leases while nobody holds the mutex.
-    pub(super) at_once: Script,
+    pub(super) renew_leases: Script,
     /// Creates a group's key and keeps the mutex.
     pub(super) create: Script,
     /// Deletes a group's key and leaves a tombstone.
@@ -38,11 +38,11 @@ pub(super) struct Scripts {
     /// Takes the mutex of a stream prefix.
     pub(super) lock: Script,
     /// Gives a mutex back.
-    pub(super) release: Script,
+    pub(super) unlock: Script,
     /// Extends a mutex.
-    pub(super) renew: Script,
+    pub(super) extend_lock: Script,
     /// Proves a shard empty.
-    pub(super) prove_empty: Script,
+    pub(super) check_drained: Script,
     /// Deletes a shard that it proves empty.
     pub(super) delete_shard: Script,
     /// Tells the time of the server that holds a shard.
@@ -50,30 +50,30 @@ pub(super) struct Scripts {
     /// Shows what a shard's key holds.
     pub(super) view: Script,
     /// Names what the user may not do.
-    pub(super) rights: Script,
+    pub(super) acl_probe: Script,
     /// Tells which calls the user may not make.
-    pub(super) may: Script,
+    pub(super) acl_check: Script,
 }
 
 impl Scripts {
     /// All of them, for loading them into a server at once.
     pub(super) fn all(&self) -> [&Script; 15] {
         [
-            &self.enter,
+            &self.lock_and_load,
             &self.commit,
-            &self.at_once,
+            &self.renew_leases,
             &self.create,
             &self.delete,
             &self.read,
             &self.lock,
-            &self.release,
-            &self.renew,
-            &self.prove_empty,
+            &self.unlock,
+            &self.extend_lock,
+            &self.check_drained,
             &self.delete_shard,
             &self.shard_time,
             &self.view,
-            &self.rights,
-            &self.may,
+            &self.acl_probe,
+            &self.acl_check,
         ]
     }
 }
@@ -94,19 +94,19 @@ macro_rules! script {
 
 /// The scripts, hashed once.
 pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
-    enter: script!("enter"),
+    lock_and_load: script!("enter"),
     commit: script!("commit"),
-    at_once: Script::new("at_once", include_str!("../scripts/at_once.lua")),
+    renew_leases: Script::new("at_once", include_str!("../scripts/at_once.lua")),
     create: script!("create"),
     delete: script!("delete"),
     read: script!("read"),
     lock: script!("lock"),
-    release: script!("release"),
-    renew: script!("renew"),
-    prove_empty: script!("prove_empty", "proof"),
+    unlock: script!("release"),
+    extend_lock: script!("renew"),
+    check_drained: script!("prove_empty", "proof"),
     delete_shard: script!("delete_shard", "proof"),
     shard_time: script!("shard_time"),
     view: script!("view", "proof"),
-    rights: script!("rights"),
-    may: script!("may"),
+    acl_probe: script!("rights"),
+    acl_check: script!("may"),
 });

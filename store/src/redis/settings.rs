@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_link::{LinkSettings, SettingsError, Words};
+use rsc_link::{ConnectionSettings, SettingNameStyle, SettingsError};
 use rsc_protocol::keys::Keys;
 
 use super::scripts::SCRIPTS;
@@ -13,7 +13,7 @@ pub struct RedisSettings {
     /// How servers are reached. All calls for one group go through the same one of its connections; what people read of streams
     /// goes through one more, made when it is first needed. The command timeout cuts an attempt to connect, too. The store adds
     /// its scripts.
-    pub link: LinkSettings,
+    pub connection: ConnectionSettings,
     /// Names the coordinator's own keys.
     pub keys: Keys,
     /// How long a mutex lasts unless renewed; at least 1 ms (protocol 10: 5 s).
@@ -23,7 +23,7 @@ pub struct RedisSettings {
     /// How many replicas [`GroupStore::commit_replicated`](crate::GroupStore::commit_replicated) waits for.
     pub wait_replicas: u32,
     /// Whether the audit trail is kept here too.
-    pub keeps_audit: bool,
+    pub audit_enabled: bool,
 }
 
 impl RedisSettings {
@@ -32,17 +32,17 @@ impl RedisSettings {
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
         RedisSettings {
-            link: LinkSettings {
+            connection: ConnectionSettings {
                 connections: 2,
                 client_name: "rsc:rsc".to_owned(),
-                words: Words::Configuration,
-                ..LinkSettings::new(url)
+                name_style: SettingNameStyle::ConfigKeys,
+                ..ConnectionSettings::new(url)
             },
             keys: Keys::default(),
             mutex_ttl: Duration::from_secs(5),
             command_timeout: Duration::from_secs(2),
             wait_replicas: 0,
-            keeps_audit: false,
+            audit_enabled: false,
         }
     }
 
@@ -51,11 +51,11 @@ impl RedisSettings {
     /// # Errors
     /// What cannot work with any server.
     pub fn check(&self) -> Result<(), SettingsError> {
-        self.checked().map(|_| ())
+        self.validated_connection().map(|_| ())
     }
 
     /// What concerns the connections, if the rest can work.
-    pub(super) fn checked(&self) -> Result<LinkSettings, SettingsError> {
+    pub(super) fn validated_connection(&self) -> Result<ConnectionSettings, SettingsError> {
         for (name, duration) in
             [("coordination.mutex-ttl", self.mutex_ttl), ("redis.command-timeout", self.command_timeout)]
         {
@@ -64,9 +64,9 @@ impl RedisSettings {
             }
         }
         let scripts = SCRIPTS.all().iter().map(|script| script.source).collect();
-        let link = LinkSettings { scripts, ..self.link.clone() };
-        link.check()?;
-        Ok(link)
+        let connection = ConnectionSettings { scripts, ..self.connection.clone() };
+        connection.check()?;
+        Ok(connection)
     }
 }
 
@@ -86,16 +86,16 @@ mod tests {
             broken(|settings| settings.command_timeout = Duration::ZERO).contains("redis.command-timeout")
         );
         assert!(
-            broken(|settings| settings.link.connect_timeout = Duration::ZERO)
+            broken(|settings| settings.connection.connect_timeout = Duration::ZERO)
                 .contains("redis.connect-timeout")
         );
-        assert!(broken(|settings| settings.link.database = Some(-1)).contains("redis.database"));
+        assert!(broken(|settings| settings.connection.database = Some(-1)).contains("redis.database"));
     }
 
     #[test]
     fn secrets_stay_out_of_debug_and_errors() {
         let mut settings = RedisSettings::new("redis://u:geheim@host:port");
-        settings.link.password = Some("geheim".into());
+        settings.connection.password = Some("geheim".into());
         assert!(!format!("{settings:?}").contains("geheim"));
         assert!(!settings.check().unwrap_err().to_string().contains("geheim"));
     }

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use rsc_link::{
-    Address, Deployment, Endpoint, Failure, Lane, Link, Servers, SettingsError, Target, slotless_of_nodes,
-    slotless_of_shards,
+    Address, CommandError, Connection, ConnectionRole, Deployment, Endpoint, RedisClient, SettingsError,
+    Target, parse_slotless_nodes, parse_slotless_shards,
 };
 use tokio::time::Instant;
 
-use super::commands::{command_info, lacking};
+use super::commands::{command_info, parse_missing};
 use super::reply::{text, unexpected};
 use super::settings::RedisSettings;
 use crate::types::StoreError;
@@ -37,20 +37,24 @@ pub struct RedisNode {
 
 /// Raw commands on the servers of a deployment, for the operator's tools. It connects with the first command.
 #[derive(Debug)]
-pub struct RedisTools {
+pub struct RedisAdmin {
     deployment: Deployment,
-    links: Mutex<HashMap<String, Arc<Link>>>,
+    connections: Mutex<HashMap<String, Arc<Connection>>>,
     command_timeout: Duration,
 }
 
-impl RedisTools {
+impl RedisAdmin {
     /// Connections of its own, made as the settings say.
     ///
     /// # Errors
     /// When the settings cannot work with any server.
     pub fn new(settings: &RedisSettings) -> Result<Self, SettingsError> {
-        let deployment = Deployment::new(&settings.checked()?)?;
-        Ok(RedisTools { deployment, links: Mutex::default(), command_timeout: settings.command_timeout })
+        let deployment = Deployment::new(&settings.validated_connection()?)?;
+        Ok(RedisAdmin {
+            deployment,
+            connections: Mutex::default(),
+            command_timeout: settings.command_timeout,
+        })
     }
 
     /// Every server known to hold the data, reachable or not: masters first. A single server that does not let this user
@@ -59,13 +63,13 @@ impl RedisTools {
     /// # Errors
     /// When nobody tells: the one server, the sentinels, or all nodes cannot be reached or logged in to.
     pub async fn nodes(&self) -> Result<Vec<RedisNode>, StoreError> {
-        if let Servers::Cluster(cluster) = &self.deployment.servers {
-            cluster.learn(Instant::now() + self.command_timeout).await?;
+        if let RedisClient::Cluster(cluster) = &self.deployment.client {
+            cluster.ensure_slot_map(Instant::now() + self.command_timeout).await?;
             let role = |is_master| if is_master { NodeRole::Master } else { NodeRole::Replica };
             let mut nodes = cluster.nodes();
             for replica in self.slotless_in_cluster(&nodes).await {
-                let replica = cluster.reachable(replica);
-                if nodes.iter().all(|(known, _)| *known != replica) {
+                let replica = cluster.map_address(replica);
+                if nodes.iter().all(|(existing, _)| *existing != replica) {
                     nodes.push((replica, false));
                 }
             }
@@ -78,27 +82,28 @@ impl RedisTools {
             let master = sentinels.master().await?.to_string();
             let mut nodes = vec![RedisNode { address: master.clone(), role: NodeRole::Master }];
             // A master that hangs or forbids the question tells of nobody else.
-            let mut replicas = self.send(&master, &::redis::cmd("ROLE")).await.ok().and_then(replicas_of);
+            let mut replicas =
+                self.send(&master, &::redis::cmd("ROLE")).await.ok().and_then(parse_role_replicas);
             // Who is away is known to sentinels alone.
-            for (_, answer) in sentinels.ask_each("REPLICAS").await {
+            for (_, reply) in sentinels.query_all("REPLICAS").await {
                 replicas
                     .get_or_insert_default()
-                    .extend(answer.ok().and_then(replicas_of_sentinel).unwrap_or_default());
+                    .extend(reply.ok().and_then(parse_sentinel_replicas).unwrap_or_default());
             }
             for replica in replicas.unwrap_or_default() {
-                let address = sentinels.reachable(replica).to_string();
-                if nodes.iter().all(|known| known.address != address) {
+                let address = sentinels.map_address(replica).to_string();
+                if nodes.iter().all(|existing| existing.address != address) {
                     nodes.push(RedisNode { address, role: NodeRole::Replica });
                 }
             }
             return Ok(nodes);
         }
-        let Some(endpoint) = self.deployment.named.first() else {
+        let Some(endpoint) = self.deployment.endpoints.first() else {
             return Err(unexpected("no server is named"));
         };
         let address = endpoint.to_string();
         let role = match self.send(&address, &::redis::cmd("ROLE")).await {
-            Ok(answer) => role_of(answer)?,
+            Ok(reply) => parse_role(reply)?,
             Err(error) if is_forbidden(&error) => self.role_by_info(&address).await?,
             Err(error) => return Err(error),
         };
@@ -107,9 +112,9 @@ impl RedisTools {
 
     /// What each sentinel that the URLs name answers to `SENTINEL question` about the master, by its address. There are none in
     /// other modes.
-    pub async fn ask_sentinels(&self, question: &str) -> Vec<(String, Result<Value, StoreError>)> {
+    pub async fn query_sentinels(&self, subcommand: &str) -> Vec<(String, Result<Value, StoreError>)> {
         match &self.deployment.sentinels {
-            Some(sentinels) => sentinels.ask_each(question).await,
+            Some(sentinels) => sentinels.query_all(subcommand).await,
             None => Vec::new(),
         }
     }
@@ -123,24 +128,26 @@ impl RedisTools {
         node: &RedisNode,
         commands: &[&'c str],
     ) -> Result<Vec<&'c str>, StoreError> {
-        let answer = self.on(node, &command_info(commands)).await?;
-        lacking(answer, commands).ok_or_else(|| unexpected("COMMAND INFO does not answer for each command"))
+        let reply = self.send_to_node(node, &command_info(commands)).await?;
+        parse_missing(reply, commands)
+            .ok_or_else(|| unexpected("COMMAND INFO does not answer for each command"))
     }
 
     /// Replicas, and masters that were replaced, as the first node tells them that does: those that `CLUSTER SLOTS` leaves out
     /// too. Who may not ask goes without.
     async fn slotless_in_cluster(&self, nodes: &[(Address, bool)]) -> Vec<Address> {
-        let tls = self.deployment.looking.tls.is_some();
+        let tls = self.deployment.inspection_dialer.tls.is_some();
         for (address, _) in nodes {
-            let ask = async |what: &str| {
-                self.send(&address.to_string(), ::redis::cmd("CLUSTER").arg(what)).await.ok()
+            let query = async |subcommand: &str| {
+                self.send(&address.to_string(), ::redis::cmd("CLUSTER").arg(subcommand)).await.ok()
             };
-            let told = match ask("SHARDS").await.and_then(|answer| slotless_of_shards(answer, address, tls)) {
-                // A node that has just come to know the cluster names shards before it names their slots.
-                Some(replicas) if !replicas.is_empty() => Some(replicas),
-                _ => ask("NODES").await.and_then(|answer| slotless_of_nodes(answer, address)),
-            };
-            if let Some(replicas) = told {
+            let slotless =
+                match query("SHARDS").await.and_then(|reply| parse_slotless_shards(reply, address, tls)) {
+                    // A node that has just come to know the cluster names shards before it names their slots.
+                    Some(replicas) if !replicas.is_empty() => Some(replicas),
+                    _ => query("NODES").await.and_then(|reply| parse_slotless_nodes(reply, address)),
+                };
+            if let Some(replicas) = slotless {
                 return replicas;
             }
         }
@@ -149,8 +156,8 @@ impl RedisTools {
 
     async fn role_by_info(&self, address: &str) -> Result<NodeRole, StoreError> {
         match self.send(address, ::redis::cmd("INFO").arg("replication")).await {
-            Ok(answer) => {
-                let is_replica = text(answer)?.lines().any(|line| line.trim_end() == "role:slave");
+            Ok(reply) => {
+                let is_replica = text(reply)?.lines().any(|line| line.trim_end() == "role:slave");
                 Ok(if is_replica { NodeRole::Replica } else { NodeRole::Master })
             }
             Err(error) if is_forbidden(&error) => Ok(NodeRole::Master),
@@ -162,7 +169,7 @@ impl RedisTools {
     ///
     /// # Errors
     /// When the node does not answer, or refuses (the text begins with the server's own code, `NOPERM` for instance).
-    pub async fn on(&self, node: &RedisNode, command: &Cmd) -> Result<Value, StoreError> {
+    pub async fn send_to_node(&self, node: &RedisNode, command: &Cmd) -> Result<Value, StoreError> {
         self.send(&node.address, command).await
     }
 
@@ -171,40 +178,47 @@ impl RedisTools {
     ///
     /// # Errors
     /// As [`RedisTools::on`].
-    pub async fn by_key(&self, key: &str, command: &Cmd) -> Result<Value, StoreError> {
+    pub async fn send_by_key(&self, key: &str, command: &Cmd) -> Result<Value, StoreError> {
         let deadline = Instant::now() + self.command_timeout;
-        let answer = self.deployment.servers.command(Lane::Work, key, command, deadline).await;
-        answer.map_err(Failure::into_error)
+        let reply = self.deployment.client.command(ConnectionRole::Default, key, command, deadline).await;
+        reply.map_err(CommandError::into_error)
     }
 
     async fn send(&self, address: &str, command: &Cmd) -> Result<Value, StoreError> {
-        let link = self.link(address)?;
-        link.command(command, Instant::now() + self.command_timeout).await.map_err(Failure::into_error)
+        let connection = self.connection(address)?;
+        connection
+            .command(command, Instant::now() + self.command_timeout)
+            .await
+            .map_err(CommandError::into_error)
     }
 
-    fn link(&self, address: &str) -> Result<Arc<Link>, StoreError> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(link) = links.get(address) {
-            return Ok(Arc::clone(link));
+    fn connection(&self, address: &str) -> Result<Arc<Connection>, StoreError> {
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(connection) = connections.get(address) {
+            return Ok(Arc::clone(connection));
         }
-        let named = self.deployment.named.iter().find(|endpoint| endpoint.to_string() == address).cloned();
-        let endpoint = named
+        let configured =
+            self.deployment.endpoints.iter().find(|endpoint| endpoint.to_string() == address).cloned();
+        let endpoint = configured
             .or_else(|| Address::parse(address).map(Endpoint::Tcp))
             .ok_or_else(|| StoreError::Unavailable(format!("{address} is no address")))?;
-        let link = Arc::new(Link::new(Arc::clone(&self.deployment.looking), Target::Server(endpoint)));
-        links.insert(address.to_owned(), Arc::clone(&link));
-        Ok(link)
+        let connection = Arc::new(Connection::new(
+            Arc::clone(&self.deployment.inspection_dialer),
+            Target::Server(endpoint),
+        ));
+        connections.insert(address.to_owned(), Arc::clone(&connection));
+        Ok(connection)
     }
 }
 
 /// Whether the server said that the user may not.
 fn is_forbidden(error: &StoreError) -> bool {
-    matches!(error, StoreError::Refused(text) if text.starts_with("NOPERM"))
+    matches!(error, StoreError::Rejected(text) if text.starts_with("NOPERM"))
 }
 
 /// Reads what `ROLE` answers: a list whose first item says it.
-fn role_of(answer: Value) -> Result<NodeRole, StoreError> {
-    let mut items = answer.into_sequence().map_err(|_| unexpected("ROLE answers no list"))?;
+fn parse_role(reply: Value) -> Result<NodeRole, StoreError> {
+    let mut items = reply.into_sequence().map_err(|_| unexpected("ROLE answers no list"))?;
     if items.is_empty() {
         return Err(unexpected("ROLE answers an empty list"));
     }
@@ -214,8 +228,8 @@ fn role_of(answer: Value) -> Result<NodeRole, StoreError> {
 }
 
 /// The replicas that a master names in its answer to `ROLE`: role, offset, and a list of address, port and offset.
-fn replicas_of(answer: Value) -> Option<Vec<Address>> {
-    let replicas = answer.into_sequence().ok()?.into_iter().nth(2)?.into_sequence().ok()?;
+fn parse_role_replicas(reply: Value) -> Option<Vec<Address>> {
+    let replicas = reply.into_sequence().ok()?.into_iter().nth(2)?.into_sequence().ok()?;
     Some(
         replicas
             .into_iter()
@@ -229,7 +243,7 @@ fn replicas_of(answer: Value) -> Option<Vec<Address>> {
 }
 
 /// The replicas that a sentinel names in its answer to `SENTINEL REPLICAS`, living or not: a row of names and values each.
-fn replicas_of_sentinel(answer: Value) -> Option<Vec<Address>> {
+fn parse_sentinel_replicas(reply: Value) -> Option<Vec<Address>> {
     let address = |row: Value| {
         let mut fields: HashMap<String, String> = row
             .into_map_iter()
@@ -241,5 +255,5 @@ fn replicas_of_sentinel(answer: Value) -> Option<Vec<Address>> {
             fields.remove("port")?.parse().ok().filter(|port| *port != 0)?,
         ))
     };
-    Some(answer.into_sequence().ok()?.into_iter().filter_map(address).collect())
+    Some(reply.into_sequence().ok()?.into_iter().filter_map(address).collect())
 }

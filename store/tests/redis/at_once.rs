@@ -2,63 +2,63 @@
 
 use std::ops::RangeInclusive;
 
-use rsc_core::Stamp;
+use rsc_core::StoreVersion;
 use rsc_protocol::Timestamp;
-use rsc_store::{AtOnce, GroupStore, RedisStore};
+use rsc_store::{GroupStore, RedisStore, RenewOutcome};
 
 use crate::support::server::RedisServer;
-use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, store, stored};
-use crate::support::{applied, created, enter, group, lease_only, structural};
+use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, store, stored_fields};
+use crate::support::{create_group, expect_applied, full_write, group, lease_write, lock_and_load};
 
 async fn around_now(store: &RedisStore) -> RangeInclusive<Timestamp> {
     let now = store.ping().await.unwrap();
     now..=now.plus(60_000)
 }
 
-async fn renew(store: &RedisStore, expected: &Stamp) -> AtOnce {
-    let write = lease_only(&[("m1", "{\"lease\":2}")]);
-    store.commit_at_once(&group("orders"), expected, Some(&write), around_now(store).await).await
+async fn renew(store: &RedisStore, expected: &StoreVersion) -> RenewOutcome {
+    let write = lease_write(&[("m1", "{\"lease\":2}")]);
+    store.try_renew_leases(&group("orders"), expected, Some(&write), around_now(store).await).await
 }
 
 #[tokio::test]
 async fn writes_what_a_commit_would_write_and_leaves_no_mutex() {
     let server = RedisServer::start();
     let store = store(server.url());
-    let first = created(&store, &group("orders")).await;
-    let AtOnce::Applied { stamp, now } = renew(&store, &first).await else { panic!("not applied") };
-    assert_eq!((stamp.revision, stamp.live_revision), (first.revision, first.live_revision + 1));
-    assert_ne!(stamp.write_id, first.write_id);
+    let first = create_group(&store, &group("orders")).await;
+    let RenewOutcome::Applied { version, now } = renew(&store, &first).await else { panic!("not applied") };
+    assert_eq!((version.revision, version.live_revision), (first.revision, first.live_revision + 1));
+    assert_ne!(version.write_id, first.write_id);
     assert!(now <= store.ping().await.unwrap());
-    assert_eq!(store.stamp(&group("orders")).await.unwrap(), Some(stamp.clone()));
-    let at_once = stored(&server);
-    assert_eq!(server.run::<i64>(&["EXISTS", MUTEX]).unwrap(), 0);
-    let (token, _) = enter(&store, &group("orders"), Some(&stamp)).await;
-    let write = lease_only(&[("m1", "{\"lease\":2}")]);
-    applied(store.commit(&group("orders"), &token, &stamp, &write).await);
-    let committed = stored(&server);
-    let without_stamp = |mut fields: rsc_core::RawFields| {
+    assert_eq!(store.read_version(&group("orders")).await.unwrap(), Some(version.clone()));
+    let renewed = stored_fields(&server);
+    assert_eq!(server.try_query::<i64>(&["EXISTS", MUTEX]).unwrap(), 0);
+    let (token, _) = lock_and_load(&store, &group("orders"), Some(&version)).await;
+    let write = lease_write(&[("m1", "{\"lease\":2}")]);
+    expect_applied(store.commit(&group("orders"), &token, &version, &write).await);
+    let committed = stored_fields(&server);
+    let without_version = |mut fields: rsc_core::RawFields| {
         fields.retain(|name, _| !["liveRevision", "writeId"].contains(&name.as_str()));
         fields
     };
-    assert_eq!(without_stamp(at_once), without_stamp(committed));
+    assert_eq!(without_version(renewed), without_version(committed));
 }
 
 #[tokio::test]
 async fn without_a_write_it_only_looks() {
     let server = RedisServer::start();
     let store = store(server.url());
-    let stamp = created(&store, &group("orders")).await;
-    let before = stored(&server);
-    let answer = store.commit_at_once(&group("orders"), &stamp, None, around_now(&store).await).await;
-    assert!(matches!(answer, AtOnce::Applied { stamp: same, .. } if same == stamp));
-    assert_eq!(stored(&server), before);
+    let version = create_group(&store, &group("orders")).await;
+    let before = stored_fields(&server);
+    let reply = store.try_renew_leases(&group("orders"), &version, None, around_now(&store).await).await;
+    assert!(matches!(reply, RenewOutcome::Applied { version: same, .. } if same == version));
+    assert_eq!(stored_fields(&server), before);
 }
 
 #[tokio::test]
 async fn declines_whatever_a_critical_section_has_to_see() {
     let server = RedisServer::start();
     let store = store(server.url());
-    let stamp = created(&store, &group("orders")).await;
+    let version = create_group(&store, &group("orders")).await;
     let changes: [(&str, &[&str], &[&str]); 4] = [
         ("somebody holds the mutex", &["SET", MUTEX, "b:1"], &["DEL", MUTEX]),
         ("the key has a TTL", &["PEXPIRE", METADATA, "600000"], &["PERSIST", METADATA]),
@@ -66,39 +66,40 @@ async fn declines_whatever_a_critical_section_has_to_see() {
         (
             "somebody else wrote",
             &["HSET", METADATA, "writeId", "x"],
-            &["HSET", METADATA, "writeId", &stamp.write_id],
+            &["HSET", METADATA, "writeId", &version.write_id],
         ),
     ];
-    for (what, change, back) in changes {
-        server.run::<redis::Value>(change).unwrap();
-        let before = stored(&server);
-        assert!(matches!(renew(&store, &stamp).await, AtOnce::Declined), "{what}");
-        assert_eq!(stored(&server), before, "{what}");
-        server.run::<redis::Value>(back).unwrap();
+    for (case, change, undo) in changes {
+        server.try_query::<redis::Value>(change).unwrap();
+        let before = stored_fields(&server);
+        assert!(matches!(renew(&store, &version).await, RenewOutcome::Declined), "{case}");
+        assert_eq!(stored_fields(&server), before, "{case}");
+        server.try_query::<redis::Value>(undo).unwrap();
     }
     let now = store.ping().await.unwrap();
-    let write = lease_only(&[("m1", "{}")]);
-    for (what, times) in [
+    let write = lease_write(&[("m1", "{}")]);
+    for (case, times) in [
         ("it is later than was thought", now.plus(-60_000)..=now.plus(-1)),
         ("it is earlier than was thought", now.plus(60_000)..=now.plus(120_000)),
     ] {
-        let answer = store.commit_at_once(&group("orders"), &stamp, Some(&write), times).await;
-        assert!(matches!(answer, AtOnce::Declined), "{what}");
+        let reply = store.try_renew_leases(&group("orders"), &version, Some(&write), times).await;
+        assert!(matches!(reply, RenewOutcome::Declined), "{case}");
     }
-    let whole = structural("{}", 2);
-    let answer = store.commit_at_once(&group("orders"), &stamp, Some(&whole), around_now(&store).await).await;
-    assert!(matches!(answer, AtOnce::Declined), "more than leases");
+    let full = full_write("{}", 2);
+    let reply =
+        store.try_renew_leases(&group("orders"), &version, Some(&full), around_now(&store).await).await;
+    assert!(matches!(reply, RenewOutcome::Declined), "more than leases");
     assert!(
-        matches!(renew(&store, &stamp).await, AtOnce::Applied { .. }),
+        matches!(renew(&store, &version).await, RenewOutcome::Applied { .. }),
         "nothing was in the way of it but that"
     );
 
-    for (what, command) in [("a string", &["SET", METADATA, "x"][..]), ("nothing", &["DEL", METADATA])] {
-        server.run::<redis::Value>(command).unwrap();
-        assert!(matches!(renew(&store, &stamp).await, AtOnce::Declined), "{what}");
+    for (case, command) in [("a string", &["SET", METADATA, "x"][..]), ("nothing", &["DEL", METADATA])] {
+        server.try_query::<redis::Value>(command).unwrap();
+        assert!(matches!(renew(&store, &version).await, RenewOutcome::Declined), "{case}");
     }
     assert_eq!(
-        server.run::<i64>(&["EXISTS", METADATA]).unwrap(),
+        server.try_query::<i64>(&["EXISTS", METADATA]).unwrap(),
         0,
         "a key that vanished is never recreated"
     );

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use crate::redis_topologies::{Announced, ClusterSettings, RedisCluster};
 use crate::support::stores::settings;
-use crate::support::{applied, created, enter, eventually, group, structural, token};
+use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_store::{
-    Conflict, Entered, Found, GroupStore, Outcome, RedisMode, RedisSettings, RedisStore, ShardDeletion,
-    ShardProof, StoreError, StreamReads,
+    Conflict, DrainStatus, GroupStore, LockResult, ReadResult, RedisMode, RedisSettings, RedisStore,
+    ShardDeletion, StoreError, StreamReads, WriteOutcome,
 };
 
 /// Settings for a cluster with timeouts that no slow machine reaches.
 fn cluster_settings(urls: Vec<String>) -> RedisSettings {
     let mut settings = settings(String::new());
-    (settings.link.mode, settings.link.urls) = (RedisMode::Cluster, urls);
+    (settings.connection.mode, settings.connection.urls) = (RedisMode::Cluster, urls);
     settings
 }
 
@@ -28,7 +28,7 @@ fn key(group: &GroupKey) -> String {
 }
 
 /// Groups that live on every master.
-fn groups_everywhere(cluster: &RedisCluster) -> Vec<GroupKey> {
+fn group_per_master(cluster: &RedisCluster) -> Vec<GroupKey> {
     let mut missing: Vec<usize> = cluster.masters();
     let mut found = Vec::new();
     for number in 0.. {
@@ -48,18 +48,18 @@ fn groups_everywhere(cluster: &RedisCluster) -> Vec<GroupKey> {
 /// Commits one more revision, asking again while the slot or its master is on the move.
 async fn commit_until_applied(store: &RedisStore, group: &GroupKey, revision: u64) {
     eventually("a commit is applied", || async {
-        let mine = token();
-        let Ok(entered) = store.enter(group, &mine, None, None).await else { return false };
-        let Entered::Loaded { fields, .. } = entered else { return false };
-        let stamp = rsc_core::record::stamp(&fields).unwrap();
-        let write = structural(&format!("{{\"storeRevision\":{revision}}}"), revision);
-        matches!(store.commit(group, &mine, &stamp, &write).await, Outcome::Applied(_))
+        let lock_token = token();
+        let Ok(lock_result) = store.lock_and_load(group, &lock_token, None, None).await else { return false };
+        let LockResult::Loaded { fields, .. } = lock_result else { return false };
+        let version = rsc_core::record::read_version(&fields).unwrap();
+        let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
+        matches!(store.commit(group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
     })
     .await;
 }
 
 async fn revision(store: &RedisStore, group: &GroupKey) -> Option<u64> {
-    store.stamp(group).await.unwrap().map(|stamp| stamp.revision)
+    store.read_version(group).await.unwrap().map(|version| version.revision)
 }
 
 #[tokio::test]
@@ -68,15 +68,16 @@ async fn groups_and_shards_live_on_every_node() {
     // Any node is enough to find the others, a replica too.
     let replica = cluster.replica_of(cluster.masters()[0]);
     let store = RedisStore::new(&cluster_settings(vec![cluster.urls()[replica].clone()])).unwrap();
-    store.check().await.unwrap();
-    for group in groups_everywhere(&cluster) {
-        let stamp = created(&store, &group).await;
+    store.preflight().await.unwrap();
+    for group in group_per_master(&cluster) {
+        let version = create_group(&store, &group).await;
         store.index_add(&group).await.unwrap();
-        let (holder, _) = enter(&store, &group, Some(&stamp)).await;
-        let stamp =
-            applied(store.commit(&group, &holder, &stamp, &structural("{\"storeRevision\":2}", 2)).await);
-        assert_eq!(stamp.revision, 2);
-        assert!(matches!(store.read(&group).await.unwrap(), Found::Record { .. }));
+        let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
+        let version = expect_applied(
+            store.commit(&group, &holder, &version, &full_write("{\"storeRevision\":2}", 2)).await,
+        );
+        assert_eq!(version.revision, 2);
+        assert!(matches!(store.read(&group).await.unwrap(), ReadResult::Metadata { .. }));
         assert_eq!(cluster.command_for::<u64>(&key(&group), &["HGET", &key(&group), "revision"]), 2);
     }
     assert_eq!(store.index().await.unwrap().len(), 3);
@@ -89,10 +90,10 @@ async fn groups_and_shards_live_on_every_node() {
     everywhere.sort_unstable();
     everywhere.dedup();
     assert_eq!(everywhere.len(), 3);
-    let proofs = store.prove_empty("orders", &shards, &["billing".to_owned()]).await.unwrap();
+    let checks = store.check_drained("orders", &shards, &["billing".to_owned()]).await.unwrap();
     assert!(
-        proofs.values().all(|proof| matches!(proof, ShardProof::Empty { key_exists: true, .. })),
-        "{proofs:?}"
+        checks.values().all(|check| matches!(check, DrainStatus::Empty { key_exists: true, .. })),
+        "{checks:?}"
     );
     assert_eq!(store.existing_streams("orders", 0..70).await.unwrap(), shards);
     assert_eq!(store.pending_by_consumer("orders", "billing", &shards).await.unwrap().len(), 60);
@@ -107,7 +108,7 @@ async fn a_slot_that_moves_is_followed_at_each_step() {
     let cluster = RedisCluster::start();
     let store = store(&cluster);
     let group = group("orders");
-    created(&store, &group).await;
+    create_group(&store, &group).await;
     store.provision("orders", "billing", &(0..1).collect()).await.unwrap();
     let (shard_slot, slot) = (cluster.slot_of("orders:0"), cluster.slot_of(&key(&group)));
     let other_than = |slot| {
@@ -116,46 +117,46 @@ async fn a_slot_that_moves_is_followed_at_each_step() {
     };
 
     // ASK, then MOVED, for a single key.
-    let moving = cluster.begin_move(shard_slot, other_than(shard_slot));
+    let moving = cluster.start_slot_move(shard_slot, other_than(shard_slot));
     moving.move_key("orders:0");
-    let proof = store.prove_empty("orders", &(0..1).collect(), &["billing".to_owned()]).await.unwrap();
-    assert!(matches!(proof[&0], ShardProof::Empty { key_exists: true, .. }), "{proof:?}");
+    let check = store.check_drained("orders", &(0..1).collect(), &["billing".to_owned()]).await.unwrap();
+    assert!(matches!(check[&0], DrainStatus::Empty { key_exists: true, .. }), "{check:?}");
     assert!(store.existing_streams("orders", 0..1).await.unwrap().contains(0));
     moving.finish();
     assert!(store.existing_streams("orders", 0..1).await.unwrap().contains(0));
 
     // A group's keys are several: TRYAGAIN until all have arrived. What is asked meanwhile waits, and succeeds.
-    let moving = cluster.begin_move(slot, other_than(slot));
+    let moving = cluster.start_slot_move(slot, other_than(slot));
     moving.move_key(&key(&group));
-    let mine = token();
-    let (entered, ()) = tokio::join!(store.enter(&group, &mine, None, None), async {
+    let lock_token = token();
+    let (lock_result, ()) = tokio::join!(store.lock_and_load(&group, &lock_token, None, None), async {
         tokio::time::sleep(Duration::from_millis(50)).await;
         moving.finish();
     });
-    assert!(matches!(entered, Ok(Entered::Loaded { .. })), "{entered:?}");
-    store.release(&group, &mine).await.unwrap();
+    assert!(matches!(lock_result, Ok(LockResult::Loaded { .. })), "{lock_result:?}");
+    store.unlock(&group, &lock_token).await.unwrap();
 
     // In a hurry: a refusal that says why, and nothing written.
-    let impatient = RedisStore::new(&RedisSettings {
+    let hasty_store = RedisStore::new(&RedisSettings {
         command_timeout: Duration::from_millis(300),
         ..cluster_settings(cluster.urls())
     })
     .unwrap();
-    impatient.read(&group).await.unwrap();
-    let moving = cluster.begin_move(slot, other_than(slot));
+    hasty_store.read(&group).await.unwrap();
+    let moving = cluster.start_slot_move(slot, other_than(slot));
     moving.move_key(&key(&group));
-    let refused = impatient.enter(&group, &token(), None, None).await;
+    let rejected = hasty_store.lock_and_load(&group, &token(), None, None).await;
     assert!(
-        matches!(&refused, Err(StoreError::Refused(text)) if text.starts_with("TRYAGAIN") && text.contains("being moved")),
-        "{refused:?}"
+        matches!(&rejected, Err(StoreError::Rejected(text)) if text.starts_with("TRYAGAIN") && text.contains("being moved")),
+        "{rejected:?}"
     );
     moving.finish();
     commit_until_applied(&store, &group, 2).await;
-    assert_eq!(revision(&impatient, &group).await, Some(2));
+    assert_eq!(revision(&hasty_store, &group).await, Some(2));
 }
 
 /// How often a node has told its time.
-fn times_told(cluster: &RedisCluster, node: usize) -> u64 {
+fn time_calls(cluster: &RedisCluster, node: usize) -> u64 {
     let stats: String = cluster.command(node, &["INFO", "commandstats"]);
     let line = stats.lines().find(|line| line.starts_with("cmdstat_time:calls="));
     line.map_or(0, |line| line.split(['=', ',']).nth(1).unwrap().parse().unwrap())
@@ -171,23 +172,23 @@ async fn a_shards_time_is_told_by_who_holds_it_now_and_not_by_its_former_master(
     let slot = cluster.slot_of("orders:0");
     let from = cluster.master_of_slot(slot);
     let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
-    let told = || (times_told(&cluster, from), times_told(&cluster, to));
+    let calls = || (time_calls(&cluster, from), time_calls(&cluster, to));
 
     // The key has arrived, the slot has not: ASK. Then all of it has: MOVED.
-    let moving = cluster.begin_move(slot, to);
+    let moving = cluster.start_slot_move(slot, to);
     moving.move_key("orders:0");
-    let before = told();
+    let before = calls();
     store.shard_times("orders", &shards).await.unwrap();
-    assert_eq!(told(), (before.0, before.1 + 1), "while it moves");
+    assert_eq!(calls(), (before.0, before.1 + 1), "while it moves");
     moving.finish();
-    let before = told();
+    let before = calls();
     store.shard_times("orders", &shards).await.unwrap();
-    assert_eq!(told(), (before.0, before.1 + 1), "when it has moved");
+    assert_eq!(calls(), (before.0, before.1 + 1), "when it has moved");
 
     // And by a server that has forgotten the script.
     cluster.command::<()>(to, &["SCRIPT", "FLUSH"]);
     store.shard_times("orders", &shards).await.unwrap();
-    assert_eq!(told(), (before.0, before.1 + 2));
+    assert_eq!(calls(), (before.0, before.1 + 2));
 }
 
 #[tokio::test]
@@ -195,26 +196,28 @@ async fn the_master_that_holds_a_group_dies_and_comes_back() {
     let cluster = RedisCluster::start();
     let store = store(&cluster);
     let group = group("orders");
-    created(&store, &group).await;
+    create_group(&store, &group).await;
     let (slot, master) = (cluster.slot_of(&key(&group)), cluster.master_of(&key(&group)));
     // What was acknowledged may be lost in a failover; this is not, because the replica has it.
-    cluster.node(master).write_through(&["SET", &format!("{{{}}}", "orders:billing"), "x"], 1);
+    cluster.node(master).write_replicated(&["SET", &format!("{{{}}}", "orders:billing"), "x"], 1);
     cluster.kill(master);
     // Whether it left before the connection was seen to be dead or not: it was not applied, and nobody says that it was. Who had
     // no mutex is a conflict only for a server that has answered, and that one is dead.
-    let failed = store.commit(&group, &token(), &rsc_core::Stamp::default(), &structural("{}", 2)).await;
+    let failed =
+        store.commit(&group, &token(), &rsc_core::StoreVersion::default(), &full_write("{}", 2)).await;
     assert!(
-        matches!(failed, Outcome::NotApplied(_) | Outcome::Unknown(StoreError::Unavailable(_))),
+        matches!(failed, WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(StoreError::Unavailable(_))),
         "{failed:?}"
     );
     // From then on there is no connection that it could have left over.
-    let failed = store.commit(&group, &token(), &rsc_core::Stamp::default(), &structural("{}", 2)).await;
-    assert!(matches!(failed, Outcome::NotApplied(_)), "{failed:?}");
+    let failed =
+        store.commit(&group, &token(), &rsc_core::StoreVersion::default(), &full_write("{}", 2)).await;
+    assert!(matches!(failed, WriteOutcome::NotApplied(_)), "{failed:?}");
     cluster.wait_for_failover(slot, master);
     commit_until_applied(&store, &group, 2).await;
     assert_eq!(revision(&store, &group).await, Some(2));
     cluster.restart(master);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     // Back to where it was: MOVED, while the former master still answers.
     cluster.take_over(master);
     commit_until_applied(&store, &group, 3).await;
@@ -229,29 +232,29 @@ async fn a_hung_master_gives_an_unknown_outcome_and_never_a_second_write() {
     let store = RedisStore::new(&settings).unwrap();
     let group = group("orders");
     eventually("the group is created", || async {
-        let mine = token();
-        let made = store.create(&group, &mine, None, &structural("{\"storeRevision\":1}", 1)).await;
-        store.release(&group, &mine).await.is_ok()
-            && matches!(made, Outcome::Applied(_) | Outcome::Conflict(Conflict::Exists))
+        let lock_token = token();
+        let made = store.create(&group, &lock_token, None, &full_write("{\"storeRevision\":1}", 1)).await;
+        store.unlock(&group, &lock_token).await.is_ok()
+            && matches!(made, WriteOutcome::Applied(_) | WriteOutcome::Conflict(Conflict::Exists))
     })
     .await;
-    let (holder, entered) = enter(&store, &group, None).await;
-    let Entered::Loaded { fields, .. } = entered else { panic!("{entered:?}") };
-    let stamp = rsc_core::record::stamp(&fields).unwrap();
+    let (holder, lock_result) = lock_and_load(&store, &group, None).await;
+    let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
+    let version = rsc_core::record::read_version(&fields).unwrap();
     let (slot, master) = (cluster.slot_of(&key(&group)), cluster.master_of(&key(&group)));
-    cluster.node(master).write_through(&["SET", "{orders:billing}", "x"], 1);
+    cluster.node(master).write_replicated(&["SET", "{orders:billing}", "x"], 1);
     cluster.pause(master);
-    let outcome = store.commit(&group, &holder, &stamp, &structural("{\"storeRevision\":2}", 2)).await;
-    assert!(matches!(outcome, Outcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    let outcome = store.commit(&group, &holder, &version, &full_write("{\"storeRevision\":2}", 2)).await;
+    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
     let successor = cluster.wait_for_failover(slot, master);
     // The replica that took over had everything but what the hung master was sent.
-    eventually("the successor is found", || async { store.stamp(&group).await.is_ok() }).await;
+    eventually("the successor is found", || async { store.read_version(&group).await.is_ok() }).await;
     assert_eq!(revision(&store, &group).await, Some(1));
     assert_eq!(cluster.command::<u64>(successor, &["HGET", &key(&group), "revision"]), 1);
     cluster.resume(master);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     // Whatever the former master did with it when it woke up: it is a replica now, and has what its master has.
-    eventually("the store has settled", || async { store.stamp(&group).await.is_ok() }).await;
+    eventually("the store has settled", || async { store.read_version(&group).await.is_ok() }).await;
     assert_eq!(revision(&store, &group).await, Some(1));
 }
 
@@ -260,25 +263,25 @@ async fn announced_addresses_are_mapped_or_named() {
     for announced in [Announced::Ports, Announced::HostNames] {
         let cluster = RedisCluster::start_with(ClusterSettings { announced, ..Default::default() });
         let mut settings = cluster_settings(cluster.urls());
-        settings.link.connect_timeout = Duration::from_secs(2);
-        let error = RedisStore::new(&settings).unwrap().check().await.unwrap_err();
+        settings.connection.connect_timeout = Duration::from_secs(2);
+        let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
         let StoreError::Misconfigured(text) = &error else { panic!("{error:?}") };
         assert!(text.contains("redis.node-mappings"), "{text}");
         let named = cluster.mappings().into_keys().any(|address| text.contains(&address));
         assert!(named, "{text} names none of {:?}", cluster.mappings());
 
-        settings.link.node_mappings = cluster.mappings();
+        settings.connection.node_mappings = cluster.mappings();
         let store = RedisStore::new(&settings).unwrap();
-        store.check().await.unwrap();
-        for group in groups_everywhere(&cluster) {
-            created(&store, &group).await;
+        store.preflight().await.unwrap();
+        for group in group_per_master(&cluster) {
+            create_group(&store, &group).await;
         }
         let slot = cluster.slot_of("orders:0");
         store.provision("orders", "billing", &(0..1).collect()).await.unwrap();
         let to =
             cluster.masters().into_iter().find(|master| *master != cluster.master_of("orders:0")).unwrap();
         // Redirections name announced addresses too.
-        cluster.begin_move(slot, to).finish();
+        cluster.start_slot_move(slot, to).finish();
         store.provision("orders", "other", &(0..1).collect()).await.unwrap();
     }
 }
@@ -290,15 +293,15 @@ async fn slots_that_nobody_serves_are_refused_and_the_others_work() {
         ..Default::default()
     });
     let store = store(&cluster);
-    let groups = groups_everywhere(&cluster);
+    let groups = group_per_master(&cluster);
     for group in &groups {
-        created(&store, group).await;
+        create_group(&store, group).await;
     }
     let (lost, master) = (&groups[0], cluster.master_of(&key(&groups[0])));
     cluster.kill(cluster.replica_of(master));
     cluster.kill(master);
     let error = store.read(lost).await.unwrap_err();
-    assert!(matches!(error, StoreError::Unavailable(_) | StoreError::Refused(_)), "{error:?}");
+    assert!(matches!(error, StoreError::Unavailable(_) | StoreError::Rejected(_)), "{error:?}");
     for group in &groups[1..] {
         commit_until_applied(&store, group, 2).await;
     }
@@ -306,7 +309,7 @@ async fn slots_that_nobody_serves_are_refused_and_the_others_work() {
     cluster.wait_until_serving();
     // It kept nothing (no append-only file): the key is missing, and that is told as what it is.
     eventually("its slots are served again", || async {
-        matches!(store.read(lost).await, Ok(Found::Missing { .. }))
+        matches!(store.read(lost).await, Ok(ReadResult::Missing { .. }))
     })
     .await;
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use crate::support::proxy::Proxy;
 use crate::support::server::{RedisServer, free_port};
 use crate::support::stores::{settings, store};
-use crate::support::{applied, created, enter, eventually, group, structural, token};
+use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
 use rsc_protocol::GroupKey;
-use rsc_store::{Entered, Found, GroupStore, RedisSettings, RedisStore, StoreError};
+use rsc_store::{GroupStore, LockResult, ReadResult, RedisSettings, RedisStore, StoreError};
 
 /// A failed attempt to connect stands for a moment.
-async fn answers_again(store: &RedisStore) {
+async fn wait_for_reconnect(store: &RedisStore) {
     eventually("the store answers again", || async { store.ping().await.is_ok() }).await;
 }
 
@@ -36,9 +36,9 @@ async fn a_server_that_refuses_does_not_get_a_connection_per_request() {
         store.ping().await.unwrap_err();
     }
     // And one look, in all, whether it is a web server.
-    let most = 2 + started.elapsed().as_millis() / 50;
+    let max = 2 + started.elapsed().as_millis() / 50;
     let made = attempts.load(std::sync::atomic::Ordering::SeqCst);
-    assert!(made >= 1 && u128::from(made) <= most, "{made} attempts, {most} at most");
+    assert!(made >= 1 && u128::from(made) <= max, "{made} attempts, {max} at most");
 }
 
 #[tokio::test]
@@ -49,30 +49,30 @@ async fn a_store_is_made_while_redis_is_away_and_works_when_it_comes() {
     let error = store.ping().await.unwrap_err();
     let port = server.port().to_string();
     assert!(matches!(&error, StoreError::Unavailable(text) if text.contains(&port)), "{error}");
-    server.restart();
-    answers_again(&store).await;
-    created(&store, &group("orders")).await;
+    server.start_again();
+    wait_for_reconnect(&store).await;
+    create_group(&store, &group("orders")).await;
 }
 
 #[tokio::test]
 async fn a_restart_of_redis_needs_no_help() {
     let mut server = RedisServer::start();
     let mut settings = settings(server.url());
-    settings.link.connections = 3;
+    settings.connection.connections = 3;
     let store = RedisStore::new(&settings).unwrap();
     let groups: Vec<GroupKey> = (0..12).map(|number| group(&format!("orders-{number}"))).collect();
     for _ in 0..3 {
         for group in &groups {
-            created(&store, group).await;
+            create_group(&store, group).await;
         }
         server.kill();
         for group in &groups {
             store.read(group).await.unwrap_err();
         }
-        server.restart();
+        server.start_again();
         for group in &groups {
             eventually("the group's connection is made again", || async {
-                matches!(store.read(group).await, Ok(Found::Missing { .. }))
+                matches!(store.read(group).await, Ok(ReadResult::Missing { .. }))
             })
             .await;
         }
@@ -83,17 +83,17 @@ async fn a_restart_of_redis_needs_no_help() {
 async fn a_password_that_comes_to_be_right_is_found_right() {
     let server = RedisServer::start();
     let mut settings = settings(server.url());
-    settings.link.username = Some("rsc".into());
-    settings.link.password = Some("geheim".into());
+    settings.connection.username = Some("rsc".into());
+    settings.connection.password = Some("geheim".into());
     let store = RedisStore::new(&settings).unwrap();
     for _ in 0..2 {
         let error = store.ping().await.unwrap_err();
         assert!(matches!(&error, StoreError::Misconfigured(text) if !text.contains("geheim")), "{error:?}");
     }
-    server.ok(&["ACL", "SETUSER", "rsc", "on", ">geheim", "~*", "&*", "+@all"]);
-    answers_again(&store).await;
-    created(&store, &group("orders")).await;
-    let names: String = server.run(&["CLIENT", "LIST"]).unwrap();
+    server.exec(&["ACL", "SETUSER", "rsc", "on", ">geheim", "~*", "&*", "+@all"]);
+    wait_for_reconnect(&store).await;
+    create_group(&store, &group("orders")).await;
+    let names: String = server.try_query(&["CLIENT", "LIST"]).unwrap();
     assert!(names.contains("name=rsc:rsc ") && names.contains("user=rsc "), "{names}");
 }
 
@@ -114,9 +114,9 @@ async fn a_server_that_wants_a_password_says_so() {
 async fn a_full_server_is_asked_again() {
     let server = RedisServer::start();
     let store = store(server.url());
-    let holder = server.connection();
-    server.ok(&["CONFIG", "SET", "maxclients", "2"]);
-    let second = server.connection();
+    let holder = server.blocking_connection();
+    server.exec(&["CONFIG", "SET", "maxclients", "2"]);
+    let second = server.blocking_connection();
     // Both places are taken, so nothing but the store's own failure can be seen.
     store.ping().await.unwrap_err();
     drop(second);
@@ -127,13 +127,13 @@ async fn a_full_server_is_asked_again() {
 #[tokio::test]
 async fn a_connection_that_stays_silent_is_replaced() {
     let server = RedisServer::start();
-    let proxy = Proxy::before(server.port()).await;
-    let mut settings = settings(proxy.url());
+    let proxy = Proxy::start(server.port()).await;
+    let mut settings = settings(proxy.redis_url());
     settings.command_timeout = Duration::from_secs(2);
     let store = RedisStore::new(&settings).unwrap();
     store.ping().await.unwrap();
     // From here on the first connection is a hole; later ones are not.
-    proxy.silence_present_connections();
+    proxy.mute_open_connections();
     let error = store.ping().await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
     store.ping().await.unwrap();
@@ -144,7 +144,7 @@ async fn many_callers_share_one_attempt_to_connect() {
     // Accepts and never answers: every attempt takes the whole connect timeout.
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let mut settings = settings(format!("redis://127.0.0.1:{}", listener.local_addr().unwrap().port()));
-    settings.link.connect_timeout = Duration::from_millis(400);
+    settings.connection.connect_timeout = Duration::from_millis(400);
     let store = Arc::new(RedisStore::new(&settings).unwrap());
     let started = std::time::Instant::now();
     let callers: Vec<_> = (0..50)
@@ -167,26 +167,26 @@ async fn many_callers_share_one_attempt_to_connect() {
 #[tokio::test]
 async fn an_attempt_to_connect_outlives_an_impatient_caller() {
     let server = RedisServer::start();
-    let proxy = Proxy::before(server.port()).await;
-    proxy.swallow_answers(true);
-    let mut settings = settings(proxy.url());
+    let proxy = Proxy::start(server.port()).await;
+    proxy.discard_replies(true);
+    let mut settings = settings(proxy.redis_url());
     settings.command_timeout = Duration::from_millis(100);
     let store = RedisStore::new(&settings).unwrap();
     let error = store.ping().await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
     // The attempt that the caller began is still waiting for its first answer; a next caller joins it.
     store.ping().await.unwrap_err();
-    assert_eq!(proxy.connections(), 1);
+    assert_eq!(proxy.accepted_connections(), 1);
 }
 
 /// Polls a call once.
-async fn polled<F: Future + Unpin>(call: &mut F) -> Poll<F::Output> {
+async fn poll_once<F: Future + Unpin>(call: &mut F) -> Poll<F::Output> {
     std::future::poll_fn(|context| Poll::Ready(Pin::new(&mut *call).poll(context))).await
 }
 
 /// Every group's aggregate is its own name, so that a foreign answer shows.
 async fn read_own(store: &RedisStore, group: &GroupKey) {
-    let Found::Record { fields, .. } = store.read(group).await.unwrap() else { panic!("no record") };
+    let ReadResult::Metadata { fields, .. } = store.read(group).await.unwrap() else { panic!("no record") };
     assert_eq!(fields["aggregate"], group.stream_prefix().as_bytes());
 }
 
@@ -197,8 +197,8 @@ async fn a_dropped_call_shifts_nobodys_answer() {
     let groups: Vec<GroupKey> = (0..20).map(|number| group(&format!("orders-{number}"))).collect();
     for group in &groups {
         let creator = token();
-        applied(store.create(group, &creator, None, &structural(group.stream_prefix(), 1)).await);
-        store.release(group, &creator).await.unwrap();
+        expect_applied(store.create(group, &creator, None, &full_write(group.stream_prefix(), 1)).await);
+        store.unlock(group, &creator).await.unwrap();
     }
     for round in 0..300 {
         let dropped = &groups[round % groups.len()];
@@ -206,7 +206,7 @@ async fn a_dropped_call_shifts_nobodys_answer() {
             // Polled so often that some are dropped before they were sent and some when the answer is there.
             let mut call = Box::pin(store.read(dropped));
             for _ in 0..round % 7 {
-                if polled(&mut call).await.is_ready() {
+                if poll_once(&mut call).await.is_ready() {
                     break;
                 }
                 tokio::task::yield_now().await;
@@ -231,14 +231,14 @@ async fn a_call_dropped_while_the_server_is_stopped_shifts_nobodys_answer() {
     let groups: Vec<GroupKey> = (0..4).map(|number| group(&format!("orders-{number}"))).collect();
     for group in &groups {
         let creator = token();
-        applied(store.create(group, &creator, None, &structural(group.stream_prefix(), 1)).await);
-        store.release(group, &creator).await.unwrap();
+        expect_applied(store.create(group, &creator, None, &full_write(group.stream_prefix(), 1)).await);
+        store.unlock(group, &creator).await.unwrap();
     }
     for _ in 0..20 {
-        server.stop();
+        server.pause();
         let mut calls: Vec<_> = groups.iter().map(|group| Box::pin(store.read(group))).collect();
         for call in &mut calls {
-            assert!(polled(call).await.is_pending());
+            assert!(poll_once(call).await.is_pending());
         }
         // All are on their way; two are dropped.
         for _ in 0..10 {
@@ -248,7 +248,7 @@ async fn a_call_dropped_while_the_server_is_stopped_shifts_nobodys_answer() {
         drop(calls.remove(0));
         server.resume();
         for (call, group) in calls.into_iter().zip([&groups[1], &groups[3]]) {
-            let Found::Record { fields, .. } = call.await.unwrap() else { panic!("no record") };
+            let ReadResult::Metadata { fields, .. } = call.await.unwrap() else { panic!("no record") };
             assert_eq!(fields["aggregate"], group.stream_prefix().as_bytes());
         }
     }
@@ -259,7 +259,7 @@ async fn two_instances_work_on_one_group_by_turns() {
     let server = RedisServer::start();
     let stores: Vec<_> = (0..4).map(|_| Arc::new(store(server.url()))).collect();
     let group = group("orders");
-    created(&*stores[0], &group).await;
+    create_group(&*stores[0], &group).await;
     let workers: Vec<_> = stores
         .iter()
         .map(|store| {
@@ -268,21 +268,21 @@ async fn two_instances_work_on_one_group_by_turns() {
                 let mut written = 0;
                 while written < 50 {
                     let token = token();
-                    match store.enter(&group, &token, None, None).await.unwrap() {
-                        Entered::Loaded { fields, .. } => {
+                    match store.lock_and_load(&group, &token, None, None).await.unwrap() {
+                        LockResult::Loaded { fields, .. } => {
                             let number = |name: &str| {
                                 String::from_utf8(fields[name].clone()).unwrap().parse::<u64>().unwrap()
                             };
-                            let stamp = rsc_core::Stamp {
+                            let version = rsc_core::StoreVersion {
                                 revision: number("revision"),
                                 live_revision: number("liveRevision"),
                                 write_id: String::from_utf8(fields["writeId"].clone()).unwrap(),
                             };
-                            let write = structural("{}", stamp.revision + 1);
-                            applied(store.commit(&group, &token, &stamp, &write).await);
+                            let write = full_write("{}", version.revision + 1);
+                            expect_applied(store.commit(&group, &token, &version, &write).await);
                             written += 1;
                         }
-                        Entered::Busy { .. } => tokio::task::yield_now().await,
+                        LockResult::Busy { .. } => tokio::task::yield_now().await,
                         other => panic!("{other:?}"),
                     }
                 }
@@ -292,8 +292,8 @@ async fn two_instances_work_on_one_group_by_turns() {
     for worker in workers {
         worker.await.unwrap();
     }
-    let (_, entered) = enter(&*stores[0], &group, None).await;
-    let Entered::Loaded { fields, .. } = entered else { panic!("{entered:?}") };
+    let (_, lock_result) = lock_and_load(&*stores[0], &group, None).await;
+    let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
     assert_eq!(fields["revision"], b"201");
 }
 
@@ -307,15 +307,15 @@ fn a_call_under_way_outlives_the_runtime_that_made_the_connection() {
     let first = runtime();
     first.block_on(store.ping()).unwrap();
     let second = runtime();
-    server.stop();
+    server.pause();
     let orders = group("orders");
     let mut call = store.read(&orders);
     // Polled once, it has handed its command over and waits for the answer.
-    assert!(second.block_on(polled(&mut call)).is_pending());
+    assert!(second.block_on(poll_once(&mut call)).is_pending());
     drop(first);
     server.resume();
     let found = second.block_on(call).unwrap();
-    assert!(matches!(found, Found::Missing { .. }), "{found:?}");
+    assert!(matches!(found, ReadResult::Missing { .. }), "{found:?}");
     // And a store may be dropped anywhere.
     second.block_on(async move { drop(store) });
 }
@@ -326,7 +326,7 @@ async fn a_unix_socket() {
     let socket = directory.path().join("redis.sock");
     let _server = RedisServer::start_with(&["--unixsocket", socket.to_str().unwrap()]);
     let store = store(format!("unix://{}", socket.display()));
-    created(&store, &group("orders")).await;
+    create_group(&store, &group("orders")).await;
 }
 
 #[tokio::test]
@@ -344,17 +344,17 @@ async fn an_answer_that_came_while_the_thread_stood_still_is_found() {
     let mut settings = settings(server.url());
     settings.command_timeout = Duration::from_millis(300);
     let store = RedisStore::new(&settings).unwrap();
-    rsc_store::keep_connections_here();
-    answers_again(&store).await;
+    rsc_store::use_thread_local_connections();
+    wait_for_reconnect(&store).await;
     for _ in 0..3 {
         let mut redis = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
         let _: () = redis::cmd("CLIENT").arg("PAUSE").arg(150).arg("ALL").query(&mut redis).unwrap();
-        let stand_still = async {
+        let block_thread = async {
             // The request is on its way by then.
             tokio::time::sleep(Duration::from_millis(30)).await;
             std::thread::sleep(Duration::from_millis(600));
         };
-        let (answer, ()) = tokio::join!(store.ping(), stand_still);
-        answer.unwrap();
+        let (reply, ()) = tokio::join!(store.ping(), block_thread);
+        reply.unwrap();
     }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::support::proxy::Proxy;
 use crate::support::server::RedisServer;
-use crate::support::stores::{impatient, store};
+use crate::support::stores::{store, store_with_timeout};
 use rsc_core::ShardSet;
-use rsc_store::{GroupStore, RedisStore, ShardDeletion, ShardProof, StoreError, WaitReason, Waiting};
+use rsc_store::{BlockReason, DrainBlocker, DrainStatus, GroupStore, RedisStore, ShardDeletion, StoreError};
 
 const KEY: &str = "orders:0";
 
@@ -21,7 +21,7 @@ end
 for id = 1, tonumber(ARGV[1]), 2 do redis.call('XDEL', KEYS[1], id .. '-0') end";
 
 /// Writes and delivers `ARGV[1]` records to `billing`, and trims all but the last `ARGV[2]`.
-const RUN: &str = "
+const CONTIGUOUS: &str = "
 for id = 1, tonumber(ARGV[1]) do redis.call('XADD', KEYS[1], id .. '-0', 'f', 'v') end
 redis.call('XREADGROUP', 'GROUP', 'billing', 'c', 'COUNT', ARGV[1], 'STREAMS', KEYS[1], '>')
 redis.call('XTRIM', KEYS[1], 'MAXLEN', ARGV[2])";
@@ -35,12 +35,12 @@ async fn provisioned(server: &RedisServer, groups: &[&str]) -> RedisStore {
 }
 
 fn run(server: &RedisServer, script: &str, arguments: &[&str]) {
-    server.ok(&[&["EVAL", script, "1", KEY], arguments].concat());
-    server.ok(&["CONFIG", "RESETSTAT"]);
+    server.exec(&[&["EVAL", script, "1", KEY], arguments].concat());
+    server.exec(&["CONFIG", "RESETSTAT"]);
 }
 
-async fn proof(store: &RedisStore) -> ShardProof {
-    store.prove_empty("orders", &ShardSet::from([0]), &billing()).await.unwrap().remove(&0).unwrap()
+async fn check(store: &RedisStore) -> DrainStatus {
+    store.check_drained("orders", &ShardSet::from([0]), &billing()).await.unwrap().remove(&0).unwrap()
 }
 
 async fn deletion(store: &RedisStore) -> ShardDeletion {
@@ -55,24 +55,28 @@ fn billing() -> [String; 1] {
 }
 
 #[track_caller]
-fn only(waits: &[Waiting]) -> &Waiting {
-    assert_eq!(waits.len(), 1, "{waits:?}");
-    &waits[0]
+fn only(blockers: &[DrainBlocker]) -> &DrainBlocker {
+    assert_eq!(blockers.len(), 1, "{blockers:?}");
+    &blockers[0]
 }
 
 #[tokio::test]
 async fn a_long_run_of_ghosts_is_one_leap() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
-    run(&server, RUN, &["100000", "1"]);
-    let ShardProof::NotEmpty { waits } = proof(&store).await else { panic!("proven") };
-    let wait = only(&waits);
-    assert_eq!((wait.reason, wait.pending, wait.ghosts), (WaitReason::Pending, 1, 99_999), "{wait:?}");
-    assert_eq!(wait.oldest_id.as_deref(), Some("100000-0"));
-    server.ok(&["XTRIM", KEY, "MAXLEN", "0"]);
-    assert_eq!(proof(&store).await, ShardProof::Empty { key_exists: true, ghosts: 100_000 });
-    assert_eq!(server.calls("evalsha"), 2);
-    assert!(server.calls("xpending") < 10);
+    run(&server, CONTIGUOUS, &["100000", "1"]);
+    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("proven") };
+    let blocker = only(&blockers);
+    assert_eq!(
+        (blocker.reason, blocker.pending, blocker.dangling),
+        (BlockReason::Pending, 1, 99_999),
+        "{blocker:?}"
+    );
+    assert_eq!(blocker.oldest_id.as_deref(), Some("100000-0"));
+    server.exec(&["XTRIM", KEY, "MAXLEN", "0"]);
+    assert_eq!(check(&store).await, DrainStatus::Empty { key_exists: true, dangling: 100_000 });
+    assert_eq!(server.call_count("evalsha"), 2);
+    assert!(server.call_count("xpending") < 10);
     assert_eq!(deletion(&store).await, ShardDeletion::Deleted);
 }
 
@@ -81,24 +85,27 @@ async fn scattered_ghosts_take_several_calls_and_are_never_deleted_unproven() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing", "audit"]).await;
     run(&server, SCATTERED, &["24000", "billing", "audit"]);
-    assert_eq!(proof(&store).await, ShardProof::Empty { key_exists: true, ghosts: 24_000 });
-    let calls = server.calls("evalsha");
+    assert_eq!(check(&store).await, DrainStatus::Empty { key_exists: true, dangling: 24_000 });
+    let calls = server.call_count("evalsha");
     assert!((12..=50).contains(&calls), "{calls}");
-    let commands = server.calls("xrange") + server.calls("xpending");
+    let commands = server.call_count("xrange") + server.call_count("xpending");
     assert!((20_000..=2_050 * calls).contains(&commands), "{commands} in {calls}");
-    let ShardDeletion::NotEmpty { waits } = deletion(&store).await else { panic!("deleted") };
-    assert!(waits.iter().all(|wait| wait.reason == WaitReason::PendingUndecided), "{waits:?}");
-    assert!(waits.iter().all(|wait| wait.pending == 12_000 && wait.pending_is_at_most), "{waits:?}");
+    let ShardDeletion::NotEmpty { blockers } = deletion(&store).await else { panic!("deleted") };
+    assert!(blockers.iter().all(|blocker| blocker.reason == BlockReason::PendingUndecided), "{blockers:?}");
+    assert!(
+        blockers.iter().all(|blocker| blocker.pending == 12_000 && blocker.pending_is_upper_bound),
+        "{blockers:?}"
+    );
     assert!(server.exists(KEY));
     // Something real behind all of them.
-    server.ok(&["XADD", KEY, "50000-0", "f", "v"]);
-    server.ok(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", KEY, ">"]);
-    server.ok(&["XGROUP", "SETID", KEY, "audit", "$"]);
-    let ShardProof::NotEmpty { waits } = proof(&store).await else { panic!("proven") };
-    let real = waits.iter().find(|wait| wait.reason == WaitReason::Pending).unwrap();
-    assert_eq!((real.pending, real.ghosts, real.oldest_id.as_deref()), (1, 12_000, Some("50000-0")));
-    server.ok(&["XACK", KEY, "billing", "50000-0"]);
-    server.ok(&["XTRIM", KEY, "MAXLEN", "0"]);
+    server.exec(&["XADD", KEY, "50000-0", "f", "v"]);
+    server.exec(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", KEY, ">"]);
+    server.exec(&["XGROUP", "SETID", KEY, "audit", "$"]);
+    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("proven") };
+    let real = blockers.iter().find(|blocker| blocker.reason == BlockReason::Pending).unwrap();
+    assert_eq!((real.pending, real.dangling, real.oldest_id.as_deref()), (1, 12_000, Some("50000-0")));
+    server.exec(&["XACK", KEY, "billing", "50000-0"]);
+    server.exec(&["XTRIM", KEY, "MAXLEN", "0"]);
     assert_eq!(deletion(&store).await, ShardDeletion::Deleted);
     assert!(!server.exists(KEY));
     // A deletion, which has to prove at once, may look at more than one call of a proof.
@@ -112,12 +119,12 @@ async fn what_is_known_already_costs_little_more() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
     run(&server, SCATTERED, &["24000", "billing"]);
-    server.ok(&["XADD", KEY, "50000-0", "f", "v"]);
-    let ShardProof::NotEmpty { waits } = proof(&store).await else { panic!("proven") };
-    let wait = only(&waits);
-    assert_eq!((wait.reason, wait.undelivered), (WaitReason::Undelivered, 1), "{wait:?}");
-    assert!(wait.pending_is_at_most && wait.pending == 12_000, "{wait:?}");
-    assert!(server.calls("xpending") < 1000, "{}", server.calls("xpending"));
+    server.exec(&["XADD", KEY, "50000-0", "f", "v"]);
+    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("proven") };
+    let blocker = only(&blockers);
+    assert_eq!((blocker.reason, blocker.undelivered), (BlockReason::Undelivered, 1), "{blocker:?}");
+    assert!(blocker.pending_is_upper_bound && blocker.pending == 12_000, "{blocker:?}");
+    assert!(server.call_count("xpending") < 1000, "{}", server.call_count("xpending"));
 }
 
 #[tokio::test]
@@ -126,40 +133,40 @@ async fn what_keeps_the_shard_anyway_ends_the_question() {
     let store = provisioned(&server, &["billing"]).await;
     run(&server, SCATTERED, &["24000", "billing"]);
     let coordinated = ["billing".to_owned(), "missing".to_owned()];
-    let proofs = store.prove_empty("orders", &ShardSet::from([0]), &coordinated).await.unwrap();
-    let ShardProof::NotEmpty { waits } = &proofs[&0] else { panic!("proven") };
-    let reasons: Vec<_> = waits.iter().map(|wait| wait.reason).collect();
-    assert_eq!(reasons, [WaitReason::PendingUndecided, WaitReason::GroupMissing]);
-    assert_eq!(server.calls("evalsha"), 1);
-    server.ok(&["XGROUP", "CREATE", KEY, "audit", "0"]);
-    let ShardProof::NotEmpty { waits } = proof(&store).await else { panic!("proven") };
-    let reasons: Vec<_> = waits.iter().map(|wait| wait.reason).collect();
-    assert_eq!(reasons, [WaitReason::Undelivered, WaitReason::PendingUndecided]);
-    assert_eq!(server.calls("evalsha"), 2);
+    let checks = store.check_drained("orders", &ShardSet::from([0]), &coordinated).await.unwrap();
+    let DrainStatus::NotEmpty { blockers } = &checks[&0] else { panic!("proven") };
+    let reasons: Vec<_> = blockers.iter().map(|blocker| blocker.reason).collect();
+    assert_eq!(reasons, [BlockReason::PendingUndecided, BlockReason::GroupMissing]);
+    assert_eq!(server.call_count("evalsha"), 1);
+    server.exec(&["XGROUP", "CREATE", KEY, "audit", "0"]);
+    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("proven") };
+    let reasons: Vec<_> = blockers.iter().map(|blocker| blocker.reason).collect();
+    assert_eq!(reasons, [BlockReason::Undelivered, BlockReason::PendingUndecided]);
+    assert_eq!(server.call_count("evalsha"), 2);
 }
 
 #[tokio::test]
 async fn what_waits_is_not_deleted() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing", "audit"]).await;
-    server.ok(&["XADD", KEY, "1-0", "f", "v"]);
-    server.ok(&["XGROUP", "SETID", KEY, "billing", "$"]);
-    let ShardDeletion::NotEmpty { waits } = deletion(&store).await else { panic!("deleted") };
-    assert_eq!((only(&waits).consumer_group.as_str(), only(&waits).undelivered), ("audit", 1));
-    server.ok(&["XREADGROUP", "GROUP", "audit", "c", "STREAMS", KEY, ">"]);
-    let ShardDeletion::NotEmpty { waits } = deletion(&store).await else { panic!("deleted") };
-    assert_eq!((only(&waits).reason, only(&waits).pending), (WaitReason::Pending, 1));
-    server.ok(&["XACK", KEY, "audit", "1-0"]);
-    server.ok(&["XGROUP", "DESTROY", KEY, "billing"]);
-    let ShardDeletion::NotEmpty { waits } = deletion(&store).await else { panic!("deleted") };
-    assert_eq!(only(&waits).reason, WaitReason::GroupMissing);
+    server.exec(&["XADD", KEY, "1-0", "f", "v"]);
+    server.exec(&["XGROUP", "SETID", KEY, "billing", "$"]);
+    let ShardDeletion::NotEmpty { blockers } = deletion(&store).await else { panic!("deleted") };
+    assert_eq!((only(&blockers).consumer_group.as_str(), only(&blockers).undelivered), ("audit", 1));
+    server.exec(&["XREADGROUP", "GROUP", "audit", "c", "STREAMS", KEY, ">"]);
+    let ShardDeletion::NotEmpty { blockers } = deletion(&store).await else { panic!("deleted") };
+    assert_eq!((only(&blockers).reason, only(&blockers).pending), (BlockReason::Pending, 1));
+    server.exec(&["XACK", KEY, "audit", "1-0"]);
+    server.exec(&["XGROUP", "DESTROY", KEY, "billing"]);
+    let ShardDeletion::NotEmpty { blockers } = deletion(&store).await else { panic!("deleted") };
+    assert_eq!(only(&blockers).reason, BlockReason::GroupMissing);
     assert!(server.exists(KEY));
-    server.ok(&["XGROUP", "CREATE", KEY, "billing", "$"]);
+    server.exec(&["XGROUP", "CREATE", KEY, "billing", "$"]);
     assert_eq!(deletion(&store).await, ShardDeletion::Deleted);
     assert_eq!(deletion(&store).await, ShardDeletion::Absent);
-    server.ok(&["SET", KEY, "x"]);
-    let ShardDeletion::NotEmpty { waits } = deletion(&store).await else { panic!("deleted") };
-    assert_eq!(only(&waits).reason, WaitReason::WrongType);
+    server.exec(&["SET", KEY, "x"]);
+    let ShardDeletion::NotEmpty { blockers } = deletion(&store).await else { panic!("deleted") };
+    assert_eq!(only(&blockers).reason, BlockReason::WrongType);
     assert!(server.exists(KEY));
 }
 
@@ -169,8 +176,8 @@ async fn what_waits_is_not_deleted() {
 async fn a_late_record_is_refused_or_seen() {
     let server = RedisServer::start();
     let store = provisioned(&server, &[]).await;
-    let (mut refused, mut seen) = (0, 0);
-    let mut producer = server.connection();
+    let (mut rejected, mut seen) = (0, 0);
+    let mut producer = server.blocking_connection();
     for round in 0..10_000_u64 {
         store.provision("orders", "billing", &ShardSet::from([0])).await.unwrap();
         let writing = tokio::task::spawn_blocking(move || {
@@ -185,28 +192,28 @@ async fn a_late_record_is_refused_or_seen() {
         let (written, connection) = writing.await.unwrap();
         producer = connection;
         match (&deletion, &written) {
-            (ShardDeletion::Deleted, None) => refused += 1,
+            (ShardDeletion::Deleted, None) => rejected += 1,
             (ShardDeletion::NotEmpty { .. }, Some(_)) => {
                 seen += 1;
-                server.ok(&["DEL", KEY]);
+                server.exec(&["DEL", KEY]);
             }
             lost => panic!("{lost:?}"),
         }
-        if refused > 50 && seen > 50 {
+        if rejected > 50 && seen > 50 {
             return;
         }
     }
-    panic!("refused {refused}, seen {seen}");
+    panic!("refused {rejected}, seen {seen}");
 }
 
 #[tokio::test]
 async fn a_deletion_whose_answer_is_lost_can_be_asked_for_again() {
     let server = RedisServer::start();
-    let patient = provisioned(&server, &["billing"]).await;
-    let proxy = Proxy::before(server.port()).await;
-    let store = impatient(proxy.url(), Duration::from_secs(10));
+    let direct_store = provisioned(&server, &["billing"]).await;
+    let proxy = Proxy::start(server.port()).await;
+    let store = store_with_timeout(proxy.redis_url(), Duration::from_secs(10));
     store.ping().await.unwrap();
-    proxy.cut_at_next_answer();
+    proxy.disconnect_on_next_reply();
     let error = store
         .delete_shard("orders", 0, &billing(), rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
         .await
@@ -219,23 +226,23 @@ async fn a_deletion_whose_answer_is_lost_can_be_asked_for_again() {
             .unwrap(),
         ShardDeletion::Absent
     );
-    assert_eq!(proof(&patient).await, ShardProof::Empty { key_exists: false, ghosts: 0 });
+    assert_eq!(check(&direct_store).await, DrainStatus::Empty { key_exists: false, dangling: 0 });
 }
 
 #[tokio::test]
 async fn a_server_that_may_not_write_deletes_nothing() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
-    server.ok(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    server.exec(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     let error = store
         .delete_shard("orders", 0, &billing(), rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
         .await
         .unwrap_err();
-    assert!(matches!(&error, StoreError::Refused(text) if text.contains("NOREPLICAS")), "{error:?}");
-    let error = store.prove_empty("orders", &ShardSet::from([0]), &billing()).await.unwrap_err();
-    assert!(matches!(&error, StoreError::Refused(text) if text.contains("NOREPLICAS")), "{error:?}");
-    server.ok(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+    assert!(matches!(&error, StoreError::Rejected(text) if text.contains("NOREPLICAS")), "{error:?}");
+    let error = store.check_drained("orders", &ShardSet::from([0]), &billing()).await.unwrap_err();
+    assert!(matches!(&error, StoreError::Rejected(text) if text.contains("NOREPLICAS")), "{error:?}");
+    server.exec(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     // Deleting needs no memory.
-    server.ok(&["CONFIG", "SET", "maxmemory", "1"]);
+    server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
     assert_eq!(deletion(&store).await, ShardDeletion::Deleted);
 }

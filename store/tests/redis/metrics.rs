@@ -2,7 +2,7 @@
 
 use crate::support::server::{RedisServer, free_port};
 use crate::support::stores::{HISTORY, METADATA, store};
-use crate::support::{applied, created, enter, group, lease_only, structural, token};
+use crate::support::{create_group, expect_applied, full_write, group, lease_write, lock_and_load, token};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rsc_store::GroupStore;
 
@@ -40,26 +40,26 @@ async fn work() {
     let server = RedisServer::start();
     let store_up = store(server.url());
     let group = group("orders");
-    let stamp = created(&store_up, &group).await;
-    let _exists = store_up.create(&group, &token(), None, &structural("{}", 1)).await;
+    let version = create_group(&store_up, &group).await;
+    let _exists = store_up.create(&group, &token(), None, &full_write("{}", 1)).await;
 
-    let (holder, _) = enter(&store_up, &group, Some(&stamp)).await;
-    store_up.enter(&group, &token(), None, None).await.unwrap();
-    server.ok(&["PEXPIRE", METADATA, "600000"]);
-    server.ok(&["SET", HISTORY, "no stream"]);
-    server.ok(&["SCRIPT", "FLUSH"]);
-    let mut write = structural("{}", 2);
+    let (holder, _) = lock_and_load(&store_up, &group, Some(&version)).await;
+    store_up.lock_and_load(&group, &token(), None, None).await.unwrap();
+    server.exec(&["PEXPIRE", METADATA, "600000"]);
+    server.exec(&["SET", HISTORY, "no stream"]);
+    server.exec(&["SCRIPT", "FLUSH"]);
+    let mut write = full_write("{}", 2);
     write.history = Some("{}".into());
-    let stamp = applied(store_up.commit(&group, &holder, &stamp, &write).await);
+    let version = expect_applied(store_up.commit(&group, &holder, &version, &write).await);
 
-    let (holder, _) = enter(&store_up, &group, Some(&stamp)).await;
-    let write = lease_only(&[("m", "{}")]);
-    let stamp = applied(store_up.commit(&group, &holder, &stamp, &write).await);
-    let _lost = store_up.commit(&group, &holder, &stamp, &write).await;
-    enter(&store_up, &crate::support::group("parcels"), None).await;
+    let (holder, _) = lock_and_load(&store_up, &group, Some(&version)).await;
+    let write = lease_write(&[("m", "{}")]);
+    let version = expect_applied(store_up.commit(&group, &holder, &version, &write).await);
+    let _lost = store_up.commit(&group, &holder, &version, &write).await;
+    lock_and_load(&store_up, &crate::support::group("parcels"), None).await;
 
     let store_down = store(format!("redis://127.0.0.1:{}", free_port()));
-    store_down.enter(&group, &token(), None, None).await.unwrap_err();
+    store_down.lock_and_load(&group, &token(), None, None).await.unwrap_err();
     // The failure just now answers this one too.
     let _down = store_down.delete(&group, &token(), None, None).await;
 }

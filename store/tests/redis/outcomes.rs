@@ -5,65 +5,68 @@ use std::time::Duration;
 
 use crate::support::proxy::Proxy;
 use crate::support::server::{RedisServer, free_port};
-use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, full_write, impatient, store, stored};
-use crate::support::{applied, created, enter, eventually, group, token};
-use rsc_core::{Stamp, Tombstone};
+use crate::support::stores::{
+    METADATA, MUTEX, TOMBSTONE, largest_write, store, store_with_timeout, stored_fields,
+};
+use crate::support::{create_group, eventually, expect_applied, group, lock_and_load, token};
+use rsc_core::{StoreVersion, Tombstone};
 use rsc_protocol::GroupKey;
-use rsc_store::{Conflict, Entered, GroupStore, MutexToken, Outcome, RedisStore, StoreError};
+use rsc_store::{Conflict, GroupStore, LockResult, MutexToken, RedisStore, StoreError, WriteOutcome};
 
 #[track_caller]
-fn refused_with(outcome: &Outcome, code: &str) {
+fn assert_rejected(outcome: &WriteOutcome, code: &str) {
     match outcome {
-        Outcome::NotApplied(StoreError::Refused(text)) => assert!(text.contains(code), "{text}"),
+        WriteOutcome::NotApplied(StoreError::Rejected(text)) => assert!(text.contains(code), "{text}"),
         other => panic!("expected {code}, got {other:?}"),
     }
 }
 
 /// Enters, lets `break_it` change the server, commits, and checks that the answer was this refusal and that
 /// nothing was written.
-async fn commit_is_refused(code: &str, break_it: &[&str], mend_it: &[&str]) {
+async fn assert_commit_rejected(code: &str, break_command: &[&str], repair_command: &[&str]) {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
-    let stamp = created(&store, &group).await;
-    let (token, _) = enter(&store, &group, None).await;
-    let before = stored(&server);
-    server.ok(break_it);
-    refused_with(&store.commit(&group, &token, &stamp, &full_write(2)).await, code);
-    assert_eq!(stored(&server), before);
-    server.ok(mend_it);
-    applied(store.commit(&group, &token, &stamp, &full_write(2)).await);
+    let version = create_group(&store, &group).await;
+    let (token, _) = lock_and_load(&store, &group, None).await;
+    let before = stored_fields(&server);
+    server.exec(break_command);
+    assert_rejected(&store.commit(&group, &token, &version, &largest_write(2)).await, code);
+    assert_eq!(stored_fields(&server), before);
+    server.exec(repair_command);
+    expect_applied(store.commit(&group, &token, &version, &largest_write(2)).await);
 }
 
 #[tokio::test]
 async fn no_memory_left() {
-    commit_is_refused("OOM", &["CONFIG", "SET", "maxmemory", "1"], &["CONFIG", "SET", "maxmemory", "0"])
+    assert_commit_rejected("OOM", &["CONFIG", "SET", "maxmemory", "1"], &["CONFIG", "SET", "maxmemory", "0"])
         .await;
 }
 
 #[tokio::test]
 async fn a_replica() {
-    commit_is_refused("READONLY", &["REPLICAOF", "127.0.0.1", "1"], &["REPLICAOF", "NO", "ONE"]).await;
+    assert_commit_rejected("READONLY", &["REPLICAOF", "127.0.0.1", "1"], &["REPLICAOF", "NO", "ONE"]).await;
 }
 
 #[tokio::test]
 async fn a_master_that_became_a_replica_is_connected_to_anew() {
     let server = RedisServer::start();
-    let proxy = Proxy::before(server.port()).await;
-    let store = store(proxy.url());
-    created(&store, &group("orders")).await;
-    server.ok(&["REPLICAOF", "127.0.0.1", "1"]);
+    let proxy = Proxy::start(server.port()).await;
+    let store = store(proxy.redis_url());
+    create_group(&store, &group("orders")).await;
+    server.exec(&["REPLICAOF", "127.0.0.1", "1"]);
     for connections in 1..4 {
-        let error = store.enter(&group("orders"), &token(), None, None).await.unwrap_err();
-        assert!(matches!(&error, StoreError::Refused(text) if text.contains("READONLY")), "{error:?}");
-        assert_eq!(proxy.connections(), connections);
+        let error = store.lock_and_load(&group("orders"), &token(), None, None).await.unwrap_err();
+        assert!(matches!(&error, StoreError::Rejected(text) if text.contains("READONLY")), "{error:?}");
+        assert_eq!(proxy.accepted_connections(), connections);
     }
 }
 
 #[tokio::test]
 async fn too_few_replicas() {
     let setting = "min-replicas-to-write";
-    commit_is_refused("NOREPLICAS", &["CONFIG", "SET", setting, "1"], &["CONFIG", "SET", setting, "0"]).await;
+    assert_commit_rejected("NOREPLICAS", &["CONFIG", "SET", setting, "1"], &["CONFIG", "SET", setting, "0"])
+        .await;
 }
 
 #[tokio::test]
@@ -71,15 +74,16 @@ async fn without_memory_a_group_is_entered_by_nobody_but_deleted_all_the_same() 
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
-    let stamp = created(&store, &group).await;
-    let (holder, _) = enter(&store, &group, None).await;
-    server.ok(&["CONFIG", "SET", "maxmemory", "1"]);
-    let error = store.enter(&crate::support::group("parcels"), &token(), None, None).await.unwrap_err();
-    assert!(matches!(&error, StoreError::Refused(text) if text.contains("OOM")), "{error:?}");
+    let version = create_group(&store, &group).await;
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    let error =
+        store.lock_and_load(&crate::support::group("parcels"), &token(), None, None).await.unwrap_err();
+    assert!(matches!(&error, StoreError::Rejected(text) if text.contains("OOM")), "{error:?}");
     let other = crate::support::group("other");
-    refused_with(&store.create(&other, &token(), None, &full_write(1)).await, "OOM");
+    assert_rejected(&store.create(&other, &token(), None, &largest_write(1)).await, "OOM");
     assert!(!server.exists("redis-stream:coord:{other:billing}:mutex"));
-    applied(store.delete(&group, &holder, Some(&stamp), Some(&Tombstone::default())).await);
+    expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
     assert!(!server.exists(METADATA));
     assert!(server.exists(TOMBSTONE));
 }
@@ -89,21 +93,21 @@ async fn a_busy_server() {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
-    let stamp = created(&store, &group).await;
-    let (holder, _) = enter(&store, &group, None).await;
-    server.ok(&["CONFIG", "SET", "lua-time-limit", "1"]);
-    let mut other = server.connection();
+    let version = create_group(&store, &group).await;
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    server.exec(&["CONFIG", "SET", "lua-time-limit", "1"]);
+    let mut other = server.blocking_connection();
     let endless = std::thread::spawn(move || {
         redis::cmd("EVAL").arg("while true do end").arg(0).query::<redis::Value>(&mut other)
     });
     eventually("the server is busy", || async {
-        server.run::<redis::Value>(&["PING"]).is_err_and(|error| error.code() == Some("BUSY"))
+        server.try_query::<redis::Value>(&["PING"]).is_err_and(|error| error.code() == Some("BUSY"))
     })
     .await;
-    refused_with(&store.commit(&group, &holder, &stamp, &full_write(2)).await, "BUSY");
-    server.ok(&["SCRIPT", "KILL"]);
+    assert_rejected(&store.commit(&group, &holder, &version, &largest_write(2)).await, "BUSY");
+    server.exec(&["SCRIPT", "KILL"]);
     assert!(endless.join().unwrap().is_err());
-    applied(store.commit(&group, &holder, &stamp, &full_write(2)).await);
+    expect_applied(store.commit(&group, &holder, &version, &largest_write(2)).await);
 }
 
 /// Commits, creates and deletes against a server that is not there.
@@ -111,21 +115,21 @@ async fn every_write(
     store: &RedisStore,
     group: &GroupKey,
     token: &MutexToken,
-    stamp: &Stamp,
-) -> [Outcome; 3] {
+    version: &StoreVersion,
+) -> [WriteOutcome; 3] {
     [
-        store.commit(group, token, stamp, &full_write(2)).await,
-        store.create(group, token, None, &full_write(1)).await,
-        store.delete(group, token, Some(stamp), None).await,
+        store.commit(group, token, version, &largest_write(2)).await,
+        store.create(group, token, None, &largest_write(1)).await,
+        store.delete(group, token, Some(version), None).await,
     ]
 }
 
 #[tokio::test]
 async fn a_server_that_is_not_there_has_applied_nothing() {
     let store = store(format!("redis://127.0.0.1:{}", free_port()));
-    for outcome in every_write(&store, &group("orders"), &token(), &Stamp::default()).await {
+    for outcome in every_write(&store, &group("orders"), &token(), &StoreVersion::default()).await {
         match outcome {
-            Outcome::NotApplied(StoreError::Unavailable(text)) => {
+            WriteOutcome::NotApplied(StoreError::Unavailable(text)) => {
                 assert!(text.contains("127.0.0.1"), "{text}")
             }
             other => panic!("{other:?}"),
@@ -140,18 +144,18 @@ async fn a_server_killed_between_enter_and_commit() {
     let mut server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
-    let stamp = created(&store, &group).await;
-    let (holder, _) = enter(&store, &group, None).await;
+    let version = create_group(&store, &group).await;
+    let (holder, _) = lock_and_load(&store, &group, None).await;
     server.kill();
     // Whether the loss of the connection is seen before or after the request was handed over, is chance;
     // that nothing is claimed to be written, is not.
-    let first = store.commit(&group, &holder, &stamp, &full_write(2)).await;
+    let first = store.commit(&group, &holder, &version, &largest_write(2)).await;
     assert!(
-        matches!(first, Outcome::Unknown(_) | Outcome::NotApplied(StoreError::Unavailable(_))),
+        matches!(first, WriteOutcome::Unknown(_) | WriteOutcome::NotApplied(StoreError::Unavailable(_))),
         "{first:?}"
     );
-    for outcome in every_write(&store, &group, &holder, &stamp).await {
-        assert!(matches!(outcome, Outcome::NotApplied(StoreError::Unavailable(_))), "{outcome:?}");
+    for outcome in every_write(&store, &group, &holder, &version).await {
+        assert!(matches!(outcome, WriteOutcome::NotApplied(StoreError::Unavailable(_))), "{outcome:?}");
     }
 }
 
@@ -162,19 +166,19 @@ async fn a_connection_seen_to_end_is_not_used_for_a_write() {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
-    let stamp = created(&store, &group).await;
+    let version = create_group(&store, &group).await;
     for _ in 0..30 {
-        let (holder, _) = enter(&store, &group, None).await;
-        server.ok(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
+        let (holder, _) = lock_and_load(&store, &group, None).await;
+        server.exec(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
         eventually("the server has forgotten the connection", || async {
-            let clients: String = server.run(&["INFO", "clients"]).unwrap();
+            let clients: String = server.try_query(&["INFO", "clients"]).unwrap();
             clients.contains("connected_clients:1\r\n")
         })
         .await;
         tokio::time::sleep(Duration::from_millis(10)).await;
-        match store.commit(&group, &holder, &stamp, &full_write(2)).await {
-            Outcome::Applied(_) => return,
-            Outcome::Unknown(_) => store.release(&group, &holder).await.unwrap(),
+        match store.commit(&group, &holder, &version, &largest_write(2)).await {
+            WriteOutcome::Applied(_) => return,
+            WriteOutcome::Unknown(_) => store.unlock(&group, &holder).await.unwrap(),
             other => panic!("{other:?}"),
         }
     }
@@ -185,93 +189,96 @@ async fn a_connection_seen_to_end_is_not_used_for_a_write() {
 async fn a_server_that_stops_during_a_commit() {
     let server = RedisServer::start();
     let timeout = Duration::from_millis(1500);
-    let store = impatient(server.url(), timeout);
+    let store = store_with_timeout(server.url(), timeout);
     let group = group("orders");
-    let stamp = eventually_created(&store, &group).await;
-    let (holder, _) = enter(&store, &group, None).await;
-    server.stop();
+    let version = eventually_created(&store, &group).await;
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    server.pause();
     let started = std::time::Instant::now();
-    let outcome = store.commit(&group, &holder, &stamp, &full_write(2)).await;
+    let outcome = store.commit(&group, &holder, &version, &largest_write(2)).await;
     let took = started.elapsed();
-    assert!(matches!(outcome, Outcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
     assert!(took >= timeout && took < timeout * 5, "{took:?}");
     // Still stopped: no connection can be made, so nothing is sent any more.
-    let outcome = store.commit(&group, &holder, &stamp, &full_write(2)).await;
-    assert!(matches!(outcome, Outcome::NotApplied(StoreError::Unavailable(_))), "{outcome:?}");
+    let outcome = store.commit(&group, &holder, &version, &largest_write(2)).await;
+    assert!(matches!(outcome, WriteOutcome::NotApplied(StoreError::Unavailable(_))), "{outcome:?}");
     server.resume();
     eventually("the store works again", || async { store.ping().await.is_ok() }).await;
     // The delayed commit may have been carried out or not; the next turn takes its token over and sees.
     let fresh = token();
-    let mut entered = store.enter(&group, &fresh, Some(&holder), Some(&stamp)).await;
-    while let Err(error) = entered {
+    let mut lock_result = store.lock_and_load(&group, &fresh, Some(&holder), Some(&version)).await;
+    while let Err(error) = lock_result {
         assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
-        entered = store.enter(&group, &fresh, Some(&holder), Some(&stamp)).await;
+        lock_result = store.lock_and_load(&group, &fresh, Some(&holder), Some(&version)).await;
     }
-    let revision = match entered.unwrap() {
-        Entered::Unchanged { .. } => 1,
-        Entered::Loaded { fields, .. } => {
+    let revision = match lock_result.unwrap() {
+        LockResult::Unchanged { .. } => 1,
+        LockResult::Loaded { fields, .. } => {
             assert_eq!(fields["aggregate"], b"{\"full\":1}");
             2
         }
         other => panic!("{other:?}"),
     };
     // Whichever it was, the earlier token writes nothing now.
-    let late = store.commit(&group, &holder, &stamp, &full_write(2)).await;
-    assert!(matches!(late, Outcome::Conflict(Conflict::MutexLost)), "{late:?} at {revision}");
+    let late = store.commit(&group, &holder, &version, &largest_write(2)).await;
+    assert!(matches!(late, WriteOutcome::Conflict(Conflict::MutexLost)), "{late:?} at {revision}");
 }
 
 /// Creates a group with a store whose timeout is short, on a machine that may be slow.
-async fn eventually_created(store: &RedisStore, group: &GroupKey) -> Stamp {
+async fn eventually_created(store: &RedisStore, group: &GroupKey) -> StoreVersion {
     eventually("the server answers in time", || async { store.ping().await.is_ok() }).await;
-    created(store, group).await
+    create_group(store, group).await
 }
 
 #[tokio::test]
 async fn an_answer_lost_on_the_way_of_a_commit_that_happened() {
     let server = RedisServer::start();
-    let proxy = Proxy::before(server.port()).await;
-    let store = impatient(proxy.url(), Duration::from_secs(2));
+    let proxy = Proxy::start(server.port()).await;
+    let store = store_with_timeout(proxy.redis_url(), Duration::from_secs(2));
     let group = group("orders");
-    let stamp = created(&store, &group).await;
-    let (holder, _) = enter(&store, &group, None).await;
-    proxy.swallow_answers(true);
-    let outcome = store.commit(&group, &holder, &stamp, &full_write(2)).await;
-    assert!(matches!(outcome, Outcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
-    assert_eq!(stored(&server)["revision"], b"2");
+    let version = create_group(&store, &group).await;
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    proxy.discard_replies(true);
+    let outcome = store.commit(&group, &holder, &version, &largest_write(2)).await;
+    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert_eq!(stored_fields(&server)["revision"], b"2");
     assert!(!server.exists(MUTEX));
-    proxy.swallow_answers(false);
-    let (_, entered) = enter(&store, &group, Some(&stamp)).await;
-    assert!(matches!(entered, Entered::Loaded { .. }), "{entered:?}");
+    proxy.discard_replies(false);
+    let (_, lock_result) = lock_and_load(&store, &group, Some(&version)).await;
+    assert!(matches!(lock_result, LockResult::Loaded { .. }), "{lock_result:?}");
 }
 
 #[tokio::test]
 async fn a_connection_cut_before_the_answer_of_each_write() {
     let server = RedisServer::start();
-    let proxy = Proxy::before(server.port()).await;
-    let store = store(proxy.url());
+    let proxy = Proxy::start(server.port()).await;
+    let store = store(proxy.redis_url());
     let group = group("orders");
 
     let creator = token();
     store.ping().await.unwrap();
-    proxy.cut_at_next_answer();
-    let outcome = store.create(&group, &creator, None, &full_write(1)).await;
-    assert!(matches!(outcome, Outcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
-    let write_id = String::from_utf8(stored(&server)["writeId"].clone()).unwrap();
-    let stamp = Stamp { revision: 1, live_revision: 1, write_id };
+    proxy.disconnect_on_next_reply();
+    let outcome = store.create(&group, &creator, None, &largest_write(1)).await;
+    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    let write_id = String::from_utf8(stored_fields(&server)["writeId"].clone()).unwrap();
+    let version = StoreVersion { revision: 1, live_revision: 1, write_id };
 
-    proxy.cut_at_next_answer();
-    store.enter(&group, &creator, None, None).await.unwrap_err();
+    proxy.disconnect_on_next_reply();
+    store.lock_and_load(&group, &creator, None, None).await.unwrap_err();
     // What was cut may have been the new connection's greeting: that failure stands for a moment.
-    eventually("it enters again", || async { store.enter(&group, &creator, None, None).await.is_ok() }).await;
-    proxy.cut_at_next_answer();
-    let outcome = store.commit(&group, &creator, &stamp, &full_write(2)).await;
-    assert!(matches!(outcome, Outcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
-    assert_eq!(stored(&server)["revision"], b"2");
+    eventually("it enters again", || async {
+        store.lock_and_load(&group, &creator, None, None).await.is_ok()
+    })
+    .await;
+    proxy.disconnect_on_next_reply();
+    let outcome = store.commit(&group, &creator, &version, &largest_write(2)).await;
+    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert_eq!(stored_fields(&server)["revision"], b"2");
 
-    let (holder, _) = enter(&store, &group, None).await;
-    proxy.cut_at_next_answer();
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    proxy.disconnect_on_next_reply();
     let outcome = store.delete(&group, &holder, None, None).await;
-    assert!(matches!(outcome, Outcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
+    assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
     assert!(!server.exists(METADATA));
 }
 
@@ -290,9 +297,9 @@ async fn something_that_is_no_redis() {
     });
     let store = store(format!("redis://127.0.0.1:{port}"));
     let error = store.ping().await.unwrap_err();
-    let StoreError::Misconfigured(why) = error else { panic!("{error:?}") };
-    assert!(why.contains("not in the language of Redis"), "{why}");
-    for outcome in every_write(&store, &group("orders"), &token(), &Stamp::default()).await {
-        assert!(matches!(outcome, Outcome::NotApplied(_) | Outcome::Unknown(_)), "{outcome:?}");
+    let StoreError::Misconfigured(message) = error else { panic!("{error:?}") };
+    assert!(message.contains("not in the language of Redis"), "{message}");
+    for outcome in every_write(&store, &group("orders"), &token(), &StoreVersion::default()).await {
+        assert!(matches!(outcome, WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(_)), "{outcome:?}");
     }
 }

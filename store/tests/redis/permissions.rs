@@ -1,12 +1,12 @@
 //! A user who lacks a permission: every write is whole or did not happen, and the answer says which.
 
 use crate::support::server::RedisServer;
-use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, full_write, settings, store, stored};
-use crate::support::{applied, created, enter, group, token};
+use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields};
+use crate::support::{create_group, expect_applied, group, lock_and_load, token};
 use rsc_core::{ShardSet, Tombstone};
-use rsc_protocol::monitoring::RecordId;
+use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
-    GroupStore, Outcome, RecordRange, RedisStore, ShardDeletion, ShardView, StoreError, StreamReads,
+    GroupStore, MessageRange, RedisStore, ShardDeletion, ShardView, StoreError, StreamReads, WriteOutcome,
 };
 
 /// The commands that the scripts use, for taking each of them away.
@@ -16,10 +16,10 @@ const COMMANDS: [&str; 15] = [
 ];
 
 /// A server whose default user lacks one command while `work` runs.
-async fn lacking<T>(server: &RedisServer, command: &str, work: impl Future<Output = T>) -> T {
-    server.ok(&["ACL", "SETUSER", "default", &format!("-{command}")]);
+async fn without_permission<T>(server: &RedisServer, command: &str, work: impl Future<Output = T>) -> T {
+    server.exec(&["ACL", "SETUSER", "default", &format!("-{command}")]);
     let result = work.await;
-    server.ok(&["ACL", "SETUSER", "default", &format!("+{command}")]);
+    server.exec(&["ACL", "SETUSER", "default", &format!("+{command}")]);
     result
 }
 
@@ -29,19 +29,19 @@ async fn without_one_permission_a_commit_is_whole_or_nothing() {
         let server = RedisServer::start();
         let store = store(server.url());
         let group = group("orders");
-        let stamp = created(&store, &group).await;
-        let (holder, _) = enter(&store, &group, None).await;
-        server.ok(&["PEXPIRE", METADATA, "600000"]);
-        let before = stored(&server);
-        let write = full_write(2);
-        let commit = store.commit(&group, &holder, &stamp, &write);
-        match lacking(&server, command, commit).await {
-            Outcome::NotApplied(StoreError::Refused(text)) => {
+        let version = create_group(&store, &group).await;
+        let (holder, _) = lock_and_load(&store, &group, None).await;
+        server.exec(&["PEXPIRE", METADATA, "600000"]);
+        let before = stored_fields(&server);
+        let write = largest_write(2);
+        let commit = store.commit(&group, &holder, &version, &write);
+        match without_permission(&server, command, commit).await {
+            WriteOutcome::NotApplied(StoreError::Rejected(text)) => {
                 assert!(text.starts_with("NOPERM") || text.starts_with("ERR"), "{command}: {text}");
-                assert_eq!(stored(&server), before, "{command}");
+                assert_eq!(stored_fields(&server), before, "{command}");
             }
-            Outcome::Applied(after) => {
-                let fields = stored(&server);
+            WriteOutcome::Applied(after) => {
+                let fields = stored_fields(&server);
                 assert_eq!(fields["writeId"], after.write_id.as_bytes(), "{command}");
                 assert_eq!(fields.len(), 7 + 1500, "{command}");
             }
@@ -57,16 +57,16 @@ async fn without_one_permission_a_creation_is_whole_or_nothing() {
         let store = store(server.url());
         let group = group("orders");
         store.ping().await.unwrap();
-        let write = full_write(1);
+        let write = largest_write(1);
         let creator = token();
         let create = store.create(&group, &creator, None, &write);
-        match lacking(&server, command, create).await {
-            Outcome::NotApplied(StoreError::Refused(_)) => {
+        match without_permission(&server, command, create).await {
+            WriteOutcome::NotApplied(StoreError::Rejected(_)) => {
                 assert!(!server.exists(METADATA), "{command}");
                 assert!(!server.exists(MUTEX), "{command}");
             }
-            Outcome::Applied(_) => {
-                assert_eq!(stored(&server).len(), 7 + 1500, "{command}");
+            WriteOutcome::Applied(_) => {
+                assert_eq!(stored_fields(&server).len(), 7 + 1500, "{command}");
                 assert!(server.exists(MUTEX), "{command}");
             }
             other => panic!("{command}: {other:?}"),
@@ -80,18 +80,18 @@ async fn without_one_permission_a_deletion_is_whole_or_nothing() {
         let server = RedisServer::start();
         let store = store(server.url());
         let group = group("orders");
-        let stamp = created(&store, &group).await;
-        let (holder, _) = enter(&store, &group, None).await;
+        let version = create_group(&store, &group).await;
+        let (holder, _) = lock_and_load(&store, &group, None).await;
         let left = Tombstone::default();
-        let delete = store.delete(&group, &holder, Some(&stamp), Some(&left));
-        match lacking(&server, command, delete).await {
-            Outcome::NotApplied(StoreError::Refused(_)) => {
+        let delete = store.delete(&group, &holder, Some(&version), Some(&left));
+        match without_permission(&server, command, delete).await {
+            WriteOutcome::NotApplied(StoreError::Rejected(_)) => {
                 assert!(server.exists(METADATA), "{command}");
                 assert!(!server.exists(TOMBSTONE), "{command}");
             }
-            Outcome::Applied(_) => {
+            WriteOutcome::Applied(_) => {
                 assert!(!server.exists(METADATA), "{command}");
-                let ttl: i64 = server.run(&["PTTL", TOMBSTONE]).unwrap();
+                let ttl: i64 = server.try_query(&["PTTL", TOMBSTONE]).unwrap();
                 assert!(ttl > 0, "{command}: {ttl}");
             }
             other => panic!("{command}: {other:?}"),
@@ -107,19 +107,19 @@ async fn without_one_permission_no_shard_is_proven_or_deleted() {
         let server = RedisServer::start();
         let store = store(server.url());
         store.provision("orders", "billing", &shards).await.unwrap();
-        server.ok(&["XADD", "orders:0", "1-1", "a", "b"]);
-        server.ok(&["XREADGROUP", "GROUP", "billing", "me", "STREAMS", "orders:0", ">"]);
-        server.ok(&["XDEL", "orders:0", "1-1"]);
+        server.exec(&["XADD", "orders:0", "1-1", "a", "b"]);
+        server.exec(&["XREADGROUP", "GROUP", "billing", "me", "STREAMS", "orders:0", ">"]);
+        server.exec(&["XDEL", "orders:0", "1-1"]);
         if command != "unlink" {
-            let proving = store.prove_empty("orders", &shards, &coordinated);
-            let Err(StoreError::Refused(text)) = lacking(&server, command, proving).await else {
+            let checking = store.check_drained("orders", &shards, &coordinated);
+            let Err(StoreError::Rejected(text)) = without_permission(&server, command, checking).await else {
                 panic!("{command}: proven");
             };
             assert!(text.contains("orders:0"), "{command}: {text}");
         }
         let deleting =
             store.delete_shard("orders", 0, &coordinated, rsc_protocol::Timestamp::from_millis(i64::MAX / 2));
-        let Err(StoreError::Refused(text)) = lacking(&server, command, deleting).await else {
+        let Err(StoreError::Rejected(text)) = without_permission(&server, command, deleting).await else {
             panic!("{command}: deleted");
         };
         assert!(text.contains("orders:0"), "{command}: {text}");
@@ -152,17 +152,17 @@ async fn what_is_documented_is_enough() {
     let shards = selector("orders:*", "the shards");
     let rules: Vec<String> = documented("everything");
     let rules = rules.iter().map(String::as_str).chain([own.as_str(), &shards]);
-    server.ok(&["ACL", "SETUSER", "rsc", "on", ">secret"].into_iter().chain(rules).collect::<Vec<_>>());
+    server.exec(&["ACL", "SETUSER", "rsc", "on", ">secret"].into_iter().chain(rules).collect::<Vec<_>>());
     let mut settings = settings(server.url());
-    settings.link.username = Some("rsc".into());
-    settings.link.password = Some("secret".into());
+    settings.connection.username = Some("rsc".into());
+    settings.connection.password = Some("secret".into());
     let store = RedisStore::new(&settings).unwrap();
 
     let group = group("orders");
-    let stamp = created(&store, &group).await;
-    let (holder, _) = enter(&store, &group, Some(&stamp)).await;
-    assert!(store.renew(&group, &holder).await.unwrap());
-    let stamp = applied(store.commit(&group, &holder, &stamp, &full_write(2)).await);
+    let version = create_group(&store, &group).await;
+    let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
+    assert!(store.extend_lock(&group, &holder).await.unwrap());
+    let version = expect_applied(store.commit(&group, &holder, &version, &largest_write(2)).await);
     store.read(&group).await.unwrap();
     store.index_add(&group).await.unwrap();
     assert!(store.index_contains(&group).await.unwrap());
@@ -170,24 +170,24 @@ async fn what_is_documented_is_enough() {
     store.index_remove(&group).await.unwrap();
     let lock = token();
     store.lock_stream("orders", &lock).await.unwrap();
-    assert!(store.renew_stream("orders", &lock).await.unwrap());
+    assert!(store.extend_stream_lock("orders", &lock).await.unwrap());
     store.unlock_stream("orders", &lock).await.unwrap();
     let shards = ShardSet::from([0]);
     store.provision("orders", "billing", &shards).await.unwrap();
-    server.ok(&["XADD", "orders:0", "1-1", "a", "b"]);
-    server.ok(&["XREADGROUP", "GROUP", "billing", "me", "STREAMS", "orders:0", ">"]);
+    server.exec(&["XADD", "orders:0", "1-1", "a", "b"]);
+    server.exec(&["XREADGROUP", "GROUP", "billing", "me", "STREAMS", "orders:0", ">"]);
     let views = store.shard_views("orders", "billing", &shards, &shards).await.unwrap();
     let ShardView::Stream(view) = &views[&0] else { panic!("{views:?}") };
     assert!(view.memory_bytes.is_some());
     assert!(store.pending_by_consumer("orders", "billing", &shards).await.unwrap()[&0].is_some());
     store.existing_streams("orders", 0..3).await.unwrap();
     for newest_first in [false, true] {
-        let range = RecordRange { lowest: RecordId::MIN, highest: RecordId::MAX, newest_first, limit: 5 };
-        assert_eq!(store.records("orders", 0, &range).await.unwrap().records.len(), 1);
+        let range = MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first, limit: 5 };
+        assert_eq!(store.messages("orders", 0, &range).await.unwrap().messages.len(), 1);
     }
     assert_eq!(store.history(&group, None, 5).await.unwrap().entries.len(), 1);
-    store.prove_empty("orders", &shards, &["billing".into()]).await.unwrap();
-    server.ok(&["XDEL", "orders:0", "1-1"]);
+    store.check_drained("orders", &shards, &["billing".into()]).await.unwrap();
+    server.exec(&["XDEL", "orders:0", "1-1"]);
     let deletion = store
         .delete_shard("orders", 0, &["billing".into()], rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
         .await
@@ -195,14 +195,14 @@ async fn what_is_documented_is_enough() {
     assert_eq!(deletion, ShardDeletion::Deleted);
     store.ping().await.unwrap();
     assert_eq!(
-        store.hindrances(std::slice::from_ref(&group), true).await.unwrap(),
-        rsc_store::Hindrances::default()
+        store.check_access(std::slice::from_ref(&group), true).await.unwrap(),
+        rsc_store::AccessCheck::default()
     );
-    let (holder, _) = enter(&store, &group, Some(&stamp)).await;
-    applied(store.delete(&group, &holder, Some(&stamp), Some(&Tombstone::default())).await);
-    let (holder, _) = enter(&store, &group, None).await;
-    store.release(&group, &holder).await.unwrap();
+    let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
+    expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    store.unlock(&group, &holder).await.unwrap();
     // The log of refusals is empty: nothing was tried that is not documented.
-    let refused: redis::Value = server.run(&["ACL", "LOG"]).unwrap();
-    assert_eq!(refused, redis::Value::Array(Vec::new()));
+    let rejected: redis::Value = server.try_query(&["ACL", "LOG"]).unwrap();
+    assert_eq!(rejected, redis::Value::Array(Vec::new()));
 }

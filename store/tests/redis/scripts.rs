@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::support::server::RedisServer;
 use crate::support::stores::{settings, store};
-use crate::support::{applied, created, enter, eventually, group, lease_only, structural, token};
-use rsc_core::{ShardSet, Stamp, Tombstone};
+use crate::support::{
+    create_group, eventually, expect_applied, full_write, group, lease_write, lock_and_load, token,
+};
+use rsc_core::{ShardSet, StoreVersion, Tombstone};
 use rsc_protocol::GroupKey;
 use rsc_store::{
-    Entered, GroupStore, ProvisionError, RedisMode, RedisStore, ShardDeletion, ShardProof, StoreError,
+    DrainStatus, GroupStore, LockResult, ProvisionError, RedisMode, RedisStore, ShardDeletion, StoreError,
     StreamReads,
 };
 
@@ -19,21 +21,21 @@ async fn a_critical_section_is_two_script_calls() {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
-    let mut stamp = created(&store, &group).await;
-    for write in [structural("{}", 2), lease_only(&[("m", "{}")])] {
-        server.ok(&["CONFIG", "RESETSTAT"]);
-        let (token, _) = enter(&store, &group, Some(&stamp)).await;
-        stamp = applied(store.commit(&group, &token, &stamp, &write).await);
-        assert_eq!(server.calls("evalsha"), 2);
+    let mut version = create_group(&store, &group).await;
+    for write in [full_write("{}", 2), lease_write(&[("m", "{}")])] {
+        server.exec(&["CONFIG", "RESETSTAT"]);
+        let (token, _) = lock_and_load(&store, &group, Some(&version)).await;
+        version = expect_applied(store.commit(&group, &token, &version, &write).await);
+        assert_eq!(server.call_count("evalsha"), 2);
         for other in ["eval", "script|load", "ping", "select", "client|setname", "multi", "get|x"] {
-            assert_eq!(server.calls(other), 0, "{other}");
+            assert_eq!(server.call_count(other), 0, "{other}");
         }
     }
 }
 
 /// Bytes that the server has received from its clients since it started.
 fn received(server: &RedisServer) -> u64 {
-    let stats: String = server.run(&["INFO", "stats"]).unwrap();
+    let stats: String = server.try_query(&["INFO", "stats"]).unwrap();
     let bytes = stats.lines().find_map(|line| line.strip_prefix("total_net_input_bytes:")).unwrap();
     bytes.parse().unwrap()
 }
@@ -48,12 +50,12 @@ async fn a_big_aggregate_is_sent_once_also_by_the_first_commit_after_a_restart()
         store.ping().await.ok();
         let before = received(&server);
         let creator = token();
-        let stamp = applied(store.create(&group, &creator, None, &structural("{}", 1)).await);
-        applied(store.commit(&group, &creator, &stamp, &structural(&big, 2)).await);
+        let version = expect_applied(store.create(&group, &creator, None, &full_write("{}", 1)).await);
+        expect_applied(store.commit(&group, &creator, &version, &full_write(&big, 2)).await);
         let sent = received(&server) - before;
         assert!((4_000_000..4_200_000).contains(&sent), "{sent}");
         server.kill();
-        server.restart();
+        server.start_again();
     }
 }
 
@@ -62,31 +64,31 @@ async fn a_forgotten_script_costs_nobody_a_request() {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
-    let flush = || server.ok(&["SCRIPT", "FLUSH"]);
+    let flush = || server.exec(&["SCRIPT", "FLUSH"]);
     flush();
     let creator = token();
-    let stamp = applied(store.create(&group, &creator, None, &structural("{}", 1)).await);
+    let version = expect_applied(store.create(&group, &creator, None, &full_write("{}", 1)).await);
     flush();
-    assert!(store.renew(&group, &creator).await.unwrap());
+    assert!(store.extend_lock(&group, &creator).await.unwrap());
     flush();
-    store.release(&group, &creator).await.unwrap();
+    store.unlock(&group, &creator).await.unwrap();
     flush();
     store.read(&group).await.unwrap();
     flush();
-    let (holder, _) = enter(&store, &group, Some(&stamp)).await;
+    let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
     flush();
-    let stamp = applied(store.commit(&group, &holder, &stamp, &structural("{}", 2)).await);
-    let (holder, _) = enter(&store, &group, Some(&stamp)).await;
+    let version = expect_applied(store.commit(&group, &holder, &version, &full_write("{}", 2)).await);
+    let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
     flush();
-    applied(store.delete(&group, &holder, Some(&stamp), None).await);
+    expect_applied(store.delete(&group, &holder, Some(&version), None).await);
     flush();
     assert_eq!(store.lock_stream("orders", &holder).await.unwrap(), None);
     flush();
-    assert!(store.renew_stream("orders", &holder).await.unwrap());
+    assert!(store.extend_stream_lock("orders", &holder).await.unwrap());
     flush();
     store.unlock_stream("orders", &holder).await.unwrap();
     flush();
-    store.prove_empty("orders", &ShardSet::from([0]), &[]).await.unwrap();
+    store.check_drained("orders", &ShardSet::from([0]), &[]).await.unwrap();
     flush();
     assert_eq!(
         store
@@ -102,7 +104,7 @@ async fn scripts_flushed_under_load() {
     let server = RedisServer::start();
     let store = Arc::new(store(server.url()));
     let done = Arc::new(AtomicBool::new(false));
-    let mut flusher = server.connection();
+    let mut flusher = server.blocking_connection();
     let flushing = {
         let done = Arc::clone(&done);
         std::thread::spawn(move || {
@@ -119,23 +121,25 @@ async fn scripts_flushed_under_load() {
             let store = Arc::clone(&store);
             tokio::spawn(async move {
                 let group = group(&format!("orders-{number}"));
-                let mut stamp = created(&*store, &group).await;
+                let mut version = create_group(&*store, &group).await;
                 for revision in 2..=150 {
-                    let (token, entered) = enter(&*store, &group, Some(&stamp)).await;
-                    assert!(matches!(entered, Entered::Unchanged { .. }), "{entered:?}");
-                    stamp = applied(store.commit(&group, &token, &stamp, &structural("{}", revision)).await);
+                    let (token, lock_result) = lock_and_load(&*store, &group, Some(&version)).await;
+                    assert!(matches!(lock_result, LockResult::Unchanged { .. }), "{lock_result:?}");
+                    version = expect_applied(
+                        store.commit(&group, &token, &version, &full_write("{}", revision)).await,
+                    );
                 }
-                stamp
+                version
             })
         })
         .collect();
     for worker in workers {
-        let stamp: Stamp = worker.await.unwrap();
-        assert_eq!((stamp.revision, stamp.live_revision), (150, 150));
+        let version: StoreVersion = worker.await.unwrap();
+        assert_eq!((version.revision, version.live_revision), (150, 150));
     }
     done.store(true, Ordering::SeqCst);
     assert!(flushing.join().unwrap() > 10);
-    assert!(server.calls("eval") > 0, "no script was ever forgotten");
+    assert!(server.call_count("eval") > 0, "no script was ever forgotten");
 }
 
 /// A cluster's node refuses a script whose keys lie in several slots, or that reaches for another slot.
@@ -143,42 +147,42 @@ async fn scripts_flushed_under_load() {
 async fn the_keys_of_a_script_share_one_slot() {
     let server = RedisServer::start_with(&["--cluster-enabled", "yes"]);
     let slots: Vec<String> = (0..16384).map(|slot| slot.to_string()).collect();
-    let words: Vec<&str> =
+    let parts: Vec<&str> =
         ["CLUSTER", "ADDSLOTS"].into_iter().chain(slots.iter().map(String::as_str)).collect();
-    server.ok(&words);
+    server.exec(&parts);
     eventually("the node serves all slots", || async {
-        server.run::<String>(&["CLUSTER", "INFO"]).unwrap().contains("cluster_state:ok")
+        server.try_query::<String>(&["CLUSTER", "INFO"]).unwrap().contains("cluster_state:ok")
     })
     .await;
     let mut settings = settings(server.url());
-    settings.link.mode = RedisMode::Cluster;
+    settings.connection.mode = RedisMode::Cluster;
     let store = RedisStore::new(&settings).unwrap();
     for (stream_prefix, consumer_group) in [("orders", "billing"), ("a:b", "c"), ("주문", "🙂%")] {
         let group = GroupKey::new(stream_prefix, consumer_group).unwrap();
         let left = Tombstone::default();
-        let mut write = structural("{}", 1);
+        let mut write = full_write("{}", 1);
         write.history = Some("{}".into());
         let creator = token();
-        let stamp = applied(store.create(&group, &creator, None, &write).await);
-        let stamp = applied(store.commit(&group, &creator, &stamp, &write).await);
-        let (holder, _) = enter(&store, &group, None).await;
+        let version = expect_applied(store.create(&group, &creator, None, &write).await);
+        let version = expect_applied(store.commit(&group, &creator, &version, &write).await);
+        let (holder, _) = lock_and_load(&store, &group, None).await;
         store.read(&group).await.unwrap();
-        applied(store.delete(&group, &holder, Some(&stamp), Some(&left)).await);
-        let (holder, entered) = enter(&store, &group, None).await;
-        assert!(matches!(entered, Entered::Missing { tombstone: Some(_), .. }), "{entered:?}");
-        applied(store.create(&group, &holder, Some(&left), &write).await);
-        assert!(store.renew(&group, &holder).await.unwrap());
-        store.release(&group, &holder).await.unwrap();
+        expect_applied(store.delete(&group, &holder, Some(&version), Some(&left)).await);
+        let (holder, lock_result) = lock_and_load(&store, &group, None).await;
+        assert!(matches!(lock_result, LockResult::Missing { tombstone: Some(_), .. }), "{lock_result:?}");
+        expect_applied(store.create(&group, &holder, Some(&left), &write).await);
+        assert!(store.extend_lock(&group, &holder).await.unwrap());
+        store.unlock(&group, &holder).await.unwrap();
         store.index_add(&group).await.unwrap();
         assert_eq!(store.lock_stream(stream_prefix, &holder).await.unwrap(), None);
-        assert!(store.renew_stream(stream_prefix, &holder).await.unwrap());
+        assert!(store.extend_stream_lock(stream_prefix, &holder).await.unwrap());
         store.unlock_stream(stream_prefix, &holder).await.unwrap();
         let shards = ShardSet::from(0..5);
         store.provision(stream_prefix, consumer_group, &shards).await.unwrap();
         store.shard_views(stream_prefix, consumer_group, &shards, &shards).await.unwrap();
         let coordinated = [consumer_group.to_owned()];
-        let proofs = store.prove_empty(stream_prefix, &shards, &coordinated).await.unwrap();
-        assert!(proofs.values().all(|proof| matches!(proof, ShardProof::Empty { key_exists: true, .. })));
+        let checks = store.check_drained(stream_prefix, &shards, &coordinated).await.unwrap();
+        assert!(checks.values().all(|check| matches!(check, DrainStatus::Empty { key_exists: true, .. })));
         for shard in shards.iter() {
             let deletion = store
                 .delete_shard(
@@ -198,13 +202,13 @@ async fn the_keys_of_a_script_share_one_slot() {
 async fn a_shard_key_of_another_type_is_named() {
     let server = RedisServer::start();
     let store = store(server.url());
-    server.ok(&["RPUSH", "orders:301", "x"]);
+    server.exec(&["RPUSH", "orders:301", "x"]);
     let error = store.provision("orders", "billing", &ShardSet::from(0..600)).await.unwrap_err();
     assert_eq!(error, ProvisionError::WrongType { key: "orders:301".into(), found: "list".into() });
     assert!(error.to_string().contains("orders:301"), "{error}");
-    server.ok(&["DEL", "orders:301"]);
+    server.exec(&["DEL", "orders:301"]);
     store.provision("orders", "billing", &ShardSet::from(0..600)).await.unwrap();
-    let length: u64 = server.run(&["DBSIZE"]).unwrap();
+    let length: u64 = server.try_query(&["DBSIZE"]).unwrap();
     assert_eq!(length, 600);
 }
 
@@ -212,13 +216,13 @@ async fn a_shard_key_of_another_type_is_named() {
 async fn provisioning_begins_at_the_first_record_and_keeps_what_was_read() {
     let server = RedisServer::start();
     let store = store(server.url());
-    server.ok(&["XADD", "orders:0", "1-1", "a", "b"]);
+    server.exec(&["XADD", "orders:0", "1-1", "a", "b"]);
     store.provision("orders", "billing", &ShardSet::from(0..1)).await.unwrap();
     let read = ["XREADGROUP", "GROUP", "billing", "me", "STREAMS", "orders:0", ">"];
-    let first: redis::Value = server.run(&read).unwrap();
+    let first: redis::Value = server.try_query(&read).unwrap();
     assert!(format!("{first:?}").contains("1-1"), "{first:?}");
     store.provision("orders", "billing", &ShardSet::from(0..1)).await.unwrap();
-    let again: redis::Value = server.run(&read).unwrap();
+    let again: redis::Value = server.try_query(&read).unwrap();
     assert_eq!(again, redis::Value::Nil);
 }
 
@@ -227,9 +231,9 @@ async fn provisioning_that_is_refused_or_cannot_be_sent() {
     let mut server = RedisServer::start();
     let store = store(server.url());
     store.ping().await.unwrap();
-    server.ok(&["ACL", "SETUSER", "default", "-xgroup"]);
+    server.exec(&["ACL", "SETUSER", "default", "-xgroup"]);
     let error = store.provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap_err();
-    let ProvisionError::Store(StoreError::Refused(text)) = &error else { panic!("{error:?}") };
+    let ProvisionError::Store(StoreError::Rejected(text)) = &error else { panic!("{error:?}") };
     assert!(text.starts_with("NOPERM") && text.contains("orders:0"), "{text}");
     server.kill();
     let error = store.provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap_err();

@@ -4,34 +4,36 @@ use std::time::Duration;
 
 use crate::redis_topologies::{RedisSentinel, SentinelSettings};
 use crate::support::stores::{METADATA, settings};
-use crate::support::{created, enter, eventually, group, structural, token};
-use rsc_store::{Entered, GroupStore, Outcome, RedisMode, RedisSettings, RedisStore, StoreError};
+use crate::support::{create_group, eventually, full_write, group, lock_and_load, token};
+use rsc_store::{GroupStore, LockResult, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome};
 
 /// Settings for sentinels with timeouts that no slow machine reaches.
 fn sentinel_settings(redis: &RedisSentinel) -> RedisSettings {
     let mut settings = settings(String::new());
-    settings.link.mode = RedisMode::Sentinel { master: redis.name().to_owned() };
-    settings.link.urls = redis.sentinel_urls();
-    settings.link.password = redis.password().map(str::to_owned);
+    settings.connection.mode = RedisMode::Sentinel { master: redis.name().to_owned() };
+    settings.connection.urls = redis.sentinel_urls();
+    settings.connection.password = redis.password().map(str::to_owned);
     settings
 }
 
 async fn commit_until_applied(store: &RedisStore, revision: u64) {
     let group = group("orders");
     eventually("a commit is applied", || async {
-        let mine = token();
-        let Ok(Entered::Loaded { fields, .. }) = store.enter(&group, &mine, None, None).await else {
+        let lock_token = token();
+        let Ok(LockResult::Loaded { fields, .. }) =
+            store.lock_and_load(&group, &lock_token, None, None).await
+        else {
             return false;
         };
-        let stamp = rsc_core::record::stamp(&fields).unwrap();
-        let write = structural(&format!("{{\"storeRevision\":{revision}}}"), revision);
-        matches!(store.commit(&group, &mine, &stamp, &write).await, Outcome::Applied(_))
+        let version = rsc_core::record::read_version(&fields).unwrap();
+        let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
+        matches!(store.commit(&group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
     })
     .await;
 }
 
 fn stored_revision(redis: &RedisSentinel, server: usize) -> u64 {
-    redis.server(server).command(&["HGET", METADATA, "revision"])
+    redis.server(server).query(&["HGET", METADATA, "revision"])
 }
 
 #[tokio::test]
@@ -39,8 +41,8 @@ async fn a_master_that_cannot_be_reached_where_it_is_announced_is_named_with_the
     let redis = RedisSentinel::start();
     redis.servers().for_each(|server| redis.kill(server));
     let mut settings = sentinel_settings(&redis);
-    settings.link.connect_timeout = Duration::from_secs(2);
-    let error = RedisStore::new(&settings).unwrap().check().await.unwrap_err();
+    settings.connection.connect_timeout = Duration::from_secs(2);
+    let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     let address = redis.server_urls()[0].trim_start_matches("redis://").to_owned();
     assert!(
         matches!(&error, StoreError::Unavailable(text) if text.contains("redis.node-mappings")
@@ -49,7 +51,7 @@ async fn a_master_that_cannot_be_reached_where_it_is_announced_is_named_with_the
     );
     // That no sentinel answers is another matter.
     redis.sentinels().for_each(|sentinel| redis.sentinel(sentinel).kill());
-    let error = RedisStore::new(&settings).unwrap().check().await.unwrap_err();
+    let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     assert!(
         matches!(&error, StoreError::Unavailable(text) if !text.contains("redis.node-mappings")),
         "{error:?}"
@@ -64,16 +66,16 @@ async fn the_master_is_found_and_found_again() {
     // A master that hangs is given up soon.
     settings.command_timeout = Duration::from_secs(2);
     let store = RedisStore::new(&settings).unwrap();
-    store.check().await.unwrap();
-    created(&store, &group("orders")).await;
-    redis.server(0).write_through(&["SET", "x", "y"], 2);
+    store.preflight().await.unwrap();
+    create_group(&store, &group("orders")).await;
+    redis.server(0).write_replicated(&["SET", "x", "y"], 2);
 
     redis.kill(0);
     let second = redis.wait_for_promotion(0);
     commit_until_applied(&store, 2).await;
     assert_eq!(stored_revision(&redis, second), 2);
     redis.restart_as_replica(0);
-    redis.wait_until_whole();
+    redis.wait_until_healthy();
 
     // Replaced while it hangs: when it wakes it takes itself for a master until it is told, and takes writes.
     redis.pause(second);
@@ -86,7 +88,7 @@ async fn the_master_is_found_and_found_again() {
         stored_revision(&redis, third) == revision.get()
     })
     .await;
-    redis.wait_until_whole();
+    redis.wait_until_healthy();
 
     // By order, while everybody lives.
     let fourth = redis.fail_over();
@@ -108,7 +110,7 @@ async fn a_sentinel_that_was_cut_off_is_outvoted() {
     let store = RedisStore::new(&sentinel_settings(&redis)).unwrap();
     redis.resume(0);
     redis.sentinel(0).resume();
-    created(&store, &group("orders")).await;
+    create_group(&store, &group("orders")).await;
     assert_eq!(stored_revision(&redis, second), 1);
 }
 
@@ -120,40 +122,43 @@ async fn what_is_wrong_is_said_and_what_may_pass_is_told_apart() {
     let check = async |change: &dyn Fn(&mut RedisSettings)| {
         let mut settings = good.clone();
         change(&mut settings);
-        RedisStore::new(&settings).unwrap().check().await
+        RedisStore::new(&settings).unwrap().preflight().await
     };
-    let misconfigured = |result: Result<(), StoreError>, words: &[&str]| match result {
+    let assert_misconfigured = |result: Result<(), StoreError>, parts: &[&str]| match result {
         Err(StoreError::Misconfigured(text)) => {
-            assert!(words.iter().all(|word| text.contains(word)), "{text}");
+            assert!(parts.iter().all(|word| text.contains(word)), "{text}");
             assert!(!text.contains("geheim") && !text.contains("falsch"), "{text}");
         }
-        other => panic!("{words:?}: {other:?}"),
+        other => panic!("{parts:?}: {other:?}"),
     };
     check(&|_| {}).await.unwrap();
     let other_name = RedisMode::Sentinel { master: "nobody".into() };
-    misconfigured(
-        check(&|settings| settings.link.mode.clone_from(&other_name)).await,
+    assert_misconfigured(
+        check(&|settings| settings.connection.mode.clone_from(&other_name)).await,
         &["nobody", "redis.sentinel-master"],
     );
-    misconfigured(check(&|settings| settings.link.password = None).await, &["NOAUTH", "redis.password"]);
-    misconfigured(
-        check(&|settings| settings.link.password = Some("falsch".into())).await,
+    assert_misconfigured(
+        check(&|settings| settings.connection.password = None).await,
+        &["NOAUTH", "redis.password"],
+    );
+    assert_misconfigured(
+        check(&|settings| settings.connection.password = Some("falsch".into())).await,
         &["wrong user or password", "redis.password"],
     );
     let servers = redis.server_urls();
-    misconfigured(check(&|settings| settings.link.urls.clone_from(&servers)).await, &["NOAUTH"]);
-    misconfigured(
+    assert_misconfigured(check(&|settings| settings.connection.urls.clone_from(&servers)).await, &["NOAUTH"]);
+    assert_misconfigured(
         check(&|settings| {
-            settings.link.mode = RedisMode::Standalone;
-            settings.link.urls.truncate(1);
-            settings.link.password = None;
+            settings.connection.mode = RedisMode::Standalone;
+            settings.connection.urls.truncate(1);
+            settings.connection.password = None;
         })
         .await,
         &["is a sentinel", "redis.mode"],
     );
     // One wrong address among good ones does not matter.
-    check(&|settings| settings.link.urls[0] = "redis://127.0.0.1:1".into()).await.unwrap();
-    let away = check(&|settings| settings.link.urls = vec!["redis://127.0.0.1:1".into()]).await;
+    check(&|settings| settings.connection.urls[0] = "redis://127.0.0.1:1".into()).await.unwrap();
+    let away = check(&|settings| settings.connection.urls = vec!["redis://127.0.0.1:1".into()]).await;
     assert!(matches!(away, Err(StoreError::Unavailable(_))), "{away:?}");
 }
 
@@ -162,17 +167,17 @@ async fn what_was_acknowledged_and_lost_is_another_stamp() {
     let redis = RedisSentinel::start_with(SentinelSettings { replicas: 1, ..Default::default() });
     let store = RedisStore::new(&sentinel_settings(&redis)).unwrap();
     let group = group("orders");
-    let stamp = created(&store, &group).await;
-    redis.server(0).write_through(&["SET", "x", "y"], 1);
+    let version = create_group(&store, &group).await;
+    redis.server(0).write_replicated(&["SET", "x", "y"], 1);
     redis.cut_replication();
-    let (holder, _) = enter(&store, &group, Some(&stamp)).await;
-    let acknowledged = store.commit(&group, &holder, &stamp, &structural("{\"storeRevision\":2}", 2)).await;
-    let Outcome::Applied(lost) = acknowledged else { panic!("{acknowledged:?}") };
+    let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
+    let acknowledged = store.commit(&group, &holder, &version, &full_write("{\"storeRevision\":2}", 2)).await;
+    let WriteOutcome::Applied(lost) = acknowledged else { panic!("{acknowledged:?}") };
     redis.kill(0);
     redis.resume(1);
     redis.wait_for_promotion(0);
     eventually("the new master answers", || async { store.ping().await.is_ok() }).await;
-    let (_, entered) = enter(&store, &group, Some(&lost)).await;
-    let Entered::Loaded { fields, .. } = entered else { panic!("{entered:?}") };
-    assert_eq!(rsc_core::record::stamp(&fields).unwrap(), stamp);
+    let (_, lock_result) = lock_and_load(&store, &group, Some(&lost)).await;
+    let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
+    assert_eq!(rsc_core::record::read_version(&fields).unwrap(), version);
 }

@@ -2,17 +2,17 @@
 
 use crate::support::server::RedisServer;
 use crate::support::stores::{settings, store};
-use crate::support::{created, group};
+use crate::support::{create_group, group};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rsc_store::{GroupStore, RedisMode, RedisSettings, RedisStore, StoreError, TlsSettings};
 use tempfile::TempDir;
 
-async fn misconfigured(settings: &RedisSettings, words: &[&str]) {
-    match RedisStore::new(settings).unwrap().check().await {
+async fn assert_misconfigured(settings: &RedisSettings, parts: &[&str]) {
+    match RedisStore::new(settings).unwrap().preflight().await {
         Err(StoreError::Misconfigured(text)) => {
-            assert!(words.iter().all(|word| text.contains(word)), "{words:?}: {text}");
+            assert!(parts.iter().all(|word| text.contains(word)), "{parts:?}: {text}");
         }
-        other => panic!("{words:?}: {other:?}"),
+        other => panic!("{parts:?}: {other:?}"),
     }
 }
 
@@ -22,29 +22,30 @@ async fn another_mode_than_the_configured_one_is_named() {
     let node = RedisServer::start_with(&["--cluster-enabled", "yes"]);
     let as_mode = |mode: RedisMode, url: String| {
         let mut settings = settings(url);
-        settings.link.mode = mode;
+        settings.connection.mode = mode;
         settings
     };
     let cluster = |url| as_mode(RedisMode::Cluster, url);
-    store(plain.url()).check().await.unwrap();
-    misconfigured(&settings(node.url()), &["redis.mode is standalone", "a node of a Redis Cluster"]).await;
-    misconfigured(&cluster(plain.url()), &["redis.mode is cluster", "a standalone server"]).await;
+    store(plain.url()).preflight().await.unwrap();
+    assert_misconfigured(&settings(node.url()), &["redis.mode is standalone", "a node of a Redis Cluster"])
+        .await;
+    assert_misconfigured(&cluster(plain.url()), &["redis.mode is cluster", "a standalone server"]).await;
     let sentinel = RedisMode::Sentinel { master: "m".into() };
-    misconfigured(
+    assert_misconfigured(
         &as_mode(sentinel, plain.url()),
         &["redis.mode is sentinel", "a standalone server", "redis.urls"],
     )
     .await;
     // A node without slots may get some: that passes.
-    let error = RedisStore::new(&cluster(node.url())).unwrap().check().await.unwrap_err();
+    let error = RedisStore::new(&cluster(node.url())).unwrap().preflight().await.unwrap_err();
     assert!(
-        matches!(&error, StoreError::Refused(text) if text.starts_with("CLUSTERDOWN") && text.contains("no node that serves slots")),
+        matches!(&error, StoreError::Rejected(text) if text.starts_with("CLUSTERDOWN") && text.contains("no node that serves slots")),
         "{error:?}"
     );
     // A replica is no master; that too may pass.
-    plain.ok(&["REPLICAOF", "127.0.0.1", "1"]);
+    plain.exec(&["REPLICAOF", "127.0.0.1", "1"]);
     assert!(
-        matches!(store(plain.url()).check().await, Err(StoreError::Refused(text)) if text.contains("READONLY"))
+        matches!(store(plain.url()).preflight().await, Err(StoreError::Rejected(text)) if text.contains("READONLY"))
     );
 }
 
@@ -71,7 +72,7 @@ async fn every_missing_right_is_named() {
     ];
     let server = RedisServer::start();
     for command in NEEDED {
-        server.ok(&[
+        server.exec(&[
             "ACL",
             "SETUSER",
             "u",
@@ -83,36 +84,38 @@ async fn every_missing_right_is_named() {
             &format!("-{command}"),
         ]);
         let mut settings = settings(server.url());
-        settings.link.username = Some("u".into());
-        settings.link.password = Some("geheim".into());
-        misconfigured(
+        settings.connection.username = Some("u".into());
+        settings.connection.password = Some("geheim".into());
+        assert_misconfigured(
             &settings,
             &[&format!("may not run {}", command.to_uppercase()), "redis-stream:coord:*"],
         )
         .await;
     }
     let mut settings = settings(server.url());
-    settings.link.username = Some("u".into());
-    settings.link.password = Some("geheim".into());
-    server.ok(&["ACL", "SETUSER", "u", "-hset", "-hdel"]);
-    misconfigured(&settings, &["HDEL", "HSET", "SADD"]).await;
-    server.ok(&["ACL", "SETUSER", "u", "+@all", "-evalsha"]);
-    misconfigured(&settings, &["EVALSHA", "EVAL"]).await;
-    server.ok(&["ACL", "SETUSER", "u", "+@all", "resetkeys", "~other:*"]);
-    misconfigured(&settings, &["redis-stream:coord:*"]).await;
-    server.ok(&["ACL", "SETUSER", "u", "~redis-stream:coord:*"]);
-    RedisStore::new(&settings).unwrap().check().await.unwrap();
+    settings.connection.username = Some("u".into());
+    settings.connection.password = Some("geheim".into());
+    server.exec(&["ACL", "SETUSER", "u", "-hset", "-hdel"]);
+    assert_misconfigured(&settings, &["HDEL", "HSET", "SADD"]).await;
+    server.exec(&["ACL", "SETUSER", "u", "+@all", "-evalsha"]);
+    assert_misconfigured(&settings, &["EVALSHA", "EVAL"]).await;
+    server.exec(&["ACL", "SETUSER", "u", "+@all", "resetkeys", "~other:*"]);
+    assert_misconfigured(&settings, &["redis-stream:coord:*"]).await;
+    server.exec(&["ACL", "SETUSER", "u", "~redis-stream:coord:*"]);
+    RedisStore::new(&settings).unwrap().preflight().await.unwrap();
     // Nothing of it is left but what a user who may not delete cannot remove: for a second.
-    crate::support::eventually("nothing is left", || async { server.run::<u64>(&["DBSIZE"]).unwrap() == 0 })
-        .await;
+    crate::support::eventually("nothing is left", || async {
+        server.try_query::<u64>(&["DBSIZE"]).unwrap() == 0
+    })
+    .await;
 }
 
 /// A certificate authority, a server's certificate for 127.0.0.1, and a client's.
-struct Papers {
+struct Certificates {
     directory: TempDir,
 }
 
-impl Papers {
+impl Certificates {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -128,14 +131,14 @@ impl Papers {
             write(&format!("{name}.pem"), params.signed_by(&key, &authority).unwrap().pem());
             write(&format!("{name}.key"), key.serialize_pem());
         }
-        Papers { directory }
+        Certificates { directory }
     }
 
     fn path(&self, name: &str) -> String {
         self.directory.path().join(name).to_str().unwrap().to_owned()
     }
 
-    fn server(&self, name: &str, asks_clients: &str) -> RedisServer {
+    fn server(&self, name: &str, auth_clients: &str) -> RedisServer {
         let (certificate, key) = (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));
         // The plain port stays open, for the test's own hands; TLS is on one of its own.
         let port = crate::support::server::free_port().to_string();
@@ -149,66 +152,67 @@ impl Papers {
             "--tls-ca-cert-file",
             &self.path("ca.pem"),
             "--tls-auth-clients",
-            asks_clients,
+            auth_clients,
         ])
     }
 }
 
 fn tls_url(server: &RedisServer) -> String {
-    let port: Vec<String> = server.run(&["CONFIG", "GET", "tls-port"]).unwrap();
+    let port: Vec<String> = server.try_query(&["CONFIG", "GET", "tls-port"]).unwrap();
     format!("rediss://127.0.0.1:{}", port[1])
 }
 
 #[tokio::test]
 async fn tls_works_or_says_what_is_wrong() {
-    let papers = Papers::new();
-    let server = papers.server("server", "no");
+    let certificates = Certificates::new();
+    let server = certificates.server("server", "no");
     let trusting = |url: String| {
         let mut settings = settings(url);
-        settings.link.tls.ca_file = Some(papers.path("ca.pem").into());
+        settings.connection.tls.ca_file = Some(certificates.path("ca.pem").into());
         settings
     };
     let good = trusting(tls_url(&server));
     let store = RedisStore::new(&good).unwrap();
-    store.check().await.unwrap();
-    created(&store, &group("orders")).await;
+    store.preflight().await.unwrap();
+    create_group(&store, &group("orders")).await;
 
-    let stranger = Papers::new();
+    let untrusted = Certificates::new();
     let mut other_authority = good.clone();
-    other_authority.link.tls.ca_file = Some(stranger.path("ca.pem").into());
-    misconfigured(&other_authority, &["TLS to 127.0.0.1", "certificate", "redis.tls.ca-file"]).await;
+    other_authority.connection.tls.ca_file = Some(untrusted.path("ca.pem").into());
+    assert_misconfigured(&other_authority, &["TLS to 127.0.0.1", "certificate", "redis.tls.ca-file"]).await;
     let mut other_name = good.clone();
-    other_name.link.tls.server_name = Some("redis.example.org".into());
-    misconfigured(&other_name, &["certificate", "redis.tls.server-name"]).await;
+    other_name.connection.tls.server_name = Some("redis.example.org".into());
+    assert_misconfigured(&other_name, &["certificate", "redis.tls.server-name"]).await;
     // Neither side of a misunderstanding says so; who looks is told what it is.
     let mut mistaken = trusting(server.url().replace("redis://", "rediss://"));
-    mistaken.link.connect_timeout = std::time::Duration::from_millis(500);
-    misconfigured(&mistaken, &["is a Redis without TLS", "redis://"]).await;
+    mistaken.connection.connect_timeout = std::time::Duration::from_millis(500);
+    assert_misconfigured(&mistaken, &["is a Redis without TLS", "redis://"]).await;
     let plain = settings(tls_url(&server).replace("rediss://", "redis://"));
-    let error = RedisStore::new(&plain).unwrap().check().await.unwrap_err();
+    let error = RedisStore::new(&plain).unwrap().preflight().await.unwrap_err();
     assert!(matches!(&error, StoreError::Unavailable(text) if text.contains("rediss://")), "{error:?}");
 
-    let named = papers.server("other", "no");
+    let named = certificates.server("other", "no");
     let mut settings = trusting(tls_url(&named));
-    misconfigured(&settings, &["certificate"]).await;
-    settings.link.tls.server_name = Some("redis.example.org".into());
-    RedisStore::new(&settings).unwrap().check().await.unwrap();
+    assert_misconfigured(&settings, &["certificate"]).await;
+    settings.connection.tls.server_name = Some("redis.example.org".into());
+    RedisStore::new(&settings).unwrap().preflight().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_server_that_asks_for_our_certificate_gets_it_or_says_so() {
-    let papers = Papers::new();
-    let server = papers.server("server", "yes");
+    let certificates = Certificates::new();
+    let server = certificates.server("server", "yes");
     let mut settings = settings(tls_url(&server));
-    settings.link.tls = TlsSettings { ca_file: Some(papers.path("ca.pem").into()), ..TlsSettings::default() };
-    misconfigured(&settings, &["TLS", "redis.tls.certificate-file"]).await;
-    settings.link.tls.certificate_file = Some(papers.path("client.pem").into());
-    settings.link.tls.key_file = Some(papers.path("client.key").into());
-    RedisStore::new(&settings).unwrap().check().await.unwrap();
-    settings.link.tls.key_file = Some(papers.path("other.key").into());
+    settings.connection.tls =
+        TlsSettings { ca_file: Some(certificates.path("ca.pem").into()), ..TlsSettings::default() };
+    assert_misconfigured(&settings, &["TLS", "redis.tls.certificate-file"]).await;
+    settings.connection.tls.certificate_file = Some(certificates.path("client.pem").into());
+    settings.connection.tls.key_file = Some(certificates.path("client.key").into());
+    RedisStore::new(&settings).unwrap().preflight().await.unwrap();
+    settings.connection.tls.key_file = Some(certificates.path("other.key").into());
     let error = RedisStore::new(&settings).unwrap_err().to_string();
     assert!(error.starts_with("redis.tls.certificate-file"), "{error}");
-    settings.link.tls.key_file = Some(papers.path("client.pem").into());
+    settings.connection.tls.key_file = Some(certificates.path("client.pem").into());
     let error = RedisStore::new(&settings).unwrap_err().to_string();
     assert!(error.starts_with("redis.tls.key-file") && error.contains("client.pem"), "{error}");
 }

@@ -3,30 +3,30 @@
 use crate::support::server::RedisServer;
 use crate::support::stores::store;
 use rsc_core::ShardSet;
-use rsc_protocol::monitoring::RecordId;
+use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
-    GroupStore, RecordPage, RecordRange, RedisStore, ShardView, StoreError, StreamReads, StreamView,
-    Undelivered, WaitReason,
+    BlockReason, GroupStore, MessagePage, MessageRange, RedisStore, ShardView, StoreError, StreamReads,
+    StreamView, Undelivered,
 };
 
 const KEY: &str = "orders:0";
 
-fn id(text: &str) -> RecordId {
+fn id(text: &str) -> EntryId {
     text.parse().unwrap()
 }
 
 fn run(server: &RedisServer, command: &str) {
-    server.ok(&command.split(' ').collect::<Vec<_>>());
+    server.exec(&command.split(' ').collect::<Vec<_>>());
 }
 
-async fn view(store: &RedisStore, judged: bool) -> ShardView {
+async fn view(store: &RedisStore, check_drain: bool) -> ShardView {
     let shards = ShardSet::from([0]);
-    let judged = if judged { shards.clone() } else { ShardSet::new() };
-    store.shard_views("orders", "billing", &shards, &judged).await.unwrap().remove(&0).unwrap()
+    let check_drain = if check_drain { shards.clone() } else { ShardSet::new() };
+    store.shard_views("orders", "billing", &shards, &check_drain).await.unwrap().remove(&0).unwrap()
 }
 
-async fn stream(store: &RedisStore, judged: bool) -> StreamView {
-    match view(store, judged).await {
+async fn stream(store: &RedisStore, check_drain: bool) -> StreamView {
+    match view(store, check_drain).await {
         ShardView::Stream(view) => *view,
         other => panic!("{other:?}"),
     }
@@ -39,37 +39,37 @@ async fn a_stream_and_its_groups_are_shown() {
     store.provision("orders", "billing", &ShardSet::from([0])).await.unwrap();
     let empty = stream(&store, true).await;
     assert_eq!((empty.length, empty.first_id, empty.last_id), (0, None, None));
-    assert_eq!((empty.last_generated_id, &empty.unread), (RecordId::MIN, &vec![]));
+    assert_eq!((empty.last_generated_id, &empty.backlog), (EntryId::MIN, &vec![]));
 
-    for record in 1..=5 {
-        run(&server, &format!("XADD {KEY} {record}-0 f v"));
+    for entry in 1..=5 {
+        run(&server, &format!("XADD {KEY} {entry}-0 f v"));
     }
     run(&server, &format!("XGROUP CREATE {KEY} audit $"));
     run(&server, &format!("XREADGROUP GROUP billing me COUNT 2 STREAMS {KEY} >"));
     run(&server, &format!("XDEL {KEY} 1-0"));
-    let shown = stream(&store, false).await;
-    assert_eq!((shown.length, shown.first_id, shown.last_id), (4, Some(id("2-0")), Some(id("5-0"))));
-    assert_eq!(shown.last_generated_id, id("5-0"));
-    assert!(shown.memory_bytes.unwrap() > 100);
-    assert!(shown.unread.is_empty());
-    let [audit, billing] = &shown.groups[..] else { panic!("{shown:?}") };
+    let info = stream(&store, false).await;
+    assert_eq!((info.length, info.first_id, info.last_id), (4, Some(id("2-0")), Some(id("5-0"))));
+    assert_eq!(info.last_generated_id, id("5-0"));
+    assert!(info.memory_bytes.unwrap() > 100);
+    assert!(info.backlog.is_empty());
+    let [audit, billing] = &info.groups[..] else { panic!("{info:?}") };
     assert_eq!((audit.consumer_group.as_str(), audit.cursor, audit.pending), ("audit", id("5-0"), 0));
     assert_eq!((audit.undelivered, audit.consumers), (None, 0));
     assert_eq!((billing.cursor, billing.pending, billing.consumers), (id("2-0"), 2, 1));
-    assert_eq!(billing.undelivered, Some(Undelivered { count: 3, is_at_least: false }));
+    assert_eq!(billing.undelivered, Some(Undelivered { count: 3, is_lower_bound: false }));
     assert_eq!(billing.lag, Some(3));
-    let judged = stream(&store, true).await;
-    let [wait] = &judged.unread[..] else { panic!("{judged:?}") };
+    let checked = stream(&store, true).await;
+    let [blocker] = &checked.backlog[..] else { panic!("{checked:?}") };
     assert_eq!(
-        (wait.reason, wait.undelivered, wait.pending, wait.ghosts),
-        (WaitReason::Undelivered, 3, 1, 1)
+        (blocker.reason, blocker.undelivered, blocker.pending, blocker.dangling),
+        (BlockReason::Undelivered, 3, 1, 1)
     );
 
     // Redis does not know any more, and says so.
     run(&server, &format!("XDEL {KEY} 5-0"));
-    let shown = stream(&store, false).await;
-    assert_eq!(shown.groups[1].lag, None);
-    assert_eq!((shown.last_id, shown.last_generated_id), (Some(id("4-0")), id("5-0")));
+    let info = stream(&store, false).await;
+    assert_eq!(info.groups[1].lag, None);
+    assert_eq!((info.last_id, info.last_generated_id), (Some(id("4-0")), id("5-0")));
 }
 
 #[tokio::test]
@@ -79,9 +79,9 @@ async fn what_is_no_stream_is_named_and_what_may_not_be_asked_is_unknown() {
     run(&server, "SET orders:0 x");
     assert_eq!(view(&store, true).await, ShardView::OtherType { found: "string".into() });
     let everything =
-        RecordRange { lowest: RecordId::MIN, highest: RecordId::MAX, newest_first: false, limit: 5 };
-    let page = store.records("orders", 0, &everything).await.unwrap();
-    let expected = RecordPage { key_type: Some("string".into()), ..RecordPage::default() };
+        MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: false, limit: 5 };
+    let page = store.messages("orders", 0, &everything).await.unwrap();
+    let expected = MessagePage { key_type: Some("string".into()), ..MessagePage::default() };
     assert_eq!(page, expected);
     let shards = ShardSet::from([0]);
     assert_eq!(store.pending_by_consumer("orders", "billing", &shards).await.unwrap()[&0], None);
@@ -95,11 +95,11 @@ async fn what_is_no_stream_is_named_and_what_may_not_be_asked_is_unknown() {
     let errors = [
         store.shard_views("orders", "billing", &shards, &shards).await.unwrap_err(),
         store.pending_by_consumer("orders", "billing", &shards).await.unwrap_err(),
-        store.records("orders", 0, &everything).await.unwrap_err(),
+        store.messages("orders", 0, &everything).await.unwrap_err(),
         store.existing_streams("orders", 0..3).await.unwrap_err(),
     ];
     for error in errors {
-        assert!(matches!(&error, StoreError::Refused(text) if text.contains("orders:0")), "{error:?}");
+        assert!(matches!(&error, StoreError::Rejected(text) if text.contains("orders:0")), "{error:?}");
     }
 }
 
@@ -108,9 +108,9 @@ async fn a_group_that_is_missing_where_shards_are_judged_has_read_nothing() {
     let server = RedisServer::start();
     let store = store(server.url());
     run(&server, &format!("XADD {KEY} 1-0 f v"));
-    let shown = stream(&store, true).await;
-    assert_eq!((shown.groups.len(), shown.unread.len()), (0, 1));
-    assert_eq!((shown.unread[0].reason, shown.unread[0].undelivered), (WaitReason::GroupMissing, 1));
+    let info = stream(&store, true).await;
+    assert_eq!((info.groups.len(), info.backlog.len()), (0, 1));
+    assert_eq!((info.backlog[0].reason, info.backlog[0].undelivered), (BlockReason::GroupMissing, 1));
 }
 
 #[tokio::test]
@@ -131,8 +131,8 @@ async fn pending_entries_by_consumer() {
     let server = RedisServer::start();
     let store = store(server.url());
     store.provision("orders", "billing", &ShardSet::from([0, 1])).await.unwrap();
-    for record in 1..=5 {
-        run(&server, &format!("XADD {KEY} {record}-0 f v"));
+    for entry in 1..=5 {
+        run(&server, &format!("XADD {KEY} {entry}-0 f v"));
     }
     run(&server, &format!("XREADGROUP GROUP billing one COUNT 2 STREAMS {KEY} >"));
     run(&server, &format!("XREADGROUP GROUP billing two COUNT 9 STREAMS {KEY} >"));
@@ -150,23 +150,23 @@ async fn pending_entries_by_consumer() {
 async fn records_are_paged_both_ways() {
     let server = RedisServer::start();
     let store = store(server.url());
-    for record in 1..=500 {
-        run(&server, &format!("XADD {KEY} {record}-0 f {record}"));
+    for entry in 1..=500 {
+        run(&server, &format!("XADD {KEY} {entry}-0 f {entry}"));
     }
     for (newest_first, limit) in
         [(false, 1), (false, 100), (true, 7), (true, 499), (false, 500), (true, 1000)]
     {
-        let mut range = RecordRange { lowest: id("2-0"), highest: id("499-0"), newest_first, limit };
+        let mut range = MessageRange { lowest: id("2-0"), highest: id("499-0"), newest_first, limit };
         let mut seen: Vec<u64> = Vec::new();
         loop {
-            let page = store.records("orders", 0, &range).await.unwrap();
-            let ids: Vec<u64> = page.records.iter().map(|record| record.id.milliseconds).collect();
+            let page = store.messages("orders", 0, &range).await.unwrap();
+            let ids: Vec<u64> = page.messages.iter().map(|entry| entry.id.milliseconds).collect();
             assert!(ids.len() <= limit && (!page.more || ids.len() == limit), "{limit}: {ids:?}");
             seen.extend(&ids);
             if !page.more {
                 break;
             }
-            let last = page.records.last().unwrap().id;
+            let last = page.messages.last().unwrap().id;
             match newest_first {
                 true => range.highest = last.previous().unwrap(),
                 false => range.lowest = last.next().unwrap(),
@@ -185,36 +185,36 @@ async fn a_page_of_big_records_ends_early_and_says_so() {
     let server = RedisServer::start();
     let store = store(server.url());
     let big = "x".repeat(400_000);
-    for record in 1..=60 {
-        server.ok(&["XADD", KEY, &format!("{record}-0"), "f", &big]);
+    for entry in 1..=60 {
+        server.exec(&["XADD", KEY, &format!("{entry}-0"), "f", &big]);
     }
     let range =
-        RecordRange { lowest: RecordId::MIN, highest: RecordId::MAX, newest_first: false, limit: 1000 };
-    let page = store.records("orders", 0, &range).await.unwrap();
-    assert!(page.more && (5..40).contains(&page.records.len()), "{}", page.records.len());
-    let last = page.records.last().unwrap().id;
-    let rest = RecordRange { lowest: last.next().unwrap(), ..range };
-    let next = store.records("orders", 0, &rest).await.unwrap();
-    assert_eq!(next.records[0].id.milliseconds, last.milliseconds + 1);
+        MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: false, limit: 1000 };
+    let page = store.messages("orders", 0, &range).await.unwrap();
+    assert!(page.more && (5..40).contains(&page.messages.len()), "{}", page.messages.len());
+    let last = page.messages.last().unwrap().id;
+    let rest = MessageRange { lowest: last.next().unwrap(), ..range };
+    let next = store.messages("orders", 0, &rest).await.unwrap();
+    assert_eq!(next.messages[0].id.milliseconds, last.milliseconds + 1);
 }
 
 #[tokio::test]
 async fn fields_are_bytes_and_ids_go_to_the_end() {
     let server = RedisServer::start();
     let store = store(server.url());
-    let last = RecordId::MAX.to_string();
-    for record in ["1-0", &last] {
+    let last = EntryId::MAX.to_string();
+    for entry in ["1-0", &last] {
         let mut command = redis::cmd("XADD");
-        command.arg(KEY).arg(record).arg(b"\xff").arg(b"\x00\xfe").arg("twice").arg("a").arg("twice").arg("");
-        let () = command.query(&mut server.connection()).unwrap();
+        command.arg(KEY).arg(entry).arg(b"\xff").arg(b"\x00\xfe").arg("twice").arg("a").arg("twice").arg("");
+        let () = command.query(&mut server.blocking_connection()).unwrap();
     }
     for newest_first in [false, true] {
-        let range = RecordRange { lowest: RecordId::MIN, highest: RecordId::MAX, newest_first, limit: 2 };
-        let page = store.records("orders", 0, &range).await.unwrap();
-        assert_eq!((page.records.len(), page.more), (2, false));
+        let range = MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first, limit: 2 };
+        let page = store.messages("orders", 0, &range).await.unwrap();
+        assert_eq!((page.messages.len(), page.more), (2, false));
         let fields: [(&[u8], &[u8]); 3] = [(b"\xff", b"\x00\xfe"), (b"twice", b"a"), (b"twice", b"")];
-        let shown = page.records[1].fields.iter().map(|(name, value)| (&name[..], &value[..]));
-        assert!(shown.eq(fields), "{page:?}");
+        let info = page.messages[1].fields.iter().map(|(name, value)| (&name[..], &value[..]));
+        assert!(info.eq(fields), "{page:?}");
     }
 }
 
@@ -223,7 +223,8 @@ async fn reading_goes_through_a_connection_of_its_own() {
     let server = RedisServer::start();
     let store = store(server.url());
     store.ping().await.unwrap();
-    let connections = || server.run::<String>(&["CLIENT", "LIST"]).unwrap().matches("name=rsc:").count();
+    let connections =
+        || server.try_query::<String>(&["CLIENT", "LIST"]).unwrap().matches("name=rsc:").count();
     assert_eq!(connections(), 1);
     view(&store, false).await;
     view(&store, false).await;

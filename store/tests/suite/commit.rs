@@ -1,100 +1,103 @@
 //! Enter and commit: stamps, fields, conflicts.
 
-use rsc_core::partial::Overlay;
-use rsc_core::{Stamp, Write, WriteKind};
+use rsc_core::partial::Delta;
+use rsc_core::{StoreVersion, Write, WriteKind};
 use rsc_protocol::Timestamp;
-use rsc_store::{Conflict, Entered, Outcome};
+use rsc_store::{Conflict, LockResult, WriteOutcome};
 
-use crate::support::hands::World;
-use crate::support::{applied, created, enter, group, is_free, lease_only, structural};
+use crate::support::hands::Backend;
+use crate::support::{
+    create_group, expect_applied, full_write, group, is_unlocked, lease_write, lock_and_load,
+};
 
 #[track_caller]
-fn loaded(entered: Entered) -> rsc_core::RawFields {
-    match entered {
-        Entered::Loaded { fields, .. } => fields,
+fn loaded(lock_result: LockResult) -> rsc_core::RawFields {
+    match lock_result {
+        LockResult::Loaded { fields, .. } => fields,
         other => panic!("not loaded: {other:?}"),
     }
 }
 
 #[track_caller]
-fn conflicts(outcome: &Outcome, expected: Conflict) {
+fn assert_conflict(outcome: &WriteOutcome, expected: Conflict) {
     match outcome {
-        Outcome::Conflict(conflict) if *conflict == expected => {}
+        WriteOutcome::Conflict(conflict) if *conflict == expected => {}
         other => panic!("expected {expected:?}, got {other:?}"),
     }
 }
 
-pub(crate) async fn unchanged_only_if_all_three_match(world: &World) {
+pub(crate) async fn unchanged_only_if_all_three_match(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
+    let version = create_group(&*fixture.store, &group).await;
     let others = [
-        Stamp { revision: stamp.revision + 1, ..stamp.clone() },
-        Stamp { live_revision: stamp.live_revision + 1, ..stamp.clone() },
-        Stamp { write_id: "another".into(), ..stamp.clone() },
+        StoreVersion { revision: version.revision + 1, ..version.clone() },
+        StoreVersion { live_revision: version.live_revision + 1, ..version.clone() },
+        StoreVersion { write_id: "another".into(), ..version.clone() },
     ];
-    for known in others.iter().map(Some).chain([None]) {
-        let (token, entered) = enter(&*world.store, &group, known).await;
-        assert_eq!(loaded(entered)["revision"], b"1", "{known:?}");
-        world.store.release(&group, &token).await.unwrap();
+    for cached in others.iter().map(Some).chain([None]) {
+        let (token, lock_result) = lock_and_load(&*fixture.store, &group, cached).await;
+        assert_eq!(loaded(lock_result)["revision"], b"1", "{cached:?}");
+        fixture.store.unlock(&group, &token).await.unwrap();
     }
-    let before = world.store.ping().await.unwrap();
-    let (_, entered) = enter(&*world.store, &group, Some(&stamp)).await;
-    match entered {
-        Entered::Unchanged { now, has_ttl: false } => assert!(now >= before, "{now} {before}"),
+    let before = fixture.store.ping().await.unwrap();
+    let (_, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
+    match lock_result {
+        LockResult::Unchanged { now, has_ttl: false } => assert!(now >= before, "{now} {before}"),
         other => panic!("{other:?}"),
     }
 }
 
-pub(crate) async fn absent_live_revision_and_write_id_count(world: &World) {
+pub(crate) async fn absent_live_revision_and_write_id_count(fixture: &Backend) {
     // As another implementation of the protocol writes it.
     let group = group("orders");
-    let key = world.keys.metadata(&group);
-    world.put_hash(&key, &[("aggregate", b"{}"), ("revision", b"7"), ("schemaVersion", b"1")]);
-    let stamp = Stamp { revision: 7, live_revision: 0, write_id: String::new() };
-    let (token, entered) = enter(&*world.store, &group, Some(&stamp)).await;
-    assert!(matches!(entered, Entered::Unchanged { .. }), "{entered:?}");
-    let after = applied(world.store.commit(&group, &token, &stamp, &lease_only(&[("m", "{}")])).await);
+    let key = fixture.keys.metadata(&group);
+    fixture.put_hash(&key, &[("aggregate", b"{}"), ("revision", b"7"), ("schemaVersion", b"1")]);
+    let version = StoreVersion { revision: 7, live_revision: 0, write_id: String::new() };
+    let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
+    assert!(matches!(lock_result, LockResult::Unchanged { .. }), "{lock_result:?}");
+    let after =
+        expect_applied(fixture.store.commit(&group, &token, &version, &lease_write(&[("m", "{}")])).await);
     assert_eq!((after.revision, after.live_revision), (7, 1));
-    assert_eq!(world.field(&key, "revision").as_deref(), Some("7"));
-    assert_eq!(world.field(&key, "layoutVersion").as_deref(), Some("2"));
+    assert_eq!(fixture.field(&key, "revision").as_deref(), Some("7"));
+    assert_eq!(fixture.field(&key, "layoutVersion").as_deref(), Some("2"));
 }
 
-pub(crate) async fn the_same_revision_with_another_write_id_does_not_pass(world: &World) {
+pub(crate) async fn the_same_revision_with_another_write_id_does_not_pass(fixture: &Backend) {
     // counterexample same-number-other-history
     let group = group("orders");
-    let remembered = created(&*world.store, &group).await;
-    let key = world.keys.metadata(&group);
-    world.put_field(&key, "writeId", Some("of-another-history"));
-    let (token, entered) = enter(&*world.store, &group, Some(&remembered)).await;
-    assert_eq!(loaded(entered)["writeId"], b"of-another-history");
-    let outcome = world.store.commit(&group, &token, &remembered, &structural("{\"x\":1}", 2)).await;
-    conflicts(&outcome, Conflict::Moved);
-    assert_eq!(world.field(&key, "revision").as_deref(), Some("1"));
-    assert!(is_free(&*world.store, &group).await);
+    let cached = create_group(&*fixture.store, &group).await;
+    let key = fixture.keys.metadata(&group);
+    fixture.put_field(&key, "writeId", Some("of-another-history"));
+    let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&cached)).await;
+    assert_eq!(loaded(lock_result)["writeId"], b"of-another-history");
+    let outcome = fixture.store.commit(&group, &token, &cached, &full_write("{\"x\":1}", 2)).await;
+    assert_conflict(&outcome, Conflict::VersionMismatch);
+    assert_eq!(fixture.field(&key, "revision").as_deref(), Some("1"));
+    assert!(is_unlocked(&*fixture.store, &group).await);
     for (name, stale) in [("revision", "9"), ("liveRevision", "9")] {
-        let (token, entered) = enter(&*world.store, &group, None).await;
-        loaded(entered);
-        let was = world.field(&key, name);
-        world.put_field(&key, name, Some(stale));
-        let now = Stamp { write_id: "of-another-history".into(), ..remembered.clone() };
-        let outcome = world.store.commit(&group, &token, &now, &lease_only(&[("m", "{}")])).await;
-        conflicts(&outcome, Conflict::Moved);
-        assert_eq!(world.field(&key, "live:m"), None);
-        world.put_field(&key, name, was.as_deref());
+        let (token, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
+        loaded(lock_result);
+        let was = fixture.field(&key, name);
+        fixture.put_field(&key, name, Some(stale));
+        let now = StoreVersion { write_id: "of-another-history".into(), ..cached.clone() };
+        let outcome = fixture.store.commit(&group, &token, &now, &lease_write(&[("m", "{}")])).await;
+        assert_conflict(&outcome, Conflict::VersionMismatch);
+        assert_eq!(fixture.field(&key, "live:m"), None);
+        fixture.put_field(&key, name, was.as_deref());
     }
 }
 
-pub(crate) async fn structural_writes_every_field_and_frees_the_mutex(world: &World) {
+pub(crate) async fn structural_writes_every_field_and_frees_the_mutex(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let (token, _) = enter(&*world.store, &group, Some(&stamp)).await;
-    let mut write = structural("{\"storeRevision\":2}", 2);
-    write.live = vec![("m1".into(), "{\"a\":1}".into()), ("m2".into(), "{\"a\":2}".into())];
-    let second = applied(world.store.commit(&group, &token, &stamp, &write).await);
-    assert_eq!((second.revision, second.live_revision), (2, stamp.live_revision + 1));
-    assert_ne!(second.write_id, stamp.write_id);
+    let version = create_group(&*fixture.store, &group).await;
+    let (token, _) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
+    let mut write = full_write("{\"storeRevision\":2}", 2);
+    write.leases = vec![("m1".into(), "{\"a\":1}".into()), ("m2".into(), "{\"a\":2}".into())];
+    let second = expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
+    assert_eq!((second.revision, second.live_revision), (2, version.live_revision + 1));
+    assert_ne!(second.write_id, version.write_id);
     assert!(!second.write_id.is_empty());
-    let key = world.keys.metadata(&group);
+    let key = fixture.keys.metadata(&group);
     for (name, text) in [
         ("aggregate", "{\"storeRevision\":2}"),
         ("revision", "2"),
@@ -106,31 +109,33 @@ pub(crate) async fn structural_writes_every_field_and_frees_the_mutex(world: &Wo
         ("live:m1", "{\"a\":1}"),
         ("live:m2", "{\"a\":2}"),
     ] {
-        assert_eq!(world.field(&key, name).as_deref(), Some(text), "{name}");
+        assert_eq!(fixture.field(&key, name).as_deref(), Some(text), "{name}");
     }
-    assert_eq!(world.hash(&key).len(), 9);
-    assert_eq!(world.ttl_ms(&key), None);
+    assert_eq!(fixture.hash(&key).len(), 9);
+    assert_eq!(fixture.ttl_ms(&key), None);
 
-    let (token, entered) = enter(&*world.store, &group, Some(&second)).await;
-    assert!(matches!(entered, Entered::Unchanged { .. }), "{entered:?}");
-    let mut write = structural("{\"storeRevision\":3}", 3);
-    write.removed_live = vec!["m1".into(), "never-was".into()];
-    applied(world.store.commit(&group, &token, &second, &write).await);
-    assert_eq!(world.field(&key, "live:m1"), None);
-    assert_eq!(world.field(&key, "live:m2").as_deref(), Some("{\"a\":2}"));
-    assert!(is_free(&*world.store, &group).await);
+    let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&second)).await;
+    assert!(matches!(lock_result, LockResult::Unchanged { .. }), "{lock_result:?}");
+    let mut write = full_write("{\"storeRevision\":3}", 3);
+    write.removed_leases = vec!["m1".into(), "never-was".into()];
+    expect_applied(fixture.store.commit(&group, &token, &second, &write).await);
+    assert_eq!(fixture.field(&key, "live:m1"), None);
+    assert_eq!(fixture.field(&key, "live:m2").as_deref(), Some("{\"a\":2}"));
+    assert!(is_unlocked(&*fixture.store, &group).await);
 }
 
-pub(crate) async fn lease_only_leaves_aggregate_and_revision_alone(world: &World) {
+pub(crate) async fn lease_only_leaves_aggregate_and_revision_alone(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let key = world.keys.metadata(&group);
-    let (token, _) = enter(&*world.store, &group, Some(&stamp)).await;
-    let before = world.hash(&key);
-    let after = applied(world.store.commit(&group, &token, &stamp, &lease_only(&[("m", "{\"l\":1}")])).await);
-    assert_eq!((after.revision, after.live_revision), (stamp.revision, stamp.live_revision + 1));
-    assert_ne!(after.write_id, stamp.write_id);
-    let hash = world.hash(&key);
+    let version = create_group(&*fixture.store, &group).await;
+    let key = fixture.keys.metadata(&group);
+    let (token, _) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
+    let before = fixture.hash(&key);
+    let after = expect_applied(
+        fixture.store.commit(&group, &token, &version, &lease_write(&[("m", "{\"l\":1}")])).await,
+    );
+    assert_eq!((after.revision, after.live_revision), (version.revision, version.live_revision + 1));
+    assert_ne!(after.write_id, version.write_id);
+    let hash = fixture.hash(&key);
     for name in ["aggregate", "revision", "schemaVersion", "layoutVersion"] {
         assert_eq!(hash[name], before[name], "{name}");
     }
@@ -138,62 +143,62 @@ pub(crate) async fn lease_only_leaves_aggregate_and_revision_alone(world: &World
     assert_eq!(hash["writeId"], after.write_id.as_bytes());
     assert_eq!(hash["updatedAt"], b"2023-11-14T22:13:21.000Z");
     assert_eq!(hash["live:m"], b"{\"l\":1}");
-    assert!(is_free(&*world.store, &group).await);
+    assert!(is_unlocked(&*fixture.store, &group).await);
     // A structural commit afterwards does not take the live revision back.
-    let (token, _) = enter(&*world.store, &group, Some(&after)).await;
-    let third = applied(world.store.commit(&group, &token, &after, &structural("{}", 2)).await);
+    let (token, _) = lock_and_load(&*fixture.store, &group, Some(&after)).await;
+    let third = expect_applied(fixture.store.commit(&group, &token, &after, &full_write("{}", 2)).await);
     assert_eq!(third.live_revision, after.live_revision + 1);
 }
 
-pub(crate) async fn partial_writes_lie_over_the_aggregate_until_it_is_written(world: &World) {
+pub(crate) async fn partial_writes_lie_over_the_aggregate_until_it_is_written(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let key = world.keys.metadata(&group);
-    let aggregate = world.field(&key, "aggregate");
-    let (token, _) = enter(&*world.store, &group, Some(&stamp)).await;
+    let version = create_group(&*fixture.store, &group).await;
+    let key = fixture.keys.metadata(&group);
+    let aggregate = fixture.field(&key, "aggregate");
+    let (token, _) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
     // More members than one call of HSET takes.
     let members: Vec<_> = (0..1_200).map(|number| (format!("m{number}"), number.to_string())).collect();
-    let kind = WriteKind::Partial { group: "{}".into(), members, revision: 2, overlay: Overlay::default() };
-    let write = Write::of(kind, None, Timestamp::default());
-    let second = applied(world.store.commit(&group, &token, &stamp, &write).await);
-    assert_eq!((second.revision, second.live_revision), (2, stamp.live_revision + 1));
-    assert_eq!(world.field(&key, "aggregate"), aggregate);
+    let kind = WriteKind::Partial { group: "{}".into(), members, revision: 2, delta: Delta::default() };
+    let write = Write::new(kind, None, Timestamp::default());
+    let second = expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
+    assert_eq!((second.revision, second.live_revision), (2, version.live_revision + 1));
+    assert_eq!(fixture.field(&key, "aggregate"), aggregate);
     for (name, text) in [("group", "{}"), ("revision", "2"), ("layoutVersion", "3"), ("member:m1199", "1199")]
     {
-        assert_eq!(world.field(&key, name).as_deref(), Some(text), "{name}");
+        assert_eq!(fixture.field(&key, name).as_deref(), Some(text), "{name}");
     }
 
-    let (token, _) = enter(&*world.store, &group, Some(&second)).await;
-    let mut write = structural("{}", 3);
-    write.removed_overlay = (0..1_200).map(|number| format!("member:m{number}")).collect();
-    write.removed_overlay.push("group".into());
-    applied(world.store.commit(&group, &token, &second, &write).await);
-    let names: Vec<_> = world.hash(&key).into_keys().collect();
+    let (token, _) = lock_and_load(&*fixture.store, &group, Some(&second)).await;
+    let mut write = full_write("{}", 3);
+    write.obsolete_fields = (0..1_200).map(|number| format!("member:m{number}")).collect();
+    write.obsolete_fields.push("group".into());
+    expect_applied(fixture.store.commit(&group, &token, &second, &write).await);
+    let names: Vec<_> = fixture.hash(&key).into_keys().collect();
     assert!(!names.iter().any(|name| name == "group" || name.starts_with("member:")), "{names:?}");
-    assert_eq!(world.field(&key, "layoutVersion").as_deref(), Some("2"));
+    assert_eq!(fixture.field(&key, "layoutVersion").as_deref(), Some("2"));
 }
 
-pub(crate) async fn who_remembers_a_late_state_is_told_what_was_written_since(world: &World) {
+pub(crate) async fn who_remembers_a_late_state_is_told_what_was_written_since(fixture: &Backend) {
     let group = group("orders");
-    let first = created(&*world.store, &group).await;
-    let commit = async |expected: &Stamp, write: Write| {
-        let (token, _) = enter(&*world.store, &group, Some(expected)).await;
-        applied(world.store.commit(&group, &token, expected, &write).await)
+    let first = create_group(&*fixture.store, &group).await;
+    let commit = async |expected: &StoreVersion, write: Write| {
+        let (token, _) = lock_and_load(&*fixture.store, &group, Some(expected)).await;
+        expect_applied(fixture.store.commit(&group, &token, expected, &write).await)
     };
-    let remembered = |write: Write| Write { is_remembered: true, ..write };
-    let changes = async |known: &Stamp| {
-        let (token, entered) = enter(&*world.store, &group, Some(known)).await;
-        world.store.release(&group, &token).await.unwrap();
-        match entered {
-            Entered::Changed { changes, .. } => Some(changes),
-            Entered::Loaded { .. } => None,
+    let with_changelog = |write: Write| Write { in_changelog: true, ..write };
+    let changes = async |cached: &StoreVersion| {
+        let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(cached)).await;
+        fixture.store.unlock(&group, &token).await.unwrap();
+        match lock_result {
+            LockResult::Changed { changes, .. } => Some(changes),
+            LockResult::Loaded { .. } => None,
             other => panic!("{other:?}"),
         }
     };
     let live = [("m1", "{}"), ("m2", "{\"l\":1}"), ("주문🙂", "{}")];
-    let second = commit(&first, remembered(lease_only(&live))).await;
-    let mut write = remembered(lease_only(&[("m2", "{\"l\":2}")]));
-    write.removed_live = vec!["m1".into()];
+    let second = commit(&first, with_changelog(lease_write(&live))).await;
+    let mut write = with_changelog(lease_write(&[("m2", "{\"l\":2}")]));
+    write.removed_leases = vec!["m1".into()];
     let third = commit(&second, write).await;
     let found = changes(&first).await.expect("two writes ago");
     assert_eq!(found.removed, ["live:m1"]);
@@ -204,116 +209,119 @@ pub(crate) async fn who_remembers_a_late_state_is_told_what_was_written_since(wo
     assert_eq!(found.fields["writeId"], third.write_id.as_bytes());
     assert!(!changes(&second).await.expect("one write ago").fields.contains_key("live:주문🙂"));
 
-    let stranger = Stamp { write_id: "lost".into(), ..first.clone() };
-    assert_eq!(changes(&stranger).await, None, "of another history");
-    let ahead = Stamp { live_revision: third.live_revision + 1, ..third.clone() };
+    let other = StoreVersion { write_id: "lost".into(), ..first.clone() };
+    assert_eq!(changes(&other).await, None, "of another history");
+    let ahead = StoreVersion { live_revision: third.live_revision + 1, ..third.clone() };
     assert_eq!(changes(&ahead).await, None, "redis has lost writes");
     // Of somebody who does not remember them.
-    let fourth = commit(&third, lease_only(&live)).await;
+    let fourth = commit(&third, lease_write(&live)).await;
     assert_eq!((changes(&first).await, changes(&third).await), (None, None));
-    let mut last = commit(&fourth, remembered(structural("{}", 2))).await;
+    let mut last = commit(&fourth, with_changelog(full_write("{}", 2))).await;
     assert_eq!(changes(&fourth).await, None, "everything was written");
-    let known = last.clone();
+    let cached = last.clone();
     for _ in 0..32 {
-        last = commit(&last, remembered(lease_only(&live))).await;
+        last = commit(&last, with_changelog(lease_write(&live))).await;
     }
-    assert!(changes(&known).await.is_some());
-    commit(&last, remembered(lease_only(&live))).await;
-    assert_eq!(changes(&known).await, None, "too long ago");
+    assert!(changes(&cached).await.is_some());
+    commit(&last, with_changelog(lease_write(&live))).await;
+    assert_eq!(changes(&cached).await, None, "too long ago");
 }
 
-pub(crate) async fn a_lost_mutex_writes_nothing(world: &World) {
+pub(crate) async fn a_lost_mutex_writes_nothing(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let (first, _) = enter(&*world.store, &group, None).await;
-    world.remove(&world.keys.mutex(&group));
-    let write = structural("{\"lost\":1}", 2);
-    conflicts(&world.store.commit(&group, &first, &stamp, &write).await, Conflict::MutexLost);
-    let (second, _) = enter(&*world.store, &group, None).await;
-    conflicts(&world.store.commit(&group, &first, &stamp, &write).await, Conflict::MutexLost);
-    assert_eq!(world.field(&world.keys.metadata(&group), "revision").as_deref(), Some("1"));
-    assert!(world.store.renew(&group, &second).await.unwrap());
+    let version = create_group(&*fixture.store, &group).await;
+    let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
+    fixture.remove(&fixture.keys.mutex(&group));
+    let write = full_write("{\"lost\":1}", 2);
+    assert_conflict(&fixture.store.commit(&group, &first, &version, &write).await, Conflict::MutexLost);
+    let (second, _) = lock_and_load(&*fixture.store, &group, None).await;
+    assert_conflict(&fixture.store.commit(&group, &first, &version, &write).await, Conflict::MutexLost);
+    assert_eq!(fixture.field(&fixture.keys.metadata(&group), "revision").as_deref(), Some("1"));
+    assert!(fixture.store.extend_lock(&group, &second).await.unwrap());
 }
 
-pub(crate) async fn a_vanished_key_is_never_created_again(world: &World) {
+pub(crate) async fn a_vanished_key_is_never_created_again(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let key = world.keys.metadata(&group);
-    for write in [structural("{}", 2), lease_only(&[("m", "{}")])] {
-        let (token, _) = enter(&*world.store, &group, None).await;
-        world.remove(&key);
-        conflicts(&world.store.commit(&group, &token, &stamp, &write).await, Conflict::Missing);
-        assert_eq!(world.kind(&key), "none");
-        assert!(is_free(&*world.store, &group).await);
+    let version = create_group(&*fixture.store, &group).await;
+    let key = fixture.keys.metadata(&group);
+    for write in [full_write("{}", 2), lease_write(&[("m", "{}")])] {
+        let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
+        fixture.remove(&key);
+        assert_conflict(&fixture.store.commit(&group, &token, &version, &write).await, Conflict::Missing);
+        assert_eq!(fixture.key_type(&key), "none");
+        assert!(is_unlocked(&*fixture.store, &group).await);
     }
-    let (_, entered) = enter(&*world.store, &group, Some(&stamp)).await;
-    assert!(matches!(entered, Entered::Missing { tombstone: None, .. }), "{entered:?}");
+    let (_, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
+    assert!(matches!(lock_result, LockResult::Missing { tombstone: None, .. }), "{lock_result:?}");
 }
 
-pub(crate) async fn a_key_of_another_type_is_never_touched(world: &World) {
+pub(crate) async fn a_key_of_another_type_is_never_touched(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let key = world.keys.metadata(&group);
-    let (token, _) = enter(&*world.store, &group, None).await;
-    world.put_text(&key, "somebody else's");
-    let outcome = world.store.commit(&group, &token, &stamp, &structural("{}", 2)).await;
-    conflicts(&outcome, Conflict::WrongType);
-    let (token, entered) = enter(&*world.store, &group, Some(&stamp)).await;
-    assert!(matches!(&entered, Entered::WrongType { found, .. } if found == "string"), "{entered:?}");
-    world.store.release(&group, &token).await.unwrap();
-    let created = world.store.create(&group, &token, None, &structural("{}", 1)).await;
-    conflicts(&created, Conflict::WrongType);
-    assert_eq!(world.kind(&key), "string");
-    assert!(is_free(&*world.store, &group).await);
+    let version = create_group(&*fixture.store, &group).await;
+    let key = fixture.keys.metadata(&group);
+    let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
+    fixture.put_string(&key, "somebody else's");
+    let outcome = fixture.store.commit(&group, &token, &version, &full_write("{}", 2)).await;
+    assert_conflict(&outcome, Conflict::WrongType);
+    let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
+    assert!(
+        matches!(&lock_result, LockResult::WrongType { found, .. } if found == "string"),
+        "{lock_result:?}"
+    );
+    fixture.store.unlock(&group, &token).await.unwrap();
+    let created = fixture.store.create(&group, &token, None, &full_write("{}", 1)).await;
+    assert_conflict(&created, Conflict::WrongType);
+    assert_eq!(fixture.key_type(&key), "string");
+    assert!(is_unlocked(&*fixture.store, &group).await);
 }
 
-pub(crate) async fn a_ttl_is_reported_and_removed(world: &World) {
+pub(crate) async fn a_ttl_is_reported_and_removed(fixture: &Backend) {
     let group = group("orders");
-    let mut stamp = created(&*world.store, &group).await;
-    let key = world.keys.metadata(&group);
-    for write in [structural("{}", 2), lease_only(&[("m", "{}")])] {
-        world.expire_in(&key, std::time::Duration::from_secs(600));
-        let (token, entered) = enter(&*world.store, &group, Some(&stamp)).await;
-        assert!(matches!(entered, Entered::Unchanged { has_ttl: true, .. }), "{entered:?}");
-        world.store.release(&group, &token).await.unwrap();
-        let (token, entered) = enter(&*world.store, &group, None).await;
-        assert!(matches!(entered, Entered::Loaded { has_ttl: true, .. }), "{entered:?}");
-        stamp = applied(world.store.commit(&group, &token, &stamp, &write).await);
-        assert_eq!(world.ttl_ms(&key), None);
+    let mut version = create_group(&*fixture.store, &group).await;
+    let key = fixture.keys.metadata(&group);
+    for write in [full_write("{}", 2), lease_write(&[("m", "{}")])] {
+        fixture.expire_in(&key, std::time::Duration::from_secs(600));
+        let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
+        assert!(matches!(lock_result, LockResult::Unchanged { has_ttl: true, .. }), "{lock_result:?}");
+        fixture.store.unlock(&group, &token).await.unwrap();
+        let (token, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
+        assert!(matches!(lock_result, LockResult::Loaded { has_ttl: true, .. }), "{lock_result:?}");
+        version = expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
+        assert_eq!(fixture.ttl_ms(&key), None);
     }
-    let (_, entered) = enter(&*world.store, &group, None).await;
-    assert!(matches!(entered, Entered::Loaded { has_ttl: false, .. }), "{entered:?}");
+    let (_, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
+    assert!(matches!(lock_result, LockResult::Loaded { has_ttl: false, .. }), "{lock_result:?}");
 }
 
-pub(crate) async fn ten_thousand_live_fields_in_one_commit(world: &World) {
+pub(crate) async fn ten_thousand_live_fields_in_one_commit(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let (token, _) = enter(&*world.store, &group, None).await;
-    let mut write = structural("{}", 2);
-    write.live =
+    let version = create_group(&*fixture.store, &group).await;
+    let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
+    let mut write = full_write("{}", 2);
+    write.leases =
         (0..10_000).map(|number| (format!("member-{number}"), format!("{{\"n\":{number}}}"))).collect();
-    let second = applied(world.store.commit(&group, &token, &stamp, &write).await);
-    let (token, entered) = enter(&*world.store, &group, None).await;
-    let fields = loaded(entered);
+    let second = expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
+    let (token, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
+    let fields = loaded(lock_result);
     assert_eq!(fields.len(), 10_007);
     assert_eq!(fields["live:member-9999"], b"{\"n\":9999}");
 
-    let mut write = structural("{}", 3);
-    write.removed_live = (0..10_000).map(|number| format!("member-{number}")).collect();
-    write.live = vec![("stays".into(), "{}".into())];
-    applied(world.store.commit(&group, &token, &second, &write).await);
-    let (_, entered) = enter(&*world.store, &group, None).await;
+    let mut write = full_write("{}", 3);
+    write.removed_leases = (0..10_000).map(|number| format!("member-{number}")).collect();
+    write.leases = vec![("stays".into(), "{}".into())];
+    expect_applied(fixture.store.commit(&group, &token, &second, &write).await);
+    let (_, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
     assert_eq!(
-        loaded(entered).keys().filter(|name| name.starts_with("live:")).collect::<Vec<_>>(),
+        loaded(lock_result).keys().filter(|name| name.starts_with("live:")).collect::<Vec<_>>(),
         ["live:stays"]
     );
 }
 
-pub(crate) async fn numbers_keep_every_digit(world: &World) {
+pub(crate) async fn numbers_keep_every_digit(fixture: &Backend) {
     let group = group("orders");
-    let key = world.keys.metadata(&group);
+    let key = fixture.keys.metadata(&group);
     let big = (1_u64 << 53) + 1;
-    world.put_hash(
+    fixture.put_hash(
         &key,
         &[
             ("aggregate", b"{}"),
@@ -321,56 +329,60 @@ pub(crate) async fn numbers_keep_every_digit(world: &World) {
             ("liveRevision", b"9007199254740993"),
         ],
     );
-    let stamp = Stamp { revision: big, live_revision: big, write_id: String::new() };
+    let version = StoreVersion { revision: big, live_revision: big, write_id: String::new() };
     // One less is the same number to a float.
-    for near in
-        [Stamp { revision: big - 1, ..stamp.clone() }, Stamp { live_revision: big - 1, ..stamp.clone() }]
-    {
-        let (token, entered) = enter(&*world.store, &group, Some(&near)).await;
-        loaded(entered);
-        conflicts(&world.store.commit(&group, &token, &near, &structural("{}", big)).await, Conflict::Moved);
+    for near in [
+        StoreVersion { revision: big - 1, ..version.clone() },
+        StoreVersion { live_revision: big - 1, ..version.clone() },
+    ] {
+        let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&near)).await;
+        loaded(lock_result);
+        assert_conflict(
+            &fixture.store.commit(&group, &token, &near, &full_write("{}", big)).await,
+            Conflict::VersionMismatch,
+        );
     }
-    let (token, entered) = enter(&*world.store, &group, Some(&stamp)).await;
-    assert!(matches!(entered, Entered::Unchanged { .. }), "{entered:?}");
-    applied(world.store.commit(&group, &token, &stamp, &structural("{}", big + 1)).await);
-    assert_eq!(world.field(&key, "revision").as_deref(), Some("9007199254740994"));
-    assert_eq!(world.field(&key, "liveRevision").as_deref(), Some("9007199254740994"));
+    let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
+    assert!(matches!(lock_result, LockResult::Unchanged { .. }), "{lock_result:?}");
+    expect_applied(fixture.store.commit(&group, &token, &version, &full_write("{}", big + 1)).await);
+    assert_eq!(fixture.field(&key, "revision").as_deref(), Some("9007199254740994"));
+    assert_eq!(fixture.field(&key, "liveRevision").as_deref(), Some("9007199254740994"));
 }
 
-pub(crate) async fn bytes_survive(world: &World) {
+pub(crate) async fn bytes_survive(fixture: &Backend) {
     let group = group("orders");
     let bytes: Vec<u8> = (0..=255).collect();
-    world.put_hash(&world.keys.metadata(&group), &[("aggregate", &bytes), ("revision", b"1")]);
-    let (_, entered) = enter(&*world.store, &group, None).await;
-    assert_eq!(loaded(entered)["aggregate"], bytes);
+    fixture.put_hash(&fixture.keys.metadata(&group), &[("aggregate", &bytes), ("revision", b"1")]);
+    let (_, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
+    assert_eq!(loaded(lock_result)["aggregate"], bytes);
 }
 
-pub(crate) async fn history_grows_and_is_capped(world: &World) {
+pub(crate) async fn history_grows_and_is_capped(fixture: &Backend) {
     let group = group("orders");
-    let mut stamp = created(&*world.store, &group).await;
-    let key = world.keys.history(&group);
-    assert_eq!(world.kind(&key), "none");
+    let mut version = create_group(&*fixture.store, &group).await;
+    let key = fixture.keys.history(&group);
+    assert_eq!(fixture.key_type(&key), "none");
     for number in 0..1300 {
-        let (token, _) = enter(&*world.store, &group, Some(&stamp)).await;
-        let mut write = lease_only(&[]);
+        let (token, _) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
+        let mut write = lease_write(&[]);
         write.history = Some(format!("{{\"n\":{number}}}"));
-        stamp = applied(world.store.commit(&group, &token, &stamp, &write).await);
+        version = expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
     }
-    let entries = world.history(&key);
+    let entries = fixture.history(&key);
     assert!((1000..1200).contains(&entries.len()), "{}", entries.len());
     assert_eq!(entries.last().map(String::as_str), Some("{\"n\":1299}"));
 }
 
-pub(crate) async fn a_history_of_another_type_fails_nothing(world: &World) {
+pub(crate) async fn a_history_of_another_type_fails_nothing(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let key = world.keys.history(&group);
-    world.put_text(&key, "no stream");
-    let (token, _) = enter(&*world.store, &group, None).await;
-    let mut write = structural("{}", 2);
+    let version = create_group(&*fixture.store, &group).await;
+    let key = fixture.keys.history(&group);
+    fixture.put_string(&key, "no stream");
+    let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
+    let mut write = full_write("{}", 2);
     write.history = Some("{}".into());
-    applied(world.store.commit(&group, &token, &stamp, &write).await);
-    assert_eq!(world.field(&world.keys.metadata(&group), "revision").as_deref(), Some("2"));
-    assert_eq!(world.kind(&key), "string");
-    assert!(is_free(&*world.store, &group).await);
+    expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
+    assert_eq!(fixture.field(&fixture.keys.metadata(&group), "revision").as_deref(), Some("2"));
+    assert_eq!(fixture.key_type(&key), "string");
+    assert!(is_unlocked(&*fixture.store, &group).await);
 }

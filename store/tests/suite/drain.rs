@@ -1,24 +1,24 @@
 //! Proving shards empty and deleting them, as far as it is the same without streams.
 
 use rsc_core::ShardSet;
-use rsc_store::{ShardDeletion, ShardProof};
+use rsc_store::{DrainStatus, ShardDeletion};
 
-use crate::support::hands::World;
+use crate::support::hands::Backend;
 
 fn coordinated() -> [String; 1] {
     ["billing".to_owned()]
 }
 
-pub(crate) async fn what_does_not_exist_is_proven_and_absent(world: &World) {
+pub(crate) async fn what_does_not_exist_is_proven_and_absent(fixture: &Backend) {
     let shards = ShardSet::from([2, 5, 700]);
-    let proofs = world.store.prove_empty("orders", &shards, &coordinated()).await.unwrap();
-    assert_eq!(proofs.keys().copied().collect::<ShardSet>(), shards);
-    for proof in proofs.values() {
-        assert_eq!(*proof, ShardProof::Empty { key_exists: false, ghosts: 0 });
+    let checks = fixture.store.check_drained("orders", &shards, &coordinated()).await.unwrap();
+    assert_eq!(checks.keys().copied().collect::<ShardSet>(), shards);
+    for check in checks.values() {
+        assert_eq!(*check, DrainStatus::Empty { key_exists: false, dangling: 0 });
     }
-    let none = world.store.prove_empty("orders", &ShardSet::new(), &coordinated()).await.unwrap();
+    let none = fixture.store.check_drained("orders", &ShardSet::new(), &coordinated()).await.unwrap();
     assert!(none.is_empty());
-    let deletion = world
+    let deletion = fixture
         .store
         .delete_shard("orders", 5, &coordinated(), rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
         .await
@@ -26,28 +26,28 @@ pub(crate) async fn what_does_not_exist_is_proven_and_absent(world: &World) {
     assert_eq!(deletion, ShardDeletion::Absent);
 }
 
-pub(crate) async fn what_was_only_provisioned_is_proven_and_deleted(world: &World) {
+pub(crate) async fn what_was_only_provisioned_is_proven_and_deleted(fixture: &Backend) {
     let shards = ShardSet::from([0, 3]);
-    world.store.provision("orders", "billing", &shards).await.unwrap();
-    let exists = world.server().is_some();
-    for proof in world.store.prove_empty("orders", &shards, &coordinated()).await.unwrap().values() {
-        assert_eq!(*proof, ShardProof::Empty { key_exists: exists, ghosts: 0 });
+    fixture.store.provision("orders", "billing", &shards).await.unwrap();
+    let exists = fixture.server().is_some();
+    for check in fixture.store.check_drained("orders", &shards, &coordinated()).await.unwrap().values() {
+        assert_eq!(*check, DrainStatus::Empty { key_exists: exists, dangling: 0 });
     }
     // A call that was held up for too long on its way looks at nothing and deletes nothing.
     let past = rsc_protocol::Timestamp::from_millis(1);
-    let late = world.store.delete_shard("orders", 3, &coordinated(), past).await.unwrap();
+    let late = fixture.store.delete_shard("orders", 3, &coordinated(), past).await.unwrap();
     let expected = if exists { ShardDeletion::TooLate } else { ShardDeletion::Absent };
     assert_eq!(late, expected);
-    assert_eq!(world.kind("orders:3"), if exists { "stream" } else { "none" });
-    let deletion = world
+    assert_eq!(fixture.key_type("orders:3"), if exists { "stream" } else { "none" });
+    let deletion = fixture
         .store
         .delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
         .await
         .unwrap();
     let expected = if exists { ShardDeletion::Deleted } else { ShardDeletion::Absent };
     assert_eq!(deletion, expected);
-    assert_eq!(world.kind("orders:3"), "none");
-    let again = world
+    assert_eq!(fixture.key_type("orders:3"), "none");
+    let again = fixture
         .store
         .delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
         .await

@@ -2,108 +2,114 @@
 
 use std::time::Duration;
 
-use rsc_store::{Conflict, Entered, Outcome, StoreError};
+use rsc_store::{Conflict, LockResult, StoreError, WriteOutcome};
 
-use crate::support::hands::World;
-use crate::support::{applied, created, enter, eventually, group, is_free, lease_only, structural, token};
+use crate::support::hands::Backend;
+use crate::support::{
+    create_group, eventually, expect_applied, full_write, group, is_unlocked, lease_write, lock_and_load,
+    token,
+};
 
-pub(crate) async fn busy_names_the_holder_and_takes_nothing(world: &World) {
+pub(crate) async fn busy_names_the_holder_and_takes_nothing(fixture: &Backend) {
     let group = group("orders");
-    created(&*world.store, &group).await;
-    let (first, _) = enter(&*world.store, &group, None).await;
+    create_group(&*fixture.store, &group).await;
+    let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
     let second = token();
-    let entered = world.store.enter(&group, &second, None, None).await.unwrap();
-    assert_eq!(entered, Entered::Busy { holder: first.as_str().to_owned() });
-    assert!(world.store.renew(&group, &first).await.unwrap());
-    assert!(!world.store.renew(&group, &second).await.unwrap());
+    let lock_result = fixture.store.lock_and_load(&group, &second, None, None).await.unwrap();
+    assert_eq!(lock_result, LockResult::Busy { holder: first.as_str().to_owned() });
+    assert!(fixture.store.extend_lock(&group, &first).await.unwrap());
+    assert!(!fixture.store.extend_lock(&group, &second).await.unwrap());
 }
 
-pub(crate) async fn the_same_token_takes_it_again(world: &World) {
+pub(crate) async fn the_same_token_takes_it_again(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let (token, _) = enter(&*world.store, &group, None).await;
-    let again = world.store.enter(&group, &token, None, Some(&stamp)).await.unwrap();
-    assert!(matches!(again, Entered::Unchanged { .. }), "{again:?}");
+    let version = create_group(&*fixture.store, &group).await;
+    let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
+    let again = fixture.store.lock_and_load(&group, &token, None, Some(&version)).await.unwrap();
+    assert!(matches!(again, LockResult::Unchanged { .. }), "{again:?}");
 }
 
-pub(crate) async fn a_token_may_be_taken_over_and_no_other(world: &World) {
+pub(crate) async fn a_token_may_be_taken_over_and_no_other(fixture: &Backend) {
     let group = group("orders");
-    created(&*world.store, &group).await;
-    let (earlier, _) = enter(&*world.store, &group, None).await;
-    let (stranger, fresh) = (token(), token());
-    let entered = world.store.enter(&group, &fresh, Some(&stranger), None).await.unwrap();
-    assert!(matches!(entered, Entered::Busy { .. }), "{entered:?}");
-    let entered = world.store.enter(&group, &fresh, Some(&earlier), None).await.unwrap();
-    assert!(matches!(entered, Entered::Loaded { .. }), "{entered:?}");
-    assert!(world.store.renew(&group, &fresh).await.unwrap());
+    create_group(&*fixture.store, &group).await;
+    let (earlier, _) = lock_and_load(&*fixture.store, &group, None).await;
+    let (other, fresh) = (token(), token());
+    let lock_result = fixture.store.lock_and_load(&group, &fresh, Some(&other), None).await.unwrap();
+    assert!(matches!(lock_result, LockResult::Busy { .. }), "{lock_result:?}");
+    let lock_result = fixture.store.lock_and_load(&group, &fresh, Some(&earlier), None).await.unwrap();
+    assert!(matches!(lock_result, LockResult::Loaded { .. }), "{lock_result:?}");
+    assert!(fixture.store.extend_lock(&group, &fresh).await.unwrap());
 }
 
-pub(crate) async fn the_taken_over_token_can_no_longer_commit(world: &World) {
+pub(crate) async fn the_taken_over_token_can_no_longer_commit(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let (earlier, _) = enter(&*world.store, &group, None).await;
+    let version = create_group(&*fixture.store, &group).await;
+    let (earlier, _) = lock_and_load(&*fixture.store, &group, None).await;
     let fresh = token();
-    world.store.enter(&group, &fresh, Some(&earlier), None).await.unwrap();
-    let late = world.store.commit(&group, &earlier, &stamp, &structural("{}", 2)).await;
-    assert!(matches!(late, Outcome::Conflict(Conflict::MutexLost)), "{late:?}");
-    applied(world.store.commit(&group, &fresh, &stamp, &structural("{}", 2)).await);
+    fixture.store.lock_and_load(&group, &fresh, Some(&earlier), None).await.unwrap();
+    let late = fixture.store.commit(&group, &earlier, &version, &full_write("{}", 2)).await;
+    assert!(matches!(late, WriteOutcome::Conflict(Conflict::MutexLost)), "{late:?}");
+    expect_applied(fixture.store.commit(&group, &fresh, &version, &full_write("{}", 2)).await);
 }
 
-pub(crate) async fn it_expires_by_itself(world: &World) {
+pub(crate) async fn it_expires_by_itself(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let (first, _) = enter(&*world.store, &group, None).await;
+    let version = create_group(&*fixture.store, &group).await;
+    let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
     let second = token();
     eventually("the mutex expires", || async {
-        !matches!(world.store.enter(&group, &second, None, None).await.unwrap(), Entered::Busy { .. })
+        !matches!(
+            fixture.store.lock_and_load(&group, &second, None, None).await.unwrap(),
+            LockResult::Busy { .. }
+        )
     })
     .await;
-    let late = world.store.commit(&group, &first, &stamp, &structural("{}", 2)).await;
-    assert!(matches!(late, Outcome::Conflict(Conflict::MutexLost)), "{late:?}");
+    let late = fixture.store.commit(&group, &first, &version, &full_write("{}", 2)).await;
+    assert!(matches!(late, WriteOutcome::Conflict(Conflict::MutexLost)), "{late:?}");
 }
 
 /// Set by hand, or taken before Redis time went back: nobody would get in for as long.
-pub(crate) async fn one_without_an_end_or_with_one_too_far_away_ends_in_time(world: &World) {
+pub(crate) async fn one_without_an_end_or_with_one_too_far_away_ends_in_time(fixture: &Backend) {
     let group = group("orders");
-    created(&*world.store, &group).await;
-    let (of_group, of_stream) = (world.keys.mutex(&group), world.keys.stream_mutex("orders"));
-    let stranger = token();
-    let ask = async || {
-        let entered = world.store.enter(&group, &stranger, None, None).await.unwrap();
-        assert_eq!(entered, Entered::Busy { holder: "other".to_owned() });
-        let holder = world.store.lock_stream("orders", &stranger).await.unwrap();
+    create_group(&*fixture.store, &group).await;
+    let (of_group, of_stream) = (fixture.keys.mutex(&group), fixture.keys.stream_mutex("orders"));
+    let other = token();
+    let try_lock = async || {
+        let lock_result = fixture.store.lock_and_load(&group, &other, None, None).await.unwrap();
+        assert_eq!(lock_result, LockResult::Busy { holder: "other".to_owned() });
+        let holder = fixture.store.lock_stream("orders", &other).await.unwrap();
         assert_eq!(holder.as_deref(), Some("other"));
     };
     for key in [&of_group, &of_stream] {
-        world.put_text(key, "other");
+        fixture.put_string(key, "other");
     }
-    ask().await;
+    try_lock().await;
     for key in [&of_group, &of_stream] {
-        assert!(is_long(world.ttl_ms(key)), "it had no end");
-        world.expire_in(key, Duration::from_secs(3_600));
+        assert!(is_long(fixture.ttl_ms(key)), "it had no end");
+        fixture.expire_in(key, Duration::from_secs(3_600));
     }
-    ask().await;
+    try_lock().await;
     for key in [&of_group, &of_stream] {
-        assert!(world.ttl_ms(key).is_some_and(|left| left <= 600_000), "it had an hour");
-        world.expire_in(key, SHORT);
+        assert!(fixture.ttl_ms(key).is_some_and(|left| left <= 600_000), "it had an hour");
+        fixture.expire_in(key, SHORT);
     }
-    ask().await;
+    try_lock().await;
     for key in [&of_group, &of_stream] {
-        assert!(!is_long(world.ttl_ms(key)), "asking prolongs nothing");
+        assert!(!is_long(fixture.ttl_ms(key)), "asking prolongs nothing");
     }
 }
 
-pub(crate) async fn taking_it_again_starts_its_ttl_anew(world: &World) {
+pub(crate) async fn taking_it_again_starts_its_ttl_anew(fixture: &Backend) {
     let group = group("orders");
-    created(&*world.store, &group).await;
-    let (first, _) = enter(&*world.store, &group, None).await;
-    let key = world.keys.mutex(&group);
-    world.expire_in(&key, SHORT);
-    world.store.enter(&group, &first, None, None).await.unwrap();
-    assert!(is_long(world.ttl_ms(&key)));
-    world.expire_in(&key, SHORT);
-    world.store.enter(&group, &token(), Some(&first), None).await.unwrap();
-    assert!(is_long(world.ttl_ms(&key)));
+    create_group(&*fixture.store, &group).await;
+    let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
+    let key = fixture.keys.mutex(&group);
+    fixture.expire_in(&key, SHORT);
+    fixture.store.lock_and_load(&group, &first, None, None).await.unwrap();
+    assert!(is_long(fixture.ttl_ms(&key)));
+    fixture.expire_in(&key, SHORT);
+    fixture.store.lock_and_load(&group, &token(), Some(&first), None).await.unwrap();
+    assert!(is_long(fixture.ttl_ms(&key)));
 }
 
 /// Much shorter than the TTL of the cases that do not wait for its end, and longer than any of them.
@@ -113,83 +119,83 @@ fn is_long(ttl_ms: Option<i64>) -> bool {
     ttl_ms.is_some_and(|ttl_ms| ttl_ms > 300_000)
 }
 
-pub(crate) async fn a_stranger_releases_nothing(world: &World) {
+pub(crate) async fn a_stranger_releases_nothing(fixture: &Backend) {
     let group = group("orders");
-    created(&*world.store, &group).await;
-    let (token_of_holder, _) = enter(&*world.store, &group, None).await;
-    world.store.release(&group, &token()).await.unwrap();
-    assert!(!is_free(&*world.store, &group).await);
-    world.store.release(&group, &token_of_holder).await.unwrap();
-    assert!(is_free(&*world.store, &group).await);
-    world.store.release(&group, &token_of_holder).await.unwrap();
+    create_group(&*fixture.store, &group).await;
+    let (holder, _) = lock_and_load(&*fixture.store, &group, None).await;
+    fixture.store.unlock(&group, &token()).await.unwrap();
+    assert!(!is_unlocked(&*fixture.store, &group).await);
+    fixture.store.unlock(&group, &holder).await.unwrap();
+    assert!(is_unlocked(&*fixture.store, &group).await);
+    fixture.store.unlock(&group, &holder).await.unwrap();
 }
 
-pub(crate) async fn renew_extends_only_the_holders(world: &World) {
+pub(crate) async fn renew_extends_only_the_holders(fixture: &Backend) {
     let group = group("orders");
-    created(&*world.store, &group).await;
-    assert!(!world.store.renew(&group, &token()).await.unwrap());
-    let (holder, _) = enter(&*world.store, &group, None).await;
-    let key = world.keys.mutex(&group);
-    world.expire_in(&key, SHORT);
-    assert!(!world.store.renew(&group, &token()).await.unwrap());
-    assert!(!is_long(world.ttl_ms(&key)));
-    assert!(world.store.renew(&group, &holder).await.unwrap());
-    assert!(is_long(world.ttl_ms(&key)));
+    create_group(&*fixture.store, &group).await;
+    assert!(!fixture.store.extend_lock(&group, &token()).await.unwrap());
+    let (holder, _) = lock_and_load(&*fixture.store, &group, None).await;
+    let key = fixture.keys.mutex(&group);
+    fixture.expire_in(&key, SHORT);
+    assert!(!fixture.store.extend_lock(&group, &token()).await.unwrap());
+    assert!(!is_long(fixture.ttl_ms(&key)));
+    assert!(fixture.store.extend_lock(&group, &holder).await.unwrap());
+    assert!(is_long(fixture.ttl_ms(&key)));
     // What has expired is not revived.
-    world.remove(&key);
-    assert!(!world.store.renew(&group, &holder).await.unwrap());
-    assert_eq!(world.kind(&key), "none");
+    fixture.remove(&key);
+    assert!(!fixture.store.extend_lock(&group, &holder).await.unwrap());
+    assert_eq!(fixture.key_type(&key), "none");
 }
 
-pub(crate) async fn a_key_of_another_type_is_refused_by_name(world: &World) {
+pub(crate) async fn a_key_of_another_type_is_refused_by_name(fixture: &Backend) {
     let group = group("orders");
-    let stamp = created(&*world.store, &group).await;
-    let key = world.keys.mutex(&group);
-    world.put_hash(&key, &[("a", b"b")]);
+    let version = create_group(&*fixture.store, &group).await;
+    let key = fixture.keys.mutex(&group);
+    fixture.put_hash(&key, &[("a", b"b")]);
     let token = token();
-    let named = |error: &StoreError| {
+    let assert_names_key = |error: &StoreError| {
         assert!(matches!(error, StoreError::WrongType(_)), "{error:?}");
         assert!(error.to_string().contains(&key), "{error}");
     };
-    named(&world.store.enter(&group, &token, None, None).await.unwrap_err());
-    named(&world.store.renew(&group, &token).await.unwrap_err());
-    named(&world.store.release(&group, &token).await.unwrap_err());
+    assert_names_key(&fixture.store.lock_and_load(&group, &token, None, None).await.unwrap_err());
+    assert_names_key(&fixture.store.extend_lock(&group, &token).await.unwrap_err());
+    assert_names_key(&fixture.store.unlock(&group, &token).await.unwrap_err());
     let writes = [
-        world.store.commit(&group, &token, &stamp, &lease_only(&[("m", "{}")])).await,
-        world.store.create(&group, &token, None, &structural("{}", 1)).await,
-        world.store.delete(&group, &token, None, None).await,
+        fixture.store.commit(&group, &token, &version, &lease_write(&[("m", "{}")])).await,
+        fixture.store.create(&group, &token, None, &full_write("{}", 1)).await,
+        fixture.store.delete(&group, &token, None, None).await,
     ];
     for outcome in writes {
         match outcome {
-            Outcome::NotApplied(error) => named(&error),
+            WriteOutcome::NotApplied(error) => assert_names_key(&error),
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(world.kind(&key), "hash");
-    assert_eq!(world.field(&world.keys.metadata(&group), "writeId"), Some(stamp.write_id));
+    assert_eq!(fixture.key_type(&key), "hash");
+    assert_eq!(fixture.field(&fixture.keys.metadata(&group), "writeId"), Some(version.write_id));
 }
 
-pub(crate) async fn the_stream_mutex_is_one_per_prefix(world: &World) {
+pub(crate) async fn the_stream_mutex_is_one_per_prefix(fixture: &Backend) {
     let (first, second) = (token(), token());
-    assert_eq!(world.store.lock_stream("orders", &first).await.unwrap(), None);
-    assert_eq!(world.store.lock_stream("orders", &first).await.unwrap(), None);
-    let holder = world.store.lock_stream("orders", &second).await.unwrap();
+    assert_eq!(fixture.store.lock_stream("orders", &first).await.unwrap(), None);
+    assert_eq!(fixture.store.lock_stream("orders", &first).await.unwrap(), None);
+    let holder = fixture.store.lock_stream("orders", &second).await.unwrap();
     assert_eq!(holder.as_deref(), Some(first.as_str()));
-    assert_eq!(world.store.lock_stream("orders:2", &second).await.unwrap(), None);
-    world.put_hash(&world.keys.stream_mutex("parcels"), &[("a", b"b")]);
-    let error = world.store.lock_stream("parcels", &first).await.unwrap_err();
-    assert!(error.to_string().contains(&world.keys.stream_mutex("parcels")), "{error}");
+    assert_eq!(fixture.store.lock_stream("orders:2", &second).await.unwrap(), None);
+    fixture.put_hash(&fixture.keys.stream_mutex("parcels"), &[("a", b"b")]);
+    let error = fixture.store.lock_stream("parcels", &first).await.unwrap_err();
+    assert!(error.to_string().contains(&fixture.keys.stream_mutex("parcels")), "{error}");
 }
 
-pub(crate) async fn the_stream_mutex_is_renewed_and_given_back(world: &World) {
+pub(crate) async fn the_stream_mutex_is_renewed_and_given_back(fixture: &Backend) {
     let (first, second) = (token(), token());
-    assert_eq!(world.store.lock_stream("orders", &first).await.unwrap(), None);
-    let key = world.keys.stream_mutex("orders");
-    assert!(!world.store.renew_stream("orders", &second).await.unwrap());
-    world.store.unlock_stream("orders", &second).await.unwrap();
-    world.expire_in(&key, SHORT);
-    assert!(world.store.renew_stream("orders", &first).await.unwrap());
-    assert!(is_long(world.ttl_ms(&key)));
-    world.store.unlock_stream("orders", &first).await.unwrap();
-    assert_eq!(world.store.lock_stream("orders", &second).await.unwrap(), None);
+    assert_eq!(fixture.store.lock_stream("orders", &first).await.unwrap(), None);
+    let key = fixture.keys.stream_mutex("orders");
+    assert!(!fixture.store.extend_stream_lock("orders", &second).await.unwrap());
+    fixture.store.unlock_stream("orders", &second).await.unwrap();
+    fixture.expire_in(&key, SHORT);
+    assert!(fixture.store.extend_stream_lock("orders", &first).await.unwrap());
+    assert!(is_long(fixture.ttl_ms(&key)));
+    fixture.store.unlock_stream("orders", &first).await.unwrap();
+    assert_eq!(fixture.store.lock_stream("orders", &second).await.unwrap(), None);
 }

@@ -15,53 +15,53 @@ use rsc_store::{GroupStore, MemoryStore, RedisSettings, RedisStore};
 use super::server::RedisServer;
 
 /// A store and hands on its content.
-pub struct World {
+pub struct Backend {
     pub store: Arc<dyn GroupStore>,
     pub keys: Keys,
-    hands: Hands,
+    raw: RawAccess,
 }
 
-enum Hands {
+enum RawAccess {
     Redis(RedisServer),
     Memory(MemoryStore),
 }
 
-impl World {
+impl Backend {
     /// On a redis-server of its own.
     pub fn redis(mutex_ttl: Duration) -> Self {
         let server = RedisServer::start();
         let mut settings = RedisSettings::new(server.url());
         settings.mutex_ttl = mutex_ttl;
         settings.command_timeout = Duration::from_secs(20);
-        settings.link.connect_timeout = Duration::from_secs(20);
+        settings.connection.connect_timeout = Duration::from_secs(20);
         let store = RedisStore::new(&settings).unwrap();
-        World { store: Arc::new(store), keys: settings.keys, hands: Hands::Redis(server) }
+        Backend { store: Arc::new(store), keys: settings.keys, raw: RawAccess::Redis(server) }
     }
 
     /// In this process, on the system's clock.
     pub fn memory(mutex_ttl: Duration) -> Self {
         let keys = Keys::default();
         let store = MemoryStore::new(keys.clone(), mutex_ttl);
-        World { store: Arc::new(store.clone()), keys, hands: Hands::Memory(store) }
+        Backend { store: Arc::new(store.clone()), keys, raw: RawAccess::Memory(store) }
     }
 
     /// The server behind it, if there is one.
     pub fn server(&self) -> Option<&RedisServer> {
-        match &self.hands {
-            Hands::Redis(server) => Some(server),
-            Hands::Memory(_) => None,
+        match &self.raw {
+            RawAccess::Redis(server) => Some(server),
+            RawAccess::Memory(_) => None,
         }
     }
 
     /// Writes a hash anew.
     pub fn put_hash(&self, key: &str, fields: &[(&str, &[u8])]) {
-        match &self.hands {
-            Hands::Redis(server) => {
-                let mut connection = server.connection();
+        match &self.raw {
+            RawAccess::Redis(server) => {
+                let mut connection = server.blocking_connection();
                 let () = connection.del(key).unwrap();
                 let () = connection.hset_multiple(key, fields).unwrap();
             }
-            Hands::Memory(store) => {
+            RawAccess::Memory(store) => {
                 let fields = fields.iter().map(|(name, value)| ((*name).to_owned(), value.to_vec()));
                 store.edit(|keyspace| keyspace.set(key, Content::Hash(fields.collect())));
             }
@@ -69,10 +69,10 @@ impl World {
     }
 
     /// Writes a string.
-    pub fn put_text(&self, key: &str, text: &str) {
-        match &self.hands {
-            Hands::Redis(server) => server.connection().set(key, text).unwrap(),
-            Hands::Memory(store) => {
+    pub fn put_string(&self, key: &str, text: &str) {
+        match &self.raw {
+            RawAccess::Redis(server) => server.blocking_connection().set(key, text).unwrap(),
+            RawAccess::Memory(store) => {
                 store.edit(|keyspace| keyspace.set(key, Content::Text(text.as_bytes().to_vec())));
             }
         }
@@ -80,12 +80,12 @@ impl World {
 
     /// Sets one field of a hash; `None` removes it.
     pub fn put_field(&self, key: &str, name: &str, text: Option<&str>) {
-        match &self.hands {
-            Hands::Redis(server) => match text {
-                Some(text) => server.connection().hset(key, name, text).unwrap(),
-                None => server.connection().hdel(key, name).unwrap(),
+        match &self.raw {
+            RawAccess::Redis(server) => match text {
+                Some(text) => server.blocking_connection().hset(key, name, text).unwrap(),
+                None => server.blocking_connection().hdel(key, name).unwrap(),
             },
-            Hands::Memory(store) => store.edit(|keyspace| {
+            RawAccess::Memory(store) => store.edit(|keyspace| {
                 let fields = keyspace.hash_mut(key).unwrap();
                 match text {
                     Some(text) => fields.insert(name.to_owned(), text.as_bytes().to_vec()),
@@ -97,9 +97,9 @@ impl World {
 
     /// Removes a key.
     pub fn remove(&self, key: &str) {
-        match &self.hands {
-            Hands::Redis(server) => server.connection().del(key).unwrap(),
-            Hands::Memory(store) => {
+        match &self.raw {
+            RawAccess::Redis(server) => server.blocking_connection().del(key).unwrap(),
+            RawAccess::Memory(store) => {
                 store.edit(|keyspace| keyspace.remove(key));
             }
         }
@@ -108,28 +108,28 @@ impl World {
     /// Gives a key a TTL.
     pub fn expire_in(&self, key: &str, ttl: Duration) {
         let ttl_ms = i64::try_from(ttl.as_millis()).unwrap();
-        match &self.hands {
-            Hands::Redis(server) => server.connection().pexpire(key, ttl_ms).unwrap(),
-            Hands::Memory(store) => store.edit(|keyspace| keyspace.expire_in(key, ttl_ms)),
+        match &self.raw {
+            RawAccess::Redis(server) => server.blocking_connection().pexpire(key, ttl_ms).unwrap(),
+            RawAccess::Memory(store) => store.edit(|keyspace| keyspace.expire_in(key, ttl_ms)),
         }
     }
 
     /// What is left of a key's TTL in milliseconds, if it has one.
     pub fn ttl_ms(&self, key: &str) -> Option<i64> {
-        match &self.hands {
-            Hands::Redis(server) => {
-                let left: i64 = server.connection().pttl(key).unwrap();
-                (left >= 0).then_some(left)
+        match &self.raw {
+            RawAccess::Redis(server) => {
+                let remaining: i64 = server.blocking_connection().pttl(key).unwrap();
+                (remaining >= 0).then_some(remaining)
             }
-            Hands::Memory(store) => store.edit(|keyspace| keyspace.ttl_ms(key)),
+            RawAccess::Memory(store) => store.edit(|keyspace| keyspace.ttl_ms(key)),
         }
     }
 
     /// What `TYPE` says; `none` when there is no such key.
-    pub fn kind(&self, key: &str) -> String {
-        match &self.hands {
-            Hands::Redis(server) => server.run(&["TYPE", key]).unwrap(),
-            Hands::Memory(store) => {
+    pub fn key_type(&self, key: &str) -> String {
+        match &self.raw {
+            RawAccess::Redis(server) => server.try_query(&["TYPE", key]).unwrap(),
+            RawAccess::Memory(store) => {
                 store.edit(|keyspace| keyspace.content(key).map_or("none", Content::kind).to_owned())
             }
         }
@@ -137,9 +137,9 @@ impl World {
 
     /// The fields of a hash; none when there is no such key.
     pub fn hash(&self, key: &str) -> RawFields {
-        match &self.hands {
-            Hands::Redis(server) => server.connection().hgetall(key).unwrap(),
-            Hands::Memory(store) => {
+        match &self.raw {
+            RawAccess::Redis(server) => server.blocking_connection().hgetall(key).unwrap(),
+            RawAccess::Memory(store) => {
                 store.edit(|keyspace| keyspace.hash_mut(key).map(|fields| fields.clone()).unwrap_or_default())
             }
         }
@@ -152,12 +152,12 @@ impl World {
 
     /// The entries of a history, oldest first.
     pub fn history(&self, key: &str) -> Vec<String> {
-        match &self.hands {
-            Hands::Redis(server) => {
-                let entries: StreamRangeReply = server.connection().xrange_all(key).unwrap();
+        match &self.raw {
+            RawAccess::Redis(server) => {
+                let entries: StreamRangeReply = server.blocking_connection().xrange_all(key).unwrap();
                 entries.ids.iter().map(|entry| entry.get("entry").unwrap()).collect()
             }
-            Hands::Memory(store) => store.edit(|keyspace| match keyspace.content(key) {
+            RawAccess::Memory(store) => store.edit(|keyspace| match keyspace.content(key) {
                 Some(Content::Stream(entries)) => entries.iter().map(|(_, text)| text.clone()).collect(),
                 _ => VecDeque::new().into(),
             }),

@@ -12,15 +12,15 @@ pub mod stores;
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use rsc_core::{Stamp, Write, WriteKind};
+use rsc_core::{StoreVersion, Write, WriteKind};
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_store::{Entered, GroupStore, MutexToken, Outcome};
+use rsc_store::{GroupStore, LockResult, MutexToken, WriteOutcome};
 
 /// Asks again until `condition` holds, at most 20 s.
-pub async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
+pub async fn eventually<F: Future<Output = bool>>(description: &str, mut condition: impl FnMut() -> F) {
     let started = Instant::now();
     while !condition().await {
-        assert!(started.elapsed() < Duration::from_secs(20), "never happened: {what}");
+        assert!(started.elapsed() < Duration::from_secs(20), "never happened: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -32,52 +32,58 @@ pub fn group(stream_prefix: &str) -> GroupKey {
 
 /// A fresh token.
 pub fn token() -> MutexToken {
-    MutexToken::fresh("test")
+    MutexToken::generate("test")
 }
 
 /// A structural write of `aggregate` that makes this revision.
-pub fn structural(aggregate: &str, revision: u64) -> Write {
-    let kind = WriteKind::Structural { aggregate: aggregate.to_owned(), revision };
-    Write::of(kind, None, Timestamp::from_millis(1_700_000_000_000))
+pub fn full_write(aggregate: &str, revision: u64) -> Write {
+    let kind = WriteKind::Full { snapshot: aggregate.to_owned(), revision };
+    Write::new(kind, None, Timestamp::from_millis(1_700_000_000_000))
 }
 
 /// A lease-only write of these members' live fields.
-pub fn lease_only(live: &[(&str, &str)]) -> Write {
+pub fn lease_write(live: &[(&str, &str)]) -> Write {
     Write {
-        live: live.iter().map(|(id, json)| ((*id).to_owned(), (*json).to_owned())).collect(),
-        ..Write::of(WriteKind::LeaseOnly, None, Timestamp::from_millis(1_700_000_001_000))
+        leases: live.iter().map(|(id, json)| ((*id).to_owned(), (*json).to_owned())).collect(),
+        ..Write::new(WriteKind::LeaseOnly, None, Timestamp::from_millis(1_700_000_001_000))
     }
 }
 
 /// The stamp of an applied write.
 #[track_caller]
-pub fn applied(outcome: Outcome) -> Stamp {
+pub fn expect_applied(outcome: WriteOutcome) -> StoreVersion {
     match outcome {
-        Outcome::Applied(stamp) => stamp,
+        WriteOutcome::Applied(version) => version,
         other => panic!("not applied: {other:?}"),
     }
 }
 
 /// Creates a group at revision 1, releases its mutex, and returns its stamp.
-pub async fn created(store: &dyn GroupStore, group: &GroupKey) -> Stamp {
+pub async fn create_group(store: &dyn GroupStore, group: &GroupKey) -> StoreVersion {
     let token = token();
-    let stamp = applied(store.create(group, &token, None, &structural("{\"storeRevision\":1}", 1)).await);
-    store.release(group, &token).await.unwrap();
-    stamp
+    let version =
+        expect_applied(store.create(group, &token, None, &full_write("{\"storeRevision\":1}", 1)).await);
+    store.unlock(group, &token).await.unwrap();
+    version
 }
 
 /// Enters and panics when somebody else holds the mutex.
-pub async fn enter(store: &dyn GroupStore, group: &GroupKey, known: Option<&Stamp>) -> (MutexToken, Entered) {
+pub async fn lock_and_load(
+    store: &dyn GroupStore,
+    group: &GroupKey,
+    cached: Option<&StoreVersion>,
+) -> (MutexToken, LockResult) {
     let token = token();
-    let entered = store.enter(group, &token, None, known).await.unwrap();
-    assert!(!matches!(entered, Entered::Busy { .. }), "busy: {entered:?}");
-    (token, entered)
+    let locked = store.lock_and_load(group, &token, None, cached).await.unwrap();
+    assert!(!matches!(locked, LockResult::Busy { .. }), "busy: {locked:?}");
+    (token, locked)
 }
 
 /// Whether the group's mutex is free; takes it for a moment to find out.
-pub async fn is_free(store: &dyn GroupStore, group: &GroupKey) -> bool {
+pub async fn is_unlocked(store: &dyn GroupStore, group: &GroupKey) -> bool {
     let token = token();
-    let free = !matches!(store.enter(group, &token, None, None).await.unwrap(), Entered::Busy { .. });
-    store.release(group, &token).await.unwrap();
+    let free =
+        !matches!(store.lock_and_load(group, &token, None, None).await.unwrap(), LockResult::Busy { .. });
+    store.unlock(group, &token).await.unwrap();
     free
 }

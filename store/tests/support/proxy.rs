@@ -25,7 +25,7 @@ struct Faults {
 
 impl Proxy {
     /// Starts one in front of `port`.
-    pub async fn before(port: u16) -> Self {
+    pub async fn start(port: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let own_port = listener.local_addr().unwrap().port();
         let faults = Arc::new(Faults::default());
@@ -39,27 +39,27 @@ impl Proxy {
     }
 
     /// `redis://` and its address.
-    pub fn url(&self) -> String {
+    pub fn redis_url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
     /// Throws every answer away from now on, or no longer.
-    pub fn swallow_answers(&self, on: bool) {
+    pub fn discard_replies(&self, on: bool) {
         self.faults.swallow.store(on, Ordering::SeqCst);
     }
 
     /// Ends a connection when its next answer comes.
-    pub fn cut_at_next_answer(&self) {
+    pub fn disconnect_on_next_reply(&self) {
         self.faults.cut.store(true, Ordering::SeqCst);
     }
 
     /// Throws away every answer on the connections that there are, and on no later one.
-    pub fn silence_present_connections(&self) {
-        self.faults.silent_below.store(self.connections(), Ordering::SeqCst);
+    pub fn mute_open_connections(&self) {
+        self.faults.silent_below.store(self.accepted_connections(), Ordering::SeqCst);
     }
 
     /// How many connections were accepted so far.
-    pub fn connections(&self) -> u64 {
+    pub fn accepted_connections(&self) -> u64 {
         self.faults.accepted.load(Ordering::SeqCst)
     }
 }

@@ -71,7 +71,7 @@ impl RedisServer {
     }
 
     /// A connection of the test's own, which does not pass through the store.
-    pub fn connection(&self) -> Connection {
+    pub fn blocking_connection(&self) -> Connection {
         self.try_connect().unwrap()
     }
 
@@ -82,29 +82,29 @@ impl RedisServer {
     }
 
     /// Runs one command written as words.
-    pub fn run<T: redis::FromRedisValue>(&self, words: &[&str]) -> redis::RedisResult<T> {
+    pub fn try_query<T: redis::FromRedisValue>(&self, words: &[&str]) -> redis::RedisResult<T> {
         let mut command = redis::cmd(words[0]);
         for word in &words[1..] {
             command.arg(*word);
         }
-        command.query(&mut self.connection())
+        command.query(&mut self.blocking_connection())
     }
 
     /// Runs one command and expects it to succeed.
-    pub fn ok(&self, words: &[&str]) {
-        self.run::<redis::Value>(words).unwrap();
+    pub fn exec(&self, words: &[&str]) {
+        self.try_query::<redis::Value>(words).unwrap();
     }
 
     /// How often the server was called with this command since the last `CONFIG RESETSTAT`.
-    pub fn calls(&self, command: &str) -> u64 {
-        let stats: String = self.run(&["INFO", "commandstats"]).unwrap();
+    pub fn call_count(&self, command: &str) -> u64 {
+        let stats: String = self.try_query(&["INFO", "commandstats"]).unwrap();
         let start = format!("cmdstat_{command}:calls=");
         let line = stats.lines().find_map(|line| line.strip_prefix(start.as_str()));
         line.map_or(0, |line| line.split(',').next().unwrap().parse().unwrap())
     }
 
     /// `SIGSTOP`: the server is there and does nothing.
-    pub fn stop(&self) {
+    pub fn pause(&self) {
         self.signal("STOP");
     }
 
@@ -125,7 +125,7 @@ impl RedisServer {
     }
 
     /// Starts it again on the same port, empty.
-    pub fn restart(&mut self) {
+    pub fn start_again(&mut self) {
         let started = Instant::now();
         loop {
             self.child = spawn(self.port, &self.directory, &self.arguments);
@@ -138,7 +138,7 @@ impl RedisServer {
 
     /// Whether a key exists.
     pub fn exists(&self, key: &str) -> bool {
-        self.connection().exists(key).unwrap()
+        self.blocking_connection().exists(key).unwrap()
     }
 }
 

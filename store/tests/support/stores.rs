@@ -5,8 +5,8 @@ use std::time::Duration;
 use rsc_core::{RawFields, Write};
 use rsc_store::{RedisSettings, RedisStore};
 
+use super::full_write;
 use super::server::RedisServer;
-use super::structural;
 
 pub const METADATA: &str = "redis-stream:coord:{orders:billing}:metadata";
 pub const MUTEX: &str = "redis-stream:coord:{orders:billing}:mutex";
@@ -17,9 +17,9 @@ pub const TOMBSTONE: &str = "redis-stream:coord:{orders:billing}:tombstone";
 pub fn settings(url: String) -> RedisSettings {
     let mut settings = RedisSettings::new(url);
     settings.command_timeout = Duration::from_secs(20);
-    settings.link.connect_timeout = Duration::from_secs(20);
+    settings.connection.connect_timeout = Duration::from_secs(20);
     settings.mutex_ttl = Duration::from_secs(600);
-    settings.link.connections = 1;
+    settings.connection.connections = 1;
     settings
 }
 
@@ -29,22 +29,22 @@ pub fn store(url: String) -> RedisStore {
 }
 
 /// A store that gives up sooner.
-pub fn impatient(url: String, timeout: Duration) -> RedisStore {
+pub fn store_with_timeout(url: String, timeout: Duration) -> RedisStore {
     let mut settings = settings(url);
     settings.command_timeout = timeout;
     RedisStore::new(&settings).unwrap()
 }
 
 /// The fields of the group's hash on the server.
-pub fn stored(server: &RedisServer) -> RawFields {
-    server.run(&["HGETALL", METADATA]).unwrap()
+pub fn stored_fields(server: &RedisServer) -> RawFields {
+    server.try_query(&["HGETALL", METADATA]).unwrap()
 }
 
 /// A write that uses every command that *commit* knows.
-pub fn full_write(revision: u64) -> Write {
-    let mut write = structural("{\"full\":1}", revision);
-    write.live = (0..1500).map(|number| (format!("m{number}"), "{}".to_owned())).collect();
-    write.removed_live = vec!["gone".into()];
+pub fn largest_write(revision: u64) -> Write {
+    let mut write = full_write("{\"full\":1}", revision);
+    write.leases = (0..1500).map(|number| (format!("m{number}"), "{}".to_owned())).collect();
+    write.removed_leases = vec!["gone".into()];
     write.history = Some("{}".into());
     write
 }

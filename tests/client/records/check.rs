@@ -18,16 +18,16 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::lives::{Handling, Id, Life, LifeEnd, Outcome, Stay, StayEnd};
+use super::lives::{HandlerCall, Id, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd};
 use super::publisher::Published;
 
 /// So many of a kind are shown.
-const SHOWN: usize = 20;
+const MAX_SHOWN: usize = 20;
 
 /// Figures, and what must not be.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Found {
-    pub(crate) records: usize,
+pub(crate) struct Findings {
+    pub(crate) messages: usize,
     pub(crate) late: usize,
     pub(crate) deliveries: u64,
     /// Deliveries beyond the first of a record, by reason.
@@ -41,21 +41,21 @@ pub(crate) struct Found {
     pub(crate) in_flight_at_kills: usize,
     pub(crate) losses: usize,
     pub(crate) refused_acks: u64,
-    pub(crate) stays: usize,
+    pub(crate) sessions: usize,
     /// Deliveries that say that they are not the first.
     pub(crate) counted_again: u64,
     pub(crate) violations: Vec<String>,
 }
 
-impl Found {
+impl Findings {
     /// Deliveries beyond the first of a record.
     pub(crate) fn duplicates(&self) -> u64 {
         self.after_failure + self.after_kill + self.after_loss
     }
 
     /// Fails when something was found.
-    pub(crate) fn expect_nothing_wrong(&self) {
-        let shown = &self.violations[..self.violations.len().min(SHOWN)];
+    pub(crate) fn assert_no_violations(&self) {
+        let shown = &self.violations[..self.violations.len().min(MAX_SHOWN)];
         assert!(shown.is_empty(), "{} violations, such as {shown:#?}", self.violations.len());
     }
 }
@@ -68,33 +68,33 @@ struct Count {
 
 /// The time of a shard at a member of a process.
 #[derive(Clone, Copy)]
-struct Visit<'l> {
+struct Ownership<'l> {
     /// Where the process stands among the lives.
     process: usize,
-    life: &'l Life,
-    stay: &'l Stay,
+    history: &'l ProcessHistory,
+    session: &'l Session,
 }
 
-impl Visit<'_> {
-    fn named(&self) -> String {
-        let Stay { member, shard, tokens, .. } = self.stay;
+impl Ownership<'_> {
+    fn describe(&self) -> String {
+        let Session { member, shard, tokens, .. } = self.session;
         format!("shard {shard} at {member} (process {}, tokens {tokens:?})", self.process)
     }
 
     /// Until when the shard was in use here.
     fn until_us(&self) -> u64 {
-        match (self.stay.end, &self.life.end) {
-            (Some((StayEnd::Revoked, at_us)), _) => at_us,
-            (None, LifeEnd::Killed { at_us, .. }) => *at_us,
+        match (self.session.end, &self.history.end) {
+            (Some((SessionEnd::Revoked, at_us)), _) => at_us,
+            (None, ProcessExit::Killed { at_us, .. }) => *at_us,
             // A process may stand still between the look at its lease and the line about one record.
-            _ => self.stay.delivered_us.1,
+            _ => self.session.delivered_us.1,
         }
     }
 }
 
 /// What was delivered again, and what had become of it before.
 #[derive(Default)]
-struct Again {
+struct Redeliveries {
     /// The delivery before, of those that come again.
     before: HashMap<u32, (usize, Outcome)>,
     /// By visit: those whose shard was lost there.
@@ -102,51 +102,53 @@ struct Again {
 }
 
 /// Compares.
-pub(crate) fn check(lives: &[Life], published: &Published) -> Found {
-    let mut found = Found {
-        records: published.taken.iter().filter(|taken| **taken).count(),
+pub(crate) fn check(histories: &[ProcessHistory], published: &Published) -> Findings {
+    let mut findings = Findings {
+        messages: published.accepted.iter().filter(|accepted| **accepted).count(),
         late: published.late.len(),
-        ..Found::default()
+        ..Findings::default()
     };
-    for (process, life) in lives.iter().enumerate() {
-        found.refused_acks += life.refused_acks;
-        if let LifeEnd::Killed { in_flight, .. } = &life.end {
-            found.kills += 1;
-            found.in_flight_at_kills += in_flight.len();
+    for (process, history) in histories.iter().enumerate() {
+        findings.refused_acks += history.refused_acks;
+        if let ProcessExit::Killed { in_flight, .. } = &history.end {
+            findings.kills += 1;
+            findings.in_flight_at_kills += in_flight.len();
         }
-        let named = |what: &String| format!("process {process}, {}: {what}", life.name);
-        found.violations.extend(life.nonsense.iter().map(named));
+        let describe = |text: &String| format!("process {process}, {}: {text}", history.name);
+        findings.violations.extend(history.log_errors.iter().map(describe));
     }
-    let counts = count(lives, published, &mut found);
-    let mut visits: Vec<Visit<'_>> = Vec::new();
-    for (process, life) in lives.iter().enumerate() {
-        visits.extend(life.stays.iter().map(|stay| Visit { process, life, stay }));
+    let counts = count(histories, published, &mut findings);
+    let mut ownerships: Vec<Ownership<'_>> = Vec::new();
+    for (process, history) in histories.iter().enumerate() {
+        ownerships.extend(history.sessions.iter().map(|session| Ownership { process, history, session }));
     }
-    visits.sort_by_key(|visit| (visit.stay.shard, visit.stay.tokens, visit.stay.assigned_us));
-    found.stays = visits.len();
-    one_after_the_other(&visits, &mut found);
-    deliveries(&visits, &counts, &mut found);
-    found
+    ownerships.sort_by_key(|ownership| {
+        (ownership.session.shard, ownership.session.tokens, ownership.session.assigned_us)
+    });
+    findings.sessions = ownerships.len();
+    check_exclusive_ownership(&ownerships, &mut findings);
+    check_deliveries(&ownerships, &counts, &mut findings);
+    findings
 }
 
 /// How often each record was delivered and handled; finds what nobody handled.
-fn count(lives: &[Life], published: &Published, found: &mut Found) -> Vec<Count> {
-    let mut counts = vec![Count::default(); published.taken.len()];
-    for handling in lives.iter().flat_map(|life| &life.stays).flat_map(|stay| &stay.handlings) {
-        found.deliveries += 1;
-        found.counted_again += u64::from(handling.deliveries != 1);
-        let Some(count) = counts.get_mut(at(handling.sequence)) else {
-            found.violations.push(format!("{handling:?} was never published"));
+fn count(histories: &[ProcessHistory], published: &Published, findings: &mut Findings) -> Vec<Count> {
+    let mut counts = vec![Count::default(); published.accepted.len()];
+    for call in histories.iter().flat_map(|history| &history.sessions).flat_map(|session| &session.calls) {
+        findings.deliveries += 1;
+        findings.counted_again += u64::from(call.deliveries != 1);
+        let Some(count) = counts.get_mut(at(call.sequence)) else {
+            findings.violations.push(format!("{call:?} was never published"));
             continue;
         };
         count.delivered = count.delivered.saturating_add(1);
-        count.handled = count.handled.saturating_add(u8::from(handling.outcome == Outcome::Handled));
+        count.handled = count.handled.saturating_add(u8::from(call.outcome == Outcome::Handled));
     }
     let late: BTreeSet<usize> = published.late.iter().map(|number| at(*number)).collect();
-    for (number, (count, taken)) in counts.iter().zip(&published.taken).enumerate() {
-        found.handled_again += usize::from(count.handled > 1);
-        if *taken && count.handled == 0 && !late.contains(&number) {
-            found.violations.push(format!("record {number} is lost: delivered {} times", count.delivered));
+    for (number, (count, accepted)) in counts.iter().zip(&published.accepted).enumerate() {
+        findings.handled_again += usize::from(count.handled > 1);
+        if *accepted && count.handled == 0 && !late.contains(&number) {
+            findings.violations.push(format!("record {number} is lost: delivered {} times", count.delivered));
         }
     }
     counts
@@ -157,116 +159,116 @@ fn at(sequence: u32) -> usize {
 }
 
 /// Point 5.
-fn one_after_the_other(visits: &[Visit<'_>], found: &mut Found) {
-    for visit in visits {
-        found.losses += usize::from(visit.stay.end.is_some_and(|(end, _)| end == StayEnd::Lost));
-        if visit.stay.end.is_none() && matches!(visit.life.end, LifeEnd::Stopped) {
-            found.violations.push(format!("{} has no end", visit.named()));
+fn check_exclusive_ownership(ownerships: &[Ownership<'_>], findings: &mut Findings) {
+    for ownership in ownerships {
+        findings.losses += usize::from(ownership.session.end.is_some_and(|(end, _)| end == SessionEnd::Lost));
+        if ownership.session.end.is_none() && matches!(ownership.history.end, ProcessExit::Stopped) {
+            findings.violations.push(format!("{} has no end", ownership.describe()));
         }
     }
-    for pair in visits.windows(2).filter(|pair| pair[0].stay.shard == pair[1].stay.shard) {
+    for pair in ownerships.windows(2).filter(|pair| pair[0].session.shard == pair[1].session.shard) {
         let (before, after) = (&pair[0], &pair[1]);
         // The same grant once more: it was given back before the coordinator heard of it, or lost and joined again before anything
         // was reported as owned (protocol 4.1 rule 6, the same join again). Nobody had it in between, or its token would be higher.
         let returns = before.process == after.process
-            && before.stay.member == after.stay.member
-            && before.stay.end.is_some();
-        let is_higher = after.stay.tokens.0 > before.stay.tokens.1
-            || (returns && after.stay.tokens.0 == before.stay.tokens.1);
-        if !is_higher || after.stay.assigned_us < before.until_us() {
-            let overlap_us = before.until_us().saturating_sub(after.stay.assigned_us);
-            let (before, after) = (before.named(), after.named());
-            found.violations.push(format!("two readers for {overlap_us} µs: {before}, {after}"));
+            && before.session.member == after.session.member
+            && before.session.end.is_some();
+        let is_higher = after.session.tokens.0 > before.session.tokens.1
+            || (returns && after.session.tokens.0 == before.session.tokens.1);
+        if !is_higher || after.session.assigned_us < before.until_us() {
+            let overlap_us = before.until_us().saturating_sub(after.session.assigned_us);
+            let (before, after) = (before.describe(), after.describe());
+            findings.violations.push(format!("two readers for {overlap_us} µs: {before}, {after}"));
         }
     }
 }
 
 /// Points 2 to 4.
-fn deliveries(visits: &[Visit<'_>], counts: &[Count], found: &mut Found) {
-    let mut again = Again::default();
+fn check_deliveries(ownerships: &[Ownership<'_>], counts: &[Count], findings: &mut Findings) {
+    let mut redeliveries = Redeliveries::default();
     let mut seen: HashMap<u32, u8> = HashMap::new();
     let mut highest: Option<(u32, Id)> = None;
-    for (index, visit) in visits.iter().enumerate() {
-        let shard = visit.stay.shard;
-        for handling in &visit.stay.handlings {
-            let comes_again = counts.get(at(handling.sequence)).is_some_and(|count| count.delivered > 1);
-            let nth = if comes_again { seen.entry(handling.sequence).or_default() } else { &mut 0 };
+    for (index, ownership) in ownerships.iter().enumerate() {
+        let shard = ownership.session.shard;
+        for call in &ownership.session.calls {
+            let is_redelivered = counts.get(at(call.sequence)).is_some_and(|count| count.delivered > 1);
+            let nth = if is_redelivered { seen.entry(call.sequence).or_default() } else { &mut 0 };
             *nth = nth.saturating_add(1);
-            if handling.deliveries < *nth {
-                found.violations.push(format!("{handling:?} is delivery {nth}: {}", visit.named()));
+            if call.deliveries < *nth {
+                findings.violations.push(format!("{call:?} is delivery {nth}: {}", ownership.describe()));
             }
             if *nth == 1 {
-                if highest.is_some_and(|(at, id)| at == shard && id >= handling.id()) {
-                    let named = visit.named();
-                    found.violations.push(format!("{handling:?} comes after {highest:?}: {named}"));
+                if highest.is_some_and(|(at, id)| at == shard && id >= call.id()) {
+                    let describe = ownership.describe();
+                    findings.violations.push(format!("{call:?} comes after {highest:?}: {describe}"));
                 }
-                highest = Some((shard, handling.id()));
+                highest = Some((shard, call.id()));
             }
-            if comes_again
+            if is_redelivered
                 && let Some((before, outcome)) =
-                    again.before.insert(handling.sequence, (index, handling.outcome))
+                    redeliveries.before.insert(call.sequence, (index, call.outcome))
             {
-                justify(visits, &mut again, found, handling, (before, outcome), index);
+                check_redelivery(ownerships, &mut redeliveries, findings, call, (before, outcome), index);
             }
         }
     }
-    losses(visits, &again, found);
+    check_losses(ownerships, &redeliveries, findings);
 }
 
 /// Point 3, one delivery.
-fn justify(
-    visits: &[Visit<'_>],
-    again: &mut Again,
-    found: &mut Found,
-    handling: &Handling,
+fn check_redelivery(
+    ownerships: &[Ownership<'_>],
+    redeliveries: &mut Redeliveries,
+    findings: &mut Findings,
+    call: &HandlerCall,
     (before, outcome): (usize, Outcome),
     now: usize,
 ) {
-    let Visit { life, stay, .. } = visits[before];
+    let Ownership { history, session, .. } = ownerships[before];
     let is_elsewhere = before != now;
-    match (&life.end, stay.end) {
-        _ if outcome == Outcome::Failed => found.after_failure += 1,
-        (_, Some((StayEnd::Lost, _))) if is_elsewhere => {
-            found.after_loss += 1;
-            again.lost.entry(before).or_default().insert(handling.id());
+    match (&history.end, session.end) {
+        _ if outcome == Outcome::Failed => findings.after_failure += 1,
+        (_, Some((SessionEnd::Lost, _))) if is_elsewhere => {
+            findings.after_loss += 1;
+            redeliveries.lost.entry(before).or_default().insert(call.id());
         }
-        (LifeEnd::Killed { in_flight, .. }, None)
-            if is_elsewhere && in_flight.contains(&(stay.shard, handling.id())) =>
+        (ProcessExit::Killed { in_flight, .. }, None)
+            if is_elsewhere && in_flight.contains(&(session.shard, call.id())) =>
         {
-            found.after_kill += 1;
+            findings.after_kill += 1;
         }
         _ => {
-            let (before, now) = (visits[before].named(), visits[now].named());
-            found.violations.push(format!("{handling:?} comes again without a reason: {before}, then {now}"));
+            let (before, now) = (ownerships[before].describe(), ownerships[now].describe());
+            findings.violations.push(format!("{call:?} comes again without a reason: {before}, then {now}"));
         }
     }
 }
 
 /// Point 3, what was lost.
-fn losses(visits: &[Visit<'_>], again: &Again, found: &mut Found) {
+fn check_losses(ownerships: &[Ownership<'_>], redeliveries: &Redeliveries, findings: &mut Findings) {
     let mut by_process = BTreeMap::<usize, u64>::new();
-    for (index, ids) in &again.lost {
-        let visit = &visits[*index];
-        *by_process.entry(visit.process).or_default() += u64::try_from(ids.len()).unwrap();
-        let handled = visit.stay.handlings.iter().filter(|handling| handling.outcome != Outcome::Failed);
-        let unexpected = handled.skip_while(|handling| !ids.contains(&handling.id()));
-        let unexpected = unexpected.filter(|handling| !ids.contains(&handling.id())).count();
+    for (index, ids) in &redeliveries.lost {
+        let ownership = &ownerships[*index];
+        *by_process.entry(ownership.process).or_default() += u64::try_from(ids.len()).unwrap();
+        let handled = ownership.session.calls.iter().filter(|call| call.outcome != Outcome::Failed);
+        let unexpected = handled.skip_while(|call| !ids.contains(&call.id()));
+        let unexpected = unexpected.filter(|call| !ids.contains(&call.id())).count();
         if unexpected > 0 {
-            let named = visit.named();
-            found
+            let describe = ownership.describe();
+            findings
                 .violations
-                .push(format!("{named}: {unexpected} were acknowledged after others that were not"));
+                .push(format!("{describe}: {unexpected} were acknowledged after others that were not"));
         }
     }
     for (process, repeated) in by_process {
-        let life = visits.iter().find(|visit| visit.process == process).unwrap().life;
-        let is_lost = |stay: &&Stay| stay.end.is_some_and(|(end, _)| end == StayEnd::Lost);
-        let losses = u64::try_from(life.stays.iter().filter(is_lost).count()).unwrap();
-        if repeated > life.refused_acks + losses {
-            let refused = life.refused_acks;
-            found.violations.push(format!(
+        let history = ownerships.iter().find(|ownership| ownership.process == process).unwrap().history;
+        let is_lost = |session: &&Session| session.end.is_some_and(|(end, _)| end == SessionEnd::Lost);
+        let losses = u64::try_from(history.sessions.iter().filter(is_lost).count()).unwrap();
+        if repeated > history.refused_acks + losses {
+            let refused = history.refused_acks;
+            findings.violations.push(format!(
                 "{}: {repeated} came again after {losses} losses, and {refused} were not acknowledged",
-                life.name
+                history.name
             ));
         }
     }

@@ -13,15 +13,15 @@ use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
 use super::super::support::wait_until;
-use super::lives::{self, Life, LifeEnd, Told};
+use super::lives::{self, ParsedLog, ProcessExit, ProcessHistory};
 use super::shards::Shards;
 
 /// What the client says when it does not acknowledge.
-const REFUSED: &str = "handled records are not acknowledged: the lease is over";
+const UNACKNOWLEDGED_WARNING: &str = "handled records are not acknowledged: the lease is over";
 
 /// How consumers are started.
 #[derive(Clone, Debug)]
-pub(crate) struct Manner {
+pub(crate) struct ConsumerConfig {
     pub(crate) coordinators: Vec<String>,
     pub(crate) redis_url: String,
     /// More arguments of `rsc consume`.
@@ -29,11 +29,11 @@ pub(crate) struct Manner {
 }
 
 /// Consumers of group `g` of `orders`. Clones of what they have come to are taken with [`Crowd::end`].
-pub(crate) struct Crowd {
-    manner: Manner,
+pub(crate) struct Consumers {
+    config: ConsumerConfig,
     shards: Shards,
     running: Vec<Process>,
-    ended: Vec<Life>,
+    ended: Vec<ProcessHistory>,
     handled: Arc<AtomicU64>,
     started: usize,
     directory: TempDir,
@@ -42,14 +42,14 @@ pub(crate) struct Crowd {
 struct Process {
     name: String,
     child: Child,
-    reading: Option<JoinHandle<Told>>,
+    reading: Option<JoinHandle<ParsedLog>>,
     stderr: PathBuf,
 }
 
-impl Crowd {
-    pub(crate) fn new(manner: Manner, shards: &Shards) -> Self {
-        Crowd {
-            manner,
+impl Consumers {
+    pub(crate) fn new(config: ConsumerConfig, shards: &Shards) -> Self {
+        Consumers {
+            config,
             shards: shards.clone(),
             running: Vec::new(),
             ended: Vec::new(),
@@ -80,11 +80,11 @@ impl Crowd {
         let stderr = self.directory.path().join(format!("{}-{name}", self.started));
         let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
         command.args(["consume", "orders", "g", "--log", "-", "--member-id", name]);
-        command.args(["--redis-url", &self.manner.redis_url]);
-        for url in &self.manner.coordinators {
+        command.args(["--redis-url", &self.config.redis_url]);
+        for url in &self.config.coordinators {
             command.args(["--coordinator", url]);
         }
-        command.args(&self.manner.arguments).stdin(Stdio::null());
+        command.args(&self.config.arguments).stdin(Stdio::null());
         // The log is read as it is written; what was written before a kill stays in the pipe.
         command.stdout(Stdio::piped()).stderr(File::create(&stderr).unwrap());
         let mut child = command.spawn().unwrap();
@@ -101,7 +101,7 @@ impl Crowd {
         process.child.wait().unwrap();
         let at_us = now_us();
         let in_flight = self.shards.pending_of(&process.name).await;
-        self.bury(process, LifeEnd::Killed { at_us, in_flight }, peak_rss_kb).await
+        self.record_exit(process, ProcessExit::Killed { at_us, in_flight }, peak_rss_kb).await
     }
 
     /// SIGTERM, and waits until it has ended with code 0; returns its name.
@@ -115,8 +115,13 @@ impl Crowd {
             code.is_some()
         })
         .await;
-        assert!(code.is_some_and(|code| code.success()), "{}: {code:?}\n{}", process.name, process.said());
-        self.bury(process, LifeEnd::Stopped, peak_rss_kb).await
+        assert!(
+            code.is_some_and(|code| code.success()),
+            "{}: {code:?}\n{}",
+            process.name,
+            process.read_stderr()
+        );
+        self.record_exit(process, ProcessExit::Stopped, peak_rss_kb).await
     }
 
     /// SIGSTOP.
@@ -129,26 +134,28 @@ impl Crowd {
         kill_process(Pid::from_child(&self.running[index].child), Signal::CONT).unwrap();
     }
 
-    async fn bury(&mut self, mut process: Process, end: LifeEnd, peak_rss_kb: u64) -> String {
+    async fn record_exit(&mut self, mut process: Process, end: ProcessExit, peak_rss_kb: u64) -> String {
         let reading = process.reading.take().unwrap();
-        let Told { stays, nonsense, .. } = spawn_blocking(move || reading.join().unwrap()).await.unwrap();
+        let ParsedLog { sessions, log_errors, .. } =
+            spawn_blocking(move || reading.join().unwrap()).await.unwrap();
         let name = process.name.clone();
-        let refused_acks = refused_acks(&process.said());
-        let life = Life { name: name.clone(), end, stays, refused_acks, peak_rss_kb, nonsense };
-        self.ended.push(life);
+        let refused_acks = refused_acks(&process.read_stderr());
+        let history =
+            ProcessHistory { name: name.clone(), end, sessions, refused_acks, peak_rss_kb, log_errors };
+        self.ended.push(history);
         name
     }
 
     /// Demands that nobody has ended by itself.
-    pub(crate) fn expect_all_run(&mut self) {
+    pub(crate) fn assert_all_running(&mut self) {
         for process in &mut self.running {
             let ended = process.child.try_wait().unwrap();
-            assert!(ended.is_none(), "{} ended with {ended:?}\n{}", process.name, process.said());
+            assert!(ended.is_none(), "{} ended with {ended:?}\n{}", process.name, process.read_stderr());
         }
     }
 
     /// Stops everybody, and returns all that ever lived.
-    pub(crate) async fn end(mut self) -> Vec<Life> {
+    pub(crate) async fn end(mut self) -> Vec<ProcessHistory> {
         while !self.running.is_empty() {
             self.stop(0).await;
         }
@@ -158,7 +165,7 @@ impl Crowd {
 
 impl Process {
     /// Its standard error.
-    fn said(&self) -> String {
+    fn read_stderr(&self) -> String {
         fs::read_to_string(&self.stderr).unwrap_or_default()
     }
 }
@@ -168,8 +175,8 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if thread::panicking() {
-            let said = self.said();
-            let last: Vec<&str> = said.lines().rev().take(30).collect();
+            let stderr = self.read_stderr();
+            let last: Vec<&str> = stderr.lines().rev().take(30).collect();
             let last: Vec<&str> = last.into_iter().rev().collect();
             eprintln!("the last that {} said:\n{}", self.name, last.join("\n"));
         }
@@ -177,12 +184,12 @@ impl Drop for Process {
 }
 
 /// Adds up `records=N` of the warnings.
-fn refused_acks(said: &str) -> u64 {
-    let records = |line: &str| -> u64 {
+fn refused_acks(stderr: &str) -> u64 {
+    let messages = |line: &str| -> u64 {
         let number = line.split_once(" records=").unwrap().1.split(' ').next().unwrap();
         number.parse().unwrap()
     };
-    said.lines().filter(|line| line.contains(REFUSED)).map(records).sum()
+    stderr.lines().filter(|line| line.contains(UNACKNOWLEDGED_WARNING)).map(messages).sum()
 }
 
 /// Microseconds since 1970, as logs tell time.

@@ -51,7 +51,7 @@ pub(crate) enum Outcome {
 
 /// A record in the hands of a handler. Small: there are as many as records.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Handling {
+pub(crate) struct HandlerCall {
     ms: u64,
     number: u32,
     pub(crate) sequence: u32,
@@ -59,7 +59,7 @@ pub(crate) struct Handling {
     pub(crate) outcome: Outcome,
 }
 
-impl Handling {
+impl HandlerCall {
     pub(crate) fn id(&self) -> Id {
         (self.ms, u64::from(self.number))
     }
@@ -67,14 +67,14 @@ impl Handling {
 
 /// How a shard's time at a member ended. Who is killed says nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StayEnd {
+pub(crate) enum SessionEnd {
     Revoked,
     Lost,
 }
 
 /// A shard in the hands of a member, from `assigned` to `revoked` or `lost`. Times are of the wall clock, in microseconds.
 #[derive(Clone, Debug)]
-pub(crate) struct Stay {
+pub(crate) struct Session {
     pub(crate) member: String,
     pub(crate) shard: u32,
     /// The first and the last fencing token: a shard that comes back while it is drained is not assigned anew.
@@ -82,13 +82,13 @@ pub(crate) struct Stay {
     pub(crate) assigned_us: u64,
     /// When a record was given to the handler last, and before that.
     pub(crate) delivered_us: (u64, u64),
-    pub(crate) end: Option<(StayEnd, u64)>,
-    pub(crate) handlings: Vec<Handling>,
+    pub(crate) end: Option<(SessionEnd, u64)>,
+    pub(crate) calls: Vec<HandlerCall>,
 }
 
 /// How a process ended.
 #[derive(Clone, Debug)]
-pub(crate) enum LifeEnd {
+pub(crate) enum ProcessExit {
     /// `kill -9`: it was dead at this instant, and this was pending under its names then.
     Killed { at_us: u64, in_flight: HashSet<(u32, Id)> },
     /// SIGTERM, and code 0.
@@ -97,29 +97,29 @@ pub(crate) enum LifeEnd {
 
 /// One process.
 #[derive(Clone, Debug)]
-pub(crate) struct Life {
+pub(crate) struct ProcessHistory {
     pub(crate) name: String,
-    pub(crate) end: LifeEnd,
-    pub(crate) stays: Vec<Stay>,
+    pub(crate) end: ProcessExit,
+    pub(crate) sessions: Vec<Session>,
     /// Handled records of which it says itself that it did not acknowledge them, because the lease was over.
     pub(crate) refused_acks: u64,
     pub(crate) peak_rss_kb: u64,
     /// What cannot be in a log.
-    pub(crate) nonsense: Vec<String>,
+    pub(crate) log_errors: Vec<String>,
 }
 
 /// What is read from one log.
 #[derive(Default)]
-pub(crate) struct Told {
-    pub(crate) stays: Vec<Stay>,
-    pub(crate) nonsense: Vec<String>,
+pub(crate) struct ParsedLog {
+    pub(crate) sessions: Vec<Session>,
+    pub(crate) log_errors: Vec<String>,
     /// By member and shard.
     open: BTreeMap<(String, u32), usize>,
 }
 
 /// Reads a log to its end and counts what was handled.
-pub(crate) fn read(log: impl Read, handled: &Arc<AtomicU64>) -> Told {
-    let mut told = Told::default();
+pub(crate) fn read(log: impl Read, handled: &Arc<AtomicU64>) -> ParsedLog {
+    let mut parsed = ParsedLog::default();
     let mut log = BufReader::new(log);
     let mut text = Vec::new();
     while log.read_until(b'\n', &mut text).is_ok_and(|read| read > 0) {
@@ -128,46 +128,48 @@ pub(crate) fn read(log: impl Read, handled: &Arc<AtomicU64>) -> Told {
                 if line.event == Event::Handled {
                     handled.fetch_add(1, Ordering::Relaxed);
                 }
-                if let Err(why) = told.note(&line) {
-                    told.nonsense.push(format!("{why}: {}", String::from_utf8_lossy(&text).trim()));
+                if let Err(error) = parsed.apply(&line) {
+                    parsed.log_errors.push(format!("{error}: {}", String::from_utf8_lossy(&text).trim()));
                 }
             }
-            Err(error) => told.nonsense.push(format!("{error}: {}", String::from_utf8_lossy(&text).trim())),
+            Err(error) => {
+                parsed.log_errors.push(format!("{error}: {}", String::from_utf8_lossy(&text).trim()))
+            }
         }
         text.clear();
     }
-    told
+    parsed
 }
 
-impl Told {
-    fn note(&mut self, line: &Line<'_>) -> Result<(), &'static str> {
+impl ParsedLog {
+    fn apply(&mut self, line: &Line<'_>) -> Result<(), &'static str> {
         let token = line.fencing_token.ok_or("no fencing token")?;
         let holder = (line.member.to_owned(), line.shard);
         if line.event == Event::Assigned {
-            let stay = Stay {
+            let session = Session {
                 member: holder.0.clone(),
                 shard: line.shard,
                 tokens: (token, token),
                 assigned_us: line.at_us,
                 delivered_us: (line.at_us, line.at_us),
                 end: None,
-                handlings: Vec::new(),
+                calls: Vec::new(),
             };
-            self.stays.push(stay);
-            let before = self.open.insert(holder, self.stays.len() - 1);
+            self.sessions.push(session);
+            let before = self.open.insert(holder, self.sessions.len() - 1);
             return if before.is_none() { Ok(()) } else { Err("assigned twice") };
         }
         let index = *self.open.get(&holder).ok_or("not assigned")?;
-        let stay = &mut self.stays[index];
-        if token < stay.tokens.1 {
+        let session = &mut self.sessions[index];
+        if token < session.tokens.1 {
             return Err("the fencing token went back");
         }
-        stay.tokens.1 = token;
+        session.tokens.1 = token;
         match line.event {
             Event::Assigned => {}
             Event::Revoked | Event::Lost => {
-                let end = if line.event == Event::Lost { StayEnd::Lost } else { StayEnd::Revoked };
-                stay.end = Some((end, line.at_us));
+                let end = if line.event == Event::Lost { SessionEnd::Lost } else { SessionEnd::Revoked };
+                session.end = Some((end, line.at_us));
                 self.open.remove(&holder);
             }
             Event::Delivered | Event::Handled | Event::Failed => {
@@ -175,13 +177,13 @@ impl Told {
                 let number = u32::try_from(number).map_err(|_| "an id that no server makes")?;
                 let sequence = line.sequence.and_then(|it| u32::try_from(it).ok()).ok_or("no sequence")?;
                 if line.event == Event::Delivered {
-                    stay.delivered_us = (line.at_us, stay.delivered_us.0);
+                    session.delivered_us = (line.at_us, session.delivered_us.0);
                     let deliveries = u8::try_from(line.deliveries.unwrap_or(0)).unwrap_or(u8::MAX);
                     let outcome = Outcome::Open;
-                    stay.handlings.push(Handling { ms, number, sequence, deliveries, outcome });
+                    session.calls.push(HandlerCall { ms, number, sequence, deliveries, outcome });
                     return Ok(());
                 }
-                let last = stay.handlings.last_mut().ok_or("handled and never delivered")?;
+                let last = session.calls.last_mut().ok_or("handled and never delivered")?;
                 if last.sequence != sequence || last.outcome != Outcome::Open {
                     return Err("not what was delivered last");
                 }

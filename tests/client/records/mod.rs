@@ -22,9 +22,9 @@ mod world;
 pub(crate) use check::check;
 
 pub(crate) use crowd::{count, now_us};
-pub(crate) use lives::{Life, LifeEnd};
+pub(crate) use lives::{ProcessExit, ProcessHistory};
 pub(crate) use publisher::{Load, Published};
 pub(crate) use report::Report;
 
-pub(crate) use trouble::Trouble;
-pub(crate) use world::World;
+pub(crate) use trouble::FaultInjector;
+pub(crate) use world::Deployment;

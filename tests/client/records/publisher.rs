@@ -17,15 +17,15 @@ use super::super::support::{Api, RedisServer, group_path};
 use super::crowd::count;
 
 /// How long routing is waited for.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Coordinators are killed; without any for so long something else is wrong.
-const WITHOUT_ROUTING: Duration = Duration::from_secs(60);
+const MAX_ROUTING_OUTAGE: Duration = Duration::from_secs(60);
 
 /// How much, and how fast.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
     /// It ends by itself after so many.
-    pub(crate) most: u32,
+    pub(crate) max_messages: u32,
     /// Records in one pipeline.
     pub(crate) batch: u32,
     /// Records that wait for a handler at most; that is what decides how fast it is.
@@ -38,19 +38,19 @@ pub(crate) struct Load {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Published {
     /// Of each number, whether Redis has taken the record.
-    pub(crate) taken: Vec<bool>,
+    pub(crate) accepted: Vec<bool>,
     /// Numbers that are promised nothing: this process stood still while it sent them, so that the routing was over.
     pub(crate) late: Vec<u32>,
     /// `XADD` that `NOMKSTREAM` refused; they were published elsewhere then.
     pub(crate) refused: u64,
     /// How often the shard count has changed under it.
-    pub(crate) turns: u64,
+    pub(crate) shard_count_changes: u64,
 }
 
 /// A publisher that runs.
 pub(crate) struct Publisher {
     stop: Arc<AtomicBool>,
-    taken: Arc<AtomicU64>,
+    accepted: Arc<AtomicU64>,
     task: JoinHandle<Published>,
 }
 
@@ -61,9 +61,9 @@ struct Publishing {
     load: Load,
     handled: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
-    taken: Arc<AtomicU64>,
+    accepted: Arc<AtomicU64>,
     cached: Option<Cached>,
-    asked: usize,
+    requests: usize,
     published: Published,
 }
 
@@ -82,7 +82,7 @@ impl Publisher {
         load: Load,
         handled: Arc<AtomicU64>,
     ) -> Self {
-        let (stop, taken) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
+        let (stop, accepted) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let publishing = Publishing {
             group: group.clone(),
             apis,
@@ -90,17 +90,17 @@ impl Publisher {
             load,
             handled,
             stop: Arc::clone(&stop),
-            taken: Arc::clone(&taken),
+            accepted: Arc::clone(&accepted),
             cached: None,
-            asked: 0,
+            requests: 0,
             published: Published::default(),
         };
-        Publisher { stop, taken, task: tokio::spawn(publishing.run()) }
+        Publisher { stop, accepted, task: tokio::spawn(publishing.run()) }
     }
 
     /// How many Redis has taken so far.
-    pub(crate) fn taken(&self) -> u64 {
-        count(&self.taken)
+    pub(crate) fn accepted(&self) -> u64 {
+        count(&self.accepted)
     }
 
     /// Publishes nothing more.
@@ -114,16 +114,16 @@ impl Publishing {
     async fn run(mut self) -> Published {
         let mut next = 0;
         let mut batch: Vec<u32> = Vec::new();
-        while !(batch.is_empty() && (self.stop.load(Ordering::Relaxed) || next >= self.load.most)) {
+        while !(batch.is_empty() && (self.stop.load(Ordering::Relaxed) || next >= self.load.max_messages)) {
             if batch.is_empty() {
-                while count(&self.taken) > count(&self.handled) + self.load.backlog
+                while count(&self.accepted) > count(&self.handled) + self.load.backlog
                     && !self.stop.load(Ordering::Relaxed)
                 {
                     sleep(Duration::from_millis(2)).await;
                 }
-                let end = (next + self.load.batch).min(self.load.most);
+                let end = (next + self.load.batch).min(self.load.max_messages);
                 batch.extend(next..end);
-                self.published.taken.resize(usize::try_from(end).unwrap(), false);
+                self.published.accepted.resize(usize::try_from(end).unwrap(), false);
                 next = end;
             }
             batch = self.publish(batch).await;
@@ -154,8 +154,8 @@ impl Publishing {
                 refused.push(number);
                 continue;
             }
-            self.published.taken[usize::try_from(number).unwrap()] = true;
-            self.taken.fetch_add(1, Ordering::Relaxed);
+            self.published.accepted[usize::try_from(number).unwrap()] = true;
+            self.accepted.fetch_add(1, Ordering::Relaxed);
             if is_late {
                 self.published.late.push(number);
             }
@@ -169,28 +169,29 @@ impl Publishing {
 
     /// Has routing that is valid for a while still.
     async fn route(&mut self) {
-        let began = Instant::now();
+        let started = Instant::now();
         while self.cached.as_ref().is_none_or(|cached| Instant::now() >= cached.refresh_at) {
-            self.ask().await;
+            self.fetch_routing().await;
             let now = Instant::now();
             if self.cached.as_ref().is_some_and(|cached| now < cached.until) {
                 return;
             }
-            assert!(began.elapsed() < WITHOUT_ROUTING, "no routing for {WITHOUT_ROUTING:?}");
+            assert!(started.elapsed() < MAX_ROUTING_OUTAGE, "no routing for {MAX_ROUTING_OUTAGE:?}");
             sleep(Duration::from_millis(20)).await;
         }
     }
 
-    async fn ask(&mut self) {
-        self.asked += 1;
-        let api = &self.apis[self.asked % self.apis.len()];
+    async fn fetch_routing(&mut self) {
+        self.requests += 1;
+        let api = &self.apis[self.requests % self.apis.len()];
         let path = format!("{}/producer-routing", group_path(&self.group));
         // The lease counts from here.
         let sent = Instant::now();
-        let answer = timeout(PATIENCE, api.try_send(api.request(Method::GET, &path))).await;
-        let answer = answer.ok().and_then(Result::ok).filter(|answer| answer.status == StatusCode::OK);
-        let Some(answer) = answer else { return };
-        let routing: ProducerRouting = answer.read();
+        let response = timeout(REQUEST_TIMEOUT, api.try_send(api.request(Method::GET, &path))).await;
+        let response =
+            response.ok().and_then(Result::ok).filter(|response| response.status == StatusCode::OK);
+        let Some(response) = response else { return };
+        let routing: ProducerRouting = response.parse();
         let before = self.cached.as_ref().map(|cached| &cached.routing);
         let is_older = before.is_some_and(|before| {
             routing.metadata_version < before.metadata_version
@@ -200,7 +201,7 @@ impl Publishing {
             return;
         }
         if before.is_some_and(|before| before.shard_count != routing.shard_count) {
-            self.published.turns += 1;
+            self.published.shard_count_changes += 1;
         }
         let lease = Duration::from_millis(routing.routing_cache_ttl_ms);
         self.cached = Some(Cached { routing, refresh_at: sent + lease / 2, until: sent + lease });

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use super::check::Found;
-use super::lives::Life;
+use super::check::Findings;
+use super::lives::ProcessHistory;
 use super::publisher::Published;
-use super::trouble::Deeds;
+use super::trouble::FaultCounts;
 
 /// Everything that the report is made of.
 pub(crate) struct Report<'r> {
     pub(crate) seed: u64,
-    pub(crate) took: Duration,
-    pub(crate) found: &'r Found,
+    pub(crate) elapsed: Duration,
+    pub(crate) findings: &'r Findings,
     pub(crate) published: &'r Published,
-    pub(crate) deeds: Deeds,
-    pub(crate) lives: &'r [Life],
+    pub(crate) faults: FaultCounts,
+    pub(crate) histories: &'r [ProcessHistory],
     pub(crate) coordinators_rss_kb: u64,
     /// What Redis has received and sent over the network.
     pub(crate) redis_bytes: (u64, u64),
@@ -24,43 +24,49 @@ pub(crate) struct Report<'r> {
 impl Report<'_> {
     /// As Markdown.
     pub(crate) fn text(&self) -> String {
-        let Report { seed, took, found, published, deeds, lives, .. } = self;
-        let seconds = took.as_secs_f64();
+        let Report { seed, elapsed, findings, published, faults, histories, .. } = self;
+        let seconds = elapsed.as_secs_f64();
         #[expect(clippy::cast_precision_loss, reason = "only shown")]
-        let per_second = found.records as f64 / seconds;
-        let rss = lives.iter().map(|life| life.peak_rss_kb).max().unwrap_or(0);
+        let per_second = findings.messages as f64 / seconds;
+        let rss = histories.iter().map(|history| history.peak_rss_kb).max().unwrap_or(0);
         let mb = |bytes: u64| bytes / 1_000_000;
-        let verdict = match found.violations.len() {
+        let verdict = match findings.violations.len() {
             0 => "nothing that must not be".to_owned(),
             count => format!("**{count} violations**"),
         };
         let rows = [
-            ("records", found.records.to_string()),
-            ("lost", found.violations.iter().filter(|what| what.contains("is lost")).count().to_string()),
+            ("records", findings.messages.to_string()),
+            ("lost", findings.violations.iter().filter(|text| text.contains("is lost")).count().to_string()),
             ("seconds, records/s", format!("{seconds:.0}, {per_second:.0}")),
             ("MB into Redis, out of it", format!("{}, {}", mb(self.redis_bytes.0), mb(self.redis_bytes.1))),
-            ("consumers: processes, killed", format!("{}, {}", lives.len(), found.kills)),
+            ("consumers: processes, killed", format!("{}, {}", histories.len(), findings.kills)),
             (
                 "joined, left, paused for longer than a lease",
-                format!("{}, {}, {}", deeds.joins, deeds.leaves, deeds.pauses),
+                format!("{}, {}, {}", faults.joins, faults.leaves, faults.pauses),
             ),
             (
                 "coordinators killed, without any for a lease",
-                format!("{}, {}", deeds.coordinator_kills, deeds.outages),
+                format!("{}, {}", faults.coordinator_kills, faults.outages),
             ),
-            ("scaled out, in", format!("{}, {}", deeds.scale_outs, deeds.scale_ins)),
-            ("times of a shard at a member, of them lost", format!("{}, {}", found.stays, found.losses)),
+            ("scaled out, in", format!("{}, {}", faults.scale_outs, faults.scale_ins)),
+            (
+                "times of a shard at a member, of them lost",
+                format!("{}, {}", findings.sessions, findings.losses),
+            ),
             (
                 "delivered again after a kill, of so many in flight",
-                format!("{}, {}", found.after_kill, found.in_flight_at_kills),
+                format!("{}, {}", findings.after_kill, findings.in_flight_at_kills),
             ),
             (
                 "after a lost lease, of so many not acknowledged",
-                format!("{}, {}", found.after_loss, found.refused_acks),
+                format!("{}, {}", findings.after_loss, findings.refused_acks),
             ),
-            ("after a failure", found.after_failure.to_string()),
-            ("handled twice", found.handled_again.to_string()),
-            ("XADD refused by NOMKSTREAM, sent too late", format!("{}, {}", published.refused, found.late)),
+            ("after a failure", findings.after_failure.to_string()),
+            ("handled twice", findings.handled_again.to_string()),
+            (
+                "XADD refused by NOMKSTREAM, sent too late",
+                format!("{}, {}", published.refused, findings.late),
+            ),
             (
                 "peak memory: consumer, coordinator, Redis",
                 format!(
@@ -71,7 +77,7 @@ impl Report<'_> {
                 ),
             ),
         ];
-        let rows: String = rows.iter().map(|(what, figure)| format!("| {what} | {figure} |\n")).collect();
+        let rows: String = rows.iter().map(|(text, figure)| format!("| {text} | {figure} |\n")).collect();
         format!("# Records, TEST_SEED={seed}\n\nFound: {verdict}.\n\n| | |\n| --- | --- |\n{rows}")
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Shards {
 
 /// What is left in a shard.
 #[derive(Clone, Debug)]
-pub(crate) struct Left {
+pub(crate) struct Backlog {
     pub(crate) key: String,
     pub(crate) pending: usize,
     /// Everything was delivered: what Redis calls a lag of 0, known also where records were trimmed.
@@ -48,43 +48,44 @@ impl Shards {
     /// What is pending under the names of a process's members.
     pub(crate) async fn pending_of(&self, member_id: &str) -> HashSet<(u32, Id)> {
         let mut connection = self.connection.clone();
-        let mut found = HashSet::new();
+        let mut findings = HashSet::new();
         for (shard, key) in self.keys().await {
-            let mut look = redis::cmd("XINFO");
-            look.arg("CONSUMERS").arg(&key).arg(&self.group);
-            let names: StreamInfoConsumersReply = look.query_async(&mut connection).await.unwrap();
+            let mut query = redis::cmd("XINFO");
+            query.arg("CONSUMERS").arg(&key).arg(&self.group);
+            let names: StreamInfoConsumersReply = query.query_async(&mut connection).await.unwrap();
             let is_its = |name: &str| name.strip_prefix(member_id).is_some_and(|rest| rest.starts_with("-m"));
             for name in names.consumers.into_iter().filter(|row| row.pending > 0 && is_its(&row.name)) {
-                let mut look = redis::cmd("XPENDING");
-                look.arg(&key).arg(&self.group).arg("-").arg("+").arg(MANY).arg(&name.name);
-                let rows: StreamPendingCountReply = look.query_async(&mut connection).await.unwrap();
-                found.extend(rows.ids.iter().map(|row| (shard, id(&row.id))));
+                let mut query = redis::cmd("XPENDING");
+                query.arg(&key).arg(&self.group).arg("-").arg("+").arg(MANY).arg(&name.name);
+                let rows: StreamPendingCountReply = query.query_async(&mut connection).await.unwrap();
+                findings.extend(rows.ids.iter().map(|row| (shard, id(&row.id))));
             }
         }
-        found
+        findings
     }
 
     async fn delivered_until(&self, key: &str) -> (Id, usize) {
-        let mut look = redis::cmd("XINFO");
-        look.arg("GROUPS").arg(key);
-        let groups: StreamInfoGroupsReply = look.query_async(&mut self.connection.clone()).await.unwrap();
+        let mut query = redis::cmd("XINFO");
+        query.arg("GROUPS").arg(key);
+        let groups: StreamInfoGroupsReply = query.query_async(&mut self.connection.clone()).await.unwrap();
         let group = groups.groups.into_iter().find(|row| row.name == self.group);
         let group = group.unwrap_or_else(|| panic!("{key} has no group {}", self.group));
         (id(&group.last_delivered_id), group.pending)
     }
 
     /// What is left of each shard.
-    pub(crate) async fn left(&self) -> Vec<Left> {
-        let mut left = Vec::new();
+    pub(crate) async fn backlog(&self) -> Vec<Backlog> {
+        let mut backlog = Vec::new();
         for (_, key) in self.keys().await {
-            let mut look = redis::cmd("XINFO");
-            look.arg("STREAM").arg(&key);
-            let stream: StreamInfoStreamReply = look.query_async(&mut self.connection.clone()).await.unwrap();
+            let mut query = redis::cmd("XINFO");
+            query.arg("STREAM").arg(&key);
+            let stream: StreamInfoStreamReply =
+                query.query_async(&mut self.connection.clone()).await.unwrap();
             let (delivered, pending) = self.delivered_until(&key).await;
             let is_read = delivered >= id(&stream.last_generated_id);
-            left.push(Left { key, pending, is_read });
+            backlog.push(Backlog { key, pending, is_read });
         }
-        left
+        backlog
     }
 
     /// Removes what the group has acknowledged from the shards' beginnings.
@@ -93,9 +94,9 @@ impl Shards {
         for (_, key) in self.keys().await {
             // In this order: what is delivered in between is later than both.
             let (delivered, _) = self.delivered_until(&key).await;
-            let mut look = redis::cmd("XPENDING");
-            look.arg(&key).arg(&self.group);
-            let oldest = match look.query_async(&mut connection).await.unwrap() {
+            let mut query = redis::cmd("XPENDING");
+            query.arg(&key).arg(&self.group);
+            let oldest = match query.query_async(&mut connection).await.unwrap() {
                 StreamPendingReply::Data(data) => id(&data.start_id).min(delivered),
                 _ => delivered,
             };

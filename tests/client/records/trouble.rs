@@ -9,15 +9,15 @@ use reqwest::StatusCode;
 use tokio::time::sleep;
 
 use super::super::support::scale_body;
-use super::world::World;
+use super::world::Deployment;
 
 /// What can be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Deed {
+enum Fault {
     Join,
     Leave,
     /// `kill -9`, and the same again.
-    KillAndComeBack,
+    KillAndRestart,
     /// `kill -9`, and another one comes.
     KillAndReplace,
     KillCoordinator,
@@ -30,16 +30,16 @@ enum Deed {
 }
 
 /// Each of them once a round, in another order each time.
-const ROUND: [Deed; 9] = [
-    Deed::Join,
-    Deed::Leave,
-    Deed::KillAndComeBack,
-    Deed::KillAndReplace,
-    Deed::KillCoordinator,
-    Deed::Pause,
-    Deed::Outage,
-    Deed::ScaleOut,
-    Deed::ScaleIn,
+const ROUND: [Fault; 9] = [
+    Fault::Join,
+    Fault::Leave,
+    Fault::KillAndRestart,
+    Fault::KillAndReplace,
+    Fault::KillCoordinator,
+    Fault::Pause,
+    Fault::Outage,
+    Fault::ScaleOut,
+    Fault::ScaleIn,
 ];
 
 /// Consumers at the least and at the most.
@@ -50,7 +50,7 @@ const MANY: [i64; 4] = [6, 7, 8, 10];
 
 /// How often.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Deeds {
+pub(crate) struct FaultCounts {
     pub(crate) joins: usize,
     pub(crate) leaves: usize,
     pub(crate) kills: usize,
@@ -61,10 +61,11 @@ pub(crate) struct Deeds {
     pub(crate) scale_ins: usize,
 }
 
-impl Deeds {
+impl FaultCounts {
     /// Something of everything.
     pub(crate) fn is_complete(&self) -> bool {
-        let Deeds { joins, leaves, kills, coordinator_kills, pauses, outages, scale_outs, scale_ins } = *self;
+        let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, scale_outs, scale_ins } =
+            *self;
         [joins, leaves, kills, coordinator_kills, pauses, outages, scale_outs, scale_ins]
             .iter()
             .all(|count| *count > 0)
@@ -72,66 +73,71 @@ impl Deeds {
 }
 
 /// Who makes it.
-pub(crate) struct Trouble {
-    dice: StdRng,
+pub(crate) struct FaultInjector {
+    rng: StdRng,
     lease: Duration,
-    round: Vec<Deed>,
-    pub(crate) deeds: Deeds,
+    round: Vec<Fault>,
+    pub(crate) faults: FaultCounts,
 }
 
-impl Trouble {
+impl FaultInjector {
     pub(crate) fn new(seed: u64, lease: Duration) -> Self {
-        Trouble { dice: StdRng::seed_from_u64(seed), lease, round: Vec::new(), deeds: Deeds::default() }
+        FaultInjector {
+            rng: StdRng::seed_from_u64(seed),
+            lease,
+            round: Vec::new(),
+            faults: FaultCounts::default(),
+        }
     }
 
     /// A moment between so many milliseconds.
     pub(crate) async fn pause(&mut self, between_ms: (u64, u64)) {
-        sleep(Duration::from_millis(self.dice.random_range(between_ms.0..=between_ms.1))).await;
+        sleep(Duration::from_millis(self.rng.random_range(between_ms.0..=between_ms.1))).await;
     }
 
     /// Does one thing; what cannot be done now is left out.
-    pub(crate) async fn make(&mut self, world: &mut World) {
+    pub(crate) async fn inject(&mut self, world: &mut Deployment) {
         if self.round.is_empty() {
             self.round = ROUND.to_vec();
-            self.round.shuffle(&mut self.dice);
+            self.round.shuffle(&mut self.rng);
         }
-        let deed = self.round.pop().unwrap();
-        let running = world.crowd.len();
-        let victim = self.dice.random_range(0..running);
-        match deed {
-            Deed::Join if running < CONSUMERS.1 => {
-                world.crowd.start();
-                self.deeds.joins += 1;
+        let fault = self.round.pop().unwrap();
+        let running = world.consumers.len();
+        let victim = self.rng.random_range(0..running);
+        match fault {
+            Fault::Join if running < CONSUMERS.1 => {
+                world.consumers.start();
+                self.faults.joins += 1;
             }
-            Deed::Leave if running > CONSUMERS.0 => {
-                world.crowd.stop(victim).await;
-                self.deeds.leaves += 1;
+            Fault::Leave if running > CONSUMERS.0 => {
+                world.consumers.stop(victim).await;
+                self.faults.leaves += 1;
             }
-            Deed::Join | Deed::Leave => {}
-            Deed::KillAndComeBack => {
-                let name = world.crowd.kill(victim).await;
-                world.crowd.start_as(&name);
-                self.deeds.kills += 1;
+            Fault::Join | Fault::Leave => {}
+            Fault::KillAndRestart => {
+                let name = world.consumers.kill(victim).await;
+                world.consumers.start_as(&name);
+                self.faults.kills += 1;
             }
-            Deed::KillAndReplace => {
-                world.crowd.kill(victim).await;
-                world.crowd.start();
-                self.deeds.kills += 1;
+            Fault::KillAndReplace => {
+                world.consumers.kill(victim).await;
+                world.consumers.start();
+                self.faults.kills += 1;
             }
-            Deed::KillCoordinator => {
-                let index = self.dice.random_range(0..world.coordinators.len());
+            Fault::KillCoordinator => {
+                let index = self.rng.random_range(0..world.coordinators.len());
                 world.coordinators.kill(index);
                 self.pause((0, 300)).await;
                 world.coordinators.start_again(index).await;
-                self.deeds.coordinator_kills += 1;
+                self.faults.coordinator_kills += 1;
             }
-            Deed::Pause => {
-                world.crowd.pause(victim);
+            Fault::Pause => {
+                world.consumers.pause(victim);
                 sleep(self.lease + self.lease / 2).await;
-                world.crowd.resume(victim);
-                self.deeds.pauses += 1;
+                world.consumers.resume(victim);
+                self.faults.pauses += 1;
             }
-            Deed::Outage => {
+            Fault::Outage => {
                 for index in 0..world.coordinators.len() {
                     world.coordinators.kill(index);
                 }
@@ -139,22 +145,22 @@ impl Trouble {
                 for index in 0..world.coordinators.len() {
                     world.coordinators.start_again(index).await;
                 }
-                self.deeds.outages += 1;
+                self.faults.outages += 1;
             }
-            Deed::ScaleOut | Deed::ScaleIn => self.scale(world, deed).await,
+            Fault::ScaleOut | Fault::ScaleIn => self.scale(world, fault).await,
         }
     }
 
     /// Changes the count, unless a change is under way.
-    async fn scale(&mut self, world: &World, deed: Deed) {
-        let targets = if deed == Deed::ScaleOut { MANY } else { FEW };
-        let target = *targets.choose(&mut self.dice).unwrap();
+    async fn scale(&mut self, world: &Deployment, fault: Fault) {
+        let targets = if fault == Fault::ScaleOut { MANY } else { FEW };
+        let target = *targets.choose(&mut self.rng).unwrap();
         let group = world.stream.group();
         let before = i64::from(world.stream.api.group(group).await.shard_count);
-        let answer = world.stream.try_scale(&scale_body(target)).await;
-        if answer.status == StatusCode::ACCEPTED {
-            self.deeds.scale_outs += usize::from(target > before);
-            self.deeds.scale_ins += usize::from(target < before);
+        let response = world.stream.try_scale(&scale_body(target)).await;
+        if response.status == StatusCode::ACCEPTED {
+            self.faults.scale_outs += usize::from(target > before);
+            self.faults.scale_ins += usize::from(target < before);
         }
     }
 }

@@ -4,23 +4,23 @@ use std::time::{Duration, Instant};
 
 use super::super::support::{DaemonBuilder, RedisServer, Stream};
 use super::coordinators::Coordinators;
-use super::crowd::{Crowd, Manner};
+use super::crowd::{ConsumerConfig, Consumers};
 use super::publisher::{Load, Publisher};
 use super::shards::Shards;
 
 /// How long what is left may take to be handled when nothing is published any more.
-const READING_UP: Duration = Duration::from_secs(2 * 60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// Redis, coordinators, the stream `orders` with the group `g`, and nobody who consumes yet.
-pub(crate) struct World {
+pub(crate) struct Deployment {
     pub(crate) redis: RedisServer,
     pub(crate) coordinators: Coordinators,
     pub(crate) stream: Stream,
     pub(crate) shards: Shards,
-    pub(crate) crowd: Crowd,
+    pub(crate) consumers: Consumers,
 }
 
-impl World {
+impl Deployment {
     /// `arguments`: more of them for every `rsc consume`.
     pub(crate) async fn start(
         count: usize,
@@ -32,31 +32,34 @@ impl World {
         let coordinators = Coordinators::start(&redis, count, configure).await;
         let stream = Stream::create(&coordinators.api(0), "orders", shards, &["g"]).await;
         let shards = Shards::of(&redis, "orders", "g").await;
-        let manner = Manner {
+        let config = ConsumerConfig {
             coordinators: coordinators.urls(),
             redis_url: redis.url(),
             arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
         };
-        let crowd = Crowd::new(manner, &shards);
-        World { redis, coordinators, stream, shards, crowd }
+        let consumers = Consumers::new(config, &shards);
+        Deployment { redis, coordinators, stream, shards, consumers }
     }
 
     /// Starts to publish.
     pub(crate) async fn publish(&self, load: Load) -> Publisher {
         let apis = (0..self.coordinators.len()).map(|index| self.coordinators.api(index)).collect();
-        Publisher::start(&self.redis, self.stream.group(), apis, load, self.crowd.handled()).await
+        Publisher::start(&self.redis, self.stream.group(), apis, load, self.consumers.handled()).await
     }
 
     /// Waits until every record was delivered and acknowledged, as Redis sees it.
-    pub(crate) async fn read_up(&mut self) {
-        let began = Instant::now();
+    pub(crate) async fn wait_until_caught_up(&mut self) {
+        let started = Instant::now();
         loop {
-            self.crowd.expect_all_run();
-            let left = self.shards.left().await;
-            if left.iter().all(|shard| shard.is_read && shard.pending == 0) {
+            self.consumers.assert_all_running();
+            let backlog = self.shards.backlog().await;
+            if backlog.iter().all(|shard| shard.is_read && shard.pending == 0) {
                 return;
             }
-            assert!(began.elapsed() < READING_UP, "after {READING_UP:?} there is still {left:#?}");
+            assert!(
+                started.elapsed() < CATCH_UP_TIMEOUT,
+                "after {CATCH_UP_TIMEOUT:?} there is still {backlog:#?}"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

@@ -35,13 +35,16 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Asks again and again until there is something; fails after [`DEADLINE`] with `what` and the last reason why not.
-pub(crate) fn wait_for<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
+pub(crate) fn wait_for<T>(subcommand: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
     let started = Instant::now();
     loop {
         match look() {
             Ok(found) => return found,
             Err(reason) => {
-                assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain until {what}: {reason}")
+                assert!(
+                    started.elapsed() < DEADLINE,
+                    "waited {DEADLINE:?} in vain until {subcommand}: {reason}"
+                )
             }
         }
         sleep(POLL_INTERVAL);

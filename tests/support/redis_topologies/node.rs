@@ -65,36 +65,36 @@ impl RedisNode {
     pub(crate) fn connect(&self) -> RedisResult<Connection> {
         let credentials = self.password.as_ref().map(|password| format!(":{password}@")).unwrap_or_default();
         let client = redis::Client::open(format!("redis://{credentials}127.0.0.1:{}", self.port))?;
-        let patience = Duration::from_secs(2);
-        let connection = client.get_connection_with_timeout(patience)?;
-        connection.set_read_timeout(Some(patience))?;
-        connection.set_write_timeout(Some(patience))?;
+        let timeout = Duration::from_secs(2);
+        let connection = client.get_connection_with_timeout(timeout)?;
+        connection.set_read_timeout(Some(timeout))?;
+        connection.set_write_timeout(Some(timeout))?;
         Ok(connection)
     }
 
     /// One command, written as words, on a connection of its own. Redirections are errors: nobody follows them.
-    pub(crate) fn try_command<T: FromRedisValue>(&self, words: &[&str]) -> RedisResult<T> {
-        redis::cmd(words[0]).arg(&words[1..]).query(&mut self.connect()?)
+    pub(crate) fn try_query<T: FromRedisValue>(&self, args: &[&str]) -> RedisResult<T> {
+        redis::cmd(args[0]).arg(&args[1..]).query(&mut self.connect()?)
     }
 
     /// The same, and it has to succeed.
-    pub(crate) fn command<T: FromRedisValue>(&self, words: &[&str]) -> T {
-        self.try_command(words).unwrap_or_else(|error| panic!("{words:?} on port {}: {error}", self.port))
+    pub(crate) fn query<T: FromRedisValue>(&self, args: &[&str]) -> T {
+        self.try_query(args).unwrap_or_else(|error| panic!("{args:?} on port {}: {error}", self.port))
     }
 
     /// One command that writes; waits until so many replicas have it. (`WAIT` only waits for what its own connection wrote.)
-    pub(crate) fn write_through(&self, words: &[&str], replicas: usize) {
+    pub(crate) fn write_replicated(&self, args: &[&str], replicas: usize) {
         let mut connection = self.connect().unwrap();
-        let patience = DEADLINE.as_millis().to_string();
+        let timeout = DEADLINE.as_millis().to_string();
         connection.set_read_timeout(Some(DEADLINE)).unwrap();
-        redis::cmd(words[0]).arg(&words[1..]).exec(&mut connection).unwrap();
-        let have: usize = redis::cmd("WAIT").arg(replicas).arg(patience).query(&mut connection).unwrap();
-        assert!(have >= replicas, "{words:?} on port {}: {have} of {replicas} replicas have it", self.port);
+        redis::cmd(args[0]).arg(&args[1..]).exec(&mut connection).unwrap();
+        let have: usize = redis::cmd("WAIT").arg(replicas).arg(timeout).query(&mut connection).unwrap();
+        assert!(have >= replicas, "{args:?} on port {}: {have} of {replicas} replicas have it", self.port);
     }
 
     /// `INFO section` as a map.
     pub(crate) fn info(&self, section: &str) -> RedisResult<BTreeMap<String, String>> {
-        Ok(fields(&self.try_command::<String>(&["INFO", section])?))
+        Ok(fields(&self.try_query::<String>(&["INFO", section])?))
     }
 
     /// Whether it says that it is a master.
@@ -130,10 +130,10 @@ impl RedisNode {
     }
 
     /// Starts it again after [`RedisNode::kill`], as it was started first, with `more` arguments; waits until it answers.
-    pub(crate) fn restart(&self, more: &[&str]) {
+    pub(crate) fn start_again_with(&self, extra: &[&str]) {
         assert!(!self.is_alive(), "the server on port {} is restarted while it lives", self.port);
-        let more = more.iter().map(|&argument| argument.to_owned());
-        let arguments: Vec<String> = self.arguments.iter().cloned().chain(more).collect();
+        let extra = extra.iter().map(|&argument| argument.to_owned());
+        let arguments: Vec<String> = self.arguments.iter().cloned().chain(extra).collect();
         wait_for(&format!("the server on port {} is up again", self.port), || {
             *self.child.lock().unwrap() = spawn(self.port, &self.directory, &arguments);
             if self.comes_up() { Ok(()) } else { Err(format!("it ended: {}", self.log())) }

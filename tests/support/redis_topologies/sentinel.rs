@@ -77,7 +77,7 @@ impl RedisSentinel {
         let sentinels =
             (0..settings.sentinels).map(|_| start_sentinel(&settings, servers[0].port())).collect();
         let topology = RedisSentinel { sentinels, servers, settings };
-        topology.wait_until_whole();
+        topology.wait_until_healthy();
         topology
     }
 
@@ -124,8 +124,8 @@ impl RedisSentinel {
     /// The master that the first sentinel that answers names, whether it lives or not.
     pub(crate) fn master(&self) -> usize {
         wait_for("a sentinel names the master", || {
-            let named = self.sentinels.iter().find_map(|sentinel| self.master_by(sentinel).ok());
-            named.ok_or_else(|| "none answers".into())
+            let reported = self.sentinels.iter().find_map(|sentinel| self.master_reported_by(sentinel).ok());
+            reported.ok_or_else(|| "none answers".into())
         })
     }
 
@@ -142,13 +142,13 @@ impl RedisSentinel {
 
     /// Starts a killed server again as it was started first: see [`RedisSentinel`]. Others than server 0 ask server 0 for its data.
     pub(crate) fn restart(&self, index: usize) {
-        self.servers[index].restart(&[]);
+        self.servers[index].start_again_with(&[]);
     }
 
     /// Starts a killed server again as a replica of whoever is master now.
     pub(crate) fn restart_as_replica(&self, index: usize) {
         let port = self.servers[self.master()].port().to_string();
-        self.servers[index].restart(&["--replicaof", "127.0.0.1", &port]);
+        self.servers[index].start_again_with(&["--replicaof", "127.0.0.1", &port]);
     }
 
     /// `SIGSTOP` of a server.
@@ -169,7 +169,7 @@ impl RedisSentinel {
             self.pause(replica);
         }
         // What is on its way to a paused one would reach it when it wakes.
-        self.servers[master].command::<i64>(&["CLIENT", "KILL", "TYPE", "replica"]);
+        self.servers[master].query::<i64>(&["CLIENT", "KILL", "TYPE", "replica"]);
     }
 
     /// A failover while all live, as an operator asks for it (`SENTINEL FAILOVER`). What the replica has not yet is lost all the
@@ -180,14 +180,14 @@ impl RedisSentinel {
             // A sentinel gives up silently what takes longer than `failover_timeout_ms`: it is asked again, but never while
             // one is on its way or after it has succeeded, which would bring a second one.
             let first = &self.sentinels[0];
-            let watched: RedisResult<Fields> = first.try_command(&["SENTINEL", "MASTER", self.name()]);
+            let watched: RedisResult<Fields> = first.try_query(&["SENTINEL", "MASTER", self.name()]);
             let watched = watched.map_err(|error| error.to_string())?;
-            let says = |field: &str| watched.get(field).map_or("", String::as_str);
-            if says("port") == self.servers[from].port().to_string()
-                && !says("flags").contains("failover_in_progress")
+            let field_value = |field: &str| watched.get(field).map_or("", String::as_str);
+            if field_value("port") == self.servers[from].port().to_string()
+                && !field_value("flags").contains("failover_in_progress")
             {
-                let asked = first.try_command::<()>(&["SENTINEL", "FAILOVER", self.name()]);
-                asked.map_err(|error| error.to_string())?;
+                let requested = first.try_query::<()>(&["SENTINEL", "FAILOVER", self.name()]);
+                requested.map_err(|error| error.to_string())?;
             }
             self.promoted(from)
         })
@@ -202,22 +202,23 @@ impl RedisSentinel {
     /// The master that all living sentinels name, if it is another and agrees.
     fn promoted(&self, from: usize) -> Result<usize, String> {
         let running = self.sentinels.iter().filter(|sentinel| sentinel.is_running());
-        let mut named = running.map(|sentinel| self.master_by(sentinel)).collect::<Result<Vec<_>, _>>()?;
-        named.dedup();
-        match named[..] {
+        let mut reported =
+            running.map(|sentinel| self.master_reported_by(sentinel)).collect::<Result<Vec<_>, _>>()?;
+        reported.dedup();
+        match reported[..] {
             [master] if master == from => Err("it is as before".into()),
             [master] if self.servers[master].is_master() => Ok(master),
-            _ => Err(format!("the sentinels name {named:?}")),
+            _ => Err(format!("the sentinels name {reported:?}")),
         }
     }
 
     /// Waits until everything lives, all sentinels know each other and all replicas, and every replica has all that the master
     /// has: only then does a failover work.
-    pub(crate) fn wait_until_whole(&self) {
+    pub(crate) fn wait_until_healthy(&self) {
         wait_for("servers and sentinels agree", || {
             let master = self.master();
             for sentinel in &self.sentinels {
-                self.knows_all(sentinel, master)?;
+                self.check_discovery(sentinel, master)?;
             }
             for (index, server) in self.servers.iter().enumerate() {
                 if index == master {
@@ -235,35 +236,35 @@ impl RedisSentinel {
     }
 
     /// The server that a sentinel names.
-    fn master_by(&self, sentinel: &RedisNode) -> Result<usize, String> {
-        let named: RedisResult<(String, u16)> =
-            sentinel.try_command(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name()]);
-        let (_, port) = named.map_err(|error| format!("sentinel on port {}: {error}", sentinel.port()))?;
+    fn master_reported_by(&self, sentinel: &RedisNode) -> Result<usize, String> {
+        let reported: RedisResult<(String, u16)> =
+            sentinel.try_query(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name()]);
+        let (_, port) = reported.map_err(|error| format!("sentinel on port {}: {error}", sentinel.port()))?;
         let server = self.servers.iter().position(|server| server.port() == port);
         server.ok_or_else(|| format!("port {port} is none of ours"))
     }
 
-    fn knows_all(&self, sentinel: &RedisNode, master: usize) -> Result<(), String> {
-        let say = |error: redis::RedisError| format!("sentinel on port {}: {error}", sentinel.port());
-        if self.master_by(sentinel)? != master {
+    fn check_discovery(&self, sentinel: &RedisNode, master: usize) -> Result<(), String> {
+        let describe = |error: redis::RedisError| format!("sentinel on port {}: {error}", sentinel.port());
+        if self.master_reported_by(sentinel)? != master {
             return Err(format!("the sentinel on port {} names another master", sentinel.port()));
         }
-        let rows = |what: &str| {
-            let rows: RedisResult<Vec<Fields>> = sentinel.try_command(&["SENTINEL", what, self.name()]);
-            rows.map_err(say)
+        let rows = |subcommand: &str| {
+            let rows: RedisResult<Vec<Fields>> = sentinel.try_query(&["SENTINEL", subcommand, self.name()]);
+            rows.map_err(describe)
         };
         let (replicas, sentinels) = (rows("REPLICAS")?, rows("SENTINELS")?);
-        let well = |rows: &[Fields], flags: &str| {
+        let count_with_flags = |rows: &[Fields], flags: &str| {
             rows.iter().filter(|row| row.get("flags").is_some_and(|found| found == flags)).count()
         };
         let expected = (self.settings.replicas, self.settings.sentinels - 1);
-        if (well(&replicas, "slave"), well(&sentinels, "sentinel")) != expected {
+        if (count_with_flags(&replicas, "slave"), count_with_flags(&sentinels, "sentinel")) != expected {
             return Err(format!(
                 "the sentinel on port {} knows {replicas:?} and {sentinels:?}",
                 sentinel.port()
             ));
         }
-        let watched: Fields = sentinel.try_command(&["SENTINEL", "MASTER", self.name()]).map_err(say)?;
+        let watched: Fields = sentinel.try_query(&["SENTINEL", "MASTER", self.name()]).map_err(describe)?;
         if watched.get("flags").is_some_and(|flags| flags == "master") {
             Ok(())
         } else {

@@ -41,13 +41,13 @@ impl<'c> SlotMove<'c> {
     pub(crate) fn move_key(&self, key: &str) {
         // MIGRATE comes from the address that clients come from.
         let port = self.cluster.node(self.to).port().to_string();
-        let mut words = vec!["MIGRATE", "127.0.0.1", &port, key, "0", "10000"];
+        let mut args = vec!["MIGRATE", "127.0.0.1", &port, key, "0", "10000"];
         if let Some(password) = self.cluster.password() {
-            words.extend(["AUTH", password]);
+            args.extend(["AUTH", password]);
         }
         // MIGRATE blocks the server for the moment that it takes; NOKEY when there is none of that name.
-        let answer: String = self.cluster.command(self.from, &words);
-        assert_eq!(answer, "OK", "{key} of slot {}", self.slot);
+        let reply: String = self.cluster.command(self.from, &args);
+        assert_eq!(reply, "OK", "{key} of slot {}", self.slot);
     }
 
     /// Moves all keys that are there now; more may come.
@@ -63,9 +63,9 @@ impl<'c> SlotMove<'c> {
         wait_for("the slot is empty", || {
             self.move_keys();
             // The new master first: from then on nobody adds keys to the former one.
-            let answer =
+            let reply =
                 self.cluster.try_command::<()>(self.to, &["CLUSTER", "SETSLOT", &slot, "NODE", &target]);
-            answer.map_err(|error| error.to_string())
+            reply.map_err(|error| error.to_string())
         });
         let others = self.cluster.masters().into_iter().filter(|&master| master != self.to);
         for master in others {
