@@ -8,8 +8,7 @@ use std::process::Command;
 /// Enough to be unique.
 const LENGTH: usize = 12;
 /// What the program is made of: a change makes the commit not the whole truth.
-const SOURCES: [&str; 9] =
-    ["src", "actors", "client", "core", "link", "protocol", "store", "Cargo.toml", "Cargo.lock"];
+const SOURCES: [&str; 5] = ["src", "actors", "crates", "Cargo.toml", "Cargo.lock"];
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

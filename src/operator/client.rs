@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use percent_encoding::percent_decode_str;
 use reqwest::header::{ACCEPT, DATE};
 use reqwest::{Method, RequestBuilder, Response};
-use rsc_link::Trust;
 use rsc_protocol::{ErrorBody, Timestamp};
+use rsc_redis::Trust;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
@@ -271,7 +271,7 @@ pub(super) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwes
         None => Trust::System,
         Some(path) => Trust::File(path),
     };
-    let tls = rsc_link::client_config(trust)
+    let tls = rsc_redis::client_config(trust)
         .map_err(|reason| CommandError::usage(format!("--coordinator-ca-file: {reason}")))?;
     reqwest::Client::builder()
         .tls_backend_preconfigured(tls)

@@ -83,8 +83,10 @@ async fn every_signal_that_is_documented_is_told() {
         assert!(line.contains("stream=\"orders\"") && line.contains("group=\"g\""), "{line}");
     }
     // Every name is a documented one. (Of what has not happened here nothing is told.)
-    let pages =
-        [include_str!("../../client/src/consumer/mod.rs"), include_str!("../../client/src/producer/mod.rs")];
+    let pages = [
+        include_str!("../../crates/client/src/consumer/mod.rs"),
+        include_str!("../../crates/client/src/producer/mod.rs"),
+    ];
     let known = documented(&pages, "rsc_client_");
     let text = handle.render();
     let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());

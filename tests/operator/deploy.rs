@@ -41,7 +41,7 @@ fn metrics(text: &str) -> BTreeSet<String> {
 
 /// Metrics that a table or a sentence documents, in backticks.
 fn documented() -> BTreeSet<String> {
-    ["docs/metrics.md", "docs/producing.md", "docs/consuming.md", "client/src/consumer/mod.rs"]
+    ["docs/metrics.md", "docs/producing.md", "docs/consuming.md", "crates/client/src/consumer/mod.rs"]
         .iter()
         .flat_map(|page| {
             let text = read(page);

@@ -197,7 +197,7 @@ fn metrics_in_code() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for path in files(&[".rs"]) {
         let relative = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
-        let is_daemon = ["src/", "actors/src/", "store/src/", "link/src/"]
+        let is_daemon = ["src/", "actors/src/", "crates/store/src/", "crates/redis/src/"]
             .iter()
             .any(|directory| relative.starts_with(directory));
         if !is_daemon || relative.contains("tests") {

@@ -1,0 +1,147 @@
+//! Reading what Redis answers to commands about streams.
+
+use ::redis::Value;
+use rsc_redis::{RedisClientError, text, unexpected};
+
+use super::message::Fields;
+
+/// One record as it is stored.
+#[derive(Clone, Debug)]
+pub(super) struct Entry {
+    pub(super) id: String,
+    pub(super) fields: Fields,
+}
+
+/// A record's id as two numbers: ids are compared as these, not as texts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct MessageId(u64, u64);
+
+impl MessageId {
+    /// What is no id stands before all records.
+    pub(super) fn parse(id: &str) -> Self {
+        let (millis, number) = id.split_once('-').unwrap_or((id, "0"));
+        MessageId(millis.parse().unwrap_or_default(), number.parse().unwrap_or_default())
+    }
+}
+
+impl std::fmt::Display for MessageId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{}", self.0, self.1)
+    }
+}
+
+/// One row of `XPENDING`.
+#[derive(Clone, Debug)]
+pub(super) struct PendingEntry {
+    pub(super) id: String,
+    /// Empty: nobody's, after `XNACK`.
+    pub(super) consumer: String,
+    /// Milliseconds since it was delivered; negative after `XNACK`.
+    pub(super) idle: i64,
+    pub(super) count: u64,
+}
+
+/// One row of `XINFO CONSUMERS`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ConsumerInfo {
+    pub(super) name: String,
+    pub(super) pending: u64,
+    /// Milliseconds.
+    pub(super) idle: u64,
+}
+
+/// What `XREADGROUP` answers for one stream; nothing after its time was over.
+pub(super) fn parse_read(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
+    if reply == Value::Nil {
+        return Ok(Vec::new());
+    }
+    let streams = sequence(reply)?;
+    let Some(stream) = streams.into_iter().next() else { return Ok(Vec::new()) };
+    let entries =
+        sequence(stream)?.into_iter().nth(1).ok_or_else(|| unexpected("a stream without records"))?;
+    parse_entries(entries)
+}
+
+/// What `XCLAIM` and `XRANGE` answer. Records that are pending and deleted are left out.
+pub(super) fn parse_entries(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
+    let entries = sequence(reply)?.into_iter().filter(|entry| *entry != Value::Nil);
+    let entries = entries.map(entry).collect::<Result<Vec<_>, _>>()?;
+    Ok(entries.into_iter().flatten().collect())
+}
+
+fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
+    let [id, fields]: [Value; 2] =
+        sequence(value)?.try_into().map_err(|_| unexpected("a record that is no pair of id and fields"))?;
+    if fields == Value::Nil {
+        return Ok(None);
+    }
+    let mut values = sequence(fields)?.into_iter();
+    let mut fields = Vec::with_capacity(values.len() / 2);
+    while let (Some(name), Some(value)) = (values.next(), values.next()) {
+        fields.push((bytes(name)?, bytes(value)?));
+    }
+    Ok(Some(Entry { id: text(id)?, fields: fields.into() }))
+}
+
+/// What `XPENDING` answers with a range.
+pub(super) fn parse_pending(reply: Value) -> Result<Vec<PendingEntry>, RedisClientError> {
+    let row = |row: Value| {
+        let [id, consumer, idle, count]: [Value; 4] =
+            sequence(row)?.try_into().map_err(|_| unexpected("a pending record that has not four parts"))?;
+        Ok(PendingEntry {
+            id: text(id)?,
+            consumer: text(consumer)?,
+            idle: integer(&idle)?,
+            count: u64::try_from(integer(&count)?).unwrap_or_default(),
+        })
+    };
+    sequence(reply)?.into_iter().map(row).collect()
+}
+
+/// What `XINFO CONSUMERS` answers.
+pub(super) fn parse_consumers(reply: Value) -> Result<Vec<ConsumerInfo>, RedisClientError> {
+    sequence(reply)?
+        .into_iter()
+        .map(|row| {
+            let mut found = ConsumerInfo::default();
+            for (field, value) in pairs(row)? {
+                match field.as_str() {
+                    "name" => found.name = text(value)?,
+                    "pending" => found.pending = u64::try_from(integer(&value)?).unwrap_or_default(),
+                    "idle" => found.idle = u64::try_from(integer(&value)?).unwrap_or_default(),
+                    _ => {}
+                }
+            }
+            Ok(found)
+        })
+        .collect()
+}
+
+/// A list of names and values.
+pub(super) fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientError> {
+    let mut values = sequence(value)?.into_iter();
+    let mut pairs = Vec::with_capacity(values.len() / 2);
+    while let (Some(name), Some(value)) = (values.next(), values.next()) {
+        pairs.push((text(name)?, value));
+    }
+    Ok(pairs)
+}
+
+pub(super) fn sequence(value: Value) -> Result<Vec<Value>, RedisClientError> {
+    value.into_sequence().map_err(|_| unexpected("no list where one belongs"))
+}
+
+pub(super) fn integer(value: &Value) -> Result<i64, RedisClientError> {
+    match value {
+        Value::Int(number) => Ok(*number),
+        _ => Err(unexpected("no number where one belongs")),
+    }
+}
+
+fn bytes(value: Value) -> Result<Vec<u8>, RedisClientError> {
+    match value {
+        Value::BulkString(bytes) => Ok(bytes),
+        Value::SimpleString(text) => Ok(text.into_bytes()),
+        _ => Err(unexpected("a field that is no text")),
+    }
+}

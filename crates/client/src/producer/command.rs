@@ -1,0 +1,166 @@
+//! `XADD` as the producer sends it, and what is answered (protocol 11).
+
+use std::time::Duration;
+
+use ::redis::{Cmd, Value, cmd};
+use rsc_redis::{ServerError, text};
+
+use super::error::PublishError;
+use super::record::Message;
+use crate::clock::wall_millis;
+
+/// Refuses in the same breath in which it would add: between a command that looks and one that adds, others add. It touches one
+/// key, so it may run on any node of a cluster; answers a length where there is no room, nil where there is no stream.
+const BOUNDED_XADD_SCRIPT: &str = "\
+if redis.call('EXISTS', KEYS[1]) == 0 then return false end
+local length = redis.call('XLEN', KEYS[1])
+if length >= tonumber(ARGV[1]) then return length end
+return redis.pcall('XADD', KEYS[1], 'NOMKSTREAM', '*', unpack(ARGV, 2))";
+
+/// Lua cannot unpack more than about 8,000 values.
+const MAX_SCRIPT_FIELDS: usize = 3_900;
+
+/// What is cut off at the old end of a shard with every record that is added.
+///
+/// **Trimming knows nothing of consumers**: a record that nobody has read goes like any other. Choose a length or an age far beyond what
+/// consumers may be behind; to refuse records instead of losing them, use [`capacity`](super::ProducerBuilder::capacity).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Trim {
+    strategy: TrimStrategy,
+    is_exact: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TrimStrategy {
+    MaxLen(u64),
+    MaxAge(Duration),
+}
+
+impl Trim {
+    /// Keeps about the newest `records` of each shard (`MAXLEN ~`): never fewer, perhaps some more.
+    #[must_use]
+    pub fn max_len(messages: u64) -> Self {
+        Trim { strategy: TrimStrategy::MaxLen(messages), is_exact: false }
+    }
+
+    /// Keeps about what is not older than `age` (`MINID ~`), by the clock of this process: ids are milliseconds of the server's, and the
+    /// difference between the two counts.
+    #[must_use]
+    pub fn older_than(age: Duration) -> Self {
+        Trim { strategy: TrimStrategy::MaxAge(age), is_exact: false }
+    }
+
+    /// Whether it leaves nothing, not even the record that was just added.
+    pub(super) fn keeps_nothing(self) -> bool {
+        self.strategy == TrimStrategy::MaxLen(0) || self.strategy == TrimStrategy::MaxAge(Duration::ZERO)
+    }
+
+    /// Whether Redis could not read it: its numbers are signed.
+    pub(super) fn exceeds_i64(self) -> bool {
+        matches!(self.strategy, TrimStrategy::MaxLen(messages) if i64::try_from(messages).is_err())
+    }
+
+    /// Exactly that and nothing more (`=`), which costs Redis more.
+    #[must_use]
+    pub fn exactly(mut self) -> Self {
+        self.is_exact = true;
+        self
+    }
+
+    fn write(self, command: &mut Cmd) {
+        let (keyword, threshold) = match self.strategy {
+            TrimStrategy::MaxLen(messages) => ("MAXLEN", messages),
+            TrimStrategy::MaxAge(age) => {
+                let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+                ("MINID", wall_millis().saturating_sub(age))
+            }
+        };
+        command.arg(keyword).arg(if self.is_exact { "=" } else { "~" }).arg(threshold);
+    }
+}
+
+/// How records are added.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct XaddOptions {
+    pub(super) trim: Option<Trim>,
+    pub(super) capacity: Option<u64>,
+    /// Bytes of names and values together.
+    pub(super) max_message_size: usize,
+}
+
+/// What Redis says to a record.
+pub(super) enum XaddReply {
+    Added(String),
+    /// There is no such stream.
+    NoStream,
+    Failed(PublishError),
+}
+
+impl XaddOptions {
+    /// What can be said without Redis.
+    pub(super) fn check(&self, message: &Message) -> Result<(), PublishError> {
+        if message.fields.is_empty() {
+            return Err(PublishError::NoFields);
+        }
+        let too_large = |size, max, unit| Err(PublishError::TooLarge { size, max, unit });
+        if message.size() > self.max_message_size {
+            return too_large(message.size(), self.max_message_size, "bytes");
+        }
+        if self.capacity.is_some() && message.fields.len() > MAX_SCRIPT_FIELDS {
+            return too_large(message.fields.len(), MAX_SCRIPT_FIELDS, "fields");
+        }
+        Ok(())
+    }
+
+    pub(super) fn command(&self, stream_key: &str, message: &Message) -> Cmd {
+        let mut command = match self.capacity {
+            Some(capacity) => {
+                let mut script = cmd("EVAL");
+                script.arg(BOUNDED_XADD_SCRIPT).arg(1).arg(stream_key).arg(capacity);
+                script
+            }
+            None => {
+                let mut add = cmd("XADD");
+                add.arg(stream_key).arg("NOMKSTREAM");
+                if let Some(trim) = self.trim {
+                    trim.write(&mut add);
+                }
+                add.arg("*");
+                add
+            }
+        };
+        for (name, value) in &message.fields {
+            command.arg(name.as_slice()).arg(value.as_slice());
+        }
+        command
+    }
+
+    pub(super) fn parse_reply(&self, stream_key: &str, reply: Value) -> XaddReply {
+        match reply {
+            Value::Nil => XaddReply::NoStream,
+            Value::Int(length) => XaddReply::Failed(PublishError::StreamFull {
+                stream_key: stream_key.to_owned(),
+                length: u64::try_from(length).unwrap_or_default(),
+                capacity: self.capacity.unwrap_or_default(),
+            }),
+            reply => match text(reply) {
+                Ok(id) => XaddReply::Added(id),
+                // It has been carried out, whatever that means.
+                Err(error) => XaddReply::Failed(PublishError::Indeterminate {
+                    stream_key: stream_key.to_owned(),
+                    reason: error.to_string(),
+                }),
+            },
+        }
+    }
+}
+
+/// What a refusal means; nothing was written.
+pub(super) fn rejected(stream_key: &str, server_error: ServerError) -> PublishError {
+    let stream_key = stream_key.to_owned();
+    // Redis 6.2 puts words of its own before what a script's command was refused with.
+    if server_error.code == "OOM" || server_error.message.contains("OOM command not allowed") {
+        return PublishError::OutOfMemory { stream_key, message: server_error.message };
+    }
+    PublishError::Rejected { stream_key, message: server_error.told(), code: server_error.code }
+}

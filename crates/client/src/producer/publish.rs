@@ -1,0 +1,264 @@
+//! The way of records to Redis: a place for each, one pipeline for each shard, and what came of it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::redis::{Cmd, Value};
+use futures_util::future::join_all;
+use rand::RngExt;
+use rsc_redis::{CommandError, RedisClientError};
+use tokio::time::{Instant, sleep};
+
+use super::command::{XaddReply, rejected};
+use super::error::{PublishError, is_transient};
+use super::record::{Message, Published};
+use super::shared::{InFlightGuard, Route, Shared};
+use crate::redis::Redis;
+
+/// Before what was certainly not published is sent again, give or take half; doubled each time.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
+type Outcome = Result<Published, PublishError>;
+
+/// A record under way.
+struct Job<'r> {
+    index: usize,
+    message: &'r Message,
+    guard: InFlightGuard,
+    last_stream_key: Option<String>,
+}
+
+/// Records of one shard, in their order.
+struct ShardBatch<'r> {
+    shard: u32,
+    stream_key: String,
+    valid_until: Duration,
+    jobs: Vec<Job<'r>>,
+}
+
+/// What one try has come to.
+enum Attempt {
+    Final(Outcome),
+    /// Certainly not published, and a moment later it may be.
+    Transient(PublishError),
+    NoStream,
+    RouteExpired,
+}
+
+/// Publishes; what came of each, in their order.
+pub(super) async fn publish(shared: &Arc<Shared>, messages: &[Message]) -> Vec<Outcome> {
+    let started = Instant::now();
+    let outcomes = deliver(shared, messages, started + shared.publish_timeout).await;
+    let seconds = started.elapsed().as_secs_f64();
+    for outcome in &outcomes {
+        match outcome {
+            Ok(_) => {
+                shared.metrics.published.increment(1);
+                shared.metrics.seconds.record(seconds);
+            }
+            Err(error) => shared.metrics.failed(error),
+        }
+    }
+    outcomes
+}
+
+async fn deliver(shared: &Arc<Shared>, messages: &[Message], deadline: Instant) -> Vec<Outcome> {
+    let checks: Vec<Result<(), PublishError>> =
+        messages.iter().map(|message| shared.xadd.check(message)).collect();
+    let valid = || messages.iter().enumerate().filter(|(index, _)| checks[*index].is_ok());
+    // Also says what became of a record that nothing else speaks of: it was not sent.
+    let mut outcomes: Vec<Outcome> =
+        checks.iter().map(|check| Err(check.clone().err().unwrap_or(PublishError::Closed))).collect();
+    let Ok((redis, admitted)) = shared.admit(valid().map(|(_, message)| message.key.as_slice())) else {
+        return outcomes;
+    };
+    let mut pending: Vec<_> = valid()
+        .zip(admitted)
+        .map(|((index, message), (publish_id, wait))| {
+            (Job { index, message, guard: publish_id, last_stream_key: None }, wait)
+        })
+        .collect();
+    // Twice at most: a record is routed anew once.
+    while !pending.is_empty() {
+        let mut batches: Vec<ShardBatch<'_>> = Vec::new();
+        let mut by_key: HashMap<String, usize> = HashMap::new();
+        for (job, wait) in pending {
+            match wait.resolve(deadline).await {
+                Some(Route::Shard { shard, stream_key, valid_until }) => {
+                    let index = *by_key.entry(stream_key).or_insert_with_key(|stream_key| {
+                        let stream_key = stream_key.clone();
+                        batches.push(ShardBatch { shard, stream_key, valid_until, jobs: Vec::new() });
+                        batches.len() - 1
+                    });
+                    batches[index].valid_until = batches[index].valid_until.min(valid_until);
+                    batches[index].jobs.push(job);
+                }
+                Some(Route::Failed(reason)) => {
+                    outcomes[job.index] = Err(shared.routing_error(Some(reason), job.last_stream_key))
+                }
+                None if shared.is_closed() => {}
+                None => outcomes[job.index] = Err(shared.routing_error(None, job.last_stream_key)),
+            }
+        }
+        pending = Vec::new();
+        let sent = batches.into_iter().map(|batch| send(shared, &redis, batch, deadline));
+        for (mut job, stream_key, attempt) in join_all(sent).await.into_iter().flatten() {
+            let route_expired = match attempt {
+                Attempt::Final(outcome) => {
+                    outcomes[job.index] = outcome;
+                    continue;
+                }
+                Attempt::Transient(error) => {
+                    outcomes[job.index] = Err(error);
+                    continue;
+                }
+                Attempt::NoStream => false,
+                Attempt::RouteExpired => true,
+            };
+            job.last_stream_key = Some(stream_key);
+            let wait = job.guard.reroute(route_expired);
+            pending.push((job, wait));
+        }
+    }
+    outcomes
+}
+
+/// Sends the records of one shard, again and again as long as servers that are away or not ready are all that is in the
+/// way: until the deadline, and not beyond the end of their route. What stands before a record that was added is not sent
+/// again: the order stays.
+async fn send<'r>(
+    shared: &Shared,
+    redis: &Redis,
+    batch: ShardBatch<'r>,
+    deadline: Instant,
+) -> Vec<(Job<'r>, String, Attempt)> {
+    let ShardBatch { shard, stream_key, valid_until, jobs } = batch;
+    let commands: Vec<Cmd> = jobs.iter().map(|job| shared.xadd.command(&stream_key, job.message)).collect();
+    let route_left = || valid_until.saturating_sub(shared.clock.now());
+    let left = || route_left().min(deadline.saturating_duration_since(Instant::now()));
+    let mut attempts: Vec<Attempt> = Vec::with_capacity(commands.len());
+    let mut backoff = INITIAL_BACKOFF;
+    let mut previous: Vec<Attempt> = Vec::new();
+    loop {
+        let replies = redis.each(&stream_key, &commands[attempts.len()..], &left).await;
+        let timed_out = left().is_zero();
+        let mut previous_attempts = std::mem::take(&mut previous).into_iter();
+        attempts.extend(replies.into_iter().map(|reply| {
+            let now = classify(shared, shard, &stream_key, reply);
+            most_informative(previous_attempts.next().filter(|_| timed_out), now)
+        }));
+        let settled = attempts.iter().rposition(|attempt| !matches!(attempt, Attempt::Transient(_)));
+        let settled = settled.map_or(0, |last| last + 1);
+        if settled == commands.len() {
+            break;
+        }
+        let wait = backoff.mul_f64(rand::rng().random_range(0.5..1.5));
+        if route_left() <= wait {
+            // The next try would need a better route.
+            sleep(route_left()).await;
+            attempts[settled..].iter_mut().for_each(|attempt| *attempt = Attempt::RouteExpired);
+            break;
+        }
+        if Instant::now() + wait >= deadline || shared.is_closed() {
+            break;
+        }
+        sleep(wait).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
+        previous = attempts.split_off(settled);
+    }
+    keep_order(&stream_key, &mut attempts);
+    jobs.into_iter().zip(attempts).map(|(job, attempt)| (job, stream_key.clone(), attempt)).collect()
+}
+
+/// That there was no time left for a last try says less than what the server said before.
+fn most_informative(previous: Option<Attempt>, now: Attempt) -> Attempt {
+    match (previous, now) {
+        (
+            Some(message @ Attempt::Transient(PublishError::Rejected { .. })),
+            Attempt::Transient(PublishError::Unavailable { .. }),
+        ) => message,
+        (_, now) => now,
+    }
+}
+
+/// What stands before a record that was added is not tried again.
+fn keep_order(stream_key: &str, attempts: &mut [Attempt]) {
+    let added = attempts.iter().rposition(|attempt| matches!(attempt, Attempt::Final(Ok(_)))).unwrap_or(0);
+    for attempt in &mut attempts[..added] {
+        if matches!(attempt, Attempt::NoStream | Attempt::RouteExpired) {
+            let reason = "it came into being while records were under way".to_owned();
+            let stream_key = stream_key.to_owned();
+            *attempt = Attempt::Final(Err(PublishError::StaleRoute { stream_key, reason }));
+        }
+    }
+}
+
+fn classify(shared: &Shared, shard: u32, stream_key: &str, reply: Result<Value, CommandError>) -> Attempt {
+    let stream_key = stream_key.to_owned();
+    match reply {
+        Ok(value) => match shared.xadd.parse_reply(&stream_key, value) {
+            XaddReply::Added(id) => Attempt::Final(Ok(Published { shard, stream_key, id })),
+            XaddReply::NoStream => Attempt::NoStream,
+            XaddReply::Failed(error) => Attempt::Final(Err(error)),
+        },
+        Err(CommandError::Rejected(server_error)) => {
+            let transient = is_transient(&server_error.code);
+            let error = rejected(&stream_key, server_error);
+            if transient { Attempt::Transient(error) } else { Attempt::Final(Err(error)) }
+        }
+        Err(CommandError::NotSent(RedisClientError::Misconfigured(message))) => {
+            let code = "MISCONFIGURED".to_owned();
+            Attempt::Final(Err(PublishError::Rejected { stream_key, code, message }))
+        }
+        Err(CommandError::NotSent(error)) => {
+            Attempt::Transient(PublishError::Unavailable { stream_key, reason: error.to_string() })
+        }
+        Err(CommandError::Unknown(error)) => {
+            Attempt::Final(Err(PublishError::Indeterminate { stream_key, reason: error.to_string() }))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn added() -> Attempt {
+        Attempt::Final(Ok(Published { shard: 0, stream_key: "s:0".to_owned(), id: "1-0".to_owned() }))
+    }
+
+    #[test]
+    fn the_servers_words_outlast_a_try_for_which_there_was_no_time() {
+        let transient = |error: fn(String) -> PublishError| Attempt::Transient(error("s:0".to_owned()));
+        let rejected = |stream_key| {
+            let (code, message) = ("READONLY".to_owned(), "READONLY x".to_owned());
+            PublishError::Rejected { stream_key, code, message }
+        };
+        let unavailable = |stream_key| PublishError::Unavailable { stream_key, reason: String::new() };
+        let is_rejected = |attempt| matches!(attempt, Attempt::Transient(PublishError::Rejected { .. }));
+        assert!(is_rejected(most_informative(Some(transient(rejected)), transient(unavailable))));
+        assert!(!is_rejected(most_informative(None, transient(unavailable))));
+        assert!(is_rejected(most_informative(Some(transient(unavailable)), transient(rejected))));
+        assert!(matches!(most_informative(Some(transient(rejected)), added()), Attempt::Final(Ok(_))));
+    }
+
+    #[test]
+    fn nothing_is_published_behind_a_later_record() {
+        let mut attempt = [Attempt::NoStream, added(), Attempt::NoStream, Attempt::RouteExpired];
+        keep_order("s:0", &mut attempt);
+        assert!(matches!(
+            attempt,
+            [
+                Attempt::Final(Err(PublishError::StaleRoute { .. })),
+                Attempt::Final(Ok(_)),
+                Attempt::NoStream,
+                Attempt::RouteExpired
+            ]
+        ));
+        let mut none_added = [Attempt::NoStream, Attempt::NoStream];
+        keep_order("s:0", &mut none_added);
+        assert!(none_added.iter().all(|attempt| matches!(attempt, Attempt::NoStream)));
+    }
+}

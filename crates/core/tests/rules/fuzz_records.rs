@@ -1,0 +1,138 @@
+//! Stored records that nobody wrote (protocol 2): read or refused, and whatever was read is worked on without a panic. Runs for some
+//! seconds with random bytes; under `cargo bolero test` a fuzzer chooses them by what they reach.
+
+#[path = "../../../../tests/support/dice.rs"]
+#[allow(dead_code, reason = "other tests use the rest")]
+mod dice;
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use crate::support::{Fixture, RequestExt, START, heartbeat};
+use dice::FuzzInput;
+use rsc_core::settings::PartialWrites;
+use rsc_core::write::RawFields;
+use rsc_core::{Command, Context, decide, load};
+use serde_json::Value;
+
+/// How long this runs where no fuzzer drives it.
+const TIME: Duration = Duration::from_secs(10);
+
+/// Records of groups in the middle of something.
+static SEEDS: LazyLock<Vec<RawFields>> = LazyLock::new(|| {
+    let mut seeds = Vec::new();
+    let mut fixture = Fixture::new(4);
+    seeds.push(fixture.fields.clone());
+    for name in ["a", "b", "c"] {
+        let join = fixture.request(name);
+        fixture.send(join);
+        seeds.push(fixture.fields.clone());
+    }
+    fixture.advance(5_000);
+    let request = fixture.request("a").epoch(1).version(2).owned(&[0, 1, 2]).draining(&[3]);
+    fixture.send(request);
+    seeds.push(fixture.fields.clone());
+    fixture.advance(crate::support::LEASE + 1);
+    fixture.tick();
+    seeds.push(fixture.fields.clone());
+    // Somebody who has seen more than is stored.
+    let lost = fixture.request("d").epoch(9).version(90).owned(&[1]);
+    fixture.send(lost);
+    seeds.push(fixture.fields.clone());
+    // The same and more, written partially.
+    fixture.settings.partial_writes = PartialWrites { from_members: 1, one_in: 1 };
+    for name in ["a", "e"] {
+        let join = fixture.request(name);
+        fixture.send(join);
+        seeds.push(fixture.fields.clone());
+    }
+    seeds
+});
+
+/// A member that says anything.
+fn command(rng: &mut FuzzInput<'_>, fixture: &mut Fixture) -> Command {
+    if rng.below(4) == 0 {
+        return Command::Tick;
+    }
+    let name = ["a", "b", "c", "d", "e"][rng.below(5)];
+    let epoch = rng.number().cast_signed().clamp(-2, 1 << 53);
+    let version = rng.number().min(1 << 53);
+    let shards: Vec<u32> = (0..rng.below(4)).map(|_| u32::from(rng.byte() % 6)).collect();
+    let draining: Vec<u32> = (0..rng.below(3)).map(|_| u32::from(rng.byte() % 6)).collect();
+    heartbeat(fixture.request(name).epoch(epoch).version(version).owned(&shards).draining(&draining))
+}
+
+fn try_metadata(bytes: &[u8]) {
+    let mut rng = FuzzInput(bytes);
+    let mut fields = SEEDS[rng.below(SEEDS.len())].clone();
+    let mut fixture = Fixture::new(1);
+    for _ in 0..=rng.below(4) {
+        let names: Vec<_> = fields.keys().cloned().collect();
+        let name = names[rng.below(names.len())].clone();
+        let name = if rng.below(3) == 0 { name } else { "aggregate".to_owned() };
+        let Some(stored) = fields.get_mut(&name) else { continue };
+        match (rng.below(16), serde_json::from_slice::<Value>(stored)) {
+            (0, _) => drop(fields.remove(&name)),
+            (1, _) => *stored = rng.bytes(256).to_vec(),
+            (_, Ok(mut value)) => {
+                rng.mutate(&mut value);
+                *stored = value.to_string().into_bytes();
+            }
+            (_, Err(_)) => *stored = rng.text().into_bytes(),
+        }
+    }
+    // Refused is well.
+    let Ok(mut loaded) = load(&fixture.key, &fields, &fixture.settings) else { return };
+    let group = &loaded.group;
+    // Nobody lives to see a counter at its end.
+    let counters =
+        [group.group_epoch, group.metadata_version, group.store_revision, loaded.store_version.live_revision];
+    if counters.into_iter().any(|counter| counter > rsc_protocol::heartbeat::MAX_COUNTER / 2) {
+        return;
+    }
+    // A million shards are read, and take most of a second: nothing would be found that a few do not show.
+    if group.shard_count > 4_096 {
+        return;
+    }
+    for index in 0..3 {
+        let commands: Vec<_> = (0..rng.below(3)).map(|_| command(&mut rng, &mut fixture)).collect();
+        // Requests that no handler lets through never get this far.
+        let commands: Vec<_> = commands
+            .into_iter()
+            .filter(|command| match command {
+                Command::Heartbeat { request, .. } => request.check().is_ok(),
+                _ => true,
+            })
+            .collect();
+        let later = [0, 1, 1_000, 20_000, 100_000, 700_000][rng.below(6)];
+        let now = loaded.group.updated_at.plus(later).max(rsc_protocol::Timestamp::from_millis(START));
+        let context = Context {
+            now,
+            settings: fixture.settings.clone(),
+            may_expire: rng.below(4) > 0,
+            may_grant: rng.below(4) > 0,
+            replicas_in_sync: rng.below(4) > 0,
+            metadata_token: format!("token-{index}"),
+            routing_ttl_age_ms: rng.number(),
+            idle_until: None,
+        };
+        let decision = decide(&loaded, &commands, &context);
+        assert_eq!(decision.replies.len(), commands.len());
+        // What would be written can be read again. (That it is what was decided holds for records that we wrote: `Bench::turn`.)
+        if let Some(write) = &decision.write {
+            fixture.fields = fields;
+            fixture.store(write);
+            fields = std::mem::take(&mut fixture.fields);
+            if let Err(error) = load(&fixture.key, &fields, &fixture.settings) {
+                panic!("what was written cannot be read: {error}");
+            }
+        }
+        let stamp = rsc_core::record::read_version(&fields).expect("what loads has a stamp");
+        loaded.apply_commit(decision.group, stamp, decision.write.as_ref());
+    }
+}
+
+#[test]
+fn fuzz_records() {
+    bolero::check!().with_test_time(TIME).with_max_len(512).for_each(|bytes: &[u8]| try_metadata(bytes));
+}

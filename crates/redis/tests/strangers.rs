@@ -1,0 +1,167 @@
+//! What listens where a Redis should be is told by what it says. The listeners here are no Redis and do not pretend to be: they
+//! behave like the services that people mistake for one.
+#![expect(clippy::unwrap_used, reason = "the helpers of a test fail like the test")]
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use rsc_redis::{ConnectionSettings, Deployment, RedisClientError, SettingNameStyle};
+use tokio::time::Instant;
+
+/// Listens, and lets `talk` speak with everybody who comes.
+fn listen(handler: impl Fn(TcpStream) + Clone + Send + 'static) -> SocketAddr {
+    let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for client in listener.incoming() {
+            let (Ok(client), handler) = (client, handler.clone()) else { return };
+            client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            std::thread::spawn(move || handler(client));
+        }
+    });
+    address
+}
+
+/// Reads one line, or what there is of it.
+fn read_line(client: &mut TcpStream) -> Vec<u8> {
+    let (mut line, mut byte) = (Vec::new(), [0]);
+    while !line.ends_with(b"\n") && client.read(&mut byte).is_ok_and(|read| read == 1) {
+        line.push(byte[0]);
+    }
+    line
+}
+
+/// Says `greeting`, waits for a line, says `complaint` and hangs up.
+fn service(greeting: &'static [u8], response: &'static [u8]) -> SocketAddr {
+    listen(move |mut client| {
+        let _ = client.write_all(greeting);
+        read_line(&mut client);
+        let _ = client.write_all(response);
+        let _ = client.shutdown(Shutdown::Write);
+        // What is still sent must not turn the answer into a reset.
+        let _ = client.read_to_end(&mut Vec::new());
+    })
+}
+
+async fn connect_error(scheme: &str, address: SocketAddr) -> RedisClientError {
+    let mut settings = ConnectionSettings::new(format!("{scheme}://{address}"));
+    settings.connect_timeout = Duration::from_secs(8);
+    settings.name_style = SettingNameStyle::ConfigKeys;
+    let deployment = Deployment::new(&settings).unwrap();
+    deployment.client.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_service_is_told_by_what_it_says() {
+    // python3 -m http.server takes a line of one word for HTTP/0.9 and answers without a status line.
+    let web = listen(|mut client| {
+        let line = read_line(&mut client);
+        if line.split(|byte| *byte == b' ').count() < 2 {
+            let _ = client.write_all(b"<!DOCTYPE HTML>\n<html lang=\"en\">\n<p>Error code: 400</p></html>\n");
+        }
+        let _ = client.shutdown(Shutdown::Write);
+        let _ = client.read_to_end(&mut Vec::new());
+    });
+    for (address, banner) in [
+        (web, "<!DOCTYPE HTML>"),
+        (service(b"", b"HTTP/1.1 400 Bad Request\r\nServer: x\r\n\r\n"), "HTTP/1.1 400 Bad Request"),
+        (
+            service(b"SSH-2.0-OpenSSH_9.2p1\r\n", b"Invalid SSH identification string.\r\n"),
+            "SSH-2.0-OpenSSH_9.2p1",
+        ),
+        (service(b"220 mx.example ESMTP\r\n", b"500 Error: bad syntax\r\n"), "220 mx.example ESMTP"),
+        (service(b"\x4a\x00\x00\x00\x0a8.0.33\x00\x17\x00\x00\x00", b"\x07\x00\x00\x01"), "8.0.33"),
+    ] {
+        let error = connect_error("redis", address).await;
+        let RedisClientError::Misconfigured(reason) = &error else { panic!("{banner}: {error:?}") };
+        for part in [&address.to_string(), banner, "not in the language of Redis", "redis.urls"] {
+            assert!(reason.contains(part), "{part}: {reason}");
+        }
+    }
+    // An echo of our own words is no answer; nor is a greeting that begins like OK.
+    let echo = listen(|mut client| {
+        let mut message = [0; 4096];
+        while let Ok(read @ 1..) = client.read(&mut message) {
+            let _ = client.write_all(&message[..read]);
+        }
+    });
+    let mail = listen(|mut client| {
+        let _ = client.write_all(b"+OK POP3 ready\r\n");
+        while !read_line(&mut client).is_empty() {
+            let _ = client.write_all(b"-ERR unknown command\r\n");
+        }
+    });
+    for address in [echo, mail] {
+        let error = connect_error("redis", address).await;
+        let RedisClientError::Misconfigured(reason) = &error else { panic!("{error:?}") };
+        assert!(
+            reason.contains("not in the language of Redis") && reason.contains(&address.to_string()),
+            "{reason}"
+        );
+    }
+    // MySQL's own lines end nowhere: bytes that cannot be shown are not.
+    let error = connect_error("redis", service(b"\x01\x02\x1b", b"")).await;
+    assert!(error.to_string().contains("bytes that are no text"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redis_that_turns_us_away_stays_one() {
+    let full = service(b"-ERR max number of clients reached\r\n", b"");
+    let error = connect_error("redis", full).await.to_string();
+    assert!(error.contains("max number of clients") && !error.contains("language"), "{error}");
+    let silent = listen(drop);
+    let error = connect_error("redis", silent).await;
+    assert!(matches!(error, RedisClientError::Unavailable(_)), "{error:?}");
+    assert!(error.to_string().contains("rediss://"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_and_no_tls_are_not_confused() {
+    // What complains in TLS about a line that is none.
+    let error = connect_error("redis", service(b"", b"\x15\x03\x01\x00\x02\x02\x46")).await;
+    let RedisClientError::Misconfigured(reason) = &error else { panic!("{error:?}") };
+    assert!(reason.contains("wants TLS") && reason.contains("rediss://"), "{reason}");
+
+    // Over TLS nobody is told to use TLS, and everybody asked whether it is spoken there.
+    let plain = service(b"-ERR unknown command\r\n", b"");
+    // Redis itself waits for the rest of a handshake that it takes for a long command.
+    let waits = listen(|mut client| {
+        let _ = client.read_to_end(&mut Vec::new());
+    });
+    let mut settings = ConnectionSettings::new(format!("rediss://{waits}"));
+    settings.name_style = SettingNameStyle::ConfigKeys;
+    let deployment = Deployment::new(&settings).unwrap();
+    let soon = Instant::now() + Duration::from_millis(300);
+    let error = deployment.client.connect(soon).await.unwrap_err().to_string();
+    assert!(error.contains("does it speak TLS"), "{error}");
+    let hangs_up = listen(|mut client| {
+        let _ = client.read(&mut [0; 1]);
+    });
+    for address in [plain, hangs_up] {
+        let error = connect_error("rediss", address).await.to_string();
+        assert!(error.contains("does it speak TLS"), "{error}");
+        assert!(!error.contains("rediss://"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_hangs_up_gets_one_look_in_a_while() {
+    let accepted = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let counted = accepted.clone();
+    let address = listen(move |mut client| {
+        counted.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+        let _ = client.write_all(b"220 mx.example ESMTP\r\n");
+        let _ = client.shutdown(Shutdown::Write);
+        let _ = client.read_to_end(&mut Vec::new());
+    });
+    let settings = ConnectionSettings::new(format!("redis://{address}"));
+    let deployment = Deployment::new(&settings).unwrap();
+    for _ in 0..3 {
+        let error = deployment.client.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err();
+        assert!(error.to_string().contains("220 mx.example"), "the sentence stays: {error}");
+        deployment.client.reset_backoff();
+    }
+    let accepted = accepted.load(std::sync::atomic::Ordering::SeqCst);
+    assert_eq!(accepted, 4, "three attempts and one look");
+}

@@ -1,0 +1,39 @@
+//! The audit trail as a stream of Redis.
+
+use std::time::Instant as Clock;
+
+use async_trait::async_trait;
+use rsc_protocol::monitoring::EntryId;
+use rsc_redis::{CommandError, ConnectionRole};
+use tokio::time::Instant;
+
+use super::RedisStore;
+use crate::audit::AuditTrail;
+use crate::stream_reads::HistoryPage;
+use crate::types::StoreError;
+
+#[async_trait]
+impl AuditTrail for RedisStore {
+    async fn append_audit(&self, entry: &str, max_len: u32) -> Result<(), StoreError> {
+        let key = self.keys.audit();
+        let mut command = ::redis::cmd("XADD");
+        command.arg(&key).arg("MAXLEN").arg("~").arg(max_len).arg("*").arg("entry").arg(entry);
+        let started = Clock::now();
+        let deadline = Instant::now() + self.command_timeout;
+        let replies = self
+            .client
+            .multi_key_pipeline(ConnectionRole::Monitoring, &[(key.clone(), command)], deadline)
+            .await;
+        metrics::histogram!("rsc_store_command_seconds", "command" => "append_audit")
+            .record(started.elapsed().as_secs_f64());
+        match replies.map_err(CommandError::into_error)?.pop() {
+            Some(Err(server_error)) => Err(server_error.with_key(&key).into_error()),
+            _ => Ok(()),
+        }
+    }
+
+    async fn audit(&self, before: Option<EntryId>, limit: usize) -> Result<HistoryPage, StoreError> {
+        let key = self.keys.audit();
+        self.entries(&key, "the audit trail", before, limit).await
+    }
+}

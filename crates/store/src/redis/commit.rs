@@ -1,0 +1,173 @@
+//! *Commit* (protocol 2), a commit that waits for replicas (protocol 12, `redis.wait-replicas`), and one that needs no *enter*.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use ::redis::{Cmd, Value};
+use rsc_core::{StoreVersion, Write};
+use rsc_protocol::{GroupKey, Timestamp};
+use rsc_redis::{CommandError, ConnectionRole};
+use tokio::time::Instant;
+use tracing::Instrument;
+
+use super::scripts::SCRIPTS;
+use super::start_check::is_about_rights;
+use super::{RedisStore, reply, script_call, version_args};
+use crate::fields::HashUpdate;
+use crate::meter::{self, Operation};
+use crate::types::{MutexToken, RenewOutcome, ReplicaShortfall, WriteOutcome};
+
+/// How long replicas are waited for that were not there the last time.
+const LAGGING_WAIT_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// Keys and arguments of one call of the script.
+struct CommitCall {
+    keys: [String; 4],
+    arguments: Vec<String>,
+    version: StoreVersion,
+}
+
+impl CommitCall {
+    fn new(
+        store: &RedisStore,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> Self {
+        let update = HashUpdate::new(expected, write);
+        let mut arguments = vec![token.as_str().to_owned()];
+        arguments.extend(version_args(expected));
+        arguments.push(write.history.clone().unwrap_or_default());
+        arguments.push((update.set.len() * 2).to_string());
+        arguments
+            .extend(update.set.into_iter().flat_map(|(name, text)| [name.into_owned(), text.into_owned()]));
+        arguments.extend(update.remove);
+        let keys = &store.keys;
+        let keys = [keys.metadata(group), keys.mutex(group), keys.history(group), keys.tombstone(group)];
+        CommitCall { keys, arguments, version: update.version }
+    }
+
+    fn keys(&self) -> [&str; 4] {
+        self.keys.each_ref().map(String::as_str)
+    }
+}
+
+/// [`GroupStore::commit`](crate::GroupStore::commit).
+pub(super) async fn commit(
+    store: &RedisStore,
+    group: &GroupKey,
+    token: &MutexToken,
+    expected: &StoreVersion,
+    write: &Write,
+) -> WriteOutcome {
+    let call = CommitCall::new(store, group, token, expected, write);
+    let reply = store.run(&SCRIPTS.commit, &call.keys(), &call.arguments).await;
+    let outcome = store.write_outcome(reply, &call.keys[1], call.version);
+    meter::record_write(Operation::of(&write.kind), &outcome);
+    outcome
+}
+
+/// [`GroupStore::commit_at_once`](crate::GroupStore::commit_at_once).
+pub(super) async fn try_renew_leases(
+    store: &RedisStore,
+    group: &GroupKey,
+    expected: &StoreVersion,
+    write: Option<&Write>,
+    times: RangeInclusive<Timestamp>,
+) -> RenewOutcome {
+    if !write.is_none_or(Write::only_renews_leases) {
+        return RenewOutcome::Declined;
+    }
+    let update = write.map(|write| HashUpdate::new(expected, write));
+    let (version, times) =
+        (version_args(expected), [times.start(), times.end()].map(|time| time.as_millis().to_string()));
+    let set = update.as_ref().map_or(&[][..], |update| &update.set);
+    let fields = set.iter().flat_map(|(name, text)| [name.as_ref(), text.as_ref()]);
+    let arguments: Vec<&str> = version.iter().chain(&times).map(String::as_str).chain(fields).collect();
+    let keys = [store.keys.metadata(group), store.keys.mutex(group), store.keys.tombstone(group)];
+    let reply = store.run(&SCRIPTS.renew_leases, &keys.each_ref().map(String::as_str), &arguments).await;
+    let outcome = match reply.map(reply::parse_renewal) {
+        Ok(Ok(Some(now))) => {
+            RenewOutcome::Applied { version: update.map_or_else(|| expected.clone(), |it| it.version), now }
+        }
+        Ok(Ok(None)) => RenewOutcome::Declined,
+        Ok(Err(error)) | Err(CommandError::Unknown(error)) => RenewOutcome::Unknown(error),
+        Err(failure) => RenewOutcome::NotApplied(failure.into_error()),
+    };
+    meter::record_fast_path(&outcome);
+    outcome
+}
+
+/// [`GroupStore::commit_replicated`](crate::GroupStore::commit_replicated): the script and `WAIT` in one go, over
+/// a connection on which nobody else waits behind it for long.
+pub(super) async fn commit_replicated(
+    store: &RedisStore,
+    group: &GroupKey,
+    token: &MutexToken,
+    expected: &StoreVersion,
+    write: &Write,
+) -> (WriteOutcome, Option<ReplicaShortfall>) {
+    if store.wait_replicas == 0 {
+        return (commit(store, group, token, expected, write).await, None);
+    }
+    let call = CommitCall::new(store, group, token, expected, write);
+    let started = Instant::now();
+    let by_hash = script_call("EVALSHA", &SCRIPTS.commit.sha, &call.keys(), &call.arguments);
+    let span = meter::span("commit_replicated", &call.keys[0]);
+    let mut reply = send_and_wait(store, &call, by_hash, started).instrument(span.clone()).await;
+    if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
+        meter::script_resent(SCRIPTS.commit.name);
+        let by_text = script_call("EVAL", SCRIPTS.commit.source, &call.keys(), &call.arguments);
+        reply = send_and_wait(store, &call, by_text, started).instrument(span).await;
+    }
+    metrics::histogram!("rsc_store_command_seconds", "command" => "commit_replicated")
+        .record(started.elapsed().as_secs_f64());
+    let (reply, confirmed) = match reply {
+        Ok((value, confirmed)) => (Ok(value), confirmed),
+        Err(CommandError::Rejected(server_error)) if is_about_rights(&server_error) => {
+            let keys: Vec<&str> = call.keys.iter().map(String::as_str).collect();
+            let named = store.name_missing_rights(server_error, &SCRIPTS.commit, &keys).await;
+            (Err(CommandError::Rejected(named.with_key(&call.keys[0]))), 0)
+        }
+        Err(failure) => (Err(failure.with_key(&call.keys[0])), 0),
+    };
+    let outcome = store.write_outcome(reply, &call.keys[1], call.version);
+    meter::record_write(Operation::of(&write.kind), &outcome);
+    let required = store.wait_replicas;
+    (outcome, (confirmed < required).then_some(ReplicaShortfall { required, confirmed }))
+}
+
+/// The answer of the script, and how many replicas have what it wrote.
+async fn send_and_wait(
+    store: &RedisStore,
+    call: &CommitCall,
+    script: Cmd,
+    started: Instant,
+) -> Result<(Value, u32), CommandError> {
+    // What is left of the command timeout is for the script, the way, and whoever is before us on this connection. Once a
+    // wait has come short the next ones only look: each blocks a connection that other groups use too.
+    let wait_timeout = store.command_timeout / 6;
+    let lagging = store.client.replicas_lagging(&call.keys[0]);
+    let wait_timeout = if lagging { wait_timeout.min(LAGGING_WAIT_TIMEOUT) } else { wait_timeout };
+    let mut wait = ::redis::cmd("WAIT");
+    wait.arg(store.wait_replicas).arg(u64::try_from(wait_timeout.as_millis()).unwrap_or(u64::MAX).max(1));
+    let key = &call.keys[0];
+    let deadline = started + store.command_timeout;
+    let mut replies =
+        store.client.pipeline(ConnectionRole::Durable, key, &[script, wait], deadline).await?.into_iter();
+    let value = match replies.next() {
+        Some(reply) => reply.map_err(CommandError::Rejected)?,
+        None => return Err(CommandError::Unknown(super::reply::unexpected("fewer answers than commands"))),
+    };
+    let confirmed = match replies.next() {
+        Some(Ok(Value::Int(count))) => u32::try_from(count).unwrap_or(0),
+        Some(Err(server_error)) => {
+            tracing::warn!(said = server_error.message, "WAIT was refused; redis.wait-replicas needs it");
+            0
+        }
+        _ => 0,
+    };
+    store.client.set_replicas_lagging(key, confirmed < store.wait_replicas);
+    Ok((value, confirmed))
+}

@@ -1,0 +1,187 @@
+//! Proving shards empty, and deleting them (protocol 6, *Drain* and *Finish*).
+
+use std::collections::BTreeMap;
+
+use ::redis::Value;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_core::ShardSet;
+use rsc_protocol::Timestamp;
+use rsc_protocol::keys::shard_key;
+use rsc_redis::CommandError;
+
+use super::RedisStore;
+use super::reply::{self, text, unexpected};
+use super::scripts::{SCRIPTS, Script};
+use crate::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
+use crate::types::StoreError;
+
+/// How many shards are asked at the same time; each is a key of its own, perhaps on another node.
+const MAX_IN_FLIGHT: usize = 16;
+
+/// How many calls a proof may take; each walks some thousand scattered entries.
+const MAX_SCRIPT_CALLS: usize = 500;
+
+/// What one call of a script says.
+#[derive(Debug, PartialEq, Eq)]
+enum DrainReply {
+    TooLate,
+    Absent,
+    Drained {
+        dangling: u64,
+    },
+    Blocked(Vec<DrainBlocker>),
+    /// The rows so far, and the arguments to go on with: groups and where their pending entries were left.
+    Undecided(Vec<DrainBlocker>, Vec<Vec<u8>>),
+}
+
+/// [`GroupStore::prove_empty`](crate::GroupStore::prove_empty).
+pub(super) async fn check_drained(
+    store: &RedisStore,
+    stream_prefix: &str,
+    shards: &ShardSet,
+    coordinated: &[String],
+) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
+    stream::iter(shards.iter())
+        .map(|shard| async move {
+            let status = check_shard(store, &shard_key(stream_prefix, shard), coordinated).await?;
+            Ok((shard, status))
+        })
+        .buffer_unordered(MAX_IN_FLIGHT)
+        .try_collect()
+        .await
+}
+
+async fn check_shard(
+    store: &RedisStore,
+    key: &str,
+    coordinated: &[String],
+) -> Result<DrainStatus, StoreError> {
+    let mut cursors = Vec::new();
+    for _ in 1..MAX_SCRIPT_CALLS {
+        match run_check(store, &SCRIPTS.check_drained, key, coordinated, &cursors).await? {
+            DrainReply::Undecided(_, next) => cursors = next,
+            decided => return Ok(into_status(decided)),
+        }
+    }
+    run_check(store, &SCRIPTS.check_drained, key, coordinated, &cursors).await.map(into_status)
+}
+
+fn into_status(reply: DrainReply) -> DrainStatus {
+    match reply {
+        // No proof is ever too late.
+        DrainReply::Absent | DrainReply::TooLate => DrainStatus::Empty { key_exists: false, dangling: 0 },
+        DrainReply::Drained { dangling } => DrainStatus::Empty { key_exists: true, dangling },
+        DrainReply::Blocked(blockers) | DrainReply::Undecided(blockers, _) => {
+            DrainStatus::NotEmpty { blockers }
+        }
+    }
+}
+
+/// [`GroupStore::shard_times`](crate::GroupStore::shard_times).
+pub(super) async fn shard_times(
+    store: &RedisStore,
+    stream_prefix: &str,
+    shards: &ShardSet,
+) -> Result<BTreeMap<u32, Timestamp>, StoreError> {
+    let times = shards.iter().map(|shard| async move {
+        let key = shard_key(stream_prefix, shard);
+        let reply = store.run::<&str>(&SCRIPTS.shard_time, &[&key], &[]).await;
+        Ok((shard, reply::parse_time(reply.map_err(CommandError::into_error)?)?))
+    });
+    stream::iter(times).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
+}
+
+/// [`GroupStore::delete_shard`](crate::GroupStore::delete_shard).
+pub(super) async fn delete(
+    store: &RedisStore,
+    stream_prefix: &str,
+    shard: u32,
+    coordinated: &[String],
+    not_after: Timestamp,
+) -> Result<ShardDeletion, StoreError> {
+    let key = shard_key(stream_prefix, shard);
+    let not_after = vec![not_after.as_millis().to_string().into_bytes()];
+    Ok(match run_check(store, &SCRIPTS.delete_shard, &key, coordinated, &not_after).await? {
+        DrainReply::TooLate => ShardDeletion::TooLate,
+        DrainReply::Absent => ShardDeletion::Absent,
+        DrainReply::Drained { .. } => ShardDeletion::Deleted,
+        DrainReply::Blocked(blockers) | DrainReply::Undecided(blockers, _) => {
+            ShardDeletion::NotEmpty { blockers }
+        }
+    })
+}
+
+async fn run_check(
+    store: &RedisStore,
+    script: &'static Script,
+    key: &str,
+    coordinated: &[String],
+    cursors: &[Vec<u8>],
+) -> Result<DrainReply, StoreError> {
+    let count = coordinated.len().to_string();
+    let mut arguments: Vec<&[u8]> = vec![count.as_bytes()];
+    arguments.extend(coordinated.iter().map(String::as_bytes));
+    arguments.extend(cursors.iter().map(Vec::as_slice));
+    parse_reply(store.run(script, &[key], &arguments).await.map_err(CommandError::into_error)?)
+}
+
+fn parse_reply(value: Value) -> Result<DrainReply, StoreError> {
+    let mut items = list(value)?.into_iter();
+    let mut next = || items.next().ok_or_else(|| unexpected("the answer about a shard is too short"));
+    Ok(match text(next()?)?.as_str() {
+        "too_late" => DrainReply::TooLate,
+        "absent" => DrainReply::Absent,
+        "proven" => DrainReply::Drained { dangling: number(next()?)? },
+        "wrong_type" => DrainReply::Blocked(vec![DrainBlocker::wrong_type()]),
+        "waits" => DrainReply::Blocked(parse_blockers(next()?)?),
+        "undecided" => DrainReply::Undecided(
+            parse_blockers(next()?)?,
+            list(next()?)?.into_iter().map(bytes).collect::<Result<_, _>>()?,
+        ),
+        other => return Err(unexpected(&format!("the answer about a shard is {other:?}"))),
+    })
+}
+
+/// The rows of what waits; an answer without any would pass for a proof.
+fn parse_blockers(value: Value) -> Result<Vec<DrainBlocker>, StoreError> {
+    let rows: Vec<DrainBlocker> = list(value)?.into_iter().map(parse_blocker).collect::<Result<_, _>>()?;
+    if rows.is_empty() { Err(unexpected("a shard waits for nobody")) } else { Ok(rows) }
+}
+
+pub(super) fn parse_blocker(value: Value) -> Result<DrainBlocker, StoreError> {
+    let row: [Value; 8] = list(value)?.try_into().map_err(|_| unexpected("what waits has not 8 parts"))?;
+    let [group, reason, undelivered, at_least, pending, at_most, dangling, oldest] = row;
+    let reason =
+        BlockReason::parse(&text(reason)?).ok_or_else(|| unexpected("a shard waits for no reason"))?;
+    let oldest = text(oldest)?;
+    Ok(DrainBlocker {
+        // For people: any bytes may be the name of a group.
+        consumer_group: String::from_utf8_lossy(&bytes(group)?).into_owned(),
+        reason,
+        undelivered: number(undelivered)?,
+        undelivered_is_lower_bound: number(at_least)? != 0,
+        pending: number(pending)?,
+        pending_is_upper_bound: number(at_most)? != 0,
+        dangling: number(dangling)?,
+        oldest_id: (!oldest.is_empty()).then_some(oldest),
+    })
+}
+
+pub(super) fn list(value: Value) -> Result<Vec<Value>, StoreError> {
+    match value {
+        Value::Array(items) => Ok(items),
+        _ => Err(unexpected("an answer about a shard has no list where one belongs")),
+    }
+}
+
+pub(super) fn bytes(value: Value) -> Result<Vec<u8>, StoreError> {
+    match value {
+        Value::BulkString(bytes) => Ok(bytes),
+        _ => Err(unexpected("an answer about a shard has no bytes where they belong")),
+    }
+}
+
+pub(super) fn number(value: Value) -> Result<u64, StoreError> {
+    let number = if let Value::Int(number) = value { u64::try_from(number).ok() } else { None };
+    number.ok_or_else(|| unexpected("an answer about a shard has no number where one belongs"))
+}

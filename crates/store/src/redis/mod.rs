@@ -1,0 +1,497 @@
+//! The store on one Redis server: two scripts per critical section, and of every write one of four outcomes.
+//!
+//! # What an error says about a write
+//!
+//! | what happened | outcome |
+//! | --- | --- |
+//! | no connection, and none could be made in time | [`Outcome::NotApplied`] |
+//! | the server answered with an error (`OOM`, `READONLY`, `NOPERM`, `LOADING`, `BUSY`, `MISCONF` …) | [`Outcome::NotApplied`]: no script writes anything before it can fail |
+//! | the connection broke after the request was handed over, or no answer came in time | [`Outcome::Unknown`] |
+//! | an answer that no script gives | [`Outcome::Unknown`] |
+//!
+//! Nothing is sent twice, with one exception: `NOSCRIPT` says that a script was not run because the server
+//! had forgotten it, and the same call is made once more with its text. Text and call are one command, so
+//! that a `SCRIPT FLUSH` in between cannot fail it.
+//!
+//! # What the user needs
+//!
+//! `EVALSHA`, `EVAL`, `SCRIPT|LOAD`, `TIME`, `TYPE`, `GET`, `SET`, `DEL`, `PTTL`, `PEXPIRE`, `PERSIST`,
+//! `HGETALL`, `HMGET`, `HSET`, `HDEL`, `XADD`, `SMEMBERS`, `SISMEMBER`, `SADD`, `SREM` on the coordinator's
+//! own keys, and `XGROUP|CREATE`, `TYPE`, `XINFO|GROUPS`, `XRANGE`, `XPENDING`, `XACK` and `UNLINK` on the
+//! shards' keys; for monitoring also `XINFO|STREAM` and `XREVRANGE` on these and on histories, and, if it may,
+//! `MEMORY|USAGE`.
+
+mod audit;
+mod commands;
+mod commit;
+mod drain;
+mod own_keys;
+mod provision;
+mod reply;
+mod rights;
+mod scripts;
+mod settings;
+mod start_check;
+mod stream_reads;
+mod tools;
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use ::redis::{Cmd, ToRedisArgs, Value};
+use async_trait::async_trait;
+use rsc_core::{ShardSet, StoreVersion, Tombstone, Write, WriteKind};
+use rsc_protocol::keys::Keys;
+use rsc_protocol::{GroupKey, Timestamp};
+use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient, SettingsError};
+use tokio::time::Instant;
+use tracing::Instrument;
+
+pub use self::commands::REQUIRED_COMMANDS;
+use self::reply::{ScriptReply, WriteReply};
+use self::scripts::{SCRIPTS, Script};
+pub use self::settings::RedisSettings;
+pub use self::tools::{NodeRole, RedisAdmin, RedisNode};
+use crate::drain::{DrainStatus, ShardDeletion};
+use crate::fields::{HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields};
+use crate::group_store::GroupStore;
+use crate::meter::{self, Operation};
+use crate::types::{
+    AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
+    StoreError, WriteOutcome,
+};
+
+/// Group metadata in Redis.
+#[derive(Debug)]
+pub struct RedisStore {
+    keys: Keys,
+    client: RedisClient,
+    mutex_ttl: String,
+    command_timeout: Duration,
+    connect_timeout: Duration,
+    wait_replicas: u32,
+    audit_enabled: bool,
+    suppress_warnings: Arc<AtomicBool>,
+    /// `COMMAND INFO` was refused.
+    command_info_denied: AtomicBool,
+    uses_sentinel: bool,
+    _io_runtime: IoRuntime,
+}
+
+impl RedisStore {
+    /// A store that connects with its first call and again after every loss, so that a process can start
+    /// while Redis is away. [`GroupStore::ping`] tells whether it is there. Connections live on a
+    /// thread of the store's own, or on the caller's if it [keeps them](crate::keep_connections_here); calls can come from any tokio runtime that has its timers enabled.
+    ///
+    /// # Errors
+    /// When the settings cannot work with any server.
+    pub fn new(settings: &RedisSettings) -> Result<Self, SettingsError> {
+        let Deployment { client, io_runtime: home, suppress_warnings, sentinels, .. } =
+            Deployment::new(&settings.validated_connection()?)?;
+        Ok(RedisStore {
+            keys: settings.keys.clone(),
+            client,
+            mutex_ttl: settings.mutex_ttl.as_millis().to_string(),
+            command_timeout: settings.command_timeout,
+            connect_timeout: settings.connection.connect_timeout,
+            wait_replicas: settings.wait_replicas,
+            audit_enabled: settings.audit_enabled,
+            suppress_warnings,
+            command_info_denied: AtomicBool::new(false),
+            uses_sentinel: sentinels.is_some(),
+            _io_runtime: home,
+        })
+    }
+
+    /// Runs a script. `keys[0]` chooses the connection.
+    async fn run<A: ToRedisArgs + Sync>(
+        &self,
+        script: &'static Script,
+        keys: &[&str],
+        arguments: &[A],
+    ) -> Result<Value, CommandError> {
+        self.run_on(ConnectionRole::Default, script, keys, arguments).await
+    }
+
+    /// Runs a script through this lane.
+    async fn run_on<A: ToRedisArgs + Sync>(
+        &self,
+        role: ConnectionRole,
+        script: &'static Script,
+        keys: &[&str],
+        arguments: &[A],
+    ) -> Result<Value, CommandError> {
+        let span = meter::span(script.name, keys.first().copied().unwrap_or_default());
+        self.run_script(role, script, keys, arguments).instrument(span).await
+    }
+
+    async fn run_script<A: ToRedisArgs + Sync>(
+        &self,
+        role: ConnectionRole,
+        script: &'static Script,
+        keys: &[&str],
+        arguments: &[A],
+    ) -> Result<Value, CommandError> {
+        let started = Instant::now();
+        let deadline = started + self.command_timeout;
+        let key = keys.first().copied().unwrap_or_default();
+        let command = script_call("EVALSHA", &script.sha, keys, arguments);
+        let mut reply = self.client.command(role, key, &command, deadline).await;
+        if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
+            tracing::debug!(script = script.name, "the server had forgotten a script");
+            meter::script_resent(script.name);
+            let command = script_call("EVAL", script.source, keys, arguments);
+            reply = Box::pin(self.client.command(role, key, &command, deadline)).await;
+        }
+        meter::record_latency(script.name, started.elapsed());
+        match reply {
+            Err(CommandError::Rejected(server_error)) if start_check::is_about_rights(&server_error) => {
+                let named = Box::pin(self.name_missing_rights(server_error, script, keys)).await;
+                Err(CommandError::Rejected(named.with_key(key)))
+            }
+            reply => reply.map_err(|failure| failure.with_key(key)),
+        }
+    }
+
+    /// Runs a command that is no script.
+    async fn run_command(&self, name: &'static str, key: &str, command: &Cmd) -> Result<Value, StoreError> {
+        let started = Instant::now();
+        let request =
+            self.client.command(ConnectionRole::Default, key, command, started + self.command_timeout);
+        let reply = request.instrument(meter::span(name, key)).await;
+        metrics::histogram!("rsc_store_command_seconds", "command" => name)
+            .record(started.elapsed().as_secs_f64());
+        reply.map_err(|failure| failure.with_key(key).into_error())
+    }
+
+    /// Turns what a writing script answered, or how it failed, into one of the four outcomes.
+    fn write_outcome(
+        &self,
+        reply: Result<Value, CommandError>,
+        mutex: &str,
+        version: StoreVersion,
+    ) -> WriteOutcome {
+        let value = match reply {
+            Ok(value) => value,
+            Err(CommandError::Unknown(error)) => return WriteOutcome::Unknown(error),
+            Err(failure) => return WriteOutcome::NotApplied(failure.into_error()),
+        };
+        match reply::parse_write(value, mutex) {
+            Ok(WriteReply::Applied { ttl_removed, history_error }) => {
+                if ttl_removed {
+                    tracing::warn!(mutex, "removed a TTL from the metadata key beside this mutex");
+                    meter::ttl_removed();
+                }
+                if !history_error.is_empty() {
+                    tracing::warn!(mutex, error = history_error, "could not append to the history");
+                    meter::history_failed();
+                }
+                WriteOutcome::Applied(version)
+            }
+            Ok(WriteReply::Conflict(conflict)) => WriteOutcome::Conflict(conflict),
+            // The one refusal of ours: the mutex key holds something else.
+            Err(error @ StoreError::WrongType(_)) => WriteOutcome::NotApplied(error),
+            Err(error) => WriteOutcome::Unknown(error),
+        }
+    }
+
+    async fn index_command(
+        &self,
+        command: &str,
+        name: &'static str,
+        group: &GroupKey,
+    ) -> Result<Value, StoreError> {
+        let key = self.keys.groups();
+        let reply = self
+            .run_command(name, &key, ::redis::cmd(command).arg(&key).arg(self.keys.metadata(group)))
+            .await;
+        reply.map_err(|error| no_index(error, &key))
+    }
+
+    async fn run_mutex_script(
+        &self,
+        script: &'static Script,
+        mutex: &str,
+        arguments: &[&str],
+    ) -> Result<String, StoreError> {
+        let value = self.run(script, &[mutex], arguments).await.map_err(CommandError::into_error)?;
+        Ok(ScriptReply::parse(value, mutex)?.0)
+    }
+
+    async fn renew_mutex(&self, mutex: &str, token: &MutexToken) -> Result<bool, StoreError> {
+        Ok(self.run_mutex_script(&SCRIPTS.extend_lock, mutex, &[token.as_str(), &self.mutex_ttl]).await?
+            == "held")
+    }
+
+    async fn release_mutex(&self, mutex: &str, token: &MutexToken) -> Result<(), StoreError> {
+        self.run_mutex_script(&SCRIPTS.unlock, mutex, &[token.as_str()]).await.map(|_| ())
+    }
+}
+
+/// Adds to the refusal of a command on the index what to do about it, when the key holds something else than a set.
+fn no_index(error: StoreError, key: &str) -> StoreError {
+    match error {
+        StoreError::Rejected(message) if message.starts_with("WRONGTYPE") => StoreError::WrongType(format!(
+            "{message}: the index of groups holds something else than a set: move it away (RENAME {} …), then rsc repair index",
+            rsc_protocol::shell_quote(key)
+        )),
+        error => error,
+    }
+}
+
+/// The command that runs a script, by its hash or its text.
+fn script_call<A: ToRedisArgs>(command: &str, script: &str, keys: &[&str], arguments: &[A]) -> Cmd {
+    // Room for the usual: a name and a lease are some 300 bytes.
+    let count = 3 + keys.len() + arguments.len();
+    let mut call = Cmd::with_capacity(count, count * 160);
+    call.arg(command).arg(script).arg(keys.len()).arg(keys).arg(arguments);
+    call
+}
+
+/// A stamp as the scripts take it: three texts.
+fn version_args(version: &StoreVersion) -> [String; 3] {
+    [version.revision.to_string(), version.live_revision.to_string(), version.write_id.clone()]
+}
+
+#[async_trait]
+impl GroupStore for RedisStore {
+    async fn lock_and_load(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        takeover: Option<&MutexToken>,
+        cached: Option<&StoreVersion>,
+    ) -> Result<LockResult, StoreError> {
+        let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
+        let takeover = takeover.map_or("", MutexToken::as_str);
+        let has_cached = if cached.is_some() { "1" } else { "0" };
+        let [revision, live_revision, write_id] = version_args(cached.unwrap_or(&StoreVersion::default()));
+        let result = self
+            .run(
+                &SCRIPTS.lock_and_load,
+                &[&metadata, &mutex, &self.keys.tombstone(group)],
+                &[
+                    token.as_str(),
+                    takeover,
+                    &self.mutex_ttl,
+                    has_cached,
+                    &revision,
+                    &live_revision,
+                    &write_id,
+                ],
+            )
+            .await
+            .map_err(CommandError::into_error)
+            .and_then(|value| reply::parse_lock(value, &mutex));
+        meter::record_lock(&result);
+        result
+    }
+
+    async fn commit(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> WriteOutcome {
+        commit::commit(self, group, token, expected, write).await
+    }
+
+    fn supports_fast_path(&self) -> bool {
+        true
+    }
+
+    async fn try_renew_leases(
+        &self,
+        group: &GroupKey,
+        expected: &StoreVersion,
+        write: Option<&Write>,
+        times: RangeInclusive<Timestamp>,
+    ) -> RenewOutcome {
+        commit::try_renew_leases(self, group, expected, write, times).await
+    }
+
+    async fn commit_replicated(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> (WriteOutcome, Option<ReplicaShortfall>) {
+        commit::commit_replicated(self, group, token, expected, write).await
+    }
+
+    async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
+        self.release_mutex(&self.keys.mutex(group), token).await
+    }
+
+    async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
+        self.renew_mutex(&self.keys.mutex(group), token).await
+    }
+
+    async fn create(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        tombstone: Option<&Tombstone>,
+        write: &Write,
+    ) -> WriteOutcome {
+        if !matches!(write.kind, WriteKind::Full { .. }) {
+            return WriteOutcome::NotApplied(partial_create());
+        }
+        let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
+        let update = HashUpdate::new(&initial_version(tombstone), write);
+        let read = if tombstone.is_some() { "1" } else { "0" };
+        let identity = tombstone_fields(tombstone.unwrap_or(&Tombstone::default()));
+        let history = write.history.as_deref().unwrap_or_default();
+        let mut arguments: Vec<&str> = vec![token.as_str(), &self.mutex_ttl, history, read];
+        arguments.extend(identity.iter().take(TOMBSTONE_IDENTITY_LEN).map(|(_, text)| text.as_str()));
+        arguments.extend(update.set.iter().flat_map(|(name, text)| [name.as_ref(), text.as_ref()]));
+        let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
+        let reply = self.run(&SCRIPTS.create, &keys, &arguments).await;
+        let outcome = self.write_outcome(reply, &mutex, update.version);
+        meter::record_write(Operation::Create, &outcome);
+        outcome
+    }
+
+    async fn delete(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: Option<&StoreVersion>,
+        tombstone: Option<&Tombstone>,
+    ) -> WriteOutcome {
+        let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
+        let checked = if expected.is_some() { "1" } else { "0" };
+        let [revision, live_revision, write_id] = version_args(expected.unwrap_or(&StoreVersion::default()));
+        let ttl = Tombstone::TTL_MS.to_string();
+        let fields = tombstone.map(tombstone_fields);
+        let mut arguments: Vec<&str> =
+            vec![token.as_str(), checked, &revision, &live_revision, &write_id, &ttl];
+        arguments.extend(fields.iter().flatten().flat_map(|(name, text)| [*name, text.as_str()]));
+        let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
+        let reply = self.run(&SCRIPTS.delete, &keys, &arguments).await;
+        let outcome = self.write_outcome(reply, &mutex, StoreVersion::default());
+        meter::record_write(Operation::Delete, &outcome);
+        outcome
+    }
+
+    async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
+        let (metadata, tombstone) = (self.keys.metadata(group), self.keys.tombstone(group));
+        let keys = [metadata.as_str(), &tombstone, &self.keys.mutex(group)];
+        let reply = self.run::<&str>(&SCRIPTS.read, &keys, &[]).await;
+        reply::parse_read(reply.map_err(CommandError::into_error)?)
+    }
+
+    async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
+        const FIELDS: [&str; 3] = ["revision", "liveRevision", "writeId"];
+        let metadata = self.keys.metadata(group);
+        let command = ::redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
+        let values = self.run_command("stamp", &metadata, &command).await?;
+        let values = values.into_sequence().map_err(|_| reply::unexpected("HMGET answers no list"))?;
+        let mut fields = rsc_core::RawFields::new();
+        for (field, value) in FIELDS.into_iter().zip(values) {
+            if value != Value::Nil {
+                fields.insert(field.to_owned(), reply::text(value)?.into_bytes());
+            }
+        }
+        Ok(rsc_core::record::read_version(&fields).ok())
+    }
+
+    async fn index(&self) -> Result<Vec<String>, StoreError> {
+        let key = self.keys.groups();
+        let members = self.run_command("index", &key, ::redis::cmd("SMEMBERS").arg(&key)).await;
+        let members = members.map_err(|error| no_index(error, &key))?;
+        let members = members.into_sequence().map_err(|_| reply::unexpected("the index is no list"))?;
+        members.into_iter().map(reply::text).collect()
+    }
+
+    async fn index_contains(&self, group: &GroupKey) -> Result<bool, StoreError> {
+        let reply = self.index_command("SISMEMBER", "index_contains", group).await?;
+        Ok(reply == Value::Int(1))
+    }
+
+    async fn index_add(&self, group: &GroupKey) -> Result<(), StoreError> {
+        self.index_command("SADD", "index_add", group).await.map(|_| ())
+    }
+
+    async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
+        self.index_command("SREM", "index_remove", group).await.map(|_| ())
+    }
+
+    async fn lock_stream(
+        &self,
+        stream_prefix: &str,
+        token: &MutexToken,
+    ) -> Result<Option<String>, StoreError> {
+        let mutex = self.keys.stream_mutex(stream_prefix);
+        let answer = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
+        let (kind, mut reply) = ScriptReply::parse(answer.map_err(CommandError::into_error)?, &mutex)?;
+        if kind == "busy" { reply.text().map(Some) } else { Ok(None) }
+    }
+
+    async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
+        self.renew_mutex(&self.keys.stream_mutex(stream_prefix), token).await
+    }
+
+    async fn unlock_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError> {
+        self.release_mutex(&self.keys.stream_mutex(stream_prefix), token).await
+    }
+
+    /// As the trait says; a batch of 250 shards has the command timeout for itself.
+    async fn provision(
+        &self,
+        stream_prefix: &str,
+        consumer_group: &str,
+        shards: &ShardSet,
+    ) -> Result<(), ProvisionError> {
+        provision::provision(&self.client, stream_prefix, consumer_group, shards, self.command_timeout).await
+    }
+
+    /// As the trait says; each call of the script has the command timeout for itself.
+    async fn check_drained(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+        coordinated: &[String],
+    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
+        drain::check_drained(self, stream_prefix, shards, coordinated).await
+    }
+
+    async fn shard_times(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, Timestamp>, StoreError> {
+        drain::shard_times(self, stream_prefix, shards).await
+    }
+
+    async fn delete_shard(
+        &self,
+        stream_prefix: &str,
+        shard: u32,
+        coordinated: &[String],
+        not_after: Timestamp,
+    ) -> Result<ShardDeletion, StoreError> {
+        drain::delete(self, stream_prefix, shard, coordinated, not_after).await
+    }
+
+    async fn ping(&self) -> Result<Timestamp, StoreError> {
+        reply::parse_time(self.run_command("ping", &self.keys.groups(), &::redis::cmd("TIME")).await?)
+    }
+
+    async fn preflight(&self) -> Result<(), StoreError> {
+        start_check::check(self).await
+    }
+
+    async fn check_access(&self, groups: &[GroupKey], provisioning: bool) -> Result<AccessCheck, StoreError> {
+        rights::check_access(self, groups, provisioning).await
+    }
+
+    fn kind(&self) -> &'static str {
+        "redis"
+    }
+}

@@ -1,0 +1,235 @@
+//! What the user may not do on the coordinator's own keys by their very names. Patterns and selectors of a user can leave out one of
+//! them while a probe key beside it passes, so each is asked about. Nothing is written, and nothing is in the server's log of refusals:
+//! Redis 7 tells without trying (`may.lua`); before that a user has one set of commands for all keys, and `TYPE` tells of the key.
+
+use std::collections::BTreeSet;
+
+use ::redis::{Cmd, Value};
+use rsc_protocol::GroupKey;
+use rsc_redis::{CommandError, ConnectionRole};
+use tokio::time::Instant;
+
+use super::RedisStore;
+use super::reply::unexpected;
+use super::scripts::SCRIPTS;
+use super::start_check::is_about_rights;
+use crate::types::{MissingPermissions, StoreError};
+
+/// How many keys are asked about in one round trip, which has the command timeout for itself.
+const BATCH_SIZE: usize = 250;
+
+/// What is called on a key: the command with its subcommand, and what comes after the key.
+type Call = (&'static str, &'static [&'static str]);
+
+const SCRIPT: Call = ("EVALSHA", &[]);
+const MUTEX: &[Call] = &[
+    SCRIPT,
+    ("TYPE", &[]),
+    ("GET", &[]),
+    ("SET", &["", "PX", "1"]),
+    ("DEL", &[]),
+    ("PTTL", &[]),
+    ("PEXPIRE", &["1"]),
+];
+const METADATA: &[Call] = &[
+    SCRIPT,
+    ("TYPE", &[]),
+    ("HGETALL", &[]),
+    ("HMGET", &["f"]),
+    ("HSET", &["f", "v"]),
+    ("HDEL", &["f"]),
+    ("DEL", &[]),
+    ("PTTL", &[]),
+    ("PERSIST", &[]),
+];
+const HISTORY: &[Call] =
+    &[SCRIPT, ("TYPE", &[]), ("XADD", &["*", "f", "v"]), ("XREVRANGE", &["+", "-"]), ("DEL", &[])];
+const TOMBSTONE: &[Call] =
+    &[SCRIPT, ("TYPE", &[]), ("HGETALL", &[]), ("HSET", &["f", "v"]), ("PEXPIRE", &["1"]), ("DEL", &[])];
+const INDEX: &[Call] = &[("SMEMBERS", &[]), ("SISMEMBER", &["m"]), ("SADD", &["m"]), ("SREM", &["m"])];
+const AUDIT: &[Call] = &[("TYPE", &[]), ("XADD", &["*", "f", "v"]), ("XREVRANGE", &["+", "-"])];
+
+/// A key, and what is called on it.
+#[derive(Clone, Debug)]
+struct KeyUsage {
+    key: String,
+    calls: &'static [Call],
+    stream_prefix: Option<String>,
+}
+
+impl KeyUsage {
+    fn command_line(&self, (command, after): &Call) -> Vec<String> {
+        let mut args: Vec<String> = command.split('|').map(str::to_owned).collect();
+        if *command == SCRIPT.0 {
+            args.extend(["0".repeat(40), "1".to_owned()]);
+        }
+        args.push(self.key.clone());
+        args.extend(after.iter().map(|word| (*word).to_owned()));
+        args
+    }
+}
+
+impl RedisStore {
+    /// What the user may not do on the index, on the audit trail if it is kept in Redis, and on the keys of these groups; with none of
+    /// them on those of a group of nobody. Changes nothing.
+    ///
+    /// # Errors
+    /// When the store does not answer, or refuses for another reason than rights.
+    pub async fn missing_metadata_permissions(
+        &self,
+        groups: &[GroupKey],
+    ) -> Result<Vec<MissingPermissions>, StoreError> {
+        let placeholder = GroupKey::new("rsc-probe", "rsc-probe").ok();
+        let groups: Vec<&GroupKey> =
+            if groups.is_empty() { placeholder.iter().collect() } else { groups.iter().collect() };
+        let global = |key, calls| KeyUsage { key, calls, stream_prefix: None };
+        let mut usage = vec![global(self.keys.groups(), INDEX)];
+        if self.audit_enabled {
+            usage.push(global(self.keys.audit(), AUDIT));
+        }
+        let mut streams = BTreeSet::new();
+        for group in groups {
+            let prefix = group.stream_prefix();
+            if streams.insert(prefix) {
+                usage.push(self.usage(self.keys.stream_mutex(prefix), MUTEX, prefix));
+            }
+            for (key, calls) in [
+                (self.keys.metadata(group), METADATA),
+                (self.keys.mutex(group), MUTEX),
+                (self.keys.history(group), HISTORY),
+                (self.keys.tombstone(group), TOMBSTONE),
+            ] {
+                usage.push(self.usage(key, calls, prefix));
+            }
+        }
+        self.check_usages(&usage).await
+    }
+
+    /// The same for these keys of the coordinator's own, whichever they are.
+    pub(super) async fn missing_key_permissions(
+        &self,
+        keys: &[&str],
+    ) -> Result<Vec<MissingPermissions>, StoreError> {
+        let calls = |key: &str| match key.rsplit(':').next().unwrap_or_default() {
+            "metadata" => METADATA,
+            "history" => HISTORY,
+            "tombstone" => TOMBSTONE,
+            "groups" => INDEX,
+            "audit" => AUDIT,
+            _ => MUTEX,
+        };
+        let is_ours = |key: &&&str| key.starts_with(&format!("{}:", self.keys.prefix()));
+        let usage: Vec<KeyUsage> = keys
+            .iter()
+            .filter(is_ours)
+            .map(|key| KeyUsage { key: (*key).to_owned(), calls: calls(key), stream_prefix: None })
+            .collect();
+        self.check_usages(&usage).await
+    }
+
+    fn usage(&self, key: String, calls: &'static [Call], stream_prefix: &str) -> KeyUsage {
+        KeyUsage { key, calls, stream_prefix: Some(stream_prefix.to_owned()) }
+    }
+
+    async fn check_usages(&self, usage: &[KeyUsage]) -> Result<Vec<MissingPermissions>, StoreError> {
+        let mut missing = Vec::new();
+        for usage in usage.chunks(BATCH_SIZE) {
+            let calls =
+                usage.iter().map(|usage| (usage.key.clone(), acl_check_args(usage))).collect::<Vec<_>>();
+            for (usage, reply) in usage.iter().zip(self.run_acl_check(&calls).await?) {
+                let commands = match reply {
+                    Ok(Value::Nil) => self.denied_before_redis_7(usage).await?,
+                    Ok(positions) => parse_denied(usage, positions)?,
+                    // Without scripts nothing works, and the probe has told so.
+                    Err(server_error) if is_about_rights(&server_error) => return Ok(missing),
+                    Err(server_error) => return Err(server_error.with_key(&usage.key).into_error()),
+                };
+                if !commands.is_empty() {
+                    missing.push(MissingPermissions {
+                        key: usage.key.clone(),
+                        pattern: format!("{}:*", self.keys.prefix()),
+                        stream_prefix: usage.stream_prefix.clone(),
+                        key_denied: commands.len() == usage.calls.len(),
+                        commands,
+                    });
+                }
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Asks the script about each of these keys; whoever has forgotten it is told its text.
+    async fn run_acl_check(
+        &self,
+        calls: &[(String, Vec<String>)],
+    ) -> Result<Vec<rsc_redis::Reply>, StoreError> {
+        let command = |name: &str, script: &str, arguments: &[String]| {
+            ::redis::cmd(name).arg(script).arg(0).arg(arguments).to_owned()
+        };
+        let script = &SCRIPTS.acl_check;
+        let commands: Vec<(String, Cmd)> = calls
+            .iter()
+            .map(|(key, arguments)| (key.clone(), command("EVALSHA", &script.sha, arguments)))
+            .collect();
+        let mut replies = self.send_probes(&commands).await?;
+        let is_noscript =
+            |reply: &rsc_redis::Reply| matches!(reply, Err(server_error) if server_error.code == "NOSCRIPT");
+        let uncached: Vec<usize> =
+            (0..replies.len()).filter(|position| is_noscript(&replies[*position])).collect();
+        let retries: Vec<(String, Cmd)> = uncached
+            .iter()
+            .map(|position| {
+                let (key, arguments) = &calls[*position];
+                (key.clone(), command("EVAL", script.source, arguments))
+            })
+            .collect();
+        for (position, reply) in uncached.into_iter().zip(self.send_probes(&retries).await?) {
+            replies[position] = reply;
+        }
+        Ok(replies)
+    }
+
+    async fn send_probes(&self, commands: &[(String, Cmd)]) -> Result<Vec<rsc_redis::Reply>, StoreError> {
+        if commands.is_empty() {
+            return Ok(Vec::new());
+        }
+        let deadline = Instant::now() + self.command_timeout;
+        let replies = self.client.multi_key_pipeline(ConnectionRole::Monitoring, commands, deadline).await;
+        replies.map_err(CommandError::into_error)
+    }
+
+    /// Which commands are refused on this key by a server that cannot be asked: all, or none.
+    async fn denied_before_redis_7(&self, usage: &KeyUsage) -> Result<Vec<String>, StoreError> {
+        let kind = ::redis::cmd("TYPE").arg(&usage.key).to_owned();
+        match self.send_probes(&[(usage.key.clone(), kind)]).await?.pop() {
+            Some(Err(server_error)) if is_about_rights(&server_error) => {
+                Ok(usage.calls.iter().map(|(name, _)| (*name).to_owned()).collect())
+            }
+            Some(Err(server_error)) => Err(server_error.with_key(&usage.key).into_error()),
+            Some(Ok(_)) | None => Ok(Vec::new()),
+        }
+    }
+}
+
+/// The script's arguments that ask about everything that is called on a key.
+fn acl_check_args(usage: &KeyUsage) -> Vec<String> {
+    let encode = |call| {
+        let args = usage.command_line(call);
+        std::iter::once(args.len().to_string()).chain(args)
+    };
+    usage.calls.iter().flat_map(encode).collect()
+}
+
+/// The commands at these positions.
+fn parse_denied(usage: &KeyUsage, positions: Value) -> Result<Vec<String>, StoreError> {
+    let positions = positions.into_sequence().map_err(|_| unexpected("refused calls are no list"))?;
+    let command = |position| match position {
+        Value::Int(position) => usize::try_from(position).ok().and_then(|at| usage.calls.get(at)),
+        _ => None,
+    };
+    positions
+        .into_iter()
+        .map(|position| command(position).map(|(name, _)| (*name).to_owned()))
+        .collect::<Option<_>>()
+        .ok_or_else(|| unexpected("refused calls have no such positions"))
+}

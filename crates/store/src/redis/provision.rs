@@ -1,0 +1,65 @@
+//! Consumer groups on the streams of shards (protocol 6, *provision*).
+
+use std::time::Duration;
+
+use ::redis::Value;
+use rsc_core::ShardSet;
+use rsc_protocol::keys::shard_key;
+use rsc_redis::{ConnectionRole, RedisClient, ServerError};
+use tokio::time::Instant;
+
+use super::reply::text;
+use crate::types::ProvisionError;
+
+/// How many shards go into one round trip, which has the command timeout for itself.
+const BATCH_SIZE: usize = 250;
+
+/// Creates `consumer_group` at the beginning of every shard's stream, and the streams where there are none.
+pub(super) async fn provision(
+    client: &RedisClient,
+    stream_prefix: &str,
+    consumer_group: &str,
+    shards: &ShardSet,
+    command_timeout: Duration,
+) -> Result<(), ProvisionError> {
+    let shards: Vec<u32> = shards.iter().collect();
+    for batch in shards.chunks(BATCH_SIZE) {
+        let deadline = Instant::now() + command_timeout;
+        let commands: Vec<_> = batch
+            .iter()
+            .map(|shard| {
+                let key = shard_key(stream_prefix, *shard);
+                let mut command = ::redis::cmd("XGROUP");
+                command.arg("CREATE").arg(&key).arg(consumer_group).arg("0").arg("MKSTREAM");
+                (key, command)
+            })
+            .collect();
+        let replies = client
+            .multi_key_pipeline(ConnectionRole::Default, &commands, deadline)
+            .await
+            .map_err(|failure| ProvisionError::Store(failure.into_error()))?;
+        for ((key, _), reply) in commands.into_iter().zip(replies) {
+            let Err(server_error) = reply else { continue };
+            if server_error.code != "BUSYGROUP" {
+                return Err(provision_error(client, key, server_error, deadline).await);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Asks what a key holds that is not a stream; the server's own words do not name the key.
+async fn provision_error(
+    client: &RedisClient,
+    key: String,
+    server_error: ServerError,
+    deadline: Instant,
+) -> ProvisionError {
+    if server_error.code == "WRONGTYPE" {
+        let reply =
+            client.command(ConnectionRole::Default, &key, ::redis::cmd("TYPE").arg(&key), deadline).await;
+        let found = reply.ok().and_then(|kind: Value| text(kind).ok());
+        return ProvisionError::WrongType { key, found: found.unwrap_or_else(|| "value".to_owned()) };
+    }
+    ProvisionError::Store(server_error.with_key(&key).into_error())
+}

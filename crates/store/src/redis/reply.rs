@@ -1,0 +1,233 @@
+//! Takes apart what the scripts answer. Whatever does not look as the scripts make it is
+//! [`StoreError::Unexpected`]: another program's proxy, or a server that is no Redis.
+
+use ::redis::Value;
+use rsc_core::RawFields;
+use rsc_core::recent::Changes;
+use rsc_protocol::Timestamp;
+pub(super) use rsc_redis::{text, unexpected};
+
+use crate::fields::{foreign_value, parse_tombstone};
+use crate::types::{Conflict, LockResult, ReadResult, StoreError};
+
+/// What *commit*, *create* and *delete* answer.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum WriteReply {
+    /// Written.
+    Applied {
+        /// The key carried a TTL, which is gone now.
+        ttl_removed: bool,
+        /// Why the history entry could not be written; empty when it was, or when there was none.
+        history_error: String,
+    },
+    /// Not written.
+    Conflict(Conflict),
+}
+
+/// The items of one script's answer, taken one after the other.
+#[derive(Debug)]
+pub(super) struct ScriptReply {
+    items: std::vec::IntoIter<Value>,
+}
+
+impl ScriptReply {
+    /// Reads a script's answer: its first item, which says what kind it is, and the rest. An answer that
+    /// says that the mutex key holds something else is an error that names the key.
+    pub(super) fn parse(value: Value, mutex: &str) -> Result<(String, Self), StoreError> {
+        let Value::Array(items) = value else {
+            return Err(unexpected("a script's answer is no list"));
+        };
+        let mut reply = ScriptReply { items: items.into_iter() };
+        let kind = reply.text()?;
+        if kind == "mutex_type" {
+            let found = reply.text()?;
+            return Err(StoreError::WrongType(format!(
+                "key {mutex} holds a {found}, not a mutex: find out who put it there, then DEL {}",
+                rsc_protocol::shell_quote(mutex)
+            )));
+        }
+        Ok((kind, reply))
+    }
+
+    fn next(&mut self) -> Result<Value, StoreError> {
+        self.items.next().ok_or_else(|| unexpected("a script's answer is too short"))
+    }
+
+    /// The next item as text.
+    pub(super) fn text(&mut self) -> Result<String, StoreError> {
+        text(self.next()?)
+    }
+
+    fn flag(&mut self) -> Result<bool, StoreError> {
+        match self.next()? {
+            Value::Int(number) => Ok(number != 0),
+            _ => Err(unexpected("a script's answer has no number where one belongs")),
+        }
+    }
+
+    fn now(&mut self) -> Result<Timestamp, StoreError> {
+        let (seconds, microseconds) = (self.next()?, self.next()?);
+        timestamp([seconds, microseconds])
+    }
+
+    fn fields(&mut self) -> Result<RawFields, StoreError> {
+        let pairs = self
+            .next()?
+            .into_map_iter()
+            .map_err(|_| unexpected("a script's answer has no fields where they belong"))?;
+        pairs
+            .map(|(name, value)| match value {
+                Value::BulkString(bytes) => Ok((text(name)?, bytes)),
+                _ => Err(unexpected("a field is no bytes")),
+            })
+            .collect()
+    }
+}
+
+/// What *enter* answered.
+pub(super) fn parse_lock(value: Value, mutex: &str) -> Result<LockResult, StoreError> {
+    let (kind, mut reply) = ScriptReply::parse(value, mutex)?;
+    if kind == "busy" {
+        return Ok(LockResult::Busy { holder: reply.text()? });
+    }
+    if kind == "unchanged" {
+        return Ok(LockResult::Unchanged { now: reply.now()?, has_ttl: reply.flag()? });
+    }
+    if kind == "changed" {
+        let (now, has_ttl, fields) = (reply.now()?, reply.flag()?, reply.fields()?);
+        let removed = reply.next()?.into_sequence().map_err(|_| unexpected("no list where one belongs"))?;
+        let removed = removed.into_iter().map(text).collect::<Result<_, _>>()?;
+        return Ok(LockResult::Changed { now, changes: Changes { fields, removed }, has_ttl });
+    }
+    Ok(match parse_state(&kind, &mut reply)? {
+        ReadResult::Metadata { now, fields, has_ttl, .. } => LockResult::Loaded { now, fields, has_ttl },
+        ReadResult::Missing { now, tombstone } => LockResult::Missing { now, tombstone },
+        ReadResult::WrongType { now, found } => LockResult::WrongType { now, found },
+    })
+}
+
+/// What *at once* answered: Redis time if it was written.
+pub(super) fn parse_renewal(value: Value) -> Result<Option<Timestamp>, StoreError> {
+    match value {
+        Value::Int(now) => Ok(Some(Timestamp::from_millis(now))),
+        Value::Nil => Ok(None),
+        _ => Err(unexpected("a script's answer is of no kind that it has")),
+    }
+}
+
+/// What *read* answered.
+pub(super) fn parse_read(value: Value) -> Result<ReadResult, StoreError> {
+    let (kind, mut reply) = ScriptReply::parse(value, "")?;
+    let mut found = parse_state(&kind, &mut reply)?;
+    if let ReadResult::Metadata { invalid_mutex_type, .. } = &mut found {
+        *invalid_mutex_type = Some(reply.text()?).filter(|kind| !kind.is_empty());
+    }
+    Ok(found)
+}
+
+fn parse_state(kind: &str, reply: &mut ScriptReply) -> Result<ReadResult, StoreError> {
+    let now = reply.now()?;
+    match kind {
+        "loaded" => {
+            let has_ttl = reply.flag()?;
+            Ok(ReadResult::Metadata { now, fields: reply.fields()?, has_ttl, invalid_mutex_type: None })
+        }
+        "missing" => Ok(ReadResult::Missing { now, tombstone: parse_tombstone(&reply.fields()?) }),
+        "wrong_type" => Ok(ReadResult::WrongType { now, found: reply.text()? }),
+        other => Err(unexpected(&format!("a script answered {other:?}"))),
+    }
+}
+
+/// What *commit*, *create* or *delete* answered.
+pub(super) fn parse_write(value: Value, mutex: &str) -> Result<WriteReply, StoreError> {
+    let (kind, mut reply) = ScriptReply::parse(value, mutex)?;
+    match kind.as_str() {
+        "applied" => Ok(WriteReply::Applied { ttl_removed: reply.flag()?, history_error: reply.text()? }),
+        "conflict" => Ok(WriteReply::Conflict(match reply.text()?.as_str() {
+            "moved" => Conflict::VersionMismatch,
+            "mutex_lost" => Conflict::MutexLost,
+            "missing" => Conflict::Missing,
+            "wrong_type" => Conflict::WrongType,
+            "exists" => Conflict::Exists,
+            "tombstone_moved" => Conflict::TombstoneMismatch,
+            other => return Err(unexpected(&format!("a script reported the conflict {other:?}"))),
+        })),
+        "foreign" => {
+            let (key, found, is_for) = (reply.text()?, reply.text()?, reply.text()?);
+            Err(foreign_value(&key, &found, &is_for))
+        }
+        other => Err(unexpected(&format!("a script answered {other:?}"))),
+    }
+}
+
+/// Reads what `TIME` answers: seconds and microseconds.
+pub(super) fn timestamp(parts: [Value; 2]) -> Result<Timestamp, StoreError> {
+    let mut numbers = [0_i64; 2];
+    for (number, part) in numbers.iter_mut().zip(parts) {
+        *number = text(part)?.parse().map_err(|_| unexpected("the time is no number"))?;
+    }
+    let [seconds, microseconds] = numbers;
+    Ok(Timestamp::from_millis(seconds.saturating_mul(1000).saturating_add(microseconds / 1000)))
+}
+
+/// Reads a whole answer to `TIME`.
+pub(super) fn parse_time(reply: Value) -> Result<Timestamp, StoreError> {
+    let parts = reply.into_sequence().map_err(|_| unexpected("the time is no list"))?;
+    timestamp(parts.try_into().map_err(|_| unexpected("the time has not two parts"))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bulk(text: &str) -> Value {
+        Value::BulkString(text.as_bytes().to_vec())
+    }
+
+    #[test]
+    fn what_no_script_says_is_unexpected_and_no_panic() {
+        let replies = [
+            Value::Nil,
+            Value::Okay,
+            Value::Array(vec![]),
+            Value::Array(vec![Value::Nil]),
+            Value::Array(vec![bulk("loaded")]),
+            Value::Array(vec![bulk("loaded"), bulk("x"), bulk("0"), Value::Int(0), Value::Array(vec![])]),
+            Value::Array(vec![bulk("loaded"), bulk("1"), bulk("0"), bulk("0"), Value::Array(vec![])]),
+            Value::Array(vec![
+                bulk("loaded"),
+                bulk("1"),
+                bulk("0"),
+                Value::Int(0),
+                Value::Array(vec![bulk("f")]),
+            ]),
+            Value::Array(vec![bulk("gone"), bulk("1"), bulk("0")]),
+            Value::Array(vec![bulk("conflict"), bulk("weather")]),
+            Value::Array(vec![bulk("applied"), bulk("0")]),
+        ];
+        for reply in replies {
+            assert!(matches!(parse_lock(reply.clone(), "m"), Err(StoreError::Unexpected(_))), "{reply:?}");
+            assert!(matches!(parse_read(reply.clone()), Err(StoreError::Unexpected(_))), "{reply:?}");
+            assert!(matches!(parse_write(reply.clone(), "m"), Err(StoreError::Unexpected(_))), "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn fields_are_bytes() {
+        let pairs = vec![bulk("aggregate"), Value::BulkString(vec![0, 255, 10])];
+        let reply = Value::Array(vec![
+            bulk("loaded"),
+            bulk("1"),
+            bulk("999"),
+            Value::Int(1),
+            Value::Array(pairs),
+            bulk(""),
+        ]);
+        let Ok(ReadResult::Metadata { now, fields, has_ttl, invalid_mutex_type: None }) = parse_read(reply)
+        else {
+            panic!("no record")
+        };
+        assert_eq!((now.as_millis(), has_ttl), (1000, true));
+        assert_eq!(fields["aggregate"], [0, 255, 10]);
+    }
+}

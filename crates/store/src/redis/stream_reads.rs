@@ -1,0 +1,362 @@
+//! What people are shown of streams, over a connection of its own (protocol 8).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use ::redis::{Cmd, Value};
+use async_trait::async_trait;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_core::ShardSet;
+use rsc_protocol::GroupKey;
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::EntryId;
+use rsc_redis::{CommandError, ConnectionRole, Reply};
+use tokio::time::Instant;
+
+use super::RedisStore;
+use super::drain::{bytes, list, number, parse_blocker};
+use super::reply::{text, unexpected};
+use super::scripts::SCRIPTS;
+use crate::stream_reads::{
+    GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
+    Undelivered,
+};
+use crate::types::StoreError;
+
+/// How many shards are looked into at the same time; each is a key of its own, perhaps on another node.
+const MAX_IN_FLIGHT: usize = 16;
+/// How many short commands go into one round trip, which has the command timeout for itself.
+const BATCH_SIZE: usize = 250;
+/// Records asked for first. Nobody knows how large they are.
+const INITIAL_FETCH_SIZE: usize = 10;
+/// Bytes after which a page of records ends.
+const MAX_PAGE_BYTES: usize = 4 << 20;
+
+#[async_trait]
+impl StreamReads for RedisStore {
+    async fn shard_views(
+        &self,
+        stream_prefix: &str,
+        consumer_group: &str,
+        shards: &ShardSet,
+        check_backlog: &ShardSet,
+    ) -> Result<BTreeMap<u32, ShardView>, StoreError> {
+        stream::iter(shards.iter())
+            .map(|shard| async move {
+                let key = shard_key(stream_prefix, shard);
+                let with_backlog = if check_backlog.contains(shard) { "1" } else { "0" };
+                let arguments = [consumer_group, with_backlog];
+                let reply = self.run_on(ConnectionRole::Monitoring, &SCRIPTS.view, &[&key], &arguments).await;
+                Ok((shard, parse_shard_view(reply.map_err(CommandError::into_error)?)?))
+            })
+            .buffer_unordered(MAX_IN_FLIGHT)
+            .try_collect()
+            .await
+    }
+
+    async fn existing_streams(
+        &self,
+        stream_prefix: &str,
+        shards: Range<u32>,
+    ) -> Result<ShardSet, StoreError> {
+        let shards: Vec<u32> = shards.collect();
+        let mut found = ShardSet::new();
+        for batch in shards.chunks(BATCH_SIZE) {
+            let commands: Vec<_> = batch
+                .iter()
+                .map(|shard| {
+                    let key = shard_key(stream_prefix, *shard);
+                    let command = ::redis::cmd("TYPE").arg(&key).to_owned();
+                    (key, command)
+                })
+                .collect();
+            for (shard, reply) in batch.iter().zip(self.monitoring_pipeline("types", &commands).await?) {
+                let kind = reply.map_err(|server_error| {
+                    server_error.with_key(&shard_key(stream_prefix, *shard)).into_error()
+                })?;
+                if text(kind)? == "stream" {
+                    found.insert(*shard);
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    async fn pending_by_consumer(
+        &self,
+        stream_prefix: &str,
+        consumer_group: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, Option<Vec<(String, u64)>>>, StoreError> {
+        let shards: Vec<u32> = shards.iter().collect();
+        let mut pending = BTreeMap::new();
+        for batch in shards.chunks(BATCH_SIZE) {
+            let commands: Vec<_> = batch
+                .iter()
+                .map(|shard| {
+                    let key = shard_key(stream_prefix, *shard);
+                    let command = ::redis::cmd("XPENDING").arg(&key).arg(consumer_group).to_owned();
+                    (key, command)
+                })
+                .collect();
+            for (shard, reply) in batch.iter().zip(self.monitoring_pipeline("pending", &commands).await?) {
+                let by_consumer = match reply {
+                    Ok(reply) => Some(parse_consumers(reply)?),
+                    Err(server_error) if matches!(server_error.code.as_str(), "NOGROUP" | "WRONGTYPE") => {
+                        None
+                    }
+                    Err(server_error) => {
+                        return Err(server_error.with_key(&shard_key(stream_prefix, *shard)).into_error());
+                    }
+                };
+                pending.insert(*shard, by_consumer);
+            }
+        }
+        Ok(pending)
+    }
+
+    async fn messages(
+        &self,
+        stream_prefix: &str,
+        shard: u32,
+        range: &MessageRange,
+    ) -> Result<MessagePage, StoreError> {
+        self.page(&shard_key(stream_prefix, shard), range).await
+    }
+
+    async fn history(
+        &self,
+        group: &GroupKey,
+        before: Option<EntryId>,
+        limit: usize,
+    ) -> Result<HistoryPage, StoreError> {
+        self.entries(&self.keys.history(group), "a history", before, limit).await
+    }
+
+    async fn history_after(
+        &self,
+        groups: &[(GroupKey, EntryId)],
+        limit: usize,
+    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError> {
+        let mut entries = Vec::with_capacity(groups.len());
+        for batch in groups.chunks(BATCH_SIZE) {
+            let commands: Vec<_> = batch
+                .iter()
+                .map(|(group, after)| {
+                    let key = self.keys.history(group);
+                    // Not above the highest id there can be: nothing is.
+                    let from = after.next().unwrap_or(EntryId::MAX).to_string();
+                    let mut command = ::redis::cmd("XRANGE");
+                    command.arg(&key).arg(from).arg("+").arg("COUNT").arg(limit);
+                    (key, command)
+                })
+                .collect();
+            for ((group, _), reply) in batch.iter().zip(self.monitoring_pipeline("news", &commands).await?) {
+                entries.push(match reply {
+                    Ok(reply) => {
+                        entry_texts(list(reply)?.into_iter().map(parse_message).collect::<Result<_, _>>()?)
+                    }
+                    // Something else is under the key; the group's own health says so.
+                    Err(server_error) if server_error.code == "WRONGTYPE" => Vec::new(),
+                    Err(server_error) => {
+                        return Err(server_error.with_key(&self.keys.history(group)).into_error());
+                    }
+                });
+            }
+        }
+        Ok(entries)
+    }
+}
+
+impl RedisStore {
+    /// Entries of a stream whose records have one field, `entry`; newest first, below `before`. `what` it should be.
+    pub(super) async fn entries(
+        &self,
+        key: &str,
+        what: &str,
+        before: Option<EntryId>,
+        limit: usize,
+    ) -> Result<HistoryPage, StoreError> {
+        let Some(highest) = before.map_or(Some(EntryId::MAX), EntryId::previous) else {
+            return Ok(HistoryPage::default());
+        };
+        let range = MessageRange { lowest: EntryId::MIN, highest, newest_first: true, limit };
+        let page = self.page(key, &range).await?;
+        if let Some(kind) = page.key_type.as_deref().filter(|kind| *kind != "stream") {
+            let quoted = rsc_protocol::shell_quote(key);
+            let what = format!("{key} holds a {kind}, not {what}: move it away (RENAME {quoted} …)");
+            return Err(StoreError::WrongType(what));
+        }
+        Ok(HistoryPage { entries: entry_texts(page.messages), more: page.more })
+    }
+
+    /// Sends several commands at once, each about its own key.
+    async fn monitoring_pipeline(
+        &self,
+        name: &'static str,
+        commands: &[(String, Cmd)],
+    ) -> Result<Vec<Reply>, StoreError> {
+        let started = Instant::now();
+        let deadline = started + self.command_timeout;
+        let replies = self.client.multi_key_pipeline(ConnectionRole::Monitoring, commands, deadline).await;
+        metrics::histogram!("rsc_store_command_seconds", "command" => name)
+            .record(started.elapsed().as_secs_f64());
+        replies.map_err(CommandError::into_error)
+    }
+
+    /// Reads in steps that grow as long as the records turn out to be small: one question for a thousand of them
+    /// could be one for a gigabyte.
+    async fn page(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError> {
+        let mut page = MessagePage::default();
+        let (mut bytes, mut fetch_size) = (0, INITIAL_FETCH_SIZE);
+        let mut rest = Some(*range);
+        while let Some(range) = rest {
+            // One more than wanted tells whether there are more.
+            let missing = (range.limit + 1).saturating_sub(page.messages.len());
+            let count = fetch_size.min(missing);
+            let type_of = ::redis::cmd("TYPE").arg(key).to_owned();
+            let commands = [(key.to_owned(), type_of), (key.to_owned(), range_command(key, &range, count))];
+            let mut replies = self.monitoring_pipeline("records", &commands).await?.into_iter();
+            let mut next = || replies.next().ok_or_else(|| unexpected("fewer answers than commands"));
+            let kind = text(next()?.map_err(|server_error| server_error.with_key(key).into_error())?)?;
+            if kind != "stream" {
+                page.key_type = (kind != "none").then_some(kind);
+                return Ok(page);
+            }
+            page.key_type = Some(kind);
+            let values = list(next()?.map_err(|server_error| server_error.with_key(key).into_error())?)?;
+            let is_last = values.len() < count;
+            for value in values {
+                let message = parse_message(value)?;
+                bytes += message.fields.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+                page.messages.push(message);
+            }
+            if page.messages.len() > range.limit {
+                page.messages.truncate(range.limit);
+                page.more = true;
+                return Ok(page);
+            }
+            if is_last {
+                return Ok(page);
+            }
+            rest = remaining_range(&range, page.messages.last());
+            if bytes >= MAX_PAGE_BYTES {
+                page.more = rest.is_some();
+                return Ok(page);
+            }
+            fetch_size = if bytes < MAX_PAGE_BYTES / 8 { fetch_size * 4 } else { INITIAL_FETCH_SIZE };
+        }
+        Ok(page)
+    }
+}
+
+/// What stands in the field `entry` of records, which have no other.
+fn entry_texts(messages: Vec<StreamMessage>) -> Vec<(EntryId, String)> {
+    let text = |message: StreamMessage| {
+        let entry = message.fields.into_iter().find(|(name, _)| name == b"entry");
+        let text = entry.map(|(_, text)| String::from_utf8_lossy(&text).into_owned());
+        (message.id, text.unwrap_or_default())
+    };
+    messages.into_iter().map(text).collect()
+}
+
+fn range_command(key: &str, range: &MessageRange, count: usize) -> Cmd {
+    let (lowest, highest) = (range.lowest.to_string(), range.highest.to_string());
+    let mut command = if range.newest_first {
+        let mut command = ::redis::cmd("XREVRANGE");
+        command.arg(key).arg(highest).arg(lowest);
+        command
+    } else {
+        let mut command = ::redis::cmd("XRANGE");
+        command.arg(key).arg(lowest).arg(highest);
+        command
+    };
+    command.arg("COUNT").arg(count);
+    command
+}
+
+/// What is left of a range behind its last record so far; `None` where nothing can be.
+fn remaining_range(range: &MessageRange, last: Option<&StreamMessage>) -> Option<MessageRange> {
+    let last = last?.id;
+    let rest = if range.newest_first {
+        MessageRange { highest: last.previous()?, ..*range }
+    } else {
+        MessageRange { lowest: last.next()?, ..*range }
+    };
+    (rest.lowest <= rest.highest).then_some(rest)
+}
+
+fn parse_shard_view(value: Value) -> Result<ShardView, StoreError> {
+    let mut items = list(value)?.into_iter();
+    let mut next = || items.next().ok_or_else(|| unexpected("the view of a shard is too short"));
+    Ok(match text(next()?)?.as_str() {
+        "absent" => ShardView::Absent,
+        "wrong_type" => ShardView::OtherType { found: text(next()?)? },
+        "stream" => ShardView::Stream(Box::new(StreamView {
+            length: number(next()?)?,
+            first_id: optional(next()?, parse_id)?,
+            last_id: optional(next()?, parse_id)?,
+            last_generated_id: parse_id(next()?)?,
+            entries_added: optional(next()?, number)?,
+            memory_bytes: optional(next()?, number)?,
+            groups: list(next()?)?.into_iter().map(parse_group_view).collect::<Result<_, _>>()?,
+            backlog: list(next()?)?.into_iter().map(parse_blocker).collect::<Result<_, _>>()?,
+        })),
+        other => return Err(unexpected(&format!("the view of a shard is {other:?}"))),
+    })
+}
+
+fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
+    let row: [Value; 8] =
+        list(value)?.try_into().map_err(|_| unexpected("the view of a group has not 8 parts"))?;
+    let [name, consumers, pending, cursor, lag, read, undelivered, at_least] = row;
+    let is_lower_bound = number(at_least)? != 0;
+    Ok(GroupView {
+        consumer_group: text(name)?,
+        consumers: number(consumers)?,
+        pending: number(pending)?,
+        cursor: parse_id(cursor)?,
+        // Negative after some deletions: not known either.
+        lag: optional(lag, |lag| Ok(number(lag).ok()))?.flatten(),
+        entries_read: optional(read, |read| Ok(number(read).ok()))?.flatten(),
+        undelivered: optional(undelivered, number)?.map(|count| Undelivered { count, is_lower_bound }),
+    })
+}
+
+fn parse_consumers(value: Value) -> Result<Vec<(String, u64)>, StoreError> {
+    let [_total, _lowest, _highest, rows]: [Value; 4] =
+        list(value)?.try_into().map_err(|_| unexpected("pending entries are not told in 4 parts"))?;
+    let consumer = |row: Value| {
+        let [name, count]: [Value; 2] =
+            list(row)?.try_into().map_err(|_| unexpected("a consumer is not told in 2 parts"))?;
+        let count = text(count)?.parse().map_err(|_| unexpected("a consumer's entries are no number"))?;
+        Ok((text(name)?, count))
+    };
+    optional(rows, list)?.unwrap_or_default().into_iter().map(consumer).collect()
+}
+
+fn parse_message(value: Value) -> Result<StreamMessage, StoreError> {
+    let [id, fields]: [Value; 2] =
+        list(value)?.try_into().map_err(|_| unexpected("a record has not 2 parts"))?;
+    let fields: Vec<Vec<u8>> = list(fields)?.into_iter().map(bytes).collect::<Result<_, _>>()?;
+    if !fields.len().is_multiple_of(2) {
+        return Err(unexpected("a record has a field without a value"));
+    }
+    let mut fields = fields.into_iter();
+    let mut pairs = Vec::with_capacity(fields.len() / 2);
+    while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
+        pairs.push((name, value));
+    }
+    Ok(StreamMessage { id: parse_id(id)?, fields: pairs })
+}
+
+fn parse_id(value: Value) -> Result<EntryId, StoreError> {
+    text(value)?.parse().map_err(|error| unexpected(&format!("{error}")))
+}
+
+fn optional<T>(
+    value: Value,
+    read: impl FnOnce(Value) -> Result<T, StoreError>,
+) -> Result<Option<T>, StoreError> {
+    if value == Value::Nil { Ok(None) } else { read(value).map(Some) }
+}

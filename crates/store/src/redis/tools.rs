@@ -1,0 +1,259 @@
+//! Raw commands on the servers of a deployment, for the operator's tools (protocol 12: `rsc doctor`, `repair`,
+//! `backup`, `restore`). The coordinator itself never comes here.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use ::redis::{Cmd, Value};
+use rsc_redis::{
+    Address, CommandError, Connection, ConnectionRole, Deployment, Endpoint, RedisClient, SettingsError,
+    Target, parse_slotless_nodes, parse_slotless_shards,
+};
+use tokio::time::Instant;
+
+use super::commands::{command_info, parse_missing};
+use super::reply::{text, unexpected};
+use super::settings::RedisSettings;
+use crate::types::StoreError;
+
+/// Whether a server takes writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeRole {
+    /// It does.
+    Master,
+    /// It follows a master, or was replaced as one.
+    Replica,
+}
+
+/// One server that holds the data, or a copy of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RedisNode {
+    /// As it is reached, `host:port`.
+    pub address: String,
+    /// What it says about itself; of one that was not asked, what the others say.
+    pub role: NodeRole,
+}
+
+/// Raw commands on the servers of a deployment, for the operator's tools. It connects with the first command.
+#[derive(Debug)]
+pub struct RedisAdmin {
+    deployment: Deployment,
+    connections: Mutex<HashMap<String, Arc<Connection>>>,
+    command_timeout: Duration,
+}
+
+impl RedisAdmin {
+    /// Connections of its own, made as the settings say.
+    ///
+    /// # Errors
+    /// When the settings cannot work with any server.
+    pub fn new(settings: &RedisSettings) -> Result<Self, SettingsError> {
+        let deployment = Deployment::new(&settings.validated_connection()?)?;
+        Ok(RedisAdmin {
+            deployment,
+            connections: Mutex::default(),
+            command_timeout: settings.command_timeout,
+        })
+    }
+
+    /// Every server known to hold the data, reachable or not: masters first. A single server that does not let this user
+    /// ask for its role is taken for a master.
+    ///
+    /// # Errors
+    /// When nobody tells: the one server, the sentinels, or all nodes cannot be reached or logged in to.
+    pub async fn nodes(&self) -> Result<Vec<RedisNode>, StoreError> {
+        if let RedisClient::Cluster(cluster) = &self.deployment.client {
+            cluster.ensure_slot_map(Instant::now() + self.command_timeout).await?;
+            let role = |is_master| if is_master { NodeRole::Master } else { NodeRole::Replica };
+            let mut nodes = cluster.nodes();
+            for replica in self.slotless_in_cluster(&nodes).await {
+                let replica = cluster.map_address(replica);
+                if nodes.iter().all(|(existing, _)| *existing != replica) {
+                    nodes.push((replica, false));
+                }
+            }
+            return Ok(nodes
+                .into_iter()
+                .map(|(address, is_master)| RedisNode { address: address.to_string(), role: role(is_master) })
+                .collect());
+        }
+        if let Some(sentinels) = &self.deployment.sentinels {
+            let master = sentinels.master().await?.to_string();
+            let mut nodes = vec![RedisNode { address: master.clone(), role: NodeRole::Master }];
+            // A master that hangs or forbids the question tells of nobody else.
+            let mut replicas =
+                self.send(&master, &::redis::cmd("ROLE")).await.ok().and_then(parse_role_replicas);
+            // Who is away is known to sentinels alone.
+            for (_, reply) in sentinels.query_all("REPLICAS").await {
+                replicas
+                    .get_or_insert_default()
+                    .extend(reply.ok().and_then(parse_sentinel_replicas).unwrap_or_default());
+            }
+            for replica in replicas.unwrap_or_default() {
+                let address = sentinels.map_address(replica).to_string();
+                if nodes.iter().all(|existing| existing.address != address) {
+                    nodes.push(RedisNode { address, role: NodeRole::Replica });
+                }
+            }
+            return Ok(nodes);
+        }
+        let Some(endpoint) = self.deployment.endpoints.first() else {
+            return Err(unexpected("no server is named"));
+        };
+        let address = endpoint.to_string();
+        let role = match self.send(&address, &::redis::cmd("ROLE")).await {
+            Ok(reply) => parse_role(reply)?,
+            Err(error) if is_forbidden(&error) => self.role_by_info(&address).await?,
+            Err(error) => return Err(error),
+        };
+        Ok(vec![RedisNode { address, role }])
+    }
+
+    /// What each sentinel that the URLs name answers to `SENTINEL question` about the master, by its address. There are none in
+    /// other modes.
+    pub async fn query_sentinels(&self, subcommand: &str) -> Vec<(String, Result<Value, StoreError>)> {
+        match &self.deployment.sentinels {
+            Some(sentinels) => sentinels.query_all(subcommand).await,
+            None => Vec::new(),
+        }
+    }
+
+    /// Which of these commands a server does not have, by these names.
+    ///
+    /// # Errors
+    /// When it does not answer, or refuses to be asked (`COMMAND INFO` is no right that the coordinator needs).
+    pub async fn missing_commands<'c>(
+        &self,
+        node: &RedisNode,
+        commands: &[&'c str],
+    ) -> Result<Vec<&'c str>, StoreError> {
+        let reply = self.send_to_node(node, &command_info(commands)).await?;
+        parse_missing(reply, commands)
+            .ok_or_else(|| unexpected("COMMAND INFO does not answer for each command"))
+    }
+
+    /// Replicas, and masters that were replaced, as the first node tells them that does: those that `CLUSTER SLOTS` leaves out
+    /// too. Who may not ask goes without.
+    async fn slotless_in_cluster(&self, nodes: &[(Address, bool)]) -> Vec<Address> {
+        let tls = self.deployment.inspection_dialer.tls.is_some();
+        for (address, _) in nodes {
+            let query = async |subcommand: &str| {
+                self.send(&address.to_string(), ::redis::cmd("CLUSTER").arg(subcommand)).await.ok()
+            };
+            let slotless =
+                match query("SHARDS").await.and_then(|reply| parse_slotless_shards(reply, address, tls)) {
+                    // A node that has just come to know the cluster names shards before it names their slots.
+                    Some(replicas) if !replicas.is_empty() => Some(replicas),
+                    _ => query("NODES").await.and_then(|reply| parse_slotless_nodes(reply, address)),
+                };
+            if let Some(replicas) = slotless {
+                return replicas;
+            }
+        }
+        Vec::new()
+    }
+
+    async fn role_by_info(&self, address: &str) -> Result<NodeRole, StoreError> {
+        match self.send(address, ::redis::cmd("INFO").arg("replication")).await {
+            Ok(reply) => {
+                let is_replica = text(reply)?.lines().any(|line| line.trim_end() == "role:slave");
+                Ok(if is_replica { NodeRole::Replica } else { NodeRole::Master })
+            }
+            Err(error) if is_forbidden(&error) => Ok(NodeRole::Master),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// One command on this very node. It has the command timeout for itself, and is never sent twice.
+    ///
+    /// # Errors
+    /// When the node does not answer, or refuses (the text begins with the server's own code, `NOPERM` for instance).
+    pub async fn send_to_node(&self, node: &RedisNode, command: &Cmd) -> Result<Value, StoreError> {
+        self.send(&node.address, command).await
+    }
+
+    /// One command on the master that holds `key`. It has the command timeout for itself, and is sent again only if it
+    /// was certainly not carried out.
+    ///
+    /// # Errors
+    /// As [`RedisTools::on`].
+    pub async fn send_by_key(&self, key: &str, command: &Cmd) -> Result<Value, StoreError> {
+        let deadline = Instant::now() + self.command_timeout;
+        let reply = self.deployment.client.command(ConnectionRole::Default, key, command, deadline).await;
+        reply.map_err(CommandError::into_error)
+    }
+
+    async fn send(&self, address: &str, command: &Cmd) -> Result<Value, StoreError> {
+        let connection = self.connection(address)?;
+        connection
+            .command(command, Instant::now() + self.command_timeout)
+            .await
+            .map_err(CommandError::into_error)
+    }
+
+    fn connection(&self, address: &str) -> Result<Arc<Connection>, StoreError> {
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(connection) = connections.get(address) {
+            return Ok(Arc::clone(connection));
+        }
+        let configured =
+            self.deployment.endpoints.iter().find(|endpoint| endpoint.to_string() == address).cloned();
+        let endpoint = configured
+            .or_else(|| Address::parse(address).map(Endpoint::Tcp))
+            .ok_or_else(|| StoreError::Unavailable(format!("{address} is no address")))?;
+        let connection = Arc::new(Connection::new(
+            Arc::clone(&self.deployment.inspection_dialer),
+            Target::Server(endpoint),
+        ));
+        connections.insert(address.to_owned(), Arc::clone(&connection));
+        Ok(connection)
+    }
+}
+
+/// Whether the server said that the user may not.
+fn is_forbidden(error: &StoreError) -> bool {
+    matches!(error, StoreError::Rejected(text) if text.starts_with("NOPERM"))
+}
+
+/// Reads what `ROLE` answers: a list whose first item says it.
+fn parse_role(reply: Value) -> Result<NodeRole, StoreError> {
+    let mut items = reply.into_sequence().map_err(|_| unexpected("ROLE answers no list"))?;
+    if items.is_empty() {
+        return Err(unexpected("ROLE answers an empty list"));
+    }
+    // A sentinel has a role of its own; that it is none of these servers is for `INFO` to say.
+    let is_replica = text(items.swap_remove(0))? == "slave";
+    Ok(if is_replica { NodeRole::Replica } else { NodeRole::Master })
+}
+
+/// The replicas that a master names in its answer to `ROLE`: role, offset, and a list of address, port and offset.
+fn parse_role_replicas(reply: Value) -> Option<Vec<Address>> {
+    let replicas = reply.into_sequence().ok()?.into_iter().nth(2)?.into_sequence().ok()?;
+    Some(
+        replicas
+            .into_iter()
+            .filter_map(|replica| {
+                let mut parts = replica.into_sequence().ok()?.into_iter();
+                let (host, port) = (text(parts.next()?).ok()?, text(parts.next()?).ok()?);
+                Some(Address::new(&host, port.parse().ok()?))
+            })
+            .collect(),
+    )
+}
+
+/// The replicas that a sentinel names in its answer to `SENTINEL REPLICAS`, living or not: a row of names and values each.
+fn parse_sentinel_replicas(reply: Value) -> Option<Vec<Address>> {
+    let address = |row: Value| {
+        let mut fields: HashMap<String, String> = row
+            .into_map_iter()
+            .ok()?
+            .filter_map(|(name, value)| Some((text(name).ok()?, text(value).ok()?)))
+            .collect();
+        Some(Address::new(
+            &fields.remove("ip")?,
+            fields.remove("port")?.parse().ok().filter(|port| *port != 0)?,
+        ))
+    };
+    Some(reply.into_sequence().ok()?.into_iter().filter_map(address).collect())
+}

@@ -1,0 +1,30 @@
+//! The stores on real servers.
+//!
+//! One binary for all of them: what they share is compiled and linked once.
+#![allow(
+    clippy::expect_used,
+    clippy::panic,
+    clippy::unwrap_used,
+    dead_code,
+    reason = "the helpers of a test fail like the test"
+)]
+
+mod at_once;
+mod behaviour;
+mod cluster;
+mod connection;
+mod drain;
+mod drain_long;
+mod metrics;
+mod outcomes;
+mod permissions;
+#[path = "../../../../tests/support/redis_topologies/mod.rs"]
+mod redis_topologies;
+mod scripts;
+mod sentinel;
+mod start_check;
+mod stream_reads;
+#[path = "../suite/mod.rs"]
+mod suite;
+#[path = "../support/mod.rs"]
+mod support;
