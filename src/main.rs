@@ -1,28 +1,16 @@
 //! `rsc`: the coordinator daemon and its tools. Exit codes: 0 stopped as asked, 2 bad configuration or
 //! arguments, 1 anything else.
 
-mod audit;
+mod auth;
 mod cli;
-mod clients;
 mod config;
 mod console;
-mod dev;
-mod events;
-mod group_metrics;
+mod diagnostics;
 mod http;
-mod https;
-mod log_lines;
-mod logging;
-mod operator;
-mod panics;
-mod recorder;
-mod security;
-mod serve;
+mod server;
+mod services;
 mod signals;
-mod tools;
-mod traces;
-mod wait_end;
-mod wiring;
+mod telemetry;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -42,35 +30,35 @@ fn main() -> ExitCode {
     let _flushing = FlushGuard;
     match cli::parse().command {
         Command::Serve(arguments) => with_configuration(arguments.sources(), |loaded| {
-            let _traces = logging::init_logging_and_traces(&loaded.config.telemetry)?;
-            serve::run(loaded.config)
+            let _traces = telemetry::logging::init_logging_and_traces(&loaded.config.telemetry)?;
+            server::run(loaded.config)
         }),
-        Command::Dev(arguments) => finish(dev::run(arguments)),
+        Command::Dev(arguments) => finish(cli::dev::run(arguments)),
         Command::Config { command: ConfigCommand::Check(arguments) } => {
             with_configuration(arguments.sources(), |loaded| {
-                wiring::check(&loaded.config)?;
+                server::bootstrap::check(&loaded.config)?;
                 print(&format!("configuration is valid, from {}\n", loaded.layers.join(", ")))
             })
         }
         Command::Config { command: ConfigCommand::Show(arguments) } => {
             with_configuration(arguments.sources(), |loaded| print(&loaded.config.to_masked_toml()?))
         }
-        Command::HashPassword => finish(tools::hash_password::run()),
-        Command::Consume(arguments) => finish(clients::consume::run(&arguments)),
-        Command::Doctor(arguments) => {
-            with_configuration(arguments.config.sources(), |loaded| tools::doctor::run(loaded, &arguments))
-        }
-        Command::Produce(arguments) => finish(clients::produce::run(&arguments)),
-        Command::Repair { command } => {
-            with_configuration(command.config().sources(), |loaded| tools::repair::run(loaded, &command))
-        }
-        Command::Backup(arguments) => {
-            with_configuration(arguments.config.sources(), |loaded| tools::backup::run(loaded, &arguments))
-        }
-        Command::Restore(arguments) => {
-            with_configuration(arguments.config.sources(), |loaded| tools::restore::run(loaded, &arguments))
-        }
-        Command::Operator(command) => operator::run(&command),
+        Command::HashPassword => finish(cli::maintenance::hash_password::run()),
+        Command::Consume(arguments) => finish(cli::stream::consume::run(&arguments)),
+        Command::Doctor(arguments) => with_configuration(arguments.config.sources(), |loaded| {
+            cli::maintenance::doctor::run(loaded, &arguments)
+        }),
+        Command::Produce(arguments) => finish(cli::stream::produce::run(&arguments)),
+        Command::Repair { command } => with_configuration(command.config().sources(), |loaded| {
+            cli::maintenance::repair::run(loaded, &command)
+        }),
+        Command::Backup(arguments) => with_configuration(arguments.config.sources(), |loaded| {
+            cli::maintenance::backup::run(loaded, &arguments)
+        }),
+        Command::Restore(arguments) => with_configuration(arguments.config.sources(), |loaded| {
+            cli::maintenance::restore::run(loaded, &arguments)
+        }),
+        Command::Operator(command) => cli::admin::run(&command),
         Command::Completions { shell } => finish(cli::completions(shell).and_then(|text| print(&text))),
         Command::ManPages { directory } => finish(cli::man_pages(&directory)),
     }
@@ -88,11 +76,11 @@ fn with_configuration(
 fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
         let message = format!("{error:#}");
-        print_error(&message.lines().map(tools::one_line).collect::<Vec<_>>().join("\n"));
+        print_error(&message.lines().map(cli::maintenance::one_line).collect::<Vec<_>>().join("\n"));
         // A Redis that cannot be used as configured, and files that the configuration names, count as configuration.
         let is_configuration = error.is::<config::ConfigError>()
-            || error.is::<https::CertificateError>()
-            || error.is::<tools::UsageError>()
+            || error.is::<server::tls::CertificateError>()
+            || error.is::<cli::maintenance::UsageError>()
             || error.is::<SettingsError>()
             || error.is::<rsc_client::StartError>()
             || matches!(error.downcast_ref::<StoreError>(), Some(StoreError::Misconfigured(_)));
@@ -111,7 +99,7 @@ fn print(text: &str) -> anyhow::Result<ExitCode> {
 
 /// One line on standard error. When even that cannot be written, the exit code remains.
 fn print_error(message: &str) {
-    log_lines::print_line(&format!("error: {message}"));
+    telemetry::log_writer::print_line(&format!("error: {message}"));
 }
 
 /// What is on the log is out before the process ends, after a panic too.
@@ -119,6 +107,6 @@ struct FlushGuard;
 
 impl Drop for FlushGuard {
     fn drop(&mut self) {
-        log_lines::flush();
+        telemetry::log_writer::flush();
     }
 }

@@ -287,7 +287,7 @@ fn users_that_nobody_could_be_are_refused() {
         assert!(!message.contains("hunter2"), "{message}");
     }
     let config = load_with(&[("RSC_SECURITY__USERS", &format!("[{good}]"))]);
-    assert_eq!(config.security.users[0].roles, [crate::security::Role::Read]);
+    assert_eq!(config.security.users[0].roles, [crate::auth::Role::Read]);
     assert!(!config.to_masked_toml().unwrap().contains("hunter2"));
 }
 

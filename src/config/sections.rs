@@ -12,7 +12,7 @@ use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use super::values::{RedisUrl, Secret, byte_size, listen_address, roles};
-use crate::security::Role;
+use crate::auth::Role;
 
 /// `[server]`: where and how the daemon listens and ends.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

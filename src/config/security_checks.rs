@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::checks::{ValidationResult, Validator};
 use super::{AuditSink, StoreType};
-use crate::security::passwords;
+use crate::auth::passwords;
 
 /// Longest login name, bytes.
 const MAX_USERNAME_BYTES: usize = 128;

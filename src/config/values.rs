@@ -8,7 +8,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use url::Url;
 
-use crate::security::Role;
+use crate::auth::Role;
 
 /// What is shown in place of a secret.
 pub(crate) const MASK: &str = "***";

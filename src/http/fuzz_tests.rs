@@ -22,10 +22,10 @@ use rsc_store::MemoryStore;
 use serde_json::{Value, json};
 
 use super::AppState;
-use crate::audit::AuditLog;
+use crate::auth::Authenticator;
 use crate::config::Config;
-use crate::security::Authenticator;
-use crate::wiring;
+use crate::server::bootstrap;
+use crate::services::audit::AuditLog;
 use dice::FuzzInput;
 
 /// How long each of the two runs where no fuzzer drives it.
@@ -132,7 +132,7 @@ impl TestServer {
             .unwrap();
         }
         let store = Arc::new(MemoryStore::new(Keys::default(), config.coordination.mutex_ttl));
-        let coordinator = Coordinator::start(wiring::coordinator_settings(&config, "i"), store);
+        let coordinator = Coordinator::start(bootstrap::coordinator_settings(&config, "i"), store);
         let state = Data::new(AppState {
             coordinator: coordinator.clone(),
             instance_id: "i".to_owned(),
@@ -142,7 +142,7 @@ impl TestServer {
             audit: AuditLog::new(None),
             events: Arc::default(),
             is_https: false,
-            group_metrics: crate::group_metrics::GroupMetrics::new(true),
+            group_metrics: crate::telemetry::group_metrics::GroupMetrics::new(true),
             metrics: PrometheusBuilder::new().build_recorder().handle(),
         });
         let app = init_service(super::application(state)).await;

@@ -12,34 +12,12 @@
 //! | `rsc_http_requests_in_flight` | | gauge: requests that are not answered yet |
 //! | `rsc_http_panics_total` | | handlers that panicked |
 
-mod access;
-mod assignments;
-mod audited;
-mod body;
-mod console;
 mod error;
-mod events;
-mod grafana;
-mod groups;
-mod heartbeat;
-mod json;
-mod login;
-mod members;
-mod migrations;
-mod monitoring;
-mod names;
-mod observe;
+pub(crate) mod extract;
+pub(crate) mod handlers;
+pub(crate) mod middleware;
 mod openapi;
-mod probes;
-mod producer_routing;
-mod query;
-mod reasons;
-mod reference;
-mod request_id;
 mod routes;
-mod security_headers;
-mod stream_reads;
-mod strict;
 
 #[cfg(test)]
 mod fuzz_tests;
@@ -61,12 +39,12 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use rsc_actors::Coordinator;
 use serde::Serialize;
 
-pub(crate) use self::assignments::{ShardState, shard_states};
-pub(crate) use self::members::readable;
-use crate::audit::AuditLog;
-use crate::events::EventHub;
-use crate::group_metrics::GroupMetrics;
-use crate::security::Authenticator;
+use crate::auth::Authenticator;
+use crate::services::audit::AuditLog;
+use crate::services::events::EventHub;
+use crate::telemetry::group_metrics::GroupMetrics;
+pub(crate) use handlers::assignments::{ShardState, shard_states};
+pub(crate) use handlers::members::readable;
 
 /// What every handler works with; one for all threads.
 pub(crate) struct AppState {
@@ -104,7 +82,7 @@ pub(crate) fn application(
         InitError = (),
     >,
 > {
-    App::new().app_data(state).wrap(from_fn(observe::observe)).configure(routes::configure)
+    App::new().app_data(state).wrap(from_fn(middleware::observe::observe)).configure(routes::configure)
 }
 
 /// A JSON answer that no cache keeps.

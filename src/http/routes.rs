@@ -10,15 +10,20 @@ use actix_web::web::{self, Data, ServiceConfig};
 use actix_web::{Error, FromRequest, Handler, HttpMessage, HttpRequest, Resource, Responder};
 use tracing::Instrument;
 
-use super::access::{self, Access};
-use super::audited::{self, AuditGuard};
 use super::error::ApiError;
-use super::query::Query;
-use super::{
-    AppState, body, console, events, grafana, groups, heartbeat, login, migrations, monitoring, openapi,
-    probes, producer_routing, reference, stream_reads,
+use super::extract::body;
+use super::extract::query::Query;
+use super::handlers::{
+    console, events, grafana, groups, heartbeat, login, migrations, monitoring, probes, producer_routing,
+    stream_reads,
 };
-use crate::security::{Caller, Permission, Role};
+use super::middleware::access;
+use super::middleware::access::Access;
+use super::middleware::audit;
+use super::middleware::audit::AuditGuard;
+use super::openapi::reference;
+use super::{AppState, openapi};
+use crate::auth::{Caller, Permission, Role};
 
 /// The label of requests that no route takes.
 pub(super) const UNKNOWN: &str = "unknown";
@@ -74,7 +79,7 @@ pub(super) fn rows() -> Vec<Route> {
         monitoring("health", "/health").get(monitoring::health),
         monitoring("session", "/session").get(login::session),
         monitoring("compatibility", "/compatibility").get(monitoring::compatibility),
-        monitoring("audit", "/audit").query(&["limit", "before"]).get(audited::read),
+        monitoring("audit", "/audit").query(&["limit", "before"]).get(audit::read),
         monitoring("events", "/events").query(events::PARAMETERS).get(events::events),
         monitoring("groups", "/groups").get(monitoring::groups),
         data("group_summary", MONITORED).get(monitoring::summary),

@@ -18,20 +18,20 @@ use rsc_store::MemoryStore;
 
 use super::AppState;
 use super::error::ApiError;
-use super::observe::observe;
-use super::request_id::X_REQUEST_ID;
+use super::middleware::observe::observe;
+use super::middleware::request_id::X_REQUEST_ID;
 use super::routes;
-use crate::audit::AuditLog;
+use crate::auth::Authenticator;
 use crate::config::Config;
-use crate::security::Authenticator;
-use crate::wiring;
+use crate::server::bootstrap;
+use crate::services::audit::AuditLog;
 
 /// Nobody has to say who they are, and everything is kept in memory.
 fn state() -> Data<AppState> {
     let config = Config::default();
     let store = Arc::new(MemoryStore::new(Keys::default(), config.coordination.mutex_ttl));
     Data::new(AppState {
-        coordinator: Coordinator::start(wiring::coordinator_settings(&config, "i"), store),
+        coordinator: Coordinator::start(bootstrap::coordinator_settings(&config, "i"), store),
         instance_id: "i".to_owned(),
         max_body: 1 << 20,
         started: Instant::now(),
@@ -39,7 +39,7 @@ fn state() -> Data<AppState> {
         audit: AuditLog::new(None),
         events: Arc::default(),
         is_https: false,
-        group_metrics: crate::group_metrics::GroupMetrics::new(true),
+        group_metrics: crate::telemetry::group_metrics::GroupMetrics::new(true),
         metrics: PrometheusBuilder::new().build_recorder().handle(),
     })
 }

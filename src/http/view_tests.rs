@@ -8,8 +8,8 @@ use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{GroupKey, RevokingState, Timestamp};
 use serde_json::{Value, json};
 
-use super::assignments::{Assignments, rows};
-use super::members::Members;
+use super::handlers::assignments::{Assignments, rows};
+use super::handlers::members::Members;
 
 const NOW: Timestamp = Timestamp::MIN;
 

@@ -1,0 +1,429 @@
+//! The coordinators that a command asks: the next one is tried when one is unreachable or terminating.
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use percent_encoding::percent_decode_str;
+use reqwest::header::{ACCEPT, DATE};
+use reqwest::{Method, RequestBuilder, Response};
+use rsc_protocol::{ErrorBody, Timestamp};
+use rsc_redis::Trust;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use url::Url;
+
+use super::failure::{CommandError, Exit, should_try_next};
+use super::session::{self, Session, address};
+use crate::cli::admin::arguments::ServerArguments;
+use crate::cli::admin::output::command::shell_quote;
+
+/// How long a connection may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a read may take before the next coordinator is asked.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a mutation may take: many shards are created one after the other, and nobody is asked twice.
+const MUTATION_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a probe may take: `/readyz` itself waits 2 s for the store.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How we prove who we are.
+#[derive(Clone)]
+enum Credentials {
+    Anonymous,
+    Token(String),
+    Stored(Box<Session>),
+    Basic { user: String, password: String },
+}
+
+struct Coordinator {
+    url: Url,
+    credentials: Credentials,
+}
+
+/// One or several instances.
+pub(crate) struct Client {
+    http: reqwest::Client,
+    coordinators: Vec<Coordinator>,
+}
+
+/// A success, read to its end.
+pub(crate) struct ResponseBody {
+    pub(crate) text: String,
+}
+
+impl ResponseBody {
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, CommandError> {
+        serde_json::from_str(&self.text).map_err(|error| {
+            CommandError::failed(format!(
+                "the answer is not understood ({error}): is the coordinator newer than this rsc {}?",
+                env!("CARGO_PKG_VERSION")
+            ))
+        })
+    }
+}
+
+/// What came of asking one coordinator.
+enum Attempt {
+    Succeeded(Response),
+    /// Nothing was done there: somebody else may be asked.
+    Unavailable(String),
+    Failed(CommandError),
+}
+
+impl Client {
+    /// Nothing is connected yet; a password may be asked for.
+    pub(crate) fn new(arguments: &ServerArguments) -> Result<Self, CommandError> {
+        let urls = parse_urls(&arguments.coordinator.coordinators)?;
+        let http = http_client(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
+        let explicit = explicit_credentials(arguments)?;
+        let mut coordinators = Vec::new();
+        for mut url in urls {
+            let in_url = url_credentials(&url);
+            let _ = (url.set_username(""), url.set_password(None));
+            let credentials = match (&explicit, in_url) {
+                (Some(explicit), _) => explicit.clone(),
+                (None, Some(in_url)) => in_url,
+                (None, None) => session::load(&address(&url))?
+                    .map_or(Credentials::Anonymous, |session| Credentials::Stored(Box::new(session))),
+            };
+            coordinators.push(Coordinator { url, credentials });
+        }
+        Ok(Client { http, coordinators })
+    }
+
+    /// Who we are for the coordinator, as far as we know.
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.coordinators.iter().find_map(|coordinator| match &coordinator.credentials {
+            Credentials::Basic { user, .. } => Some(user.as_str()),
+            Credentials::Stored(session) => Some(session.user.as_str()),
+            Credentials::Anonymous | Credentials::Token(_) => None,
+        })
+    }
+
+    pub(crate) async fn get(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> Result<ResponseBody, CommandError> {
+        self.read(path, query).await
+    }
+
+    /// Reads and understands.
+    pub(crate) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> Result<T, CommandError> {
+        self.read(path, &[]).await?.parse()
+    }
+
+    async fn read(&self, path: &[&str], query: &[(&str, String)]) -> Result<ResponseBody, CommandError> {
+        let mut unavailable = Vec::new();
+        for coordinator in &self.coordinators {
+            let url = api_url(&coordinator.url, path, query)?;
+            let request = self.http.get(url).timeout(READ_TIMEOUT);
+            let response = match self.send(coordinator, request, true).await {
+                Attempt::Succeeded(response) => response,
+                Attempt::Unavailable(reason) => {
+                    unavailable.push(reason);
+                    continue;
+                }
+                Attempt::Failed(error) => return Err(error),
+            };
+            match response.text().await {
+                Ok(text) => return Ok(ResponseBody { text }),
+                Err(error) => unavailable.push(transport_error(coordinator, &error)),
+            }
+        }
+        Err(all_unavailable(&unavailable))
+    }
+
+    /// Changes something. Where it may have been done and nobody answered, nobody else is asked.
+    pub(crate) async fn mutate(
+        &self,
+        method: Method,
+        path: &[&str],
+        body: &Value,
+    ) -> Result<ResponseBody, CommandError> {
+        let mut unavailable = Vec::new();
+        for coordinator in &self.coordinators {
+            let url = api_url(&coordinator.url, path, &[])?;
+            let request = self.http.request(method.clone(), url).json(body).timeout(MUTATION_TIMEOUT);
+            match self.send(coordinator, request, false).await {
+                Attempt::Succeeded(response) => {
+                    let text = response
+                        .text()
+                        .await
+                        .map_err(|error| outcome_unknown(&transport_error(coordinator, &error)))?;
+                    return Ok(ResponseBody { text });
+                }
+                Attempt::Unavailable(reason) => unavailable.push(reason),
+                Attempt::Failed(error) => return Err(error),
+            }
+        }
+        Err(all_unavailable(&unavailable))
+    }
+
+    /// What each coordinator says to a probe, such as `readyz`; nobody is asked in place of another. Failures name the
+    /// coordinator.
+    pub(crate) async fn probe(&self, name: &str) -> Vec<(String, Result<(), CommandError>)> {
+        let probe_one = async |coordinator: &Coordinator| {
+            let at = address(&coordinator.url);
+            let mut url = coordinator.url.clone();
+            url.set_query(None);
+            if let Ok(mut segments) = url.path_segments_mut() {
+                segments.pop_if_empty().push(name);
+            }
+            let result = match self.send(coordinator, self.http.get(url).timeout(PROBE_TIMEOUT), true).await {
+                // Something else may listen there, and say 200 to everything.
+                Attempt::Succeeded(response) => match response.json::<Value>().await {
+                    Ok(response) if response["status"] == "UP" => Ok(()),
+                    _ => Err(CommandError::failed(format!("{at}: the answer is not a coordinator's"))),
+                },
+                Attempt::Unavailable(reason) => Err(CommandError::new(Exit::Unreachable, reason)),
+                Attempt::Failed(error) => Err(CommandError::new(error.exit, format!("{at}: {error}"))),
+            };
+            (at, result)
+        };
+        join_all(self.coordinators.iter().map(probe_one)).await
+    }
+
+    /// How many coordinators there are.
+    pub(crate) fn count(&self) -> usize {
+        self.coordinators.len()
+    }
+
+    /// Opens a stream of events at one of the coordinators, counted over all of them; `Ok(Err(_))`: it is away, and why.
+    pub(crate) async fn subscribe(
+        &self,
+        at: usize,
+        query: &[(&str, String)],
+        last: Option<&str>,
+    ) -> Result<Result<EventStream, String>, CommandError> {
+        let coordinator = &self.coordinators[at % self.coordinators.len()];
+        let url = api_url(&coordinator.url, &["monitoring", "events"], query)?;
+        let mut request = self.http.get(url).header(ACCEPT, "text/event-stream");
+        if let Some(last) = last {
+            request = request.header("last-event-id", last);
+        }
+        let attempt = tokio::time::timeout(READ_TIMEOUT, self.send(coordinator, request, true)).await;
+        Ok(match attempt {
+            Ok(Attempt::Succeeded(response)) => {
+                Ok(EventStream { address: address(&coordinator.url), date: date(&response), response })
+            }
+            Ok(Attempt::Unavailable(reason)) => Err(reason),
+            Ok(Attempt::Failed(error)) if error.exit == Exit::Unreachable => Err(error.message),
+            Ok(Attempt::Failed(error)) => return Err(error),
+            Err(_) => Err(format!("{}: no answer in time", address(&coordinator.url))),
+        })
+    }
+
+    async fn send(&self, coordinator: &Coordinator, request: RequestBuilder, is_read: bool) -> Attempt {
+        let request = match &coordinator.credentials {
+            Credentials::Anonymous => request,
+            Credentials::Token(token) => request.bearer_auth(token),
+            Credentials::Stored(session) => request.bearer_auth(&session.access_token),
+            Credentials::Basic { user, password } => request.basic_auth(user, Some(password)),
+        };
+        let response = match request.send().await {
+            Ok(response) if response.status().is_success() => return Attempt::Succeeded(response),
+            Ok(response) => response,
+            // What never left us was not done.
+            Err(error) if is_read || error.is_connect() => {
+                return Attempt::Unavailable(transport_error(coordinator, &error));
+            }
+            Err(error) if error.is_builder() => {
+                return Attempt::Failed(CommandError::usage(format!(
+                    "the request cannot be made: {}",
+                    root_cause(&error)
+                )));
+            }
+            Err(error) => return Attempt::Failed(outcome_unknown(&transport_error(coordinator, &error))),
+        };
+        let status = response.status().as_u16();
+        let body: Option<ErrorBody> =
+            response.text().await.ok().and_then(|text| serde_json::from_str(&text).ok());
+        if should_try_next(status, body.as_ref()) {
+            let what = body.map_or_else(|| format!("HTTP status {status}"), |body| body.message);
+            let unavailable = format!("{}: {what}", address(&coordinator.url));
+            // A proxy that gives up may have handed on what we sent.
+            return if is_read || status == 503 {
+                Attempt::Unavailable(unavailable)
+            } else {
+                Attempt::Failed(outcome_unknown(&unavailable))
+            };
+        }
+        let error = CommandError::from_response(status, body.as_ref());
+        Attempt::Failed(if status == 401 { error.with_hint(&login_hint(coordinator)) } else { error })
+    }
+}
+
+/// A stream of events that has begun.
+pub(crate) struct EventStream {
+    pub(crate) address: String,
+    pub(crate) response: Response,
+    /// When it began, by the coordinator's clock.
+    pub(crate) date: Option<Timestamp>,
+}
+
+/// The HTTP client for these addresses.
+pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwest::Client, CommandError> {
+    let needs_tls = urls.iter().any(|url| url.scheme() == "https");
+    let trust = match ca_file {
+        _ if !needs_tls => Trust::None,
+        None => Trust::System,
+        Some(path) => Trust::File(path),
+    };
+    let tls = rsc_redis::client_config(trust)
+        .map_err(|reason| CommandError::usage(format!("--coordinator-ca-file: {reason}")))?;
+    reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        // A connection that was closed meanwhile would leave it open whether a mutation was heard.
+        .pool_max_idle_per_host(0)
+        .user_agent(concat!("rsc/", env!("CARGO_PKG_VERSION")))
+        .build()
+        .map_err(|error| CommandError::failed(format!("no HTTP client: {}", root_cause(&error))))
+}
+
+/// The coordinators' addresses, checked.
+pub(crate) fn parse_urls(texts: &[String]) -> Result<Vec<Url>, CommandError> {
+    let read = |text: &String| {
+        let invalid = |reason: &str| CommandError::usage(format!("--coordinator {text:?} {reason}"));
+        let url = Url::parse(text.trim())
+            .map_err(|error| invalid(&format!("is no URL ({error}): write http://host:8080")))?;
+        if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
+            return Err(invalid("is neither http:// nor https://"));
+        }
+        if url.path().contains("/coord/v1") {
+            return Err(invalid("is inside the API: leave out /coord/v1 and what follows"));
+        }
+        Ok(url)
+    };
+    texts.iter().map(read).collect()
+}
+
+/// Below `/coord/v1`, each piece percent-encoded.
+pub(crate) fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> Result<Url, CommandError> {
+    let mut url = base.clone();
+    if let Some(name) = path.iter().find(|name| matches!(**name, "." | ".." | "")) {
+        return Err(CommandError::usage(format!("{name:?} cannot stand in a URL: give another name")));
+    }
+    url.set_query(None);
+    if let Ok(mut segments) = url.path_segments_mut() {
+        segments.pop_if_empty().extend(["coord", "v1"]).extend(path);
+    }
+    if !query.is_empty() {
+        url.query_pairs_mut().extend_pairs(query);
+    }
+    Ok(url)
+}
+
+/// A user in the URL, as `consume` and `produce` take it.
+fn url_credentials(url: &Url) -> Option<Credentials> {
+    let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let user = decoded(url.username());
+    (!user.is_empty())
+        .then(|| Credentials::Basic { user, password: url.password().map(decoded).unwrap_or_default() })
+}
+
+fn explicit_credentials(arguments: &ServerArguments) -> Result<Option<Credentials>, CommandError> {
+    let token = arguments.coordinator.token.as_deref().filter(|token| !token.is_empty());
+    if let Some(user) = &arguments.user {
+        // The environment may keep a token that this start does not need.
+        if token.is_some() && std::env::var_os("RSC_TOKEN").is_none() {
+            return Err(CommandError::usage("--user and --token both say who asks: give one of them"));
+        }
+        let password = crate::cli::admin::commands::login::password(user)?;
+        return Ok(Some(Credentials::Basic { user: user.clone(), password }));
+    }
+    let Some(token) = token else { return Ok(None) };
+    if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let reason = "--token has blanks, line ends or other characters that cannot stand in a request";
+        return Err(CommandError::usage(format!("{reason}: copy it again")));
+    }
+    Ok(Some(Credentials::Token(token.to_owned())))
+}
+
+fn login_hint(coordinator: &Coordinator) -> String {
+    let at = address(&coordinator.url);
+    let run = format!("run rsc login --coordinator {}", shell_quote(&at));
+    match &coordinator.credentials {
+        Credentials::Anonymous => run,
+        Credentials::Token(_) => format!("the token of --token or RSC_TOKEN is refused: {run}"),
+        Credentials::Stored(session) => {
+            format!(
+                "the stored token of {:?}, good until {}, is refused: {run}",
+                session.user, session.expires_at
+            )
+        }
+        Credentials::Basic { user, .. } => format!("user {user:?} or the password is wrong"),
+    }
+}
+
+fn date(response: &Response) -> Option<Timestamp> {
+    let text = response.headers().get(DATE)?.to_str().ok()?;
+    let date = jiff::fmt::rfc2822::parse(text).ok()?;
+    Some(Timestamp::from_millis(date.timestamp().as_millisecond()))
+}
+
+fn transport_error(coordinator: &Coordinator, error: &reqwest::Error) -> String {
+    let reason = if error.is_timeout() { "no answer in time".to_owned() } else { root_cause(error) };
+    let hint = match coordinator.url.scheme() {
+        "http" if reason.contains("HTTP") => ": if it speaks TLS there, write https://",
+        "https" if reason.contains("InvalidContentType") => ": it does not speak TLS there; write http://",
+        "https" if reason.contains("UnknownIssuer") => {
+            ": name the authority that signed its certificate, --coordinator-ca-file"
+        }
+        _ => "",
+    };
+    format!("{}: {reason}{hint}", address(&coordinator.url))
+}
+
+/// What is behind an error, which reqwest leaves out of its own text.
+pub(crate) fn root_cause(error: &reqwest::Error) -> String {
+    let mut innermost: &dyn std::error::Error = error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    innermost.to_string()
+}
+
+fn all_unavailable(unavailable: &[String]) -> CommandError {
+    let message = format!("no coordinator answers: {}; check --coordinator", unavailable.join("; "));
+    CommandError::new(Exit::Unreachable, message)
+}
+
+fn outcome_unknown(what: &str) -> CommandError {
+    let message = format!(
+        "{what}; it may have been done all the same: look before you try again (rsc audit, rsc history)"
+    );
+    CommandError::new(Exit::Unreachable, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_stay_one_piece_of_the_path() {
+        let base = Url::parse("http://host:1/rsc/").unwrap();
+        let url =
+            api_url(&base, &["streams", "a/b?c", "groups", "ü %"], &[("before", "1-0".to_owned())]).unwrap();
+        assert_eq!(
+            url.as_str(),
+            "http://host:1/rsc/coord/v1/streams/a%2Fb%3Fc/groups/%C3%BC%20%25?before=1-0"
+        );
+        for name in ["", ".", ".."] {
+            assert_eq!(api_url(&base, &["streams", name], &[]).unwrap_err().exit, Exit::Usage);
+        }
+    }
+
+    #[test]
+    fn addresses_are_checked() {
+        for text in ["host:8080", "ftp://host", "", "http://host/coord/v1/streams"] {
+            let rejected = parse_urls(&[text.to_owned()]).unwrap_err();
+            assert_eq!(rejected.exit, Exit::Usage, "{rejected}");
+        }
+        assert!(parse_urls(&["https://host/behind/a/proxy".to_owned()]).is_ok());
+    }
+}

@@ -1,0 +1,166 @@
+//! Why a command did not do what it was asked, and the exit code that says so to scripts.
+
+use std::process::ExitCode;
+
+use rsc_protocol::{ErrorBody, ErrorCode};
+use thiserror::Error;
+
+/// The table of exit codes, as `--help` shows it. docs/command-line.md has the same.
+pub(crate) const EXIT_CODES: &str = "Exit codes:
+  0  done
+  1  anything else: not let in (401, 403), a fault (500), --timeout is over
+  2  bad arguments, or a request that the coordinator calls wrong (400, 405, 413, 415)
+  3  what was named does not exist (404)
+  4  the state forbids it (409, 422)
+  5  no coordinator answers, or not now (429, 503)";
+
+/// What an exit code says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exit {
+    /// Nobody reads standard output any more: `rsc groups | head -1`.
+    BrokenPipe = 0,
+    Failed = 1,
+    Usage = 2,
+    NotFound = 3,
+    Conflict = 4,
+    Unreachable = 5,
+}
+
+/// One sentence, and its exit code.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{message}")]
+pub(crate) struct CommandError {
+    pub(crate) exit: Exit,
+    pub(crate) message: String,
+    /// What the coordinator answered, if it is that.
+    pub(crate) code: Option<ErrorCode>,
+}
+
+impl CommandError {
+    pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
+        CommandError { exit, message: message.into(), code: None }
+    }
+
+    pub(crate) fn failed(message: impl Into<String>) -> Self {
+        CommandError::new(Exit::Failed, message)
+    }
+
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        CommandError::new(Exit::Usage, message)
+    }
+
+    /// What a refusal with this status means; `body` is empty where the answer is not the API's.
+    pub(crate) fn from_response(status: u16, body: Option<&ErrorBody>) -> Self {
+        let message = match body {
+            Some(body) if body.in_doubt => {
+                let said = in_flags(&body.message);
+                format!("{}: {said} (it may have been done all the same)", body.error_code.as_str())
+            }
+            Some(body) => format!("{}: {}", body.error_code.as_str(), in_flags(&body.message)),
+            None => format!("HTTP status {status}, and no answer of a coordinator: is --coordinator right?"),
+        };
+        CommandError {
+            code: body.map(|body| body.error_code),
+            ..CommandError::new(exit_for_status(status), message)
+        }
+    }
+
+    /// The same with what to do about it.
+    pub(crate) fn with_hint(mut self, hint: &str) -> Self {
+        self.message.push_str("; ");
+        self.message.push_str(hint);
+        self
+    }
+
+    pub(crate) fn exit_code(&self) -> ExitCode {
+        ExitCode::from(self.exit as u8)
+    }
+}
+
+/// The coordinator's advice is for whoever speaks HTTP; here it names what the command line has.
+const IN_FLAGS: [(&str, &str); 5] = [
+    ("\"force\": true", "--force"),
+    ("GET /coord/v1/monitoring/health says why", "rsc groups says why"),
+    ("GET …/migrations lists", "rsc migrations lists"),
+    ("GET …/members lists", "rsc members lists"),
+    // What to run is told behind it.
+    (": log in again (POST /coord/v1/auth/login)", ""),
+];
+
+fn in_flags(message: &str) -> String {
+    IN_FLAGS.iter().fold(message.to_owned(), |message, (http, flag)| message.replace(http, flag))
+}
+
+fn exit_for_status(status: u16) -> Exit {
+    match status {
+        400 | 405 | 413 | 415 => Exit::Usage,
+        404 => Exit::NotFound,
+        409 | 422 => Exit::Conflict,
+        429 | 502..=504 => Exit::Unreachable,
+        _ => Exit::Failed,
+    }
+}
+
+/// Whether another instance may answer what this one did not.
+pub(crate) fn should_try_next(status: u16, body: Option<&ErrorBody>) -> bool {
+    match body {
+        Some(body) => body.error_code == ErrorCode::CoordinatorTerminating,
+        // A proxy before an instance that is away.
+        None => matches!(status, 502..=504),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_code_of_the_api_has_its_exit_code() {
+        for code in ErrorCode::ALL {
+            let body = ErrorBody::new(*code, "why");
+            let error = CommandError::from_response(code.http_status(), Some(&body));
+            let expected = match code.http_status() {
+                400 | 405 | 413 | 415 => 2,
+                404 => 3,
+                409 | 422 => 4,
+                429 | 503 => 5,
+                _ => 1,
+            };
+            assert_eq!(error.exit as u8, expected, "{code:?}");
+            assert!(error.message.starts_with(code.as_str()), "{error}");
+        }
+    }
+
+    #[test]
+    fn advice_names_flags_and_commands() {
+        for (message, said) in [
+            (
+                "repair it, or delete the group with \"force\": true",
+                "repair it, or delete the group with --force",
+            ),
+            ("no migration x: GET …/migrations lists those", "no migration x: rsc migrations lists those"),
+            (
+                "the bearer token is over: log in again (POST /coord/v1/auth/login)",
+                "the bearer token is over",
+            ),
+        ] {
+            let body = ErrorBody::new(ErrorCode::GroupMetadataCorrupt, message);
+            let error = CommandError::from_response(503, Some(&body));
+            assert_eq!(error.message, format!("GROUP_METADATA_CORRUPT: {said}"));
+        }
+    }
+
+    #[test]
+    fn doubt_is_told() {
+        let body = ErrorBody { in_doubt: true, ..ErrorBody::new(ErrorCode::RedisUnavailable, "lost") };
+        assert!(CommandError::from_response(503, Some(&body)).message.contains("may have been done"));
+    }
+
+    #[test]
+    fn only_who_ends_is_left_for_another() {
+        let body = |code| ErrorBody::new(code, "why");
+        assert!(should_try_next(503, Some(&body(ErrorCode::CoordinatorTerminating))));
+        assert!(!should_try_next(503, Some(&body(ErrorCode::RedisUnavailable))));
+        assert!(should_try_next(502, None) && !should_try_next(404, None));
+    }
+}

@@ -1,0 +1,6 @@
+//! HTTP client of the admin commands.
+
+pub(crate) mod client;
+pub(crate) mod failure;
+pub(crate) mod session;
+pub(crate) mod views;

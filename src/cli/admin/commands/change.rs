@@ -1,0 +1,305 @@
+//! `rsc create`, `delete`, `rollback`, `evict`: what changes something at once. `scale` has its own room.
+
+use std::io::{self, BufRead, Write};
+
+use clap::Args;
+use reqwest::Method;
+use rsc_core::ShardSet;
+use rsc_protocol::admin::{CreateStreamResponse, EvictResponse, GroupResponse};
+use rsc_protocol::resharding::MigrationResponse;
+use rsc_protocol::{ErrorCode, pluralize};
+use serde_json::json;
+
+use super::plans::{self, Creation, Plan, REJOIN_NOTE, Requester};
+use super::reads::{monitoring_path, wire_name};
+use crate::cli::admin::api::client::Client;
+use crate::cli::admin::api::failure::{CommandError, Exit};
+use crate::cli::admin::api::views::{Assignments, Members};
+use crate::cli::admin::arguments::{ChangeArguments, CommonArguments, GroupArguments};
+use crate::cli::admin::output::command::shell_command;
+use crate::cli::admin::output::screen::{Screen, escaped};
+
+/// Create a stream with its groups, or one group on a stream.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CreateArguments {
+    /// The stream prefix
+    #[arg(value_name = "STREAM")]
+    stream: String,
+    /// One group to create on the stream [default: a whole stream]
+    #[arg(value_name = "GROUP", conflicts_with = "groups")]
+    group: Option<String>,
+    /// A group of the new stream; repeat it to name several [default: one group named like the stream]
+    #[arg(long = "group", value_name = "GROUP")]
+    groups: Vec<String>,
+    /// How many shards [default: what the coordinator is configured with, or what the stream has]
+    #[arg(long, value_name = "N")]
+    shards: Option<i64>,
+    /// Why, for the record
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// Delete a group: its record, not its stream and not its records.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct DeleteArguments {
+    #[command(flatten)]
+    group: GroupArguments,
+    /// Why, for the record
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// Delete although members are live, a migration runs, or the record cannot be read
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// Take a change of the shard count back.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RollbackArguments {
+    #[command(flatten)]
+    group: GroupArguments,
+    /// The migration's id, as rsc migrations shows it
+    #[arg(value_name = "MIGRATION")]
+    migration: String,
+    /// Why, for the record
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// End a membership at once; its shards are held until its lease would have run out, or it joins again.
+///
+/// The client may join again: stop its process, or take its credentials, to keep it away.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct EvictArguments {
+    #[command(flatten)]
+    group: GroupArguments,
+    /// The member's id, as rsc members shows it
+    #[arg(value_name = "MEMBER")]
+    member: String,
+    /// Why, for the record
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// Asks on a terminal whether it is meant.
+pub(crate) fn confirm(summary: &str) -> Result<(), CommandError> {
+    let io_error = |error: io::Error| CommandError::failed(format!("the terminal cannot be asked: {error}"));
+    write!(io::stderr(), "{}\ndo it? [y/N] ", escaped(summary)).map_err(io_error)?;
+    let mut response = String::new();
+    io::stdin().lock().read_line(&mut response).map_err(io_error)?;
+    if matches!(response.trim().to_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    Err(CommandError::failed("nothing was changed: it was not confirmed"))
+}
+
+/// Ends a dry run, or asks whether it is meant. `true`: the change is to be sent, whoever asks: the coordinator refuses it, and keeps the
+/// attempt on its audit trail.
+async fn should_proceed(
+    client: &Client,
+    screen: &Screen,
+    change: &ChangeArguments,
+    requester: &Requester<'_>,
+    plan: impl Future<Output = Result<Plan, CommandError>>,
+) -> Result<bool, CommandError> {
+    if change.dry_run {
+        plans::show(screen, plans::preflight(client, requester, plan).await)?;
+        return Ok(false);
+    }
+    if !change.needs_confirmation() {
+        return Ok(true);
+    }
+    let summary = match plans::preflight(client, requester, plan).await {
+        Ok(Plan::Accepted(summary)) => summary,
+        // What would be refused now may be done a moment later, when the change is sent: it is asked about all the same.
+        Ok(Plan::Rejected(reason)) => format!("{}: {reason}", plans::WOULD_BE_REJECTED),
+        Err(reason) if reason.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
+            format!("{}: {reason}", plans::WOULD_BE_REJECTED)
+        }
+        Err(error) => return Err(error),
+    };
+    confirm(&summary).map(|()| true)
+}
+
+pub(crate) async fn create(
+    client: &Client,
+    screen: &Screen,
+    arguments: &CreateArguments,
+) -> Result<(), CommandError> {
+    let stream = arguments.stream.as_str();
+    let requested_by = arguments.change.requested_by(client)?;
+    if arguments.change.dry_run {
+        let (group, groups) = (arguments.group.as_deref(), arguments.groups.as_slice());
+        let creation = Creation { stream, group, groups, shards: arguments.shards };
+        let requester =
+            Requester { requested_by: &requested_by, reason: arguments.reason.as_deref(), action: None };
+        let plan = plans::preflight(client, &requester, plans::plan_creation(client, &creation));
+        return plans::show(screen, plan.await);
+    }
+    let mut body = json!({"requestedBy": requested_by});
+    if let Some(shards) = arguments.shards {
+        body["initialShardCount"] = json!(shards);
+    }
+    if let Some(reason) = &arguments.reason {
+        body["reason"] = json!(reason);
+    }
+    if !arguments.groups.is_empty() {
+        body["consumerGroups"] = json!(arguments.groups);
+    }
+    let mut path = vec!["streams", stream];
+    if let Some(group) = &arguments.group {
+        path.extend(["groups", group]);
+    }
+    let response = client.mutate(Method::POST, &path, &body).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let text = if arguments.group.is_some() {
+        let group: GroupResponse = response.parse()?;
+        format!(
+            "group {stream}/{} is created, {}",
+            group.consumer_group,
+            pluralize(group.shard_count, "shard")
+        )
+    } else {
+        let created: CreateStreamResponse = response.parse()?;
+        let groups = created.consumer_groups.join(", ");
+        format!("stream {stream} is created, {}, groups: {groups}", pluralize(created.shard_count, "shard"))
+    };
+    screen.print(&escaped(&text))
+}
+
+pub(crate) async fn delete(
+    client: &Client,
+    screen: &Screen,
+    arguments: &DeleteArguments,
+) -> Result<(), CommandError> {
+    let GroupArguments { stream, group } = &arguments.group;
+    let requested_by = arguments.change.requested_by(client)?;
+    let requester = Requester::new(&requested_by, &arguments.reason, "the group is deleted");
+    let plan = plans::plan_deletion(client, stream, group, arguments.force);
+    if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
+        return Ok(());
+    }
+    let body = json!({
+        "requestedBy": requested_by,
+        "reason": arguments.reason,
+        "force": arguments.force,
+    });
+    let response = client.mutate(Method::DELETE, &["streams", stream, "groups", group], &body).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    screen.print(&escaped(&format!(
+        "group {stream}/{group} is deleted; its streams and their records are not. {}",
+        plans::CONSUMER_GROUP_KEPT_NOTE
+    )))
+}
+
+pub(crate) async fn roll_back(
+    client: &Client,
+    screen: &Screen,
+    arguments: &RollbackArguments,
+) -> Result<(), CommandError> {
+    let GroupArguments { stream, group } = &arguments.group;
+    let id = arguments.migration.as_str();
+    let path = ["streams", stream, "groups", group, "migrations", id];
+    let requested_by = arguments.change.requested_by(client)?;
+    let requester = Requester::new(&requested_by, &arguments.reason, "the migration is rolled back");
+    let plan = plans::plan_rollback(client, &path, stream);
+    if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
+        return Ok(());
+    }
+    let body = json!({"requestedBy": requested_by, "reason": arguments.reason});
+    let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
+    let response = client.mutate(Method::POST, &path, &body).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let row: MigrationResponse = response.parse()?;
+    screen.print(&escaped(&format!(
+        "migration {id} is {}: producers are back at {}; {} shows what follows",
+        row.state.as_str(),
+        pluralize(row.from_shard_count, "shard"),
+        shell_command("migrations", &[stream], "")
+    )))
+}
+
+pub(crate) async fn evict(
+    client: &Client,
+    screen: &Screen,
+    arguments: &EvictArguments,
+) -> Result<(), CommandError> {
+    let GroupArguments { stream, group } = &arguments.group;
+    let id = arguments.member.as_str();
+    let requested_by = arguments.change.requested_by(client)?;
+    let requester = Requester::new(&requested_by, &arguments.reason, "the member is evicted");
+    let plan = plan_eviction(client, stream, group, id);
+    if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
+        return Ok(());
+    }
+    let body = json!({"requestedBy": requested_by, "reason": arguments.reason});
+    let path = ["streams", stream, "groups", group, "members", id];
+    let response = client.mutate(Method::DELETE, &path, &body).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let evicted: EvictResponse = response.parse()?;
+    let held: ShardSet = evicted.held_shards.iter().map(|shard| shard.shard_index).collect();
+    let text = if evicted.previous_state.is_live() {
+        let held = match held.is_empty() {
+            true => "it held no shard".to_owned(),
+            false => format!(
+                "{} held until its lease would have run out{}",
+                held.describe_with_verb(),
+                match evicted.readers_left {
+                    Some(0) => ", and nobody reads them then until a consumer joins: no other is live",
+                    _ => "",
+                }
+            ),
+        };
+        format!("member {id:?} is {}: {held}; it may join again{REJOIN_NOTE}", wire_name(evicted.state))
+    } else {
+        format!("member {id:?} was {} already: nothing was changed", wire_name(evicted.state))
+    };
+    screen.print(&escaped(&text))
+}
+
+async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> Result<Plan, CommandError> {
+    let summary: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
+    let members: Members = client.fetch(&monitoring_path(stream, group, &["members"])).await?;
+    let member = members.members.iter().find(|member| member.member_id == id);
+    let assignments: Assignments = client.fetch(&monitoring_path(stream, group, &["assignments"])).await?;
+    let member = member.ok_or_else(|| unknown_member(stream, group, id, &assignments))?;
+    Ok(match (plans::describe_eviction(&summary, &members, member), assignments.fenced_again(id)) {
+        // What it is when the eviction comes nobody knows.
+        (Plan::Accepted(_), Some(reason)) => Plan::Accepted(format!(
+            "member {id:?} would be fenced once more, or is FENCED already, and nothing would be changed: {reason}"
+        )),
+        (Plan::Accepted(summary), None) => Plan::Accepted(summary + &assignments.warnings_of(id)),
+        (plan, _) => plan,
+    })
+}
+
+pub(crate) fn unknown_member(stream: &str, group: &str, id: &str, assignments: &Assignments) -> CommandError {
+    // A process may go on for longer than its member is remembered.
+    let warnings = escaped(&assignments.warnings_of(id));
+    let see = shell_command("members", &[stream, group], "");
+    let message = format!("NOT_FOUND: group {stream}/{group} has no member {id:?}: see {see}{warnings}");
+    CommandError { code: Some(ErrorCode::NotFound), ..CommandError::new(Exit::NotFound, message) }
+}

@@ -1,0 +1,424 @@
+//! `--dry-run` of `create`, `delete`, `rollback` and `evict`: what would be done, or why it would be refused, as far as it can be read now.
+
+use std::collections::BTreeSet;
+
+use rsc_actors::{check_reason, check_request};
+use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::keys::Keys;
+use rsc_protocol::resharding::{MigrationResponse, MigrationState};
+use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, pluralize};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::migrations::predicted_blockers;
+use super::reads::{Groups, has_metadata, monitoring_path, wire_name};
+use crate::cli::admin::api::client::Client;
+use crate::cli::admin::api::failure::{CommandError, Exit};
+use crate::cli::admin::api::views::{Member, Members};
+use crate::cli::admin::output::screen::{Screen, duration, escaped};
+
+/// How a refusal begins that nobody has got yet.
+pub(crate) const WOULD_BE_REJECTED: &str = "it would be refused";
+/// As many groups as the coordinator creates with one request.
+const MAX_GROUPS: usize = 100;
+
+/// What a change would come to.
+pub(crate) enum Plan {
+    /// What it would do.
+    Accepted(String),
+    /// With what it would be refused.
+    Rejected(CommandError),
+}
+
+impl Plan {
+    /// A refusal in the words in which the coordinator's own would be shown.
+    fn rejected(code: ErrorCode, message: &str) -> Self {
+        Plan::Rejected(api_error(code, message))
+    }
+
+    /// The end of a dry run.
+    fn print(self, screen: &Screen) -> Result<(), CommandError> {
+        let (text, refusals) = match &self {
+            Plan::Accepted(text) => (text.as_str(), Vec::new()),
+            Plan::Rejected(reason) => (WOULD_BE_REJECTED, vec![&reason.message]),
+        };
+        if screen.is_json() {
+            screen.json(&json!({"dryRun": true, "plan": text, "refusals": refusals}).to_string())?;
+        } else {
+            screen.print(&escaped(&format!("dry run, nothing was changed: {text}")))?;
+        }
+        match self {
+            Plan::Accepted(_) => Ok(()),
+            Plan::Rejected(reason) => {
+                Err(CommandError { message: format!("{WOULD_BE_REJECTED}: {reason}"), ..reason })
+            }
+        }
+    }
+}
+
+fn api_error(code: ErrorCode, message: &str) -> CommandError {
+    CommandError::from_response(code.http_status(), Some(&ErrorBody::new(code, message)))
+}
+
+/// Ends a dry run. Where a group has no record that can be used, or nothing can be recorded, every change is refused.
+pub(crate) fn show(screen: &Screen, plan: Result<Plan, CommandError>) -> Result<(), CommandError> {
+    match plan {
+        Err(error) if is_metadata_unusable(error.code) || is_blocked(error.code) => {
+            Plan::Rejected(error).print(screen)
+        }
+        plan => plan?.print(screen),
+    }
+}
+
+fn is_metadata_unusable(code: Option<ErrorCode>) -> bool {
+    matches!(code, Some(ErrorCode::GroupMetadataMissing | ErrorCode::GroupMetadataCorrupt))
+}
+
+fn is_blocked(code: Option<ErrorCode>) -> bool {
+    matches!(code, Some(ErrorCode::RedisUnavailable | ErrorCode::MutexUnavailable))
+}
+
+/// Who wants a change, and why.
+pub(crate) struct Requester<'a> {
+    pub(crate) requested_by: &'a str,
+    pub(crate) reason: Option<&'a str>,
+    /// What it is the reason for, where there has to be one.
+    pub(crate) action: Option<&'a str>,
+}
+
+impl<'a> Requester<'a> {
+    pub(crate) fn new(requested_by: &'a str, reason: &'a str, action: &'a str) -> Self {
+        Requester { requested_by, reason: Some(reason), action: Some(action) }
+    }
+}
+
+/// The plan, unless the coordinator would refuse whatever is planned: by the same checks, as far as they can be made from here.
+pub(crate) async fn preflight(
+    client: &Client,
+    requester: &Requester<'_>,
+    plan: impl Future<Output = Result<Plan, CommandError>>,
+) -> Result<Plan, CommandError> {
+    check_permissions(client).await?;
+    let checked = match requester.action {
+        Some(action) => check_reason(requester.requested_by, requester.reason.unwrap_or_default(), action),
+        None => check_request(requester.requested_by, requester.reason),
+    };
+    checked.map_err(|rejection| api_error(rejection.code, &rejection.message))?;
+    let health: Health = client.fetch(&["monitoring", "health"]).await?;
+    if let Some(message) = health.store.no_writes {
+        return Ok(Plan::rejected(
+            ErrorCode::RedisUnavailable,
+            &format!("nothing can be recorded: {message}"),
+        ));
+    }
+    plan.await
+}
+
+/// `GET /monitoring/health`, which asks the servers.
+#[derive(Deserialize)]
+struct Health {
+    store: StoreHealth,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StoreHealth {
+    #[serde(default)]
+    no_writes: Option<String>,
+}
+
+/// Who asks, as far as it matters here.
+#[derive(Deserialize)]
+struct Session {
+    #[serde(default)]
+    user: Option<String>,
+    #[serde(default)]
+    roles: Vec<String>,
+}
+
+/// Refuses as the coordinator would refuse the change itself: who may only read can read everything that a plan is made of.
+async fn check_permissions(client: &Client) -> Result<(), CommandError> {
+    let session: Session = client.fetch(&["monitoring", "session"]).await?;
+    if session.roles.iter().any(|role| role == "ADMIN" || role == "WRITE") {
+        return Ok(());
+    }
+    let (user, roles) = (session.user.unwrap_or_default(), session.roles.join(", "));
+    let message = format!("user {user:?} has {roles}, and this needs one of ADMIN, WRITE (security.users)");
+    Err(api_error(ErrorCode::Forbidden, &message))
+}
+
+/// What a coordinator says of itself in `/monitoring/compatibility`; an older one says less.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Limits {
+    #[serde(default)]
+    default_shard_count: Option<u32>,
+    #[serde(default)]
+    max_shard_count: Option<u32>,
+}
+
+/// What is to be created.
+pub(crate) struct Creation<'a> {
+    pub(crate) stream: &'a str,
+    /// One group on a stream that may be there.
+    pub(crate) group: Option<&'a str>,
+    /// The groups of a new stream.
+    pub(crate) groups: &'a [String],
+    pub(crate) shards: Option<i64>,
+}
+
+pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> Result<Plan, CommandError> {
+    let stream = creation.stream;
+    let names: Vec<&str> = match creation.group {
+        Some(group) => vec![group],
+        None if creation.groups.is_empty() => vec![stream],
+        None => creation.groups.iter().map(String::as_str).collect(),
+    };
+    let invalid = |reason: String| CommandError::usage(format!("INVALID_REQUEST: {reason}"));
+    if names.len() > MAX_GROUPS {
+        let count = names.len();
+        return Err(invalid(format!(
+            "--group names {count} groups: at most {MAX_GROUPS} are allowed at once"
+        )));
+    }
+    let mut seen = BTreeSet::new();
+    for name in &names {
+        GroupKey::new(stream, *name).map_err(|error| invalid(error.to_string()))?;
+        if !seen.insert(name) {
+            return Err(invalid(format!("--group names {name} twice")));
+        }
+    }
+    let limits: Limits = client.fetch(&["monitoring", "compatibility"]).await?;
+    let requested_count = match creation.shards {
+        None => None,
+        Some(count) => {
+            let max = limits.max_shard_count.unwrap_or(u32::MAX);
+            let fitting = u64::try_from(count).ok().filter(|count| (1..=u64::from(max)).contains(count));
+            let rejection = || invalid(format!("--shards is {count}: 1 to {max} are allowed"));
+            Some(fitting.ok_or_else(rejection)?)
+        }
+    };
+    let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
+    // `a:b` and `c` have the same key as `a` and `b:c`.
+    let key = |stream: &str, group: &str| format!("{stream}:{group}");
+    let has_key_of = |existing: &&GroupResponse, name: &&str| {
+        existing.stream_prefix != stream
+            && key(&existing.stream_prefix, &existing.consumer_group) == key(stream, name)
+    };
+    if let Some(other) =
+        list.groups.iter().find(|existing| names.iter().any(|name| has_key_of(existing, name)))
+    {
+        let (stream, group) = (&other.stream_prefix, &other.consumer_group);
+        let message =
+            format!("it would have the redis key of group {group} of stream {stream}: choose another name");
+        return Ok(Plan::rejected(ErrorCode::GroupKeyCollision, &message));
+    }
+    let mut existing: Vec<GroupResponse> =
+        list.groups.into_iter().filter(|group| group.stream_prefix == stream).collect();
+    // Of an entry of the index without a record only the coordinator can say whether the group was deleted.
+    for pair in
+        list.missing.iter().flat_map(|entry| group_keys_of(entry)).filter(|it| it.stream_prefix() == stream)
+    {
+        match client.fetch(&monitoring_path(stream, pair.consumer_group(), &[])).await {
+            Ok(group) => existing.push(group),
+            Err(error) if error.exit == Exit::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    if let Some(rejection) = creation_conflict(&existing, creation, &names) {
+        return Ok(rejection);
+    }
+    let count = existing.first().map(|group| u64::from(group.shard_count)).or(requested_count);
+    let count = count.or(limits.default_shard_count.map(u64::from));
+    let count =
+        count.map_or_else(|| "the configured number of shards".to_owned(), |count| pluralize(count, "shard"));
+    Ok(Plan::Accepted(match creation.group {
+        Some(group) => format!("group {stream}/{group} would be created with {count}"),
+        None => {
+            let groups = names.join(", ");
+            format!("stream {stream} would be created with {count} and the groups {groups}")
+        }
+    }))
+}
+
+fn group_keys_of(entry: &str) -> Vec<GroupKey> {
+    let keys = entry.split_once(":{").and_then(|(prefix, _)| Keys::new(prefix).ok());
+    keys.map(|keys| keys.candidate_groups(entry)).unwrap_or_default()
+}
+
+/// Why the coordinator would refuse, given the groups that the stream has.
+fn creation_conflict(existing: &[GroupResponse], creation: &Creation<'_>, names: &[&str]) -> Option<Plan> {
+    let name = |group: &GroupResponse| format!("{}/{}", group.stream_prefix, group.consumer_group);
+    // First of all every group of a stream has to have a record: they share a shard count.
+    if let Some(group) = existing.iter().find(|group| is_metadata_unusable(group.error_code)) {
+        let (code, message) = (group.error_code?, group.message.clone().unwrap_or_else(|| name(group)));
+        return Some(Plan::rejected(code, &message));
+    }
+    for group in existing {
+        let (code, message) = if creation.group.is_none() {
+            let message =
+                format!("stream {} exists already: group {} is on it", creation.stream, name(group));
+            (ErrorCode::StreamPrefixAlreadyExists, message)
+        } else if names.contains(&group.consumer_group.as_str()) {
+            (ErrorCode::GroupAlreadyExists, format!("group {} exists already", name(group)))
+        } else if let Some(running) = &group.active_migration {
+            (ErrorCode::ActiveMigrationExists, format!("migration {running} is running: wait for its end"))
+        } else if group.metadata_sync_in_progress {
+            let message =
+                format!("the metadata of group {} is being corrected: try again later", name(group));
+            (ErrorCode::MetadataSyncInProgress, message)
+        } else if creation.shards.is_some_and(|count| count != i64::from(group.shard_count)) {
+            let count = pluralize(group.shard_count, "shard");
+            (ErrorCode::ShardCountMismatch, format!("the stream has {count}: leave --shards out"))
+        } else {
+            continue;
+        };
+        return Some(Plan::rejected(code, &message));
+    }
+    None
+}
+
+pub(crate) async fn plan_deletion(
+    client: &Client,
+    stream: &str,
+    group: &str,
+    is_forced: bool,
+) -> Result<Plan, CommandError> {
+    // Of a record that cannot be read this says so.
+    let existing: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
+    Ok(delete(&existing, is_forced))
+}
+
+fn delete(existing: &GroupResponse, is_forced: bool) -> Plan {
+    if let Some(rejection) = deletion_conflict(existing, is_forced) {
+        return rejection;
+    }
+    let what = if has_metadata(existing) {
+        let live = u64::try_from(existing.live_members).unwrap_or(u64::MAX);
+        let (shards, members) = (pluralize(existing.shard_count, "shard"), pluralize(live, "live member"));
+        format!("{}, {shards}, {members}", wire_name(existing.state))
+    } else {
+        "state, shards and members unknown".to_owned()
+    };
+    Plan::Accepted(format!(
+        "group {}/{} ({what}) would be deleted; its streams and their records would stay. {CONSUMER_GROUP_KEPT_NOTE}",
+        existing.stream_prefix, existing.consumer_group
+    ))
+}
+
+/// What whoever deletes a group has to know.
+pub(crate) const CONSUMER_GROUP_KEPT_NOTE: &str = "Its Redis consumer group stays on every shard, and a scale-in waits for what that has not \
+                                        read: if nobody will, remove it with XGROUP DESTROY";
+
+fn deletion_conflict(existing: &GroupResponse, is_forced: bool) -> Option<Plan> {
+    match existing.error_code {
+        // There is nothing that could be lost.
+        Some(ErrorCode::GroupMetadataMissing) => return None,
+        Some(ErrorCode::GroupMetadataCorrupt) if is_forced => return None,
+        _ => {}
+    }
+    if let Some(rejection) = mutation_conflict(existing) {
+        return Some(rejection);
+    }
+    if is_forced {
+        return None;
+    }
+    if let Some(running) = &existing.active_migration {
+        let message = format!("{running} is running: wait for its end, or give --force");
+        return Some(Plan::rejected(ErrorCode::ActiveMigrationExists, &message));
+    }
+    let live = u64::try_from(existing.live_members).unwrap_or(u64::MAX);
+    (live > 0).then(|| {
+        let message = format!("the group has {}: stop them, or give --force", pluralize(live, "live member"));
+        Plan::rejected(ErrorCode::GroupHasActiveMembers, &message)
+    })
+}
+
+/// Why the coordinator would refuse any change of a group that there is.
+fn mutation_conflict(existing: &GroupResponse) -> Option<Plan> {
+    match existing.error_code {
+        Some(code) => {
+            Some(Plan::rejected(code, existing.message.as_deref().unwrap_or("it takes no changes")))
+        }
+        None => existing.metadata_sync_in_progress.then(correction_in_progress),
+    }
+}
+
+fn correction_in_progress() -> Plan {
+    let message = "Redis lost writes, members are being brought back: try again later";
+    Plan::rejected(ErrorCode::MetadataSyncInProgress, message)
+}
+
+/// All groups of the stream go back together.
+pub(crate) async fn plan_rollback(
+    client: &Client,
+    path: &[&str],
+    stream: &str,
+) -> Result<Plan, CommandError> {
+    let row: MigrationResponse = client.fetch(path).await?;
+    let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
+    let of_stream: Vec<&GroupResponse> =
+        list.groups.iter().filter(|group| group.stream_prefix == stream).collect();
+    if let Some(rejection) = of_stream.iter().find_map(|group| mutation_conflict(group)) {
+        return Ok(rejection);
+    }
+    Ok(roll_back(&row))
+}
+
+fn roll_back(row: &MigrationResponse) -> Plan {
+    let (id, state) = (&row.resharding_id, row.state.as_str());
+    if row.state.is_rollback() {
+        return Plan::Accepted(format!("migration {id} is {state} already: nothing would be changed"));
+    }
+    if row.state == MigrationState::Deprecated || !row.can_be_rolled_back {
+        let message = format!(
+            "migration {id} is {state}, and it is too late: scale to {} instead",
+            pluralize(row.from_shard_count, "shard")
+        );
+        return Plan::rejected(ErrorCode::RollbackNotAllowed, &message);
+    }
+    let mut sentences = vec![format!(
+        "migration {id} of stream {} ({state}) would go back from {} to {}, in every group of the stream",
+        row.stream_prefix,
+        row.to_shard_count,
+        pluralize(row.from_shard_count, "shard")
+    )];
+    sentences.extend(predicted_blockers(&row.way_back_held_up_by));
+    Plan::Accepted(sentences.join("; "))
+}
+
+pub(crate) fn describe_eviction(group: &GroupResponse, members: &Members, member: &Member) -> Plan {
+    if let Some(rejection) = mutation_conflict(group) {
+        return rejection;
+    }
+    let as_of = members.now();
+    let id = &member.member_id;
+    if !member.is_live() {
+        return Plan::Accepted(format!(
+            "member {id:?} is {} already: nothing would be changed",
+            member.state
+        ));
+    }
+    let holding = member.holding();
+    let held = match holding.is_empty() {
+        true => "it holds no shard".to_owned(),
+        false => format!(
+            "{} would be held until {} (its lease had {} left at {as_of}), {}",
+            holding.describe(),
+            member.member_lease_expires_at,
+            duration(member.lease_remaining_ms),
+            match members.members.iter().any(|other| other.member_id != *id && other.is_assignable()) {
+                true => "then go to others",
+                false => "and nobody would read them then until a consumer joins: no other is live",
+            }
+        ),
+    };
+    Plan::Accepted(format!(
+        "member {id:?} ({}) would be fenced; {held}; it could join again{REJOIN_NOTE}",
+        member.state
+    ))
+}
+
+/// Behind "it may join again" (protocol 4.3).
+pub(crate) const REJOIN_NOTE: &str =
+    ", which can end a hold at once: if it does not stop reading when it is told, end its process";

@@ -1,0 +1,367 @@
+//! `rsc groups`, `group`, `members`, `assignments`.
+
+use clap::Args;
+use rsc_core::ShardSet;
+use rsc_protocol::Timestamp;
+use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::monitoring::OffsetsResponse;
+use rsc_protocol::resharding::MigrationsResponse;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::cli::admin::api::client::Client;
+use crate::cli::admin::api::failure::{CommandError, Exit};
+use crate::cli::admin::api::views::{Assignments, Members, Reason, Shard, out_of_service};
+use crate::cli::admin::arguments::{CommonArguments, GroupArguments};
+use crate::cli::admin::output::screen::{
+    NONE, Screen, UNKNOWN, duration, escaped, field, or_none, or_unknown, plain, ranges, state,
+};
+
+/// All groups at a glance
+#[derive(Args, Clone, Debug)]
+pub(crate) struct GroupsArguments {
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// What is read of one group.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ShowGroupArguments {
+    #[command(flatten)]
+    pub(crate) group: GroupArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// `GET /monitoring/groups`.
+#[derive(Deserialize)]
+pub(crate) struct Groups {
+    pub(crate) groups: Vec<GroupResponse>,
+    #[serde(default)]
+    pub(crate) missing: Vec<String>,
+}
+
+/// `/monitoring/streams/{stream}/groups/{group}/…`
+pub(crate) fn monitoring_path<'a>(stream: &'a str, group: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
+    let mut path = vec!["monitoring", "streams", stream, "groups", group];
+    path.extend(rest);
+    path
+}
+
+/// Whether state and counts of a group were read, now or before. If not, their zeros mean nothing.
+pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
+    group.healthy || group.metadata_version > 0
+}
+
+fn health(group: &GroupResponse) -> &'static str {
+    match (group.healthy, group.warnings.is_empty()) {
+        (false, _) => "no",
+        (true, false) => "warning",
+        (true, true) => "yes",
+    }
+}
+
+/// The state as it stands on the wire.
+pub(crate) fn wire_name(value: impl serde::Serialize) -> String {
+    match serde_json::to_value(value) {
+        Ok(Value::String(word)) => word,
+        _ => UNKNOWN.to_owned(),
+    }
+}
+
+pub(crate) async fn groups(client: &Client, screen: &Screen) -> Result<(), CommandError> {
+    let response = client.get(&["monitoring", "groups"], &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let list: Groups = response.parse()?;
+    // Those that are not healthy are named below the table.
+    let mut table = screen
+        .table(&["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "MIGRATION", "HEALTHY"])
+        .optional(&["HEALTHY", "MIGRATION"])
+        .required_if_filled(&["MIGRATION"]);
+    for group in &list.groups {
+        // Of a record that cannot be read nothing else is known.
+        let has_metadata = has_metadata(group);
+        table.row([
+            field(&group.stream_prefix),
+            field(&group.consumer_group),
+            if has_metadata { state(&wire_name(group.state)) } else { or_unknown(None::<u32>) },
+            or_unknown(has_metadata.then_some(group.shard_count)),
+            or_unknown(has_metadata.then_some(group.live_members)),
+            group.active_migration.as_ref().map_or_else(|| plain(NONE), |_| state("running")),
+            state(health(group)),
+        ]);
+    }
+    if table.is_empty() {
+        screen.print("there are no groups: rsc create STREAM makes one")?;
+    } else {
+        table.print()?;
+    }
+    for group in list.groups.iter().filter(|group| !group.healthy) {
+        let reason = group.message.as_deref().unwrap_or("it takes no heartbeats");
+        screen.print(&escaped(&format!("{}/{}: {reason}", group.stream_prefix, group.consumer_group)))?;
+    }
+    for GroupResponse { stream_prefix, consumer_group, warnings, .. } in &list.groups {
+        print_warnings(screen, warnings.iter().map(|it| format!("{stream_prefix}/{consumer_group}: {it}")))?;
+    }
+    for key in &list.missing {
+        screen.print(&escaped(&format!("{key} is in the index and has no record: run rsc doctor")))?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments) -> Result<(), CommandError> {
+    let (stream, name) = (of.stream.as_str(), of.group.as_str());
+    let response = client.get(&monitoring_path(stream, name, &[]), &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let group: GroupResponse = response.parse()?;
+    let assignments: Assignments = client.fetch(&monitoring_path(stream, name, &["assignments"])).await?;
+    let members: Members = client.fetch(&monitoring_path(stream, name, &["members"])).await?;
+    // Redis may be silent, and may not be there at all.
+    let offsets: Option<OffsetsResponse> =
+        client.fetch(&monitoring_path(stream, name, &["offsets"])).await.ok();
+    let migrations: MigrationsResponse =
+        client.fetch(&monitoring_path(stream, name, &["migrations"])).await?;
+    let live = members.members.iter().filter(|member| member.is_live()).count();
+    let owned = assignments.shards().values().filter(|shard| shard.state() == "OWNED").count();
+    let title = escaped(&format!("{stream}/{name}"));
+    let mut table = screen.table(&["GROUP", &title]).wrappable(&[(&title, 0)]);
+    table.row([plain("state"), state(&assignments.state)]);
+    table.row([plain("healthy"), state(health(&group))]);
+    let total = assignments.shards().len();
+    let shards = match total == assignments.shard_count as usize {
+        true => format!("{total}, {owned} of them owned"),
+        false => format!("{}, consumers read {total}, {owned} of them owned", assignments.shard_count),
+    };
+    table.row([plain("shards"), plain(shards)]);
+    table.row([plain("members"), plain(format!("{live} live, {} gone", members.members.len() - live))]);
+    table.row([plain("group epoch"), plain(group.group_epoch)]);
+    table.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
+    table.row([plain("metadata version"), plain(group.metadata_version)]);
+    table.row([plain("undelivered"), plain(undelivered(offsets.as_ref()))]);
+    table.row([plain("pending"), plain(pending(offsets.as_ref()))]);
+    let running = migrations
+        .migrations
+        .iter()
+        .find(|row| Some(&row.resharding_id) == migrations.active_resharding_id.as_ref());
+    let migration = running.map(|row| {
+        let state = row.state.as_str();
+        format!("{}: {} -> {}, {state}", row.resharding_id, row.from_shard_count, row.to_shard_count)
+    });
+    table.row([plain("migration"), or_none(migration)]);
+    table.row([plain("last write"), plain(group.updated_at)]);
+    table.print()?;
+    // What blocks the group is its trouble, below.
+    let is_distinct = |reason: &&Reason| Some(&reason.message) != group.message.as_ref();
+    for reason in assignments.reasons.iter().flatten().filter(is_distinct) {
+        let kind = if reason.is_warning() { "warning" } else { "waits" };
+        screen.print(&escaped(&format!("{kind}: {}", reason.message)))?;
+    }
+    if let Some(message) = &group.message {
+        screen.print(&escaped(&format!("trouble: {message}")))?;
+    }
+    if let Some(running) = running.filter(|row| !row.waits_for.is_empty()) {
+        screen.print(&escaped(&format!("migration waits: {}", running.waits_for)))?;
+    }
+    screen.print("")?;
+    member_table(screen, &members)
+}
+
+/// What nobody reads for a group without members; `None`: nothing, as far as is known.
+pub(crate) async fn describe_backlog(client: &Client, stream: &str, group: &str) -> Option<String> {
+    let offsets: Option<OffsetsResponse> =
+        client.fetch(&monitoring_path(stream, group, &["offsets"])).await.ok();
+    let (undelivered, pending) = (undelivered(offsets.as_ref()), pending(offsets.as_ref()));
+    let is_nonzero = |sum: &str| sum != "0" && sum != UNKNOWN;
+    (is_nonzero(&undelivered) || is_nonzero(&pending))
+        .then(|| format!("- nobody reads its records: {undelivered} undelivered, {pending} pending"))
+}
+
+/// Records that were not delivered yet, over all shards that consumers read. One that is not known makes the sum unknown.
+fn undelivered(offsets: Option<&OffsetsResponse>) -> String {
+    sum(offsets, |shard| (shard.undelivered, shard.undelivered_is_at_least))
+}
+
+fn pending(offsets: Option<&OffsetsResponse>) -> String {
+    sum(offsets, |shard| (shard.pending, false))
+}
+
+fn sum(
+    offsets: Option<&OffsetsResponse>,
+    of: impl Fn(&rsc_protocol::monitoring::ShardOffsets) -> (Option<u64>, bool),
+) -> String {
+    let Some(offsets) = offsets else { return UNKNOWN.to_owned() };
+    let (mut sum, mut is_at_least) = (0_u64, false);
+    for shard in offsets.shards.iter().filter(|shard| shard.consumed) {
+        let (Some(records), more) = of(shard) else { return UNKNOWN.to_owned() };
+        sum = sum.saturating_add(records);
+        is_at_least |= more;
+    }
+    if is_at_least { format!("at least {sum}") } else { sum.to_string() }
+}
+
+pub(crate) async fn members(
+    client: &Client,
+    screen: &Screen,
+    of: &GroupArguments,
+) -> Result<(), CommandError> {
+    let response = client.get(&monitoring_path(&of.stream, &of.group, &["members"]), &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let members: Members = response.parse()?;
+    member_table(screen, &members)?;
+    print_warnings(screen, &members.warnings)?;
+    print_blocked(screen, members.blocked.as_deref())
+}
+
+fn print_warnings(
+    screen: &Screen,
+    warnings: impl IntoIterator<Item: std::fmt::Display>,
+) -> Result<(), CommandError> {
+    warnings.into_iter().try_for_each(|warning| screen.print(&escaped(&format!("warning: {warning}"))))
+}
+
+/// Below times that do not go on.
+fn print_blocked(screen: &Screen, reason: Option<&str>) -> Result<(), CommandError> {
+    reason.map_or(Ok(()), |reason| screen.print(&escaped(&format!("trouble: {reason}"))))
+}
+
+fn member_table(screen: &Screen, members: &Members) -> Result<(), CommandError> {
+    if members.members.is_empty() {
+        return screen.print("no member has joined yet");
+    }
+    let names = [
+        "MEMBER",
+        "STATE",
+        "EPOCH",
+        "READS",
+        "WAITS FOR",
+        "GIVES BACK",
+        "LEASE LEFT",
+        "LAST HEARTBEAT",
+        "NAME",
+    ];
+    let mut table = screen
+        .table(&names)
+        .abbreviated(&["MEMBER"])
+        .wrappable(&[("READS", 16), ("WAITS FOR", 16), ("GIVES BACK", 16)])
+        .optional(&["WAITS FOR", "NAME", "LAST HEARTBEAT", "EPOCH"]);
+    let mut rows: Vec<_> = members.members.iter().collect();
+    rows.sort_by_key(|member| !member.is_live());
+    for member in rows {
+        let mut revoking: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
+        revoking.extend(member.holding().iter().filter(|shard| !member.target_shards.contains(*shard)));
+        // Also what it was told to give back, and still reports as its own.
+        let mut assigned = member.assigned_shards.minus(&member.unread_shards);
+        assigned.extend(member.current_shards.iter());
+        let is_live = member.is_live();
+        table.row([
+            field(&member.member_id),
+            state(&member.state),
+            plain(member.member_epoch),
+            plain(ranges(&assigned)),
+            plain(ranges(&member.pending_shards)),
+            plain(if is_live { ranges(&revoking) } else { NONE.to_owned() }),
+            plain(if is_live { duration(member.lease_remaining_ms) } else { NONE.to_owned() }),
+            plain(member.last_heartbeat_at),
+            or_none(member.member_name.as_ref()),
+        ]);
+    }
+    table.print()?;
+    for member in members.members.iter().filter(|member| member.idle_since(members.now()).is_some()) {
+        let (id, shards) = (&member.member_id, member.unread_shards.describe());
+        let since = member.unread_since.map(|since| format!(" since {since}")).unwrap_or_default();
+        let message = format!(
+            "member {id:?} does not read {shards}, which it was granted{since}: rsc explain says more"
+        );
+        screen.print(&escaped(&message))?;
+    }
+    // Only where it makes a difference.
+    let is_late = |before: &Timestamp| {
+        members.members.iter().any(|member| member.is_live() && member.member_lease_expires_at < *before)
+    };
+    let note = out_of_service(members.expires_nobody_before.filter(is_late), members.served_elsewhere);
+    note.map_or(Ok(()), |note| screen.print(&note))
+}
+
+pub(crate) async fn assignments(
+    client: &Client,
+    screen: &Screen,
+    of: &GroupArguments,
+) -> Result<(), CommandError> {
+    let response = client.get(&monitoring_path(&of.stream, &of.group, &["assignments"]), &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let assignments: Assignments = response.parse()?;
+    let (group, epoch) = (assignments.group_epoch, assignments.assignment_epoch);
+    screen.print(&escaped(&format!(
+        "{} at {}, group epoch {group}, target of epoch {epoch}",
+        assignments.state,
+        assignments.now()
+    )))?;
+    let names = ["SHARD", "TARGET", "HOLDER", "STATE", "WAITS FOR", "IN FLIGHT", "TIME LEFT"];
+    let mut table = screen
+        .table(&names)
+        .abbreviated(&["TARGET", "HOLDER"])
+        .wrappable(&[("WAITS FOR", 14)])
+        .optional(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"])
+        .required_if_filled(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"]);
+    for (index, shard) in assignments.shards() {
+        table.row([
+            plain(index),
+            or_none(shard.target),
+            or_none(shard.holder),
+            state(shard.state()),
+            field(waits_for(&shard)),
+            shard.revoke.map_or_else(|| plain(NONE), |revoke| or_unknown(revoke.in_flight)),
+            shard
+                .until
+                .map_or_else(|| plain(NONE), |until| plain(duration(until.since(assignments.now()).max(0)))),
+        ]);
+    }
+    table.print()?;
+    // Only where a time depends on it.
+    let is_waited_for = |shard: &Shard<'_>| shard.holder.is_some() && shard.until.is_some();
+    let note = out_of_service(assignments.expires_nobody_before, assignments.served_elsewhere);
+    if let Some(note) = note.filter(|_| assignments.shards().values().any(is_waited_for)) {
+        screen.print(&note)?;
+    }
+    print_blocked(screen, assignments.blocked.as_deref())?;
+    print_warnings(screen, assignments.warnings().map(|row| &row.message))?;
+    for violation in &assignments.invariant_violations {
+        screen.print(&escaped(&format!("violated: {}: {}", violation.invariant, violation.detail)))?;
+    }
+    Ok(())
+}
+
+/// Whom the columns beside it name is not named again: names are long.
+fn waits_for(shard: &Shard<'_>) -> String {
+    let text = match shard.waits_for {
+        Some("MEMBER") => "a member",
+        Some("HOLDER") => "its holder",
+        Some("HOLD") => return format!("the hold for {}", shard.held_by.unwrap_or("somebody")),
+        Some("HEARTBEAT") => "a heartbeat",
+        Some(other) => other,
+        None if shard.revoke.is_some() => "its holder",
+        None if shard.holder.is_some() && !shard.is_reported => "a report",
+        None => NONE,
+    };
+    text.to_owned()
+}
+
+/// The groups of a stream.
+pub(crate) async fn groups_of(client: &Client, stream: &str) -> Result<Vec<String>, CommandError> {
+    let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
+    let of_stream = list.groups.into_iter().filter(|group| group.stream_prefix == stream);
+    let names: Vec<String> = of_stream.map(|group| group.consumer_group).collect();
+    if names.is_empty() {
+        let message = format!("STREAM_NOT_FOUND: no group exists on stream {stream:?}: see rsc groups");
+        return Err(CommandError::new(Exit::NotFound, message));
+    }
+    Ok(names)
+}

@@ -1,0 +1,140 @@
+//! `rsc history` and `rsc audit`: what happened, newest first.
+
+use clap::Args;
+use rsc_protocol::audit::AuditResponse;
+use rsc_protocol::monitoring::HistoryResponse;
+use serde_json::Value;
+
+use super::reads::{monitoring_path, wire_name};
+use super::transitions::describe_entry;
+use crate::cli::admin::api::client::Client;
+use crate::cli::admin::api::failure::CommandError;
+use crate::cli::admin::arguments::{CommonArguments, GroupArguments, PageArguments};
+use crate::cli::admin::output::screen::{Screen, escaped, field, or_none, or_unknown, plain, state};
+
+/// What happened to a group.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct HistoryArguments {
+    #[command(flatten)]
+    pub(crate) group: GroupArguments,
+    #[command(flatten)]
+    pub(crate) page: PageArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// Who changed what.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct AuditArguments {
+    #[command(flatten)]
+    pub(crate) page: PageArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn history(
+    client: &Client,
+    screen: &Screen,
+    arguments: &HistoryArguments,
+) -> Result<(), CommandError> {
+    let GroupArguments { stream, group } = &arguments.group;
+    let response = client.get(&monitoring_path(stream, group, &["history"]), &arguments.page.query()).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let page: HistoryResponse = response.parse()?;
+    if page.entries.is_empty() {
+        return screen.print("there is nothing");
+    }
+    let mut table = screen
+        .table(&["TIME", "VERSION", "STATE", "ID", "WHAT HAPPENED"])
+        .wrappable(&[("WHAT HAPPENED", 60)])
+        .optional(&["VERSION", "ID"]);
+    for entry in &page.entries {
+        let events = describe_entry(&entry.entry).join("; ");
+        table.row([
+            or_unknown(entry.entry["at"].as_str().map(escaped)),
+            or_unknown(entry.entry["metadataVersion"].as_u64()),
+            entry.entry["state"].as_str().map_or_else(|| or_unknown(None::<u32>), state),
+            plain(entry.id),
+            plain(events),
+        ]);
+    }
+    table.print()?;
+    print_next_page(screen, page.next)
+}
+
+pub(crate) async fn audit(
+    client: &Client,
+    screen: &Screen,
+    arguments: &AuditArguments,
+) -> Result<(), CommandError> {
+    let response = client.get(&["monitoring", "audit"], &arguments.page.query()).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let page: AuditResponse = response.parse()?;
+    if page.sink == "log" {
+        screen.print(
+            "the newest entries of this instance alone (audit.sink is log); the rest is on the logs",
+        )?;
+    }
+    if page.entries.is_empty() {
+        return screen.print("there is nothing");
+    }
+    let names = ["TIME", "USER", "ACTION", "OUTCOME", "REFUSED WITH", "FOR", "REASON", "ID", "WHAT"];
+    let mut table = screen.table(&names).wrappable(&[("REASON", 20), ("WHAT", 40)]).optional(&[
+        "REASON",
+        "REFUSED WITH",
+        "FOR",
+        "ID",
+    ]);
+    for row in &page.entries {
+        let Some(entry) = &row.entry else {
+            let text = row.unreadable.as_deref().unwrap_or_default();
+            let mut fields = vec![or_unknown(None::<u32>); names.len() - 2];
+            fields.extend([plain(row.id), field(text)]);
+            table.row(fields);
+            continue;
+        };
+        let outcome = wire_name(entry.outcome);
+        table.row([
+            plain(entry.at),
+            or_none(entry.user.as_ref()),
+            field(&entry.action),
+            state(&outcome),
+            or_none(entry.error_code.map(rsc_protocol::ErrorCode::as_str)),
+            or_none(entry.requested_by.as_ref()),
+            or_none(entry.reason.as_ref()),
+            plain(row.id),
+            field(subject(&entry.path)),
+        ]);
+    }
+    table.print()?;
+    print_next_page(screen, page.next)
+}
+
+/// The names in the path, as the commands take them; what they name is told by the action.
+fn subject(path: &str) -> String {
+    let path = path.strip_prefix("/coord/v1/").unwrap_or(path);
+    let words: Vec<&str> = match path.strip_prefix("streams/") {
+        Some(names) => names.split('/').step_by(2).collect(),
+        None => vec![path],
+    };
+    percent_encoding::percent_decode_str(&words.join(" ")).decode_utf8_lossy().into_owned()
+}
+
+fn print_next_page(
+    screen: &Screen,
+    print_next_page: Option<rsc_protocol::monitoring::EntryId>,
+) -> Result<(), CommandError> {
+    match print_next_page {
+        Some(next) => screen.print(&format!("there is more: --before {next}")),
+        None => Ok(()),
+    }
+}
+
+/// The entries of a history as the API has them.
+pub(crate) fn transitions(entry: &Value) -> &[Value] {
+    entry["transitions"].as_array().map_or(&[], Vec::as_slice)
+}

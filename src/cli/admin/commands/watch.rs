@@ -1,0 +1,220 @@
+//! `rsc watch`: what happens to groups, as it is recorded. After a cut it goes on where it was, at the next coordinator.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use clap::Args;
+use eventsource_stream::{Event, EventStreamError, Eventsource};
+use futures_util::{Stream, StreamExt, stream};
+use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::monitoring::EntryId;
+use serde_json::{Value, json};
+
+use super::reads::Groups;
+use super::transitions::describe_entry;
+use crate::cli::admin::api::client::{Client, EventStream, root_cause};
+use crate::cli::admin::api::failure::{CommandError, Exit};
+use crate::cli::admin::arguments::CommonArguments;
+use crate::cli::admin::output::screen::{Screen, escaped};
+use crate::telemetry::log_writer::print_line;
+
+/// The pause before the coordinators are asked once more.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// The stream is dead when nothing comes for so long: every 15 s a comment is sent at least.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// What happens to groups, as it happens; ends with Ctrl-C.
+///
+/// After a cut it goes on where it was, at the next coordinator. With --output json one line for each event: the API's
+/// data with the event's id.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct WatchArguments {
+    /// Only groups of this stream
+    #[arg(value_name = "STREAM")]
+    stream: Option<String>,
+    /// Only this group
+    #[arg(value_name = "GROUP")]
+    group: Option<String>,
+    /// Begin after this event [default: now]
+    #[arg(long, value_name = "ID")]
+    after: Option<String>,
+    /// End after so many events
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// How far it was heard.
+struct Cursor {
+    /// Sent when it is listened again.
+    last: Option<String>,
+    /// What is told again is told once.
+    last_per_group: HashMap<(String, String), EntryId>,
+    count: u64,
+}
+
+pub(crate) async fn watch(
+    client: &Client,
+    screen: &Screen,
+    arguments: &WatchArguments,
+) -> Result<(), CommandError> {
+    let mut query = Vec::new();
+    query.extend(arguments.stream.clone().map(|stream| ("stream", stream)));
+    query.extend(arguments.group.clone().map(|group| ("group", group)));
+    let mut cursor = Cursor { last: arguments.after.clone(), last_per_group: HashMap::new(), count: 0 };
+    let mut at = 0;
+    let mut has_connected = false;
+    let mut unavailable = Vec::new();
+    loop {
+        match client.subscribe(at, &query, cursor.last.as_deref()).await? {
+            Ok(connection) => {
+                let address = connection.address.clone();
+                unavailable.clear();
+                if has_connected {
+                    print_line(&format!("goes on at {address}"));
+                } else if let Some(notice) = missing_group_notice(client, arguments).await {
+                    print_line(&escaped(&notice));
+                }
+                has_connected = true;
+                // Whatever happens before the first event is told after a cut all the same.
+                if cursor.last.is_none() {
+                    cursor.last = connection.date.map(|date| format!("{}-0", date.as_millis()));
+                }
+                let reason = print_events(connection, screen, arguments.count, &mut cursor).await?;
+                if arguments.count.is_some_and(|count| cursor.count >= count) {
+                    return Ok(());
+                }
+                print_line(&escaped(&format!("the events of {address} ended: {reason}")));
+            }
+            Err(reason) => unavailable.push(reason),
+        }
+        at = at.wrapping_add(1);
+        if unavailable.len() >= client.count() {
+            if !has_connected {
+                let message =
+                    format!("no coordinator answers: {}; check --coordinator", unavailable.join("; "));
+                return Err(CommandError::new(Exit::Unreachable, message));
+            }
+            unavailable.clear();
+            tokio::time::sleep(RECONNECT_DELAY).await;
+        }
+    }
+}
+
+/// What to say where nothing of that name exists: it may come, and it may be a typing error.
+async fn missing_group_notice(client: &Client, arguments: &WatchArguments) -> Option<String> {
+    let stream = arguments.stream.as_ref()?;
+    // Whoever cannot be asked leaves it open.
+    let list: Groups = client.fetch(&["monitoring", "groups"]).await.ok()?;
+    let fits = |group: &GroupResponse| {
+        group.stream_prefix == *stream
+            && arguments.group.as_ref().is_none_or(|name| group.consumer_group == *name)
+    };
+    let what = match &arguments.group {
+        Some(group) => format!("group {stream}/{group} does not exist"),
+        None => format!("no group exists on stream {stream}"),
+    };
+    let exists = list.groups.iter().any(fits);
+    (!exists).then(|| format!("{what}: it is waited for; rsc groups shows what there is"))
+}
+
+/// Tells events until there are no more; returns why.
+async fn print_events(
+    connection: EventStream,
+    screen: &Screen,
+    count: Option<u64>,
+    cursor: &mut Cursor,
+) -> Result<String, CommandError> {
+    let chunks = stream::unfold(connection.response, |mut response| async move {
+        response.chunk().await.transpose().map(|chunk| (chunk, response))
+    });
+    let mut events = Box::pin(events(chunks, IDLE_TIMEOUT));
+    loop {
+        match events.next().await {
+            None => return Ok("it was closed".to_owned()),
+            Some(Err(reason)) => return Ok(reason),
+            Some(Ok(event)) => {
+                if print_event(&event, screen, cursor)? && count.is_some_and(|count| cursor.count >= count) {
+                    return Ok(String::new());
+                }
+            }
+        }
+    }
+}
+
+/// The events in what comes, until nothing at all has come for as long as `silence`: a comment is no event, and a sign of life.
+fn events<B: AsRef<[u8]>>(
+    chunks: impl Stream<Item = reqwest::Result<B>>,
+    idle_timeout: Duration,
+) -> impl Stream<Item = Result<Event, String>> {
+    let timed = stream::unfold(Box::pin(chunks), move |mut chunks| async move {
+        let chunk = match tokio::time::timeout(idle_timeout, chunks.next()).await {
+            Ok(chunk) => chunk?.map_err(|error| root_cause(&error)),
+            Err(_) => Err("nothing came any more".to_owned()),
+        };
+        Some((chunk, chunks))
+    });
+    timed.eventsource().map(|event| {
+        event.map_err(|error| match error {
+            EventStreamError::Transport(reason) => reason,
+            error => error.to_string(),
+        })
+    })
+}
+
+/// Prints an event; `false` where it was told before.
+fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> Result<bool, CommandError> {
+    let mut data: Value =
+        serde_json::from_str(&event.data).unwrap_or_else(|_| json!({"unreadable": event.data}));
+    let text = |name: &str| data[name].as_str().unwrap_or_default().to_owned();
+    let group = (text("streamPrefix"), text("consumerGroup"));
+    if let Ok(id) = event.id.parse::<EntryId>() {
+        let last = cursor.last_per_group.entry(group.clone()).or_insert(EntryId::MIN);
+        if id <= *last {
+            return Ok(false);
+        }
+        *last = id;
+        cursor.last = Some(event.id.clone());
+    }
+    cursor.count += 1;
+    if screen.is_json() {
+        if let Some(object) = data.as_object_mut() {
+            object.insert("id".to_owned(), json!(event.id));
+        }
+        screen.json(&data.to_string())?;
+        return Ok(true);
+    }
+    let state = data["state"].as_str().map(|state| format!(" {state}")).unwrap_or_default();
+    let head = escaped(&format!("{} {}/{}{state}", time(&data, &event.id), group.0, group.1));
+    screen.print(&format!("{head}: {}", describe_entry(&data).join("; ")))?;
+    Ok(true)
+}
+
+/// When it was, as its record says, or else its id.
+fn time(data: &Value, id: &str) -> String {
+    if let Some(at) = data["at"].as_str() {
+        return at.to_owned();
+    }
+    let millis = id.parse::<EntryId>().ok().and_then(|id| i64::try_from(id.milliseconds).ok());
+    millis.map_or_else(|| id.to_owned(), |millis| rsc_protocol::Timestamp::from_millis(millis).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_comment_is_a_sign_of_life() {
+        let idle_timeout = Duration::from_millis(90);
+        // Each comes in time; all of them together take longer.
+        let parts = [": still here\n\n"; 6].into_iter().chain(["data: x\n\n"]);
+        let chunks = stream::iter(parts).then(|part| async move {
+            tokio::time::sleep(idle_timeout / 3).await;
+            reqwest::Result::Ok(part)
+        });
+        let mut events = Box::pin(events(chunks.chain(stream::pending()), idle_timeout));
+        assert_eq!(events.next().await.unwrap().unwrap().data, "x");
+        assert_eq!(events.next().await.unwrap().unwrap_err(), "nothing came any more");
+    }
+}

@@ -1,0 +1,80 @@
+//! Commands of `rsc` that people are told to run: they are pasted into a shell.
+
+use super::screen::escaped;
+
+/// `rsc evict orders billing m1 --reason TEXT`: what is run, the names, and the flags behind them. Names that look like flags come last,
+/// behind `--`.
+pub(crate) fn shell_command(subcommand: &str, names: &[&str], flags: &str) -> String {
+    let words: Vec<String> = names.iter().map(|name| shell_quote(name)).collect();
+    let flags = if flags.is_empty() { String::new() } else { format!(" {flags}") };
+    if names.iter().any(|name| name.starts_with('-')) {
+        format!("rsc {subcommand}{flags} -- {}", words.join(" "))
+    } else {
+        format!("rsc {subcommand} {}{flags}", words.join(" "))
+    }
+}
+
+/// One word for bash, of characters that a terminal shows: what it would not is written byte by byte, which is the same in every locale.
+pub(crate) fn shell_quote(name: &str) -> String {
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "_-./:+@%".contains(character);
+    if !name.is_empty() && name.chars().all(is_plain) {
+        return name.to_owned();
+    }
+    if escaped(name) == name {
+        return format!("'{}'", name.replace('\'', r"'\''"));
+    }
+    let mut word = String::from("$'");
+    for character in name.chars() {
+        let text = character.to_string();
+        if matches!(character, '\'' | '\\') {
+            word.push('\\');
+            word.push(character);
+        } else if escaped(&text) == text && character != '!' {
+            word.push(character);
+        } else {
+            word.extend(text.bytes().map(|byte| format!("\\x{byte:02x}")));
+        }
+    }
+    word + "'"
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn a_shell_takes_each_name_for_one_word() {
+        for name in [
+            "m1",
+            "-dash",
+            "my group",
+            "it's $5!",
+            "a\\b",
+            "$(id)`id`",
+            "{a,b}",
+            "{1..3}",
+            "~",
+            "*",
+            "#1",
+            "rtl\u{202e}gnp.exe",
+            "\u{202e}'\\ab\u{200b}12",
+            "\u{1b}[31m!\n",
+            "주문",
+        ] {
+            let shown = shell_command("evict", &["orders", name], "--reason TEXT");
+            assert_eq!(escaped(&shown), shown, "a terminal would show something else");
+            let script = format!("rsc() {{ printf '%s\\0' \"$@\"; }}\n{shown}");
+            for locale in ["C", "C.UTF-8"] {
+                let run = Command::new("bash").args(["-c", &script]).env("LC_ALL", locale).output();
+                let words = String::from_utf8(run.unwrap().stdout).unwrap();
+                let expected = match name.starts_with('-') {
+                    true => format!("evict\0--reason\0TEXT\0--\0orders\0{name}\0"),
+                    false => format!("evict\0orders\0{name}\0--reason\0TEXT\0"),
+                };
+                assert_eq!(words, expected, "{shown}");
+            }
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Names that are too long for a table: they lose what they have in common, and never what tells them apart.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
+
+/// Short forms of names that are wider than what there is room for, no two alike.
+#[derive(Default)]
+pub(crate) struct ShortNames {
+    /// The longest first: one may be part of another.
+    short: Vec<(String, String)>,
+    /// Nothing but a number tells them apart: whoever reads them needs a key.
+    pub(crate) are_numbered: bool,
+}
+
+impl ShortNames {
+    pub(crate) fn new(names: &BTreeSet<&str>, width: usize) -> Self {
+        let long: BTreeSet<&str> = names.iter().copied().filter(|name| name.width() > width).collect();
+        if long.is_empty() {
+            return ShortNames::default();
+        }
+        let elisions =
+            [width / 3, width / 2, 0, width.saturating_sub(1)].map(|head| Elision { head, skipped: 0 });
+        // Where neither beginning nor end tells them apart it is what comes right behind what two of them share.
+        let shared: BTreeSet<usize> =
+            long.iter().zip(long.iter().skip(1)).map(|(one, next)| common_prefix_len(one, next)).collect();
+        let inner = shared.into_iter().map(|shared| Elision { head: width / 4, skipped: shared });
+        let short = |elision: Elision| long.iter().map(move |name| (*name, elision.shortened(name, width)));
+        let keeps_distinct = |elision: &Elision| {
+            let fitting = names.iter().filter(|name| !long.contains(*name)).map(|name| (*name).to_owned());
+            fitting.chain(short(*elision).map(|(_, short)| short)).collect::<BTreeSet<_>>().len()
+                == names.len()
+        };
+        let elision = elisions.into_iter().chain(inner).find(keeps_distinct);
+        let mut found: BTreeMap<&str, String> = match elision {
+            Some(elision) => short(elision).collect(),
+            None => BTreeMap::new(),
+        };
+        if elision.is_none() {
+            for (number, name) in long.iter().enumerate() {
+                let number = format!("…{}", number + 1);
+                let head = take_width(name.chars(), width.saturating_sub(number.width()));
+                found.insert(name, String::from_iter(head) + &number);
+            }
+        }
+        let mut short: Vec<(String, String)> =
+            found.into_iter().map(|(name, short)| (name.to_owned(), short)).collect();
+        short.sort_by_key(|(name, _)| std::cmp::Reverse(name.len()));
+        ShortNames { short, are_numbered: elision.is_none() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.short.is_empty()
+    }
+
+    /// Each name with its short form.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &(String, String)> {
+        self.short.iter()
+    }
+
+    /// A text with the short forms of all names in it.
+    pub(crate) fn apply(&self, text: &str) -> String {
+        let replace = |text: String, (name, short): &(String, String)| {
+            if text.contains(name.as_str()) { text.replace(name.as_str(), short) } else { text }
+        };
+        self.short.iter().fold(text.to_owned(), replace)
+    }
+}
+
+/// How a name is shortened.
+#[derive(Clone, Copy)]
+struct Elision {
+    /// How much of its beginning is kept.
+    head: usize,
+    /// With what character it goes on; 0: with its end.
+    skipped: usize,
+}
+
+impl Elision {
+    /// A name that is wider than that, in so many columns.
+    fn shortened(self, name: &str, width: usize) -> String {
+        let first = String::from_iter(take_width(name.chars(), self.head));
+        if self.skipped <= first.chars().count() {
+            // One column is the sign's own.
+            let last = take_width(name.chars().rev(), width.saturating_sub(self.head + 1));
+            return format!("{first}…{}", String::from_iter(last.into_iter().rev()));
+        }
+        let middle = take_width(name.chars().skip(self.skipped), width.saturating_sub(self.head + 2));
+        format!("{first}…{}…", String::from_iter(middle))
+    }
+}
+
+fn common_prefix_len(one: &str, other: &str) -> usize {
+    one.chars().zip(other.chars()).take_while(|(one, other)| one == other).count()
+}
+
+/// The first of these characters that fit into so many columns.
+fn take_width(characters: impl Iterator<Item = char>, width: usize) -> Vec<char> {
+    let mut used = 0;
+    let fits = |character: &char| {
+        used += character.width().unwrap_or(0);
+        used <= width
+    };
+    characters.take_while(fits).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn short(names: &[&str], width: usize) -> Vec<String> {
+        let found = ShortNames::new(&names.iter().copied().collect(), width);
+        let short: Vec<String> = names.iter().map(|name| found.apply(name)).collect();
+        assert!(short.iter().all(|name| name.width() <= width), "{short:?}");
+        short
+    }
+
+    #[test]
+    fn names_lose_what_they_share_and_never_what_tells_them_apart() {
+        let application = "application-server-7f9c6d5b8f-xk2lq";
+        for (names, width, expected) in [
+            (
+                [application, "application-server-7f9c6d5b8f-p4tzw"],
+                18,
+                ["applic…d5b8f-xk2lq", "applic…d5b8f-p4tzw"],
+            ),
+            (["m1", application], 12, ["m1", "appl…f-xk2lq"]),
+            // Only their middle differs.
+            (
+                ["settlement-worker-alpha-main-01-m0", "settlement-worker-bravo-main-01-m0"],
+                12,
+                ["set…alpha-m…", "set…bravo-m…"],
+            ),
+            (["주문-처리-서버-하나", "주문-처리-서버-둘"], 10, ["주…-하나", "주…버-둘"]),
+            ([application, "m1"], 35, [application, "m1"]),
+        ] {
+            assert_eq!(short(&names, width), expected);
+        }
+        // Each pair differs somewhere else: a number is left, and a key below the table.
+        let names = ["a", "b"].map(|at| format!("{0}-{1}-{0}", "x".repeat(20), at.repeat(2)));
+        let far = format!("{0}-aa-{1}y{1}", "x".repeat(20), "x".repeat(9));
+        let names = [names[0].as_str(), names[1].as_str(), &far];
+        let found = ShortNames::new(&names.into_iter().collect(), 10);
+        assert!(found.are_numbered);
+        assert_eq!(short(&names, 10).iter().collect::<BTreeSet<_>>().len(), 3);
+    }
+}

@@ -1,0 +1,367 @@
+//! The index against the keys, and each record against the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use redis::Value;
+use rsc_core::{Group, LoadError};
+use rsc_protocol::{GroupKey, SNAPSHOT_LAYOUT_VERSION, shell_quote};
+use rsc_store::{GroupStore, StoreError};
+
+use super::facts::{FailureBudget, Queried, text};
+use super::report::Report;
+use super::{beside, count};
+use crate::cli::maintenance::look_up::{KeyState, StoredGroup, lookup};
+use crate::cli::maintenance::scan::{ScanOptions, scan_group_keys_partial};
+use crate::cli::maintenance::{RedisContext, abbreviate_list};
+
+/// A group that is being created or deleted is for a moment in the index alone, or not in it: what looks wrong is
+/// looked at again.
+const RECHECK_DELAY: Duration = Duration::from_millis(500);
+/// How far the clock may be behind a record before it is worth telling, in milliseconds.
+const SKEW_THRESHOLD_MS: i64 = 1_000;
+
+/// What there is.
+pub(super) struct Inventory {
+    /// Groups whose records can be used.
+    pub(super) groups: Vec<Group>,
+    /// How many records could not be looked at: of their groups nothing is known.
+    pub(super) read_failures: usize,
+    /// Why there may be groups of which nothing is known at all.
+    pub(super) listing_error: Option<String>,
+    /// All keys of groups, where they could be scanned.
+    pub(super) keys: Option<BTreeSet<String>>,
+}
+
+impl Inventory {
+    /// Why what was found well may not be all; `None`: it is.
+    pub(super) fn incomplete_reason(&self) -> Option<String> {
+        let read_failures = (self.read_failures > 0).then(|| {
+            let records = count(self.read_failures, "record");
+            format!("{records} could not be looked at, see records: what belongs to them is not known")
+        });
+        self.listing_error.clone().or(read_failures)
+    }
+}
+
+/// Looks at index and records.
+pub(super) async fn check(
+    redis: &RedisContext,
+    budget: &mut FailureBudget,
+    report: &mut Report,
+) -> Inventory {
+    let index_mark = report.mark();
+    let indexed = read_index(redis, budget, report).await;
+    let (scanned, failure) = scan_group_keys_partial(redis, ScanOptions::INTERACTIVE).await;
+    let metadata: BTreeSet<String> =
+        scanned.iter().filter(|key| redis.keys.metadata_hash_tag(key).is_some()).cloned().collect();
+    let mut listing_error = None;
+    let keys = match failure {
+        None => Some(scanned),
+        Some(error) => {
+            if let Err(reason) = &indexed {
+                listing_error = Some(format!(
+                    "which groups there are is not known: neither the index could be read ({reason}), nor all keys"
+                ));
+            }
+            let reason = format!(
+                "groups that it does not name may not be found, not all keys could be scanned: {error}"
+            );
+            report.unknown("index", redis.keys.groups(), reason);
+            None
+        }
+    };
+    let mut reader = KeyReader { redis, budget: &mut *budget, failed: BTreeMap::new() };
+    if let Ok(indexed) = &indexed {
+        compare_index(&mut reader, indexed, &metadata, report).await;
+        if !reader.failed.is_empty() {
+            let reason =
+                format!("{} could not be looked at, see records", count(reader.failed.len(), "metadata key"));
+            report.unknown("index", redis.keys.groups(), reason);
+        }
+        if indexed.is_empty() && metadata.is_empty() {
+            report.info(
+                "index.empty",
+                redis.keys.groups(),
+                "there is no group at all: right if none was created yet. If there were groups, Redis has lost them: rsc restore a \
+                 backup, or `rsc delete --force` each and create it anew (docs/runbooks/metadata-lost-or-corrupt.md)",
+            );
+        } else if report.is_clean_since(index_mark) {
+            let message = format!("names every group and nothing else: {}", count(indexed.len(), "group"));
+            report.ok("index", redis.keys.groups(), message);
+        }
+    }
+    let mark = report.mark();
+    let mut groups = Vec::new();
+    for key in metadata.union(&indexed.unwrap_or_default()) {
+        let Some(state) = reader.read(key).await else { continue };
+        match state {
+            KeyState::Valid(stored) => {
+                check_metadata(redis, key, &stored, keys.as_ref(), report).await;
+                groups.push(stored.loaded.group);
+            }
+            KeyState::Unreadable { error, .. } => report_unreadable(key, &error, report),
+            KeyState::WrongType { found } => report.error(
+                "record.type",
+                key,
+                format!("holds a {found}, not a record"),
+                "move it away, then rsc restore a backup of the group, or delete the group with force",
+            ),
+            // Told by the comparison.
+            KeyState::Missing { .. } | KeyState::InvalidKey => {}
+        }
+    }
+    reader.report_to(report);
+    if let Some(reason) = &listing_error {
+        report.unknown("records", format!("{}:*", redis.keys.prefix()), reason);
+    }
+    let read_failures = reader.failed.len();
+    beside::check(redis, &groups, keys.as_ref(), read_failures > 0, budget, report).await;
+    if report.is_clean_since(mark) {
+        let message = format!("{} can be used, and every invariant holds", count(groups.len(), "record"));
+        report.ok("records", format!("{}:*", redis.keys.prefix()), message);
+    }
+    Inventory { groups, read_failures, listing_error, keys }
+}
+
+/// Looks into metadata keys. One that cannot be read is asked once, and hides no other.
+struct KeyReader<'r> {
+    redis: &'r RedisContext,
+    budget: &'r mut FailureBudget,
+    /// By key, why it could not be read.
+    failed: BTreeMap<String, String>,
+}
+
+impl KeyReader<'_> {
+    async fn read(&mut self, key: &str) -> Option<KeyState> {
+        if self.failed.contains_key(key) {
+            return None;
+        }
+        match self.budget.run(lookup(self.redis, key)).await {
+            Ok(state) => Some(state),
+            Err(reason) => {
+                self.failed.insert(key.to_owned(), reason);
+                None
+            }
+        }
+    }
+
+    /// A line for each reason.
+    fn report_to(&self, report: &mut Report) {
+        let mut by_reason: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for (key, reason) in &self.failed {
+            by_reason.entry(reason).or_default().push(key.clone());
+        }
+        for (reason, keys) in by_reason {
+            report.unknown("records", abbreviate_list(&keys), format!("could not be read: {reason}"));
+        }
+    }
+}
+
+async fn read_index(
+    redis: &RedisContext,
+    budget: &mut FailureBudget,
+    report: &mut Report,
+) -> Queried<BTreeSet<String>> {
+    let key = redis.keys.groups();
+    if ttl_ms(redis, &key).await.is_ok_and(|left| left >= 0) {
+        report.error(
+            "index.ttl",
+            &key,
+            "has a TTL: it will vanish, and after a restart no group is found",
+            "rsc repair index, and find out who sets it",
+        );
+    }
+    match budget.run(redis.store.index()).await {
+        Ok(entries) => Ok(entries.into_iter().collect()),
+        Err(words) => {
+            if words.starts_with("WRONGTYPE") {
+                report.error(
+                    "index.type",
+                    key,
+                    "holds something else than a set: no group is found at a start",
+                    "move it away, then rsc repair index",
+                );
+            } else {
+                report.unknown("index", key, words.clone());
+            }
+            Err(words)
+        }
+    }
+}
+
+async fn compare_index(
+    reader: &mut KeyReader<'_>,
+    indexed: &BTreeSet<String>,
+    metadata: &BTreeSet<String>,
+    report: &mut Report,
+) {
+    let unindexed: Vec<&String> = metadata.difference(indexed).collect();
+    let mut suspect = Vec::new();
+    for key in indexed {
+        if let Some(KeyState::Missing { .. } | KeyState::InvalidKey) = reader.read(key).await {
+            suspect.push(key);
+        }
+    }
+    if unindexed.is_empty() && suspect.is_empty() {
+        return;
+    }
+    tokio::time::sleep(RECHECK_DELAY).await;
+    let now_indexed = match reader.budget.run(reader.redis.store.index()).await {
+        Ok(entries) => entries,
+        Err(reason) => return report.unknown("index", reader.redis.keys.groups(), reason),
+    };
+    let now_indexed: BTreeSet<String> = now_indexed.into_iter().collect();
+    for key in unindexed.into_iter().filter(|key| !now_indexed.contains(*key)) {
+        let Some(state) = reader.read(key).await else { continue };
+        match state {
+            KeyState::Valid(stored) => {
+                let group = stored.group().clone();
+                let message = format!(
+                    "is the record of group {group} and not in the index: after a restart nobody finds it"
+                );
+                report.warning("index.unindexed", key, message, "rsc repair index");
+            }
+            KeyState::Unreadable { owner: Some(_), .. } => report.warning(
+                "index.unindexed",
+                key,
+                "is a group's record and not in the index: after a restart nobody finds it",
+                "rsc repair index",
+            ),
+            _ => {}
+        }
+    }
+    for key in suspect.into_iter().filter(|key| now_indexed.contains(*key)) {
+        if let Some(state) = reader.read(key).await {
+            report_stale_entry(key, state, report);
+        }
+    }
+}
+
+fn report_stale_entry(key: &str, state: KeyState, report: &mut Report) {
+    match state {
+        KeyState::Missing { deleted: Some((group, tombstone)) } => {
+            let at = tombstone.deleted_at;
+            let message = format!(
+                "is in the index, and group {group} was deleted at {at}: harmless, running instances remove it"
+            );
+            report.info("index.deleted", key, message);
+        }
+        KeyState::Missing { deleted: None } => report.error(
+            "index.missing",
+            key,
+            "is in the index, its record is gone and nobody deleted the group: GROUP_METADATA_MISSING",
+            "rsc restore a backup of it, or delete the group through the API and create it anew",
+        ),
+        KeyState::InvalidKey => report.warning(
+            "index.foreign",
+            key,
+            "is in the index and no group's key",
+            "rsc repair index --remove-missing",
+        ),
+        KeyState::Valid(_) | KeyState::Unreadable { .. } | KeyState::WrongType { .. } => {}
+    }
+}
+
+/// A record that no load accepts; the daemon refuses the group and overwrites nothing.
+fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
+    let (id, hint) = match error {
+        LoadError::Schema { .. } => ("record.schema", "run the newer version of rsc that wrote it"),
+        LoadError::Layout { .. } => ("record.layout", "run the newer version of rsc that wrote it"),
+        LoadError::RevisionMismatch { .. } => ("record.revision", "rsc restore --force a backup of it"),
+        LoadError::Collision { .. } | LoadError::Foreign { .. } => (
+            "record.foreign",
+            "find out who copied it there. If a group of this name exists, rsc restore --force a backup of it; if none ever did, \
+             move the key away (RENAME) and run rsc repair index --remove-missing",
+        ),
+        LoadError::Field { .. } | LoadError::Snapshot(_) | LoadError::Delta(_) => {
+            ("record.unreadable", "rsc restore --force a backup of it, or delete the group with force")
+        }
+    };
+    report.error(id, key, format!("{error}: the group is GROUP_METADATA_CORRUPT"), hint);
+}
+
+async fn check_metadata(
+    redis: &RedisContext,
+    key: &str,
+    stored: &StoredGroup,
+    keys: Option<&BTreeSet<String>>,
+    report: &mut Report,
+) {
+    let group = &stored.loaded.group;
+    if stored.has_ttl {
+        report.error(
+            "record.ttl",
+            key,
+            "has a TTL: the group will vanish",
+            format!(
+                "PERSIST {}, and find out who sets it; a running coordinator removes it with its next write",
+                shell_quote(key)
+            ),
+        );
+    }
+    let layout =
+        stored.fields.get("layoutVersion").map(|layout| String::from_utf8_lossy(layout).into_owned());
+    // What lies over the aggregate is in use, and read like it.
+    let is_current = stored.loaded.delta.is_some()
+        || layout.as_deref() == Some(SNAPSHOT_LAYOUT_VERSION.to_string().as_str());
+    if !is_current {
+        let layout = layout.unwrap_or_else(|| "absent".to_owned());
+        let message = format!("layoutVersion is {layout}; the next write makes it {SNAPSHOT_LAYOUT_VERSION}");
+        report.info("record.layout", key, message);
+    }
+    for violation in group.validate() {
+        report.error(
+            format!("invariant.{}", violation.invariant),
+            key,
+            format!("group {}: {}", group.key, violation.detail),
+            "report it as a bug, with the output of rsc backup for this group",
+        );
+    }
+    let behind = group.updated_at.since(stored.now);
+    if behind >= SKEW_THRESHOLD_MS {
+        report.warning(
+            "record.clock",
+            key,
+            format!("was written {behind} ms after Redis' present time: until then no lease, hold or round of it ends"),
+            "compare the clocks of the Redis servers, see clock",
+        );
+    }
+    if let Some(correction) = &group.metadata_correction {
+        let message = format!(
+            "group {}: a correction round is on since {}, because Redis lost writes or the record was restored",
+            group.key, correction.requested_at
+        );
+        report.info("record.correction", key, message);
+    }
+    if has_tombstone(redis, &group.key, keys).await {
+        report.warning(
+            "record.tombstone",
+            key,
+            format!("lives, and a tombstone says that group {} was deleted: a loss of the record would pass for a deletion", group.key),
+            format!("DEL {}; a running coordinator does it with its next write", shell_quote(&redis.keys.tombstone(&group.key))),
+        );
+    }
+}
+
+async fn has_tombstone(redis: &RedisContext, group: &GroupKey, keys: Option<&BTreeSet<String>>) -> bool {
+    let key = redis.keys.tombstone(group);
+    if keys.is_some_and(|keys| !keys.contains(&key)) {
+        return false;
+    }
+    key_type(redis, &key).await.is_ok_and(|kind| kind == "hash")
+}
+
+/// What `TYPE` says.
+pub(super) async fn key_type(redis: &RedisContext, key: &str) -> Result<String, StoreError> {
+    let reply = redis.admin.send_by_key(key, redis::cmd("TYPE").arg(key)).await?;
+    text(&reply).ok_or_else(|| StoreError::Unexpected("TYPE answers no text".to_owned()))
+}
+
+/// The milliseconds that a key has left; -1: it stays, -2: there is none.
+pub(super) async fn ttl_ms(redis: &RedisContext, key: &str) -> Result<i64, StoreError> {
+    match redis.admin.send_by_key(key, redis::cmd("PTTL").arg(key)).await? {
+        Value::Int(left) => Ok(left),
+        _ => Err(StoreError::Unexpected("PTTL answers no number".to_owned())),
+    }
+}

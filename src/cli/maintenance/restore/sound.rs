@@ -1,0 +1,94 @@
+//! Whether a record of a backup is one that a coordinator could have written: files are edited, and machines break them.
+
+use rsc_core::Group;
+use rsc_protocol::{Timestamp, pluralize};
+
+use super::RestoreArguments;
+use crate::cli::maintenance::RedisContext;
+
+/// How far ahead of Redis a record may be, in milliseconds. A coordinator takes the record's time where Redis' own is behind it: no
+/// lease, hold or round ends before Redis has caught up.
+const MAX_FUTURE_MS: i64 = 24 * 60 * 60 * 1000;
+
+/// Why this record is not put back; `None`: nothing speaks against it. One with a time that is far ahead never is, the rest if
+/// forced.
+pub(super) fn rejection_reason(
+    redis: &RedisContext,
+    arguments: &RestoreArguments,
+    group: &Group,
+    now: Timestamp,
+) -> Option<String> {
+    find_future_timestamp(group, now).or_else(|| {
+        let violation = find_violation(group, redis.config.streams.max_shard_count)?;
+        (!arguments.force).then(|| format!("{violation}; --force puts it back as it is"))
+    })
+}
+
+/// The first time in the record that Redis is far from having reached.
+fn find_future_timestamp(group: &Group, now: Timestamp) -> Option<String> {
+    let of_members = group.members.iter().flat_map(|(id, member)| {
+        let live = &member.lease;
+        [
+            (format!("member {id}: memberLeaseExpiresAt"), Some(live.member_lease_expires_at)),
+            (format!("member {id}: lastHeartbeatAt"), Some(live.last_heartbeat_at)),
+            (format!("member {id}: rebalanceDeadlineAt"), member.rebalance_deadline_at),
+        ]
+    });
+    [("updatedAt".to_owned(), Some(group.updated_at)), ("createdAt".to_owned(), Some(group.created_at))]
+        .into_iter()
+        .chain(of_members)
+        .filter_map(|(what, at)| Some((what, at?)))
+        .find(|(_, at)| at.since(now) > MAX_FUTURE_MS)
+        .map(|(what, at)| {
+            format!(
+                "the file's record cannot be used: {what} is {at}, and Redis' time is {now}: until then nothing of the group would end; \
+                 correct the clock if it is wrong, or take another backup"
+            )
+        })
+}
+
+/// What no coordinator would have recorded.
+fn find_violation(group: &Group, max_shard_count: u32) -> Option<String> {
+    if group.shard_count > max_shard_count {
+        return Some(format!(
+            "the file's record has {}, and streams.max-shard-count is {max_shard_count}",
+            pluralize(group.shard_count, "shard")
+        ));
+    }
+    let violations = group.validate();
+    let first = violations.first()?;
+    let others = match violations.len() {
+        1 => String::new(),
+        count => format!(", and {} more", count - 1),
+    };
+    Some(format!("the file's record breaks an invariant ({first}{others}): has somebody edited the file?"))
+}
+
+#[cfg(test)]
+mod tests {
+    use rsc_core::{Settings, lifecycle};
+    use rsc_protocol::GroupKey;
+
+    use super::*;
+
+    fn group(shards: u32) -> Group {
+        let key = GroupKey::new("orders", "billing").unwrap();
+        let now = Timestamp::from_millis(1_000);
+        lifecycle::create(&key, shards, now, "token", None, &Settings::default()).group
+    }
+
+    #[test]
+    fn what_no_coordinator_writes_is_named() {
+        let (now, limit) = (Timestamp::from_millis(2_000), 10);
+        assert_eq!((find_future_timestamp(&group(4), now), find_violation(&group(4), limit)), (None, None));
+        assert!(find_violation(&group(11), limit).unwrap().contains("streams.max-shard-count is 10"));
+        let mut absent = group(4);
+        absent.targets.insert("nobody".to_owned(), [0].into());
+        assert!(find_violation(&absent, limit).unwrap().contains("breaks an invariant"));
+        let mut ahead = group(4);
+        ahead.updated_at = Timestamp::from_millis(2_001 + MAX_FUTURE_MS);
+        assert!(find_future_timestamp(&ahead, now).unwrap().contains("updatedAt is"));
+        ahead.updated_at = Timestamp::from_millis(2_000 + MAX_FUTURE_MS);
+        assert_eq!(find_future_timestamp(&ahead, now), None);
+    }
+}

@@ -1,0 +1,338 @@
+//! `rsc consume`: a consumer that handles records by waiting a while.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::{Args, ValueEnum};
+use rsc_client::consumer::{
+    AckMode, BoxError, Consumer, ConsumerBuilder, Declined, FailureMode, Message, Shard,
+};
+use rsc_protocol::pluralize;
+use serde::Serialize;
+use tokio::sync::Notify;
+
+use super::connection::ConnectionArguments;
+use super::delivery_log::{DeliveryLog, Key, now_us};
+use super::start_error;
+use crate::config::TelemetryConfig;
+use crate::signals::Signals;
+use crate::telemetry::log_writer::print_line;
+use crate::telemetry::logging::{init_logging, report_lost_lines};
+use crate::telemetry::panic;
+
+/// Ended as asked, but not every shard was given back, as far as is known.
+const EXIT_UNCLEAN: u8 = 3;
+
+/// Read a stream's shards as a member of its consumer group until told to stop.
+///
+/// Handles every record by waiting for --handler-delay, and acknowledges it. SIGTERM and SIGINT give every shard back first;
+/// a second one ends at once.
+///
+/// Exit codes: 0 ended as asked, every shard was given back; 2 bad arguments; 3 ended as asked, but not so: shards were abandoned
+/// (a handler had not ended within --drain-timeout, or the lease was over; records that were handled may come again), or no
+/// coordinator has confirmed that they were given back, and others get them only when the lease has run out; 1 anything else.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ConsumeArguments {
+    /// The stream prefix, such as orders
+    stream: String,
+    /// The consumer group
+    group: String,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+    /// What the members' ids begin with; no two consumers may share one. The same over restarts moves fewer shards after a crash
+    /// [default: host name and a random part, anew at each start]
+    #[arg(long, value_name = "ID")]
+    member_id: Option<String>,
+    /// How many records are handled at once
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    concurrency: u32,
+    /// How many records of a shard are read ahead at most; all of them are in memory, so choose fewer where they are large
+    #[arg(long, value_name = "N", default_value_t = 64)]
+    batch: usize,
+    /// How long one read waits for new records
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
+    block: Duration,
+    /// How long each record is handled
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    handler_delay: Duration,
+    /// Fail every N-th record at its first delivery [default: none]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    fail_every: Option<u64>,
+    /// How long a failed record stays pending before it comes again
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    redeliver_after: Duration,
+    /// How long handlers may take to finish when a shard is taken away
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    drain_timeout: Duration,
+    /// How records are acknowledged
+    #[arg(long, value_enum, default_value_t = AckModeArg::Auto)]
+    ack_mode: AckModeArg,
+    /// What becomes of failed records
+    #[arg(long, value_enum, default_value_t = FailureModeArg::LeavePending)]
+    failure_mode: FailureModeArg,
+    /// How long the coordinator may hold the answer to a heartbeat back until it has news; 0s: not at all [default: as long as it offers]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    max_wait: Option<Duration>,
+    /// Add records that failed more often than --max-deliveries to this stream
+    #[arg(long, value_name = "KEY")]
+    dead_letter_stream: Option<String>,
+    /// How often a record is delivered before it is dead
+    #[arg(long, value_name = "N", default_value_t = 5, requires = "dead_letter_stream")]
+    max_deliveries: u64,
+    /// End after so many records were handled [default: never]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Append every delivery, assignment and revocation to this file as JSON lines; - is standard output. A key that is not UTF-8 is
+    /// keyBase64
+    #[arg(long, value_name = "FILE")]
+    log: Option<PathBuf>,
+    /// What is logged on standard error, such as info or rsc_client=debug
+    #[arg(long, value_name = "FILTER", default_value = "info", value_parser = crate::telemetry::logging::parse_filter)]
+    log_filter: String,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum AckModeArg {
+    /// XACKDEL where the server has it, else XACK
+    Auto,
+    /// The record stays in the stream
+    Xack,
+    /// The record is deleted once every group has acknowledged it
+    Xackdel,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum FailureModeArg {
+    /// They stay pending under the consumer's name
+    LeavePending,
+    /// They are released in the group
+    Xnack,
+}
+
+/// One line of the log.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LogLine<'a> {
+    at_us: u64,
+    event: &'static str,
+    member: &'a str,
+    shard: u32,
+    stream: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fencing_token: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deliveries: Option<u64>,
+    #[serde(flatten)]
+    key: Option<Key<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sequence: Option<u64>,
+}
+
+impl<'a> LogLine<'a> {
+    fn for_shard(event: &'static str, shard: &'a Shard) -> Self {
+        LogLine {
+            at_us: now_us(),
+            event,
+            member: shard.member_id(),
+            shard: shard.index(),
+            stream: shard.stream_key(),
+            fencing_token: shard.fencing_token(),
+            id: None,
+            deliveries: None,
+            key: None,
+            sequence: None,
+        }
+    }
+
+    fn for_message(event: &'static str, message: &'a Message) -> Self {
+        LogLine {
+            at_us: now_us(),
+            event,
+            member: message.member_id(),
+            shard: message.shard(),
+            stream: message.stream_key(),
+            fencing_token: message.fencing_token(),
+            id: Some(message.id()),
+            deliveries: Some(message.delivery_count()),
+            key: message.field("key").map(Key::new),
+            sequence: message.text("sequence").ok().and_then(|text| text.parse().ok()),
+        }
+    }
+}
+
+/// Consumes until told to stop.
+pub(crate) fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
+    arguments.connection.check();
+    init_logging(&TelemetryConfig {
+        log_filter: arguments.log_filter.clone(),
+        ..TelemetryConfig::default()
+    })?;
+    panic::install_hook();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("no runtime")?;
+    let code = runtime.block_on(consume(arguments));
+    // A handler that does not end must not keep the process.
+    runtime.shutdown_background();
+    code
+}
+
+async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
+    let mut signals = Signals::listen().context("signals cannot be listened for")?;
+    let log = tokio::select! {
+        log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
+        () = signals.next() => return Ok(ExitCode::SUCCESS),
+    };
+    let handler = Arc::new(Handler {
+        log: Arc::clone(&log),
+        delay: arguments.handler_delay,
+        fail_every: arguments.fail_every,
+        count: arguments.count,
+        attempts: AtomicU64::new(0),
+        started: AtomicU64::new(0),
+        handled: AtomicU64::new(0),
+        count_reached: Notify::new(),
+    });
+    let shared = Arc::clone(&handler);
+    let starting = callbacks(builder(arguments), &log).start(move |message: Message| {
+        let handler = Arc::clone(&shared);
+        async move { handler.handle(&message).await }
+    });
+    let consumer = tokio::select! {
+        consumer = starting => consumer.map_err(start_error)?,
+        () = signals.next() => return Ok(ExitCode::SUCCESS),
+    };
+    let ended: anyhow::Result<()> = tokio::select! {
+        () = signals.next() => Ok(()),
+        () = handler.count_reached.notified() => Ok(()),
+        // Said at the end.
+        _ = log.failed() => Ok(()),
+        ended = consumer.terminated() => ended.map_err(Into::into),
+    };
+    log.begin_shutdown();
+    let stopped = tokio::select! {
+        stopped = consumer.stop() => stopped,
+        () = signals.next() => anyhow::bail!("ended at once by a second signal: its shards are free when the lease has run out"),
+    };
+    let handled = handler.handled.load(Ordering::Relaxed);
+    let (drained, abandoned) = (stopped.drained.len() as u64, stopped.abandoned.len());
+    report_lost_lines(0);
+    let (handled, drained) = (pluralize(handled, "record"), pluralize(drained, "shard"));
+    let mut summary = format!("handled {handled}; gave back {drained}, abandoned {abandoned}");
+    if stopped.unconfirmed {
+        summary
+            .push_str("; no coordinator has confirmed it: others get the shards when the lease has run out");
+    }
+    print_line(&summary);
+    ended?;
+    if let Some(error) = log.error() {
+        return Err(error.into());
+    }
+    Ok(if abandoned == 0 && !stopped.unconfirmed { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNCLEAN) })
+}
+
+/// What is done with every record.
+struct Handler {
+    log: Arc<DeliveryLog>,
+    delay: Duration,
+    fail_every: Option<u64>,
+    count: Option<u64>,
+    attempts: AtomicU64,
+    started: AtomicU64,
+    handled: AtomicU64,
+    /// `count` records were handled.
+    count_reached: Notify,
+}
+
+impl Handler {
+    async fn handle(&self, message: &Message) -> Result<(), BoxError> {
+        // Shards are worked on at the same time: whoever comes after enough have begun leaves its record to the next run.
+        let started = self.started.fetch_add(1, Ordering::Relaxed);
+        if self.count.is_some_and(|count| started >= count) {
+            return Err(Declined.into());
+        }
+        let handled = self.process(message).await;
+        if handled.is_err() {
+            self.started.fetch_sub(1, Ordering::Relaxed);
+        }
+        handled
+    }
+
+    async fn process(&self, message: &Message) -> Result<(), BoxError> {
+        self.log.write(&LogLine::for_message("delivered", message)).await?;
+        if !self.delay.is_zero() {
+            tokio::time::sleep(self.delay).await;
+        }
+        let attempt = self.attempts.fetch_add(1, Ordering::Relaxed) + 1;
+        if message.delivery_count() == 1 && self.fail_every.is_some_and(|every| attempt.is_multiple_of(every))
+        {
+            self.log.write(&LogLine::for_message("failed", message)).await?;
+            return Err(BoxError::from("--fail-every"));
+        }
+        self.log.write(&LogLine::for_message("handled", message)).await?;
+        let handled = self.handled.fetch_add(1, Ordering::Relaxed) + 1;
+        if self.count.is_some_and(|count| handled >= count) {
+            self.count_reached.notify_one();
+        }
+        Ok(())
+    }
+}
+
+fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
+    let connection = &arguments.connection;
+    let mut builder = Consumer::builder()
+        .redis_settings(connection.redis("rsc-consume"))
+        .stream(&arguments.stream)
+        .group(&arguments.group)
+        .concurrency(arguments.concurrency)
+        .batch(arguments.batch)
+        .block(arguments.block)
+        .redeliver_after(arguments.redeliver_after)
+        .drain_timeout(arguments.drain_timeout)
+        .ack_mode(match arguments.ack_mode {
+            AckModeArg::Auto => AckMode::Auto,
+            AckModeArg::Xack => AckMode::Xack,
+            AckModeArg::Xackdel => AckMode::XackDel,
+        })
+        .failure_mode(match arguments.failure_mode {
+            FailureModeArg::LeavePending => FailureMode::LeavePending,
+            FailureModeArg::Xnack => FailureMode::Xnack,
+        });
+    for url in &connection.coordinator.coordinators {
+        builder = builder.coordinator(url);
+    }
+    if let Some(path) = &connection.coordinator.coordinator_ca_file {
+        builder = builder.coordinator_ca_file(path);
+    }
+    if let Some(token) = &connection.coordinator.token {
+        builder = builder.bearer_token(token);
+    }
+    if let Some(id) = &arguments.member_id {
+        builder = builder.member_id(id);
+    }
+    if let Some(duration) = arguments.max_wait {
+        builder = builder.max_wait(duration);
+    }
+    if let Some(key) = &arguments.dead_letter_stream {
+        builder = builder.dead_letter_stream(arguments.max_deliveries, key);
+    }
+    builder
+}
+
+fn callbacks(builder: ConsumerBuilder, log: &Arc<DeliveryLog>) -> ConsumerBuilder {
+    let log_event = |event: &'static str| {
+        let log = Arc::clone(log);
+        move |shard: Shard| {
+            let log = Arc::clone(&log);
+            async move {
+                // Whoever waits for the log to break is told.
+                let _ = log.write(&LogLine::for_shard(event, &shard)).await;
+            }
+        }
+    };
+    builder.on_assigned(log_event("assigned")).on_revoked(log_event("revoked")).on_lost(log_event("lost"))
+}

@@ -1,0 +1,7 @@
+//! Parses and validates request paths, queries and bodies.
+
+pub(crate) mod body;
+pub(crate) mod json;
+pub(crate) mod names;
+pub(crate) mod query;
+pub(crate) mod strict;

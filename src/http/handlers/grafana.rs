@@ -1,0 +1,307 @@
+//! `GET /monitoring/grafana/…` (protocol 8): flat rows, as a JSON data source shows them in tables and lists. Each route takes
+//! `stream` and `group`, exact names; without them it shows everything.
+
+use actix_web::web::Data;
+use actix_web::{HttpRequest, HttpResponse};
+use rsc_actors::MessagesQuery;
+use rsc_core::member::Termination;
+use rsc_protocol::admin::{GroupResponse, GroupState, MemberState};
+use rsc_protocol::monitoring::{EntryId, RecordOrder, ShardOffsets};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::assignments::{AssignmentRow, rows};
+use super::members::{lease_remaining, readable};
+use crate::http::error::ApiError;
+use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
+use crate::http::{AppState, json_response};
+
+/// Groups whose records one request looks into at most.
+const MAX_GROUPS: usize = 100;
+
+/// Query parameters of the routes about groups.
+pub(crate) const GROUP_PARAMETERS: &[&str] = &["stream", "group"];
+/// Query parameters of the messages.
+pub(crate) const MESSAGE_PARAMETERS: &[&str] = &["stream", "group", "shard", "limit"];
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FlatGroupRow {
+    stream_prefix: String,
+    consumer_group: String,
+    state: GroupState,
+    healthy: bool,
+    error_code: Option<ErrorCode>,
+    live_members: usize,
+    shard_count: u32,
+    active_migration: Option<String>,
+    metadata_sync_in_progress: bool,
+    metadata_version: u64,
+    group_epoch: u64,
+    assignment_epoch: u64,
+    updated_at: Timestamp,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FlatMemberRow {
+    stream_prefix: String,
+    consumer_group: String,
+    member_id: String,
+    member_name: Option<String>,
+    state: MemberState,
+    /// How the membership ended; `null`: it has not.
+    termination: Option<Termination>,
+    member_epoch: u64,
+    /// What it may read.
+    assigned_shards: usize,
+    /// What it should own and may not read yet.
+    pending_shards: usize,
+    /// What it has to give back.
+    draining_shards: usize,
+    last_heartbeat_at: Timestamp,
+    lease_remaining_ms: i64,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FlatShardRow {
+    stream_prefix: String,
+    consumer_group: String,
+    shard_index: u32,
+    stream_key: String,
+    owner: Option<String>,
+    routed: bool,
+    consumed: bool,
+    exists: bool,
+    length: Option<u64>,
+    cursor: Option<EntryId>,
+    last_id: Option<EntryId>,
+    pending: Option<u64>,
+    lag: Option<u64>,
+    undelivered: Option<u64>,
+    undelivered_is_at_least: bool,
+    memory_bytes: Option<u64>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FlatMessageRow {
+    stream_prefix: String,
+    shard_index: u32,
+    id: EntryId,
+    /// The first half of the id, which is mostly the time of the record.
+    at: Timestamp,
+    /// Names and values as a JSON text.
+    fields: String,
+}
+
+/// One entry of a list to choose from.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct FlatChoice {
+    text: String,
+    value: String,
+}
+
+impl FlatChoice {
+    fn of(text: impl ToString) -> Self {
+        FlatChoice { text: text.to_string(), value: text.to_string() }
+    }
+}
+
+/// `…/groups`.
+pub(crate) async fn groups(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+    let found: Vec<_> = selected_groups(&request, &state).await?.into_iter().map(group_row).collect();
+    Ok(json_response(HttpResponse::Ok(), &found))
+}
+
+/// `…/options/streams`.
+pub(crate) async fn stream_options(
+    request: HttpRequest,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let mut names: Vec<_> =
+        selected_groups(&request, &state).await?.into_iter().map(|group| group.stream_prefix).collect();
+    names.dedup();
+    Ok(choices(names))
+}
+
+/// `…/options/consumer-groups`.
+pub(crate) async fn group_options(
+    request: HttpRequest,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let mut names: Vec<_> =
+        selected_groups(&request, &state).await?.into_iter().map(|group| group.consumer_group).collect();
+    names.sort_unstable();
+    names.dedup();
+    Ok(choices(names))
+}
+
+/// `…/options/shards`: every shard that producers are told of.
+pub(crate) async fn shard_options(
+    request: HttpRequest,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let shard_count =
+        selected_groups(&request, &state).await?.into_iter().map(|group| group.shard_count).max();
+    Ok(choices(0..shard_count.unwrap_or(0)))
+}
+
+fn choices(names: impl IntoIterator<Item = impl ToString>) -> HttpResponse {
+    let choices: Vec<_> = names.into_iter().map(FlatChoice::of).collect();
+    json_response(HttpResponse::Ok(), &choices)
+}
+
+/// `…/members`.
+pub(crate) async fn members(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+    let mut found = Vec::new();
+    for key in selected_keys(&request, &state).await? {
+        let Some(snapshot) = skip_unavailable(state.coordinator.snapshot(&key).await)? else { continue };
+        let group = &snapshot.group;
+        for (id, member) in &group.members {
+            let (target, live) = (group.target(id), &member.lease);
+            let assigned = readable(&target, member);
+            found.push(FlatMemberRow {
+                stream_prefix: key.stream_prefix().to_owned(),
+                consumer_group: key.consumer_group().to_owned(),
+                member_id: id.clone(),
+                member_name: member.member_name.clone(),
+                state: member.state,
+                termination: member.termination,
+                member_epoch: live.member_epoch,
+                assigned_shards: assigned.len(),
+                pending_shards: target.minus(&assigned).len(),
+                draining_shards: member.ownership().minus(&target).len(),
+                last_heartbeat_at: live.last_heartbeat_at,
+                lease_remaining_ms: lease_remaining(member, snapshot.read_at),
+            });
+        }
+    }
+    Ok(json_response(HttpResponse::Ok(), &found))
+}
+
+/// `…/shards`.
+pub(crate) async fn shards(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+    let mut found = Vec::new();
+    for key in selected_keys(&request, &state).await? {
+        let Some(offsets) = skip_unavailable(state.coordinator.offsets(&key).await)? else { continue };
+        found.extend(offsets.shards.into_iter().map(|shard| shard_row(&key, shard)));
+    }
+    Ok(json_response(HttpResponse::Ok(), &found))
+}
+
+/// `…/assignments`.
+pub(crate) async fn assignments(
+    request: HttpRequest,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let mut found: Vec<AssignmentRow> = Vec::new();
+    for key in selected_keys(&request, &state).await? {
+        let Some(snapshot) = skip_unavailable(state.coordinator.snapshot(&key).await)? else { continue };
+        found.extend(rows(&snapshot));
+    }
+    Ok(json_response(HttpResponse::Ok(), &found))
+}
+
+/// `…/messages`: the newest records of one shard.
+pub(crate) async fn messages(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+    let query = Query::of(&request)?;
+    let required = |name: &str| {
+        query
+            .get(name)
+            .ok_or_else(|| ApiError::invalid(format!("{name} is missing: send stream, group and shard")))
+    };
+    let key = GroupKey::new(required("stream")?, required("group")?)?;
+    let text = required("shard")?;
+    let shard_index =
+        parse_unsigned(text).ok_or_else(|| invalid_parameter("shard", text, "the index of a shard"))?;
+    let (lowest, highest) = (EntryId::MIN, EntryId::MAX);
+    let page =
+        MessagesQuery { shard_index, lowest, highest, order: RecordOrder::Desc, limit: query.limit()? };
+    let page = state.coordinator.messages(&key, &page).await?;
+    let row = |message: rsc_protocol::monitoring::Message| FlatMessageRow {
+        stream_prefix: key.stream_prefix().to_owned(),
+        shard_index,
+        id: message.id,
+        at: Timestamp::from_millis(i64::try_from(message.id.milliseconds).unwrap_or(i64::MAX)),
+        fields: serde_json::to_string(&message.fields).unwrap_or_default(),
+    };
+    let found: Vec<_> = page.messages.into_iter().map(row).collect();
+    Ok(json_response(HttpResponse::Ok(), &found))
+}
+
+/// The groups that a request is about, by name.
+async fn selected_groups(request: &HttpRequest, state: &AppState) -> Result<Vec<GroupResponse>, ApiError> {
+    let query = Query::of(request)?;
+    let matches = |name: &str, value: &str| query.get(name).is_none_or(|filter| filter == value);
+    let mut groups = state.coordinator.groups().await?.groups;
+    groups.retain(|group| matches("stream", &group.stream_prefix) && matches("group", &group.consumer_group));
+    Ok(groups)
+}
+
+/// The same, for what looks into each record.
+async fn selected_keys(request: &HttpRequest, state: &AppState) -> Result<Vec<GroupKey>, ApiError> {
+    let groups = selected_groups(request, state).await?;
+    if groups.len() > MAX_GROUPS {
+        let count = groups.len();
+        return Err(ApiError::invalid(format!(
+            "{count} groups are meant, and at most {MAX_GROUPS} are looked into at once: send stream and group"
+        )));
+    }
+    let key = |group: GroupResponse| GroupKey::new(group.stream_prefix, group.consumer_group).ok();
+    Ok(groups.into_iter().filter_map(key).collect())
+}
+
+/// `None` for a group that has gone, or whose record cannot be read: `…/groups` shows it as unhealthy.
+fn skip_unavailable<T>(found: Result<T, rsc_actors::CoordinatorError>) -> Result<Option<T>, ApiError> {
+    match found {
+        Ok(found) => Ok(Some(found)),
+        Err(error) => match error.code {
+            ErrorCode::GroupNotFound | ErrorCode::GroupMetadataMissing | ErrorCode::GroupMetadataCorrupt => {
+                Ok(None)
+            }
+            _ => Err(error.into()),
+        },
+    }
+}
+
+fn group_row(group: GroupResponse) -> FlatGroupRow {
+    FlatGroupRow {
+        stream_prefix: group.stream_prefix,
+        consumer_group: group.consumer_group,
+        state: group.state,
+        healthy: group.healthy,
+        error_code: group.error_code,
+        live_members: group.live_members,
+        shard_count: group.shard_count,
+        active_migration: group.active_migration,
+        metadata_sync_in_progress: group.metadata_sync_in_progress,
+        metadata_version: group.metadata_version,
+        group_epoch: group.group_epoch,
+        assignment_epoch: group.assignment_epoch,
+        updated_at: group.updated_at,
+    }
+}
+
+fn shard_row(key: &GroupKey, shard: ShardOffsets) -> FlatShardRow {
+    FlatShardRow {
+        stream_prefix: key.stream_prefix().to_owned(),
+        consumer_group: key.consumer_group().to_owned(),
+        shard_index: shard.shard_index,
+        stream_key: shard.stream_key,
+        owner: shard.owner,
+        routed: shard.routed,
+        consumed: shard.consumed,
+        exists: shard.exists,
+        length: shard.length,
+        cursor: shard.cursor,
+        last_id: shard.last_id,
+        pending: shard.pending,
+        lag: shard.lag,
+        undelivered: shard.undelivered,
+        undelivered_is_at_least: shard.undelivered_is_at_least,
+        memory_bytes: shard.memory_bytes,
+    }
+}

@@ -1,0 +1,63 @@
+//! `POST /auth/login` and `GET /monitoring/session` (protocol 8).
+
+use actix_web::web::Data;
+use actix_web::{HttpMessage, HttpRequest, HttpResponse};
+use rsc_protocol::Timestamp;
+use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
+
+use crate::auth::{Caller, Role};
+use crate::http::error::ApiError;
+use crate::http::extract::body::JsonBody;
+use crate::http::middleware::access::auth_error;
+use crate::http::{AppState, json_response};
+
+/// `POST /auth/login`.
+pub(crate) async fn login(
+    request: HttpRequest,
+    state: Data<AppState>,
+    JsonBody(body): JsonBody<LoginRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let auth = &state.auth;
+    if !auth.is_enabled() {
+        return Err(ApiError::invalid(
+            "this coordinator runs with --insecure: it has no users, and nobody needs a token",
+        ));
+    }
+    let address = request.peer_addr().map(|address| address.ip().to_canonical());
+    let caller = auth
+        .log_in(&body.username, &body.password, address)
+        .await
+        .map_err(|error| auth_error(error, auth))?;
+    let issued = auth.issue(&caller).ok_or_else(|| ApiError::internal("the token could not be signed"))?;
+    let expires_at = i64::try_from(issued.expires_at.saturating_mul(1_000)).unwrap_or(i64::MAX);
+    let response = LoginResponse {
+        access_token: issued.token,
+        token_type: "Bearer".to_owned(),
+        expires_at: Timestamp::from_millis(expires_at),
+        expires_in_seconds: issued.expires_in,
+        roles: names(&issued.roles),
+    };
+    Ok(json_response(HttpResponse::Ok(), &response))
+}
+
+/// `GET /monitoring/session`.
+pub(crate) async fn session(request: HttpRequest, state: Data<AppState>) -> HttpResponse {
+    let extensions = request.extensions();
+    let caller = extensions.get::<Caller>();
+    let auth_enabled = state.auth.is_enabled();
+    let admin = || vec![Role::Admin.name().to_owned()];
+    let response = SessionResponse {
+        authentication_required: auth_enabled,
+        user: caller.and_then(|caller| caller.user.clone()),
+        roles: if auth_enabled {
+            caller.map(|caller| names(&caller.roles)).unwrap_or_default()
+        } else {
+            admin()
+        },
+    };
+    json_response(HttpResponse::Ok(), &response)
+}
+
+fn names(roles: &[Role]) -> Vec<String> {
+    roles.iter().map(|role| role.name().to_owned()).collect()
+}

@@ -1,0 +1,15 @@
+//! Request handlers, one module per resource.
+
+pub(crate) mod assignments;
+pub(crate) mod console;
+pub(crate) mod events;
+pub(crate) mod grafana;
+pub(crate) mod groups;
+pub(crate) mod heartbeat;
+pub(crate) mod login;
+pub(crate) mod members;
+pub(crate) mod migrations;
+pub(crate) mod monitoring;
+pub(crate) mod probes;
+pub(crate) mod producer_routing;
+pub(crate) mod stream_reads;

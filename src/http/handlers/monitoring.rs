@@ -1,0 +1,257 @@
+//! `/monitoring/…` (protocol 8): what people and dashboards read. Nothing here writes or takes a mutex; only `/health` tries the
+//! user's rights on a key of nobody.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use actix_web::HttpResponse;
+use actix_web::web::Data;
+use rsc_actors::AccessProblem;
+use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::StoreError;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::assignments::Assignments;
+use super::members::Members;
+use super::probes::check_ready;
+use crate::http::error::ApiError;
+use crate::http::extract::names::GroupPath;
+use crate::http::{AppState, json_response};
+
+/// How long `/health` waits for the list of groups at most.
+const GROUPS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long for what the store has just said.
+const STORE_ERROR_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// `/monitoring/health`.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Health {
+    status: HealthStatus,
+    /// Why the status is not `UP`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+    instance_id: String,
+    version: &'static str,
+    /// Milliseconds since this process began to serve.
+    uptime_ms: u64,
+    store: StoreHealth,
+    /// Groups in the index that have a record; `null` while the store does not answer.
+    group_count: Option<usize>,
+    /// Groups that take no heartbeats until a person repairs something.
+    unhealthy_groups: Vec<UnhealthyGroup>,
+    /// Metadata keys of the index without a record.
+    missing: Vec<String>,
+    /// Groups of this instance whose last commits fewer than `redis.wait-replicas` replicas have: nobody starts a shard
+    /// of theirs until they do.
+    unreplicated_groups: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+enum HealthStatus {
+    /// The store answers and every group is healthy.
+    Up,
+    /// The store does not answer, or a group needs a person.
+    Degraded,
+    /// This instance is shutting down.
+    Terminating,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct StoreHealth {
+    kind: &'static str,
+    reachable: bool,
+    /// With what it refuses everybody's writes, and what to do, as far as that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    no_writes: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct UnhealthyGroup {
+    stream_prefix: String,
+    consumer_group: String,
+    error_code: Option<ErrorCode>,
+    message: Option<String>,
+}
+
+/// `GET /monitoring/health`: always 200; whether work can be taken is what `/readyz` says.
+pub(crate) async fn health(state: Data<AppState>) -> HttpResponse {
+    json_response(HttpResponse::Ok(), &check_health(&state).await)
+}
+
+/// Whether something is wrong, for metrics.
+pub(crate) async fn is_degraded(state: &AppState) -> bool {
+    check_health(state).await.status == HealthStatus::Degraded
+}
+
+async fn check_health(state: &AppState) -> Health {
+    let coordinator = &state.coordinator;
+    let (groups, ready) =
+        tokio::join!(tokio::time::timeout(GROUPS_TIMEOUT, coordinator.groups()), check_ready(state));
+    let groups = match groups {
+        Ok(groups) => groups.map_err(|error| error.message),
+        Err(_) => Err(format!("the store did not list the groups within {} s", GROUPS_TIMEOUT.as_secs())),
+    };
+    let reachable = groups.is_ok() || ready.is_ok();
+    let known: BTreeSet<GroupKey> = groups
+        .iter()
+        .flat_map(|list| &list.groups)
+        .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
+        .collect();
+    // Nobody is asked who does not answer.
+    let said = coordinator.store_error();
+    let said = tokio::time::timeout(STORE_ERROR_TIMEOUT, said).await.unwrap_or_default();
+    let can_probe = ready.is_ok() || matches!(said, Some(StoreError::Rejected(_)));
+    let lacking = if can_probe { coordinator.check_access(&known, groups.is_err()).await } else { None };
+    let (lacking_now, lacking_before) = match lacking {
+        Some(AccessProblem { message: said, is_current: true }) => (Some(said), None),
+        before => (None, before.map(|lacking| lacking.message)),
+    };
+    // What is there instead of the configured Redis explains why nothing comes of it, in the words of the start.
+    let said = said.map(|error| error.to_string());
+    let (group_count, unhealthy_groups, missing, problem) = match groups {
+        Ok(list) => {
+            let count = list.groups.len();
+            let unhealthy: Vec<_> =
+                list.groups.into_iter().filter(|group| !group.healthy).map(unhealthy).collect();
+            let problem = match (unhealthy.len(), list.missing.len()) {
+                (0, 0) => None,
+                (unhealthy, missing) => {
+                    Some(format!("unhealthy groups: {unhealthy}; in the index without a record: {missing}"))
+                }
+            };
+            (Some(count), unhealthy, list.missing, problem)
+        }
+        Err(message) => {
+            let problem = said.clone().or_else(|| coordinator.recent_write_error()).or(Some(message));
+            (None, Vec::new(), Vec::new(), problem)
+        }
+    };
+    let unreplicated_groups = coordinator.unreplicated_groups();
+    let problem = problem.or_else(|| {
+        (unreplicated_groups > 0).then(|| {
+            format!(
+                "the last commits of {} are on fewer than redis.wait-replicas replicas: nobody \
+                 starts a shard there until they are; bring the replicas back",
+                rsc_protocol::pluralize(u64::try_from(unreplicated_groups).unwrap_or(u64::MAX), "group")
+            )
+        })
+    });
+    // Groups that are not healthy for want of writes do not say why.
+    let problem = lacking_now.or_else(|| coordinator.recent_write_error()).or(problem);
+    let (status, reason) = if coordinator.is_terminating() {
+        (HealthStatus::Terminating, Some("this instance is shutting down".to_owned()))
+    } else if let Some(problem) =
+        problem.or(ready.err().map(|error| said.unwrap_or(error.message().to_owned()))).or(lacking_before)
+    {
+        (HealthStatus::Degraded, Some(problem))
+    } else {
+        (HealthStatus::Up, None)
+    };
+    Health {
+        status,
+        reason,
+        instance_id: state.instance_id.clone(),
+        version: env!("CARGO_PKG_VERSION"),
+        uptime_ms: u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+        store: StoreHealth {
+            kind: coordinator.store_kind(),
+            reachable,
+            no_writes: coordinator.global_write_error(),
+        },
+        group_count,
+        unhealthy_groups,
+        missing,
+        unreplicated_groups,
+    }
+}
+
+fn unhealthy(group: GroupResponse) -> UnhealthyGroup {
+    UnhealthyGroup {
+        stream_prefix: group.stream_prefix,
+        consumer_group: group.consumer_group,
+        error_code: group.error_code,
+        message: group.message,
+    }
+}
+
+/// `/monitoring/compatibility`: what this coordinator speaks, stores and allows.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Compatibility {
+    version: &'static str,
+    /// What heartbeats may say.
+    protocol_versions: [i64; 1],
+    /// `schemaVersion` of the records it writes; others are refused.
+    schema_version: u64,
+    /// The highest `layoutVersion` of the records it reads and writes.
+    layout_version: u64,
+    /// Hash by which producers choose a shard.
+    hash: &'static str,
+    /// Whether a heartbeat may wait for news (protocol 4.5).
+    waiting_heartbeats: bool,
+    /// Shards of a stream that is created without a number.
+    default_shard_count: u32,
+    /// Shards that a stream may have at most.
+    max_shard_count: u32,
+}
+
+/// `GET /monitoring/compatibility`.
+pub(crate) async fn compatibility(state: Data<AppState>) -> HttpResponse {
+    let (default_shard_count, max_shard_count) = state.coordinator.shard_counts();
+    let body = Compatibility {
+        version: env!("CARGO_PKG_VERSION"),
+        protocol_versions: [rsc_protocol::PROTOCOL_VERSION],
+        schema_version: rsc_protocol::SCHEMA_VERSION,
+        layout_version: rsc_protocol::LAYOUT_VERSION,
+        hash: rsc_protocol::routing::SHARD_HASH,
+        waiting_heartbeats: true,
+        default_shard_count,
+        max_shard_count,
+    };
+    json_response(HttpResponse::Ok(), &body)
+}
+
+/// `GET /monitoring/groups`.
+pub(crate) async fn groups(state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.groups().await?))
+}
+
+/// `GET /monitoring/streams/{p}/groups/{g}`.
+pub(crate) async fn summary(
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.group_summary(&group).await?))
+}
+
+/// `GET …/members`.
+pub(crate) async fn members(
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let snapshot = state.coordinator.snapshot(&group).await?;
+    Ok(json_response(HttpResponse::Ok(), &Members::of(&snapshot)))
+}
+
+/// `GET …/assignments`.
+pub(crate) async fn assignments(
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let snapshot = state.coordinator.snapshot(&group).await?;
+    Ok(json_response(HttpResponse::Ok(), &Assignments::of(&snapshot)))
+}
+
+/// `GET …/actor`.
+pub(crate) async fn actor(
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.actor(&group).await?))
+}

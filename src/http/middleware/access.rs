@@ -1,0 +1,182 @@
+//! Who may call which route (protocol 8), asked before anything else of a request is looked at.
+
+use std::net::{IpAddr, SocketAddr};
+
+use actix_web::dev::ServiceRequest;
+use actix_web::http::Method;
+use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN};
+use rsc_protocol::ErrorCode;
+
+use crate::auth::limits::RateLimited;
+use crate::auth::{AuthError, Authenticator, Caller, Permission, ceil_seconds};
+use crate::http::AppState;
+use crate::http::error::ApiError;
+
+/// What a route is, as far as rights go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// For everybody: probes, the login, documents without data.
+    Public,
+    /// What a scraper reads: needs READ where `security.metrics-require-auth` is set.
+    Scrape,
+    /// Reading needs READ, everything else WRITE.
+    Data,
+    /// Heartbeats: need MEMBER where `security.authenticate-member-api` is set.
+    Member,
+    /// Producer routing: as heartbeats, and READ will do too.
+    Routing,
+}
+
+impl Access {
+    /// What a request needs; `None`: nothing.
+    fn required_permission(self, method: &Method, auth: &Authenticator) -> Option<Permission> {
+        if !auth.is_enabled() {
+            return None;
+        }
+        match self {
+            Access::Public => None,
+            Access::Scrape => auth.metrics_require_auth.then_some(Permission::Read),
+            Access::Data if is_read(method) => Some(Permission::Read),
+            Access::Data => Some(Permission::Write),
+            Access::Member => auth.authenticate_member_api.then_some(Permission::Member),
+            Access::Routing => auth.authenticate_member_api.then_some(Permission::Routing),
+        }
+    }
+
+    /// Whether a request changes something that an operator answers for: it is limited and audited.
+    pub(crate) fn is_mutation(self, method: &Method) -> bool {
+        self == Access::Data && !is_read(method)
+    }
+}
+
+fn is_read(method: &Method) -> bool {
+    matches!(*method, Method::GET | Method::HEAD)
+}
+
+/// Where a request comes from, as limits and the audit trail know it. What a proxy says of its clients is not believed: anybody
+/// could say it.
+pub(crate) fn peer_ip(request: &ServiceRequest) -> Option<IpAddr> {
+    request.peer_addr().map(|address| address.ip().to_canonical())
+}
+
+/// Lets a request in, or says why not. Whoever need not say who they are is [`Caller::anonymous`], whatever they send.
+pub(crate) async fn authorize(
+    access: Access,
+    request: &ServiceRequest,
+    state: &AppState,
+) -> Result<Caller, Denied> {
+    let (auth, address) = (&state.auth, peer_ip(request));
+    let is_mutation = access.is_mutation(request.method());
+    let deny = |caller: Caller, error: ApiError| {
+        let audit_quota = if is_mutation { auth.record_denial(&caller, address) } else { Ok(()) };
+        Denied { caller, error, should_audit: audit_quota.map_or_else(|limited| limited.is_first, |()| true) }
+    };
+    if is_mutation && let Err(error) = check_origin(request, auth) {
+        return Err(deny(Caller::anonymous(), error));
+    }
+    let caller = match access.required_permission(request.method(), auth) {
+        None => Caller::anonymous(),
+        Some(permission) => {
+            let caller = match authenticate(request, auth, address).await {
+                Ok(caller) => caller,
+                Err(error) => return Err(deny(Caller::anonymous(), error)),
+            };
+            if !caller.has_permission(permission) {
+                let error = forbidden(&caller, permission);
+                return Err(deny(caller, error));
+            }
+            caller
+        }
+    };
+    if is_mutation && let Err(limited) = auth.record_mutation(&caller, address) {
+        let limit = auth.mutation_limit();
+        let message = format!(
+            "more than {limit} mutations within a minute (security.rate-limit.mutations-per-minute): nothing was changed"
+        );
+        let error = ApiError::rate_limited(message, ceil_seconds(limited.retry_after));
+        return Err(Denied { caller, error, should_audit: limited.is_first });
+    }
+    Ok(caller)
+}
+
+/// A request that was not let in.
+pub(crate) struct Denied {
+    /// As far as that is known.
+    pub(crate) caller: Caller,
+    pub(crate) error: ApiError,
+    /// Whether the audit trail is told: of a flood of the same some are enough.
+    pub(crate) should_audit: bool,
+}
+
+/// Pages of other sites may not change anything through a browser that can reach us, or has logged in here: they cannot hide
+/// where they come from. Without users a site that calls itself by our address is not believed either (DNS rebinding).
+fn check_origin(request: &ServiceRequest, auth: &Authenticator) -> Result<(), ApiError> {
+    let header =
+        |name: HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+    let Some(origin) = header(ORIGIN) else { return Ok(()) };
+    let authority = origin.split_once("://").map_or(origin, |(_, authority)| authority);
+    let is_same_origin = header(HOST).is_some_and(|host| host.eq_ignore_ascii_case(authority));
+    if is_same_origin && (auth.is_enabled() || is_loopback(authority)) {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        ErrorCode::Forbidden,
+        "a page of another site sent this (Origin): changes are accepted from programs, and from pages of this address",
+    ))
+}
+
+fn is_loopback(authority: &str) -> bool {
+    if let Ok(address) = authority.parse::<SocketAddr>() {
+        return address.ip().to_canonical().is_loopback();
+    }
+    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|it| it.to_canonical().is_loopback())
+}
+
+async fn authenticate(
+    request: &ServiceRequest,
+    auth: &Authenticator,
+    address: Option<IpAddr>,
+) -> Result<Caller, ApiError> {
+    let mut headers = request.headers().get_all(AUTHORIZATION);
+    let Some(authorization) = headers.next() else {
+        return Err(ApiError::unauthorized(
+            "this needs a user: send Authorization: Bearer <token from POST /coord/v1/auth/login>, or Basic",
+        ));
+    };
+    if headers.next().is_some() {
+        return Err(ApiError::unauthorized("the header Authorization is there twice: send it once"));
+    }
+    auth.authenticate(authorization.as_bytes(), address).await.map_err(|error| auth_error(error, auth))
+}
+
+/// The answer to somebody who has not proven who they are.
+pub(crate) fn auth_error(error: AuthError, auth: &Authenticator) -> ApiError {
+    match error {
+        AuthError::Unknown(what) => ApiError::unauthorized(what),
+        AuthError::RateLimited(limited) => too_many_failures(auth, limited),
+        AuthError::Busy => ApiError::rate_limited("too many passwords are being checked right now", 5),
+    }
+}
+
+fn too_many_failures(auth: &Authenticator, limited: RateLimited) -> ApiError {
+    let limit = auth.failed_login_limit();
+    let message = format!(
+        "more than {limit} failed logins within a minute from this address \
+         (security.rate-limit.failed-logins-per-minute); bearer tokens are still accepted"
+    );
+    ApiError::rate_limited(message, ceil_seconds(limited.retry_after))
+}
+
+fn forbidden(caller: &Caller, permission: Permission) -> ApiError {
+    let user = caller.user.as_deref().unwrap_or_default();
+    let roles: Vec<_> = caller.roles.iter().map(|role| role.name()).collect();
+    let message = format!(
+        "user {user:?} has {}, and this needs one of {} (security.users)",
+        roles.join(", "),
+        permission.roles()
+    );
+    ApiError::new(ErrorCode::Forbidden, message)
+}

@@ -1,0 +1,260 @@
+//! What happens around every request: its id, one log line, metrics, and a net under panics.
+
+use std::any::Any;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use actix_web::body::{BoxBody, MessageBody};
+use actix_web::dev::{ServiceRequest, ServiceResponse};
+use actix_web::http::{ConnectionType, Method, StatusCode, Uri};
+use actix_web::middleware::Next;
+use actix_web::web::Data;
+use actix_web::{Error, HttpMessage, HttpResponse, ResponseError};
+use futures_util::FutureExt;
+use metrics::{Counter, Gauge, Histogram};
+use rsc_protocol::{ErrorBody, ErrorCode};
+use tracing::{Instrument, Level, Span};
+
+use super::request_id::{RequestId, X_REQUEST_ID, header_value, request_id};
+use super::security_headers;
+use crate::http::AppState;
+use crate::http::error::{ApiError, ErrorInfo};
+use crate::http::handlers::heartbeat;
+use crate::http::handlers::heartbeat::LongPoll;
+use crate::http::routes;
+use crate::telemetry::{panic, traces};
+
+/// The longest path in a log line, in characters.
+const MAX_LOGGED_PATH_CHARS: usize = 1024;
+
+/// The middleware. Runs outermost, so that nothing is answered without a request id.
+pub(crate) async fn observe(
+    request: ServiceRequest,
+    next: Next<impl MessageBody + 'static>,
+) -> Result<ServiceResponse<BoxBody>, Error> {
+    let request_id = request_id(request.headers());
+    let observer = RequestObserver {
+        span: traces::request_span(method_label(request.method()), &request_id, request.headers()),
+        request_id,
+        method: request.method().clone(),
+        uri: request.uri().clone(),
+        started: Instant::now(),
+    };
+    let _in_flight = InFlight::start();
+    // The call is made inside the guarded future: a handler may panic before it first waits.
+    let call = async {
+        let state = heartbeat::is_one(&request).then(|| request.app_data::<Data<AppState>>().cloned());
+        if let Some(Some(state)) = state {
+            // On the heap: thousands may wait, and what is around this is moved on its way, and kept twice.
+            let response = Box::pin(heartbeat::answer_directly(request, state)).await;
+            return Ok((response, routes::HEARTBEAT));
+        }
+        request.extensions_mut().insert(RequestId(observer.request_id.clone()));
+        let response = next.call(request).await?.map_into_boxed_body();
+        let route = routes::name_of(response.request());
+        Ok((response, route))
+    };
+    match AssertUnwindSafe(call.instrument(observer.span.clone())).catch_unwind().await {
+        Ok(Ok((response, route))) => Ok(observer.finish(response, route)),
+        Ok(Err(error)) => Err(error),
+        Err(panic) => Err(observer.panicked(panic.as_ref()).into()),
+    }
+}
+
+/// What every heartbeat counts, looked up once.
+struct HeartbeatMetrics {
+    in_flight: Gauge,
+    heartbeats: Counter,
+    heartbeat_seconds: Histogram,
+    long_poll_seconds: Histogram,
+}
+
+static HEARTBEAT_METRICS: LazyLock<HeartbeatMetrics> = LazyLock::new(|| HeartbeatMetrics {
+    in_flight: metrics::gauge!("rsc_http_requests_in_flight"),
+    heartbeats: requests(routes::HEARTBEAT, "POST", StatusCode::OK, ""),
+    heartbeat_seconds: seconds(routes::HEARTBEAT),
+    long_poll_seconds: seconds(routes::LONG_POLL),
+});
+
+fn requests(route: &'static str, method: &'static str, status: StatusCode, code: &'static str) -> Counter {
+    let status = status.as_str().to_owned();
+    metrics::counter!("rsc_http_requests_total", "route" => route, "method" => method, "status" => status, "error_code" => code)
+}
+
+fn seconds(route: &'static str) -> Histogram {
+    metrics::histogram!("rsc_http_request_seconds", "route" => route)
+}
+
+/// Counts a request until it is answered or its client has gone.
+struct InFlight;
+
+impl InFlight {
+    fn start() -> Self {
+        HEARTBEAT_METRICS.in_flight.increment(1.0);
+        InFlight
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        HEARTBEAT_METRICS.in_flight.decrement(1.0);
+    }
+}
+
+struct RequestObserver {
+    span: Span,
+    request_id: String,
+    method: Method,
+    uri: Uri,
+    started: Instant,
+}
+
+impl RequestObserver {
+    fn finish(&self, mut response: ServiceResponse, route: &'static str) -> ServiceResponse {
+        let error = response.response().extensions().get::<ErrorInfo>().cloned();
+        let is_long_poll = response.response().extensions().get::<LongPoll>().is_some();
+        if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
+            response = response.map_body(|_, _| internal_error_body(&self.request_id));
+        }
+        if let Some(value) = header_value(&self.request_id) {
+            response.headers_mut().insert(X_REQUEST_ID, value);
+        }
+        let state = response.request().app_data::<Data<AppState>>();
+        let (is_https, is_terminating) =
+            state.map_or((false, false), |state| (state.is_https, state.coordinator.is_terminating()));
+        let renderable = route != routes::HEARTBEAT || response.status() != StatusCode::OK;
+        security_headers::add(response.headers_mut(), is_https, renderable);
+        if is_terminating {
+            // Sends clients that keep their connection to another instance.
+            response.response_mut().head_mut().set_connection_type(ConnectionType::Close);
+        }
+        self.record(route, response.status(), error.as_ref());
+        let timed = if is_long_poll { routes::LONG_POLL } else { route };
+        self.time(timed);
+        response
+    }
+
+    fn panicked(&self, panic: &(dyn Any + Send)) -> Panicked {
+        let error = ErrorInfo {
+            code: ErrorCode::InternalError,
+            message: panic::message(panic).to_owned(),
+            is_in_doubt: false,
+        };
+        self.record(routes::UNKNOWN, StatusCode::INTERNAL_SERVER_ERROR, Some(&error));
+        self.time(routes::UNKNOWN);
+        metrics::counter!("rsc_http_panics_total").increment(1);
+        Panicked { request_id: self.request_id.clone() }
+    }
+
+    fn record(&self, route: &'static str, status: StatusCode, error: Option<&ErrorInfo>) {
+        let elapsed = self.started.elapsed();
+        self.log(route, status, elapsed, error);
+        let code = error.map_or("", |error| error.code.as_str());
+        traces::record_response(
+            &self.span,
+            method_label(&self.method),
+            route,
+            status.as_u16(),
+            error.map(|error| error.code.as_str()),
+        );
+        if route == routes::HEARTBEAT && status == StatusCode::OK {
+            HEARTBEAT_METRICS.heartbeats.increment(1);
+        } else {
+            requests(route, method_label(&self.method), status, code).increment(1);
+        }
+    }
+
+    fn time(&self, route: &'static str) {
+        let elapsed = self.started.elapsed().as_secs_f64();
+        match route {
+            routes::HEARTBEAT => HEARTBEAT_METRICS.heartbeat_seconds.record(elapsed),
+            routes::LONG_POLL => HEARTBEAT_METRICS.long_poll_seconds.record(elapsed),
+            _ => seconds(route).record(elapsed),
+        }
+    }
+
+    fn log(&self, route: &'static str, status: StatusCode, elapsed: Duration, error: Option<&ErrorInfo>) {
+        let level = if status == StatusCode::INTERNAL_SERVER_ERROR {
+            Level::ERROR
+        } else if route != routes::HEARTBEAT && is_mutation(&self.method) {
+            Level::INFO
+        } else {
+            Level::DEBUG
+        };
+        let error_code = error.map(|error| error.code.as_str());
+        let reason = error.map(|error| error.message.as_str());
+        let duration_ms = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX) as f64 / 1000.0;
+        // The level of an event must be known when the program is built.
+        macro_rules! line {
+            ($level:expr) => {
+                tracing::event!(
+                    $level,
+                    request_id = self.request_id,
+                    method = self.method.as_str(),
+                    path = truncate(self.uri.path()),
+                    status = status.as_u16(),
+                    duration_ms,
+                    error_code,
+                    reason,
+                    "request"
+                )
+            };
+        }
+        match level {
+            Level::ERROR => line!(Level::ERROR),
+            Level::INFO => line!(Level::INFO),
+            _ => line!(Level::DEBUG),
+        }
+    }
+}
+
+fn truncate(path: &str) -> &str {
+    path.char_indices().nth(MAX_LOGGED_PATH_CHARS).map_or(path, |(end, _)| &path[..end])
+}
+
+fn is_mutation(method: &Method) -> bool {
+    !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
+}
+
+/// The method as a label: a client can make up methods without end.
+fn method_label(method: &Method) -> &'static str {
+    match *method {
+        Method::GET => "GET",
+        Method::HEAD => "HEAD",
+        Method::POST => "POST",
+        Method::DELETE => "DELETE",
+        _ => "other",
+    }
+}
+
+fn internal_error_body(request_id: &str) -> BoxBody {
+    let message = format!("internal error: the coordinator's log tells more under request id {request_id}");
+    let body = ErrorBody::new(ErrorCode::InternalError, message);
+    BoxBody::new(serde_json::to_string(&body).unwrap_or_default())
+}
+
+/// A handler panicked. The answer says which request it was and nothing else.
+#[derive(Debug)]
+struct Panicked {
+    request_id: String,
+}
+
+impl fmt::Display for Panicked {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "request {} panicked", self.request_id)
+    }
+}
+
+impl std::error::Error for Panicked {}
+
+impl ResponseError for Panicked {
+    fn error_response(&self) -> HttpResponse {
+        let mut response = ApiError::new(ErrorCode::InternalError, "").error_response();
+        if let Some(value) = header_value(&self.request_id) {
+            response.headers_mut().insert(X_REQUEST_ID, value);
+        }
+        response.set_body(internal_error_body(&self.request_id))
+    }
+}

@@ -1,0 +1,293 @@
+//! `rsc serve`: from the first line to the last (protocol 9 and 12).
+
+pub(crate) mod bootstrap;
+pub(crate) mod tls;
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use actix_web::dev::{Server, ServerHandle};
+use actix_web::http::KeepAlive;
+use actix_web::web::Data;
+use actix_web::{HttpServer, rt};
+use anyhow::{Context, bail};
+use metrics_exporter_prometheus::PrometheusHandle;
+use rsc_actors::Coordinator;
+use rsc_protocol::GroupKey;
+use rsc_store::StoreError;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::JoinHandle;
+
+use crate::auth::{Authenticator, GeneratedCredentials};
+use crate::config::{Config, ServerConfig};
+use crate::http::{self, AppState};
+use crate::services::audit::AuditLog;
+use crate::services::events::EventHub;
+use crate::telemetry::group_metrics::GroupMetrics;
+use crate::telemetry::{log_writer, logging, metrics, panic};
+
+/// How long an idle connection stays open: many heartbeat intervals, so that members keep theirs.
+const KEEP_ALIVE: Duration = Duration::from_secs(75);
+/// How long a new connection may take to send the head of its first request.
+const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connection that is being closed is read from, so that a client that is still sending a body
+/// that was refused can read the answer.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection that takes nothing of what is sent to it is cut off after this.
+const SEND_TIMEOUT: Duration = Duration::from_secs(15);
+/// Connections that wait to be accepted.
+const BACKLOG: i32 = 2_048;
+/// What remains of the shutdown timeout for the groups at the least, once requests have been waited for.
+const RESERVED_FOR_GROUPS: Duration = Duration::from_secs(1);
+
+/// Runs the daemon until it is told to stop. The code is 0 when it stopped as asked, 1 when work had to be
+/// cut off; a second signal ends the process at once, with 1.
+///
+/// # Errors
+/// When it cannot start, or the server ends without having been asked to.
+pub(crate) fn run(config: Config) -> anyhow::Result<ExitCode> {
+    panic::install_hook();
+    let metrics = metrics::install()?;
+    rt::System::new().block_on(serve(config, metrics))
+}
+
+async fn serve(config: Config, metrics: PrometheusHandle) -> anyhow::Result<ExitCode> {
+    // First of all, so that a signal during the start is not lost.
+    let mut stop = StopSignals::install()?;
+    let mut running = RunningServer::start(&config, metrics).await?;
+    let signal = tokio::select! {
+        signal = stop.next() => signal,
+        ended = &mut running.serving => bail!("the HTTP server ended by itself: {ended:?}"),
+    };
+    running.coordinator.begin_termination();
+    tracing::info!(signal, "terminating");
+    rt::spawn(exit_on_second_signal(stop));
+    let complete = running.stop(&config.server).await;
+    Ok(if complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// A coordinator with its HTTP surface, at work.
+pub(crate) struct RunningServer {
+    pub(crate) coordinator: Coordinator,
+    /// Where it listens: the port that was bound, where port 0 was asked for.
+    pub(crate) address: SocketAddr,
+    server: ServerHandle,
+    serving: JoinHandle<std::io::Result<()>>,
+    upkeep: JoinHandle<()>,
+    /// Reads events while somebody listens.
+    event_poller: JoinHandle<()>,
+    /// Keeps the certificate fresh, where there is one.
+    certificate: Option<JoinHandle<()>>,
+}
+
+impl RunningServer {
+    /// Starts everything and says on the log where it listens. The store may be away; one that is there and cannot be
+    /// used is refused. Must be called inside an actix system.
+    pub(crate) async fn start(config: &Config, metrics: PrometheusHandle) -> anyhow::Result<Self> {
+        let instance_id = config.server.instance_id_or_random();
+        let certificate = tls::Certificate::load(&config.server.tls)?;
+        let (auth, generated) = Authenticator::new(&config.security, config.insecure)?;
+        let stores = bootstrap::stores(config, &instance_id)?;
+        let is_usable = match stores.groups.preflight().await {
+            Ok(()) => true,
+            Err(error @ StoreError::Misconfigured(_)) => return Err(error.into()),
+            Err(error) => {
+                tracing::warn!(%error, "requests are refused until redis can be used");
+                false
+            }
+        };
+        let coordinator =
+            Coordinator::start(bootstrap::coordinator_settings(config, &instance_id), stores.groups);
+        if is_usable {
+            rt::spawn(warn_of_missing_permissions(coordinator.clone()));
+        }
+        let events = Arc::<EventHub>::default();
+        let event_poller = rt::spawn({
+            let (events, coordinator) = (Arc::clone(&events), coordinator.clone());
+            async move { events.run(coordinator).await }
+        });
+        let state = Data::new(AppState {
+            coordinator: coordinator.clone(),
+            instance_id: instance_id.clone(),
+            max_body: usize::try_from(config.server.max_body.as_u64()).unwrap_or(usize::MAX),
+            started: Instant::now(),
+            auth,
+            audit: AuditLog::new(stores.audit.map(|trail| (trail, config.audit.redis_max_entries))),
+            events: Arc::clone(&events),
+            is_https: certificate.is_some(),
+            group_metrics: GroupMetrics::new(config.telemetry.per_member_metrics),
+            metrics: metrics.clone(),
+        });
+        let (server, address) = listen(config, state, certificate.as_ref())?;
+        let running = RunningServer {
+            coordinator,
+            address,
+            server: server.handle(),
+            serving: rt::spawn(server),
+            upkeep: rt::spawn(run_upkeep(metrics)),
+            event_poller,
+            certificate: certificate.map(|certificate| rt::spawn(certificate.watch())),
+        };
+        log_security_notices(config, generated.as_ref());
+        tracing::info!(
+            addr = %address,
+            store = running.coordinator.store_kind(),
+            instance_id,
+            version = env!("CARGO_PKG_VERSION"),
+            "listening"
+        );
+        Ok(running)
+    }
+
+    /// Lets what has begun come to its end, once new work is refused (protocol 9): reads go on for the drain
+    /// delay, then requests and groups are waited for. `true` when all was over within the shutdown timeout.
+    pub(crate) async fn stop(self, config: &ServerConfig) -> bool {
+        let started = Instant::now();
+        let deadline = started + config.shutdown_timeout;
+        tokio::time::sleep(config.shutdown_drain_delay).await;
+        let reserved = RESERVED_FOR_GROUPS.min(config.shutdown_timeout / 4);
+        let for_requests = deadline.saturating_duration_since(Instant::now()).saturating_sub(reserved);
+        // Accepts nothing any more, closes idle connections, waits for the others.
+        let requests = tokio::time::timeout(for_requests, self.server.stop(true)).await;
+        if requests.is_err() {
+            tracing::warn!("requests still run at the end of server.shutdown-timeout; they are cut off");
+        }
+        let for_groups = deadline.saturating_duration_since(Instant::now());
+        let groups = self.coordinator.stopped(for_groups).await;
+        if let Err(remaining) = groups {
+            tracing::warn!(
+                remaining,
+                "groups are still at work at the end of server.shutdown-timeout; they are cut off"
+            );
+        }
+        self.upkeep.abort();
+        self.event_poller.abort();
+        if let Some(certificate) = &self.certificate {
+            certificate.abort();
+        }
+        let complete = requests.is_ok() && groups.is_ok();
+        let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(took_ms, complete, "stopped");
+        complete
+    }
+}
+
+fn listen(
+    config: &Config,
+    state: Data<AppState>,
+    certificate: Option<&Arc<tls::Certificate>>,
+) -> anyhow::Result<(Server, SocketAddr)> {
+    let requested = config.server.listen;
+    // Called once on each of its threads.
+    let application = move || {
+        state.coordinator.register_request_thread();
+        http::application(state.clone())
+    };
+    let server = HttpServer::new(application)
+        .workers(bootstrap::http_workers(config))
+        .keep_alive(KeepAlive::Timeout(KEEP_ALIVE))
+        .client_request_timeout(REQUEST_HEAD_TIMEOUT)
+        .client_disconnect_timeout(CLOSE_TIMEOUT)
+        .tcp_nodelay(true)
+        .shutdown_timeout(config.server.shutdown_timeout.as_secs().saturating_add(1))
+        .disable_signals();
+    let listener = socket(requested);
+    let server = match certificate {
+        None => listener.and_then(|listener| server.listen(listener)),
+        Some(certificate) => {
+            let config = certificate.server_config()?;
+            listener.and_then(|listener| server.listen_rustls_0_23(listener, config))
+        }
+    };
+    let server = server.with_context(|| format!("server.listen: cannot listen on {requested}"))?;
+    let bound = server.addrs().first().copied().unwrap_or(requested);
+    Ok((server.run(), bound))
+}
+
+/// A socket that listens. Its connections inherit that who takes nothing of an answer for [`UNREAD_TIMEOUT`] is cut off: the
+/// server would keep such a connection, and what hangs on it, for ever.
+fn socket(address: SocketAddr) -> std::io::Result<std::net::TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_reuse_address(true)?;
+    socket.set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// Signals that mean "stop".
+struct StopSignals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl StopSignals {
+    fn install() -> anyhow::Result<Self> {
+        let listen = |kind| signal(kind).context("signals cannot be handled");
+        Ok(StopSignals {
+            terminate: listen(SignalKind::terminate())?,
+            interrupt: listen(SignalKind::interrupt())?,
+        })
+    }
+
+    async fn next(&mut self) -> &'static str {
+        tokio::select! {
+            _ = self.terminate.recv() => "SIGTERM",
+            _ = self.interrupt.recv() => "SIGINT",
+        }
+    }
+}
+
+/// Whoever asks twice does not want to wait. Mutexes that are held expire (protocol 9).
+async fn exit_on_second_signal(mut stop: StopSignals) {
+    let signal = stop.next().await;
+    tracing::warn!(signal, "ended by a second signal");
+    log_writer::flush();
+    std::process::exit(1);
+}
+
+/// What the user may not do with the shards of the groups that there are: nothing is refused for it until somebody needs it.
+async fn warn_of_missing_permissions(coordinator: Coordinator) {
+    let Ok(list) = coordinator.groups().await else { return };
+    let groups = list
+        .groups
+        .iter()
+        .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
+        .collect();
+    if let Some(missing) = coordinator.check_access(&groups, false).await {
+        tracing::warn!(lacking = missing.message, "rights are missing");
+    }
+}
+
+async fn run_upkeep(metrics: PrometheusHandle) {
+    let mut interval = tokio::time::interval(metrics::UPKEEP_INTERVAL);
+    let mut lost = 0;
+    loop {
+        interval.tick().await;
+        lost = logging::report_lost_lines(lost);
+        metrics.run_upkeep();
+    }
+}
+
+/// Says on the log who may call, when that is not what a configuration says.
+fn log_security_notices(config: &Config, generated: Option<&GeneratedCredentials>) {
+    if config.insecure {
+        tracing::info!("--insecure: every process on this machine can do everything");
+    }
+    if let Some(GeneratedCredentials { user, password }) = generated {
+        tracing::warn!(
+            user,
+            password,
+            "no user is configured (security.users); this password is made up for this start, and shown only here"
+        );
+    }
+    let is_loopback = config.server.listen.ip().to_canonical().is_loopback();
+    if !is_loopback && config.server.tls.certificate_file.is_none() {
+        tracing::warn!(
+            "passwords and tokens travel in clear: set server.tls, or let a proxy in front speak TLS"
+        );
+    }
+}
