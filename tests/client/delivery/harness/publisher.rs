@@ -13,8 +13,8 @@ use rsc_protocol::routing::ProducerRouting;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::super::support::{Api, RedisServer, group_path};
 use super::crowd::count;
+use crate::support::{Api, RedisServer, group_path};
 
 /// How long routing is waited for.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

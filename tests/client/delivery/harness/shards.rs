@@ -8,8 +8,8 @@ use redis::streams::{
     StreamPendingReply,
 };
 
-use super::super::support::RedisServer;
 use super::lives::{Id, id};
+use crate::support::RedisServer;
 
 /// More than ever is pending.
 const MANY: usize = 1_000_000;

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, PipeReader, Read, Write};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::unread_log::{Fixture, PAGE, end, nearly_full, wait_until_nearly_full};
+use super::blocked_log::{Fixture, PAGE, end, nearly_full, wait_until_nearly_full};
 use crate::support::{Api, ChildGuard, RedisServer, add_messages, join_request, wait_until};
 use rustix::process::Signal;
 

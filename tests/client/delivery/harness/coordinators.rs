@@ -2,8 +2,8 @@
 
 use tokio::task::spawn_blocking;
 
-use super::super::support::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 use super::crowd::peak_rss_kb;
+use crate::support::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 
 /// What no coordinator may ever log.
 const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];

@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng};
 use reqwest::StatusCode;
 use tokio::time::sleep;
 
-use super::super::support::scale_body;
 use super::world::Deployment;
+use crate::support::scale_body;
 
 /// What can be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::records::{Deployment, FaultInjector, Load, Report, check};
+use crate::delivery::harness::{Deployment, FaultInjector, Load, Report, check};
 use crate::support::{DaemonBuilder, seed};
 
 /// The members' lease.

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use super::super::support::{DaemonBuilder, RedisServer, Stream};
 use super::coordinators::Coordinators;
 use super::crowd::{ConsumerConfig, Consumers};
 use super::publisher::{Load, Publisher};
 use super::shards::Shards;
+use crate::support::{DaemonBuilder, RedisServer, Stream};
 
 /// How long what is left may take to be handled when nothing is published any more.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2 * 60);

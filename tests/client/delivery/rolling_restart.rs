@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::records::{Deployment, Load, ProcessExit, check};
+use crate::delivery::harness::{Deployment, Load, ProcessExit, check};
 use crate::support::{DaemonBuilder, wait_until};
 
 const CONSUMERS: usize = 3;

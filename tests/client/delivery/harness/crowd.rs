@@ -12,9 +12,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
-use super::super::support::wait_until;
 use super::lives::{self, ParsedLog, ProcessExit, ProcessHistory};
 use super::shards::Shards;
+use crate::support::wait_until;
 
 /// What the client says when it does not acknowledge.
 const UNACKNOWLEDGED_WARNING: &str = "handled records are not acknowledged: the lease is over";

@@ -1,0 +1,22 @@
+//! Tests of the HTTP API.
+
+pub(crate) mod access;
+pub(crate) mod audit;
+pub(crate) mod bodies;
+pub(crate) mod console;
+pub(crate) mod doubt;
+pub(crate) mod errors;
+pub(crate) mod events;
+pub(crate) mod grafana;
+pub(crate) mod group_metrics;
+pub(crate) mod lifecycle;
+pub(crate) mod monitoring;
+pub(crate) mod names;
+pub(crate) mod openapi;
+pub(crate) mod raw_bytes;
+pub(crate) mod redis_start;
+pub(crate) mod routing;
+pub(crate) mod scale;
+pub(crate) mod stream_reads;
+pub(crate) mod tls;
+pub(crate) mod traces;

@@ -1,0 +1,16 @@
+//! Tests of the admin commands.
+
+pub(crate) mod blocked;
+pub(crate) mod changes;
+pub(crate) mod config;
+pub(crate) mod dev;
+pub(crate) mod exit_codes;
+pub(crate) mod explain;
+pub(crate) mod health;
+pub(crate) mod login;
+pub(crate) mod reads;
+pub(crate) mod scale;
+pub(crate) mod standstill;
+pub(crate) mod terminal;
+pub(crate) mod warnings;
+pub(crate) mod watch;

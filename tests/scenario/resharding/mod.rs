@@ -1,0 +1,9 @@
+//! Changing the shard count.
+
+pub(crate) mod deletion;
+pub(crate) mod drain;
+pub(crate) mod kills;
+pub(crate) mod lost_writes;
+pub(crate) mod members;
+pub(crate) mod rollback;
+pub(crate) mod under_load;
