@@ -1,5 +1,7 @@
-//! `rsc`: the coordinator daemon and its tools. Exit codes: 0 stopped as asked, 2 bad configuration or
-//! arguments, 1 anything else.
+//! The `rsc` binary: the coordinator server and its command-line tools.
+//!
+//! Each module imports only from those before it: `config`, `auth`, `diagnostics`, `telemetry`,
+//! `services`, `console`, `http`, `server`, `cli`.
 
 mod auth;
 mod cli;
@@ -19,11 +21,11 @@ use rsc_store::{SettingsError, StoreError};
 
 use cli::{Command, ConfigCommand};
 
-/// A heartbeat makes some hundred small allocations, and its answer is freed on another thread (ADR 0028).
+/// A heartbeat makes many small allocations, some of which are freed on another thread (ADR 0028).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Bad configuration; clap ends with the same code for bad arguments.
+/// Exit code for an invalid configuration. clap uses the same code for invalid arguments.
 const BAD_CONFIGURATION: u8 = 2;
 
 fn main() -> ExitCode {
@@ -64,7 +66,6 @@ fn main() -> ExitCode {
     }
 }
 
-/// Loads the configuration and goes on with it.
 fn with_configuration(
     sources: config::Sources,
     run: impl FnOnce(config::LoadedConfig) -> anyhow::Result<ExitCode>,
@@ -72,12 +73,12 @@ fn with_configuration(
     finish(config::load(&sources).map_err(anyhow::Error::from).and_then(run))
 }
 
-/// Says in one sentence what went wrong, if something did.
+/// Prints the error, if any, and returns the exit code.
 fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
         let message = format!("{error:#}");
         print_error(&message.lines().map(cli::maintenance::one_line).collect::<Vec<_>>().join("\n"));
-        // A Redis that cannot be used as configured, and files that the configuration names, count as configuration.
+        // A mismatched Redis server and invalid referenced files count as configuration errors.
         let is_configuration = error.is::<config::ConfigError>()
             || error.is::<server::tls::CertificateError>()
             || error.is::<cli::maintenance::UsageError>()
@@ -88,7 +89,7 @@ fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
     })
 }
 
-/// Writes to standard output. A reader that has gone away (`rsc config show | head -1`) is no failure.
+/// Writes to standard output, ignoring a closed pipe (`rsc config show | head -1`).
 fn print(text: &str) -> anyhow::Result<ExitCode> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -97,12 +98,11 @@ fn print(text: &str) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// One line on standard error. When even that cannot be written, the exit code remains.
 fn print_error(message: &str) {
     telemetry::log_writer::print_line(&format!("error: {message}"));
 }
 
-/// What is on the log is out before the process ends, after a panic too.
+/// Flushes the log when `main` returns or panics.
 struct FlushGuard;
 
 impl Drop for FlushGuard {

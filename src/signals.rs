@@ -1,31 +1,30 @@
-//! Ctrl-C, `SIGTERM`, and the terminal that goes away.
+//! Stop signals for interactive commands: SIGINT, SIGTERM and SIGHUP.
 
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Two signals within this time are one: whoever ends a whole group of processes tells each of them twice.
+/// Signals within this interval count as one, because signalling a process group can deliver two.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 
-/// What asks this process to end.
+/// A debounced stream of stop signals.
 pub(crate) struct Signals {
     kinds: [Signal; 3],
-    /// When the last one was taken.
     last_received: Option<Instant>,
 }
 
 impl Signals {
-    /// From now on a signal no longer ends the process by itself.
+    /// Installs handlers, replacing the default of terminating the process.
     ///
     /// # Errors
-    /// When signals cannot be listened for.
+    /// Fails if a handler cannot be installed.
     pub(crate) fn listen() -> std::io::Result<Self> {
         let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
         let [interrupt, terminate, hangup] = kinds.map(signal);
         Ok(Signals { kinds: [interrupt?, terminate?, hangup?], last_received: None })
     }
 
-    /// Resolves when somebody asks.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) {
         let [interrupt, terminate, hangup] = &mut self.kinds;
         loop {

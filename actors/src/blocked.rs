@@ -1,5 +1,7 @@
-//! Why nothing can be recorded of a group although its record can be read: Redis takes no writes, or the group's mutex cannot be
-//! used. No heartbeat counts then, nobody is expired or fenced, and every change is refused.
+//! Detects groups that can be read but not written.
+//!
+//! While Redis rejects writes or the group mutex is unusable, heartbeats and admin changes fail,
+//! and no member is expired or fenced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +13,9 @@ use crate::reads::{Presence, presence};
 use crate::refusal::CoordinatorError;
 use crate::shared::Services;
 
-/// What this instance knows of it. `no_mutex`: the read that has just found the record said so.
+/// Returns the reason why `group` cannot be written, if this instance knows of one.
+///
+/// `invalid_mutex` is the mutex problem, if any, found by the caller's read of the group.
 pub(crate) async fn write_blocker(
     services: &Arc<Services>,
     group: &GroupKey,
@@ -22,7 +26,7 @@ pub(crate) async fn write_blocker(
     }
     let lease = services.lease();
     if services.write_errors.recent(lease).is_some() {
-        // Whether it is over, and whether it is everybody's: once a second at most.
+        // Refreshes the write errors, at most once per second.
         services.access.check(services, &BTreeSet::new(), false).await;
         if let Some(message) = services.write_errors.for_group(group, lease) {
             return Some(CoordinatorError::writes_rejected(group, &message));
@@ -34,12 +38,12 @@ pub(crate) async fn write_blocker(
     stats.error.clone().filter(|health| is_recent && health.code == ErrorCode::MutexUnavailable)
 }
 
-/// Refuses what is only planned as the change itself would be refused.
+/// Fails a dry run if the real operation would be unable to write to one of `groups`.
 pub(crate) async fn ensure_writable(
     services: &Arc<Services>,
     groups: &[Group],
 ) -> Result<(), CoordinatorError> {
-    // Also where nobody has tried to write for long.
+    // Probe the store: an idle instance has no recent write errors to go by.
     let keys = groups.iter().map(|group| group.key.clone()).collect();
     services.access.check(services, &keys, false).await;
     for group in groups {

@@ -1,4 +1,4 @@
-//! Claiming a group's metadata key, admitting members to it, and undoing the claim.
+//! Reserves a new group's metadata key, then activates the group or rolls the reservation back.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,27 +20,28 @@ use crate::service_watch::ExpiryGrace;
 use crate::shared::Services;
 use crate::turn::MAX_UNKNOWN_OUTCOME_RETRIES;
 
-/// A group whose key is ours and whose mutex is held: nobody enters before its streams exist.
+/// A newly written group whose mutex is still held, so members cannot join before its streams
+/// exist.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     pub(crate) group: Group,
     pub(crate) token: MutexToken,
     version: StoreVersion,
-    /// Redis time at the claim.
+    /// Redis time when the key was reserved.
     now: Timestamp,
-    /// What a deleted group of that name had left.
+    /// The tombstone of an earlier group with the same key.
     tombstone: Option<Tombstone>,
 }
 
-/// Attempts at a claim whose answers were lost: each of them may have made it.
+/// Reservation attempts that got no reply. Any of them may have succeeded.
 #[derive(Default)]
 struct UnconfirmedAttempts {
     tokens: Vec<MutexToken>,
-    /// One of them has made it.
+    /// A later read found the metadata written by one of the attempts.
     one_succeeded: bool,
 }
 
-/// Claims the key of a group that does not exist.
+/// Reserves the metadata key of a group that does not exist yet.
 pub(crate) async fn reserve(
     services: &Arc<Services>,
     group: &GroupKey,
@@ -52,12 +53,12 @@ pub(crate) async fn reserve(
         for token in unconfirmed.tokens {
             unlock_group(services, group, token).await;
         }
-        // Only where the record is known to be there: an entry without one would be a group that went missing.
-        // Otherwise the group's actor looks, as soon as Redis lets it, and lets go if there is nothing.
+        // Index the group only if its metadata is known to exist: an index entry without metadata
+        // is reported as data loss. Otherwise the actor checks once Redis is back.
         if unconfirmed.one_succeeded
             && let Err(error) = services.store.index_add(group).await
         {
-            tracing::debug!(%group, %error, "the supervisor will put the group into the index");
+            tracing::debug!(%group, %error, "failed to index group; the supervisor will retry");
         }
         defer_to_actor(services, group);
         let in_doubt = doubt::creation(group.stream_prefix(), std::slice::from_ref(group));
@@ -69,7 +70,7 @@ pub(crate) async fn reserve(
     result
 }
 
-/// Leaves a creation that this task cannot finish to the group's actor.
+/// Asks the group actor to complete a creation that this task cannot finish.
 fn defer_to_actor(services: &Arc<Services>, group: &GroupKey) {
     services.registry.ensure(services, group).inbox.request_tick();
 }
@@ -86,11 +87,11 @@ async fn try_reserve(
     let mut unknown_outcomes = 0;
     let mut tombstone_read = None;
     loop {
-        // A fresh one each time: an attempt that arrives late must not pass for its successor.
+        // Use a new token per attempt, so a delayed attempt cannot be mistaken for a later one.
         let token = MutexToken::generate(&services.settings.instance_id);
         let (now, tombstone) = match inspect_key(services, group, &metadata_token).await? {
             KeyState::Free { now, tombstone } => (now, tombstone),
-            // Our own creation, whose answer was lost. It counts if nobody has entered since.
+            // An unconfirmed attempt succeeded. It is usable only if it still holds the mutex.
             KeyState::Ours { now, loaded } => {
                 unconfirmed.one_succeeded = true;
                 let Some(token) = renew_held_token(services, group, &unconfirmed.tokens).await else {
@@ -106,7 +107,7 @@ async fn try_reserve(
         };
         tombstone_read.clone_from(&tombstone);
         let timing = &services.settings.timing;
-        // A group that was lost without a trace has left no tombstone, but perhaps readers.
+        // A group lost with all Redis data has no tombstone, but its members may still be reading.
         let lost_group =
             services.orphaned_leases.remaining(group).filter(|_| tombstone.is_none()).map(|remaining| {
                 let remaining = i64::try_from(remaining.as_millis()).unwrap_or(i64::MAX);
@@ -122,10 +123,9 @@ async fn try_reserve(
                 )
                 .await;
             }
-            // Somebody was faster, or is at work, or the tombstone has just expired: the next look says what
-            // is there.
+            // The key was created or locked concurrently, or the tombstone expired. Read it again.
             WriteOutcome::Conflict(conflict) => {
-                tracing::debug!(%group, ?conflict, "the key is not free yet");
+                tracing::debug!(%group, ?conflict, "conflict reserving metadata key");
                 if !backoff.wait(deadline).await {
                     return Err(CoordinatorError::busy(group));
                 }
@@ -133,7 +133,7 @@ async fn try_reserve(
             WriteOutcome::Unknown(error) => {
                 unknown_outcomes += 1;
                 unconfirmed.tokens.push(token);
-                tracing::warn!(%group, %error, "the answer to a creation was lost; looking what is stored");
+                tracing::warn!(%group, %error, "outcome of group creation unknown; reloading");
                 if unknown_outcomes > MAX_UNKNOWN_OUTCOME_RETRIES {
                     return Err(CoordinatorError::store(&error));
                 }
@@ -143,7 +143,7 @@ async fn try_reserve(
     }
 }
 
-/// Which of the tokens holds the mutex; renewed for another TTL.
+/// Renews the mutex and returns the token that holds it, if that is one of `tokens`.
 async fn renew_held_token(
     services: &Services,
     group: &GroupKey,
@@ -161,12 +161,17 @@ fn store_error(group: &GroupKey, error: &StoreError) -> CoordinatorError {
     CoordinatorError::store_logged(error, "create a group", &group.hash_tag())
 }
 
-/// What is under the key of a group to be created.
+/// The state of the metadata key of a group being created.
 enum KeyState {
-    /// Nothing.
-    Free { now: Timestamp, tombstone: Option<Tombstone> },
-    /// What this very creation has written.
-    Ours { now: Timestamp, loaded: Box<Loaded> },
+    Free {
+        now: Timestamp,
+        tombstone: Option<Tombstone>,
+    },
+    /// The key was written by an earlier attempt of this creation.
+    Ours {
+        now: Timestamp,
+        loaded: Box<Loaded>,
+    },
 }
 
 async fn inspect_key(
@@ -194,11 +199,11 @@ async fn inspect_key(
                 }
                 Ok(_) => Err(CoordinatorError::new(
                     ErrorCode::GroupAlreadyExists,
-                    format!("group {group} exists already"),
+                    format!("group {group} already exists"),
                 )),
                 Err(LoadError::Collision { stream_prefix, consumer_group }) => {
                     let message = format!(
-                        "group {group} would have the same redis key as group {consumer_group} of stream {stream_prefix}: choose another name"
+                        "group {group} would have the same Redis key as group {consumer_group} of stream {stream_prefix}; choose another name"
                     );
                     Err(CoordinatorError::new(ErrorCode::GroupKeyCollision, message))
                 }
@@ -208,7 +213,7 @@ async fn inspect_key(
     }
 }
 
-/// Whether a key that is missing without a tombstone of this group should be there (protocol 3).
+/// Returns whether the group's metadata key should exist (protocol: "Group lifecycle").
 async fn should_exist(services: &Services, group: &GroupKey) -> Result<bool, CoordinatorError> {
     if services.registry.is_known_to_exist(group) {
         return Ok(true);
@@ -238,8 +243,10 @@ async fn add_to_index(
     }
 }
 
-/// Takes claims back, the newest first. What cannot be undone now stays as a group whose creation was cut
-/// short, and is completed by whoever loads it. Returns the refusal, in doubt then.
+/// Rolls back reservations, newest first, and returns `cause`.
+///
+/// A reservation that cannot be rolled back is completed by the group actor instead. The error is
+/// then marked as in doubt.
 pub(crate) async fn roll_back(
     services: &Arc<Services>,
     reservations: Vec<Reservation>,
@@ -263,45 +270,48 @@ pub(crate) async fn roll_back(
     cause.in_doubt(in_doubt.as_deref())
 }
 
-/// Whether this claim is certainly gone.
+/// Returns `true` if the reservation was definitely removed.
 async fn try_roll_back(services: &Arc<Services>, reservation: &Reservation) -> bool {
     let group = &reservation.group.key;
-    // Where there was a tombstone there is one again, and it says at least what this group had reached.
+    // Restore the tombstone, with counters at least as high as this group's.
     let tombstone = reservation.tombstone.as_ref().and_then(|_| {
         lifecycle::delete(&reservation.group, &reservation.version, reservation.now, true).ok()
     });
     let store = &services.store;
-    let is_deleted =
-        match store.delete(group, &reservation.token, Some(&reservation.version), tombstone.as_ref()).await {
-            WriteOutcome::Applied(_) => true,
-            WriteOutcome::Conflict(conflict) => {
-                tracing::warn!(%group, ?conflict, "a creation could not be undone; it will be completed");
-                false
+    let is_deleted = match store
+        .delete(group, &reservation.token, Some(&reservation.version), tombstone.as_ref())
+        .await
+    {
+        WriteOutcome::Applied(_) => true,
+        WriteOutcome::Conflict(conflict) => {
+            tracing::warn!(%group, ?conflict, "failed to roll back group creation; it will be completed");
+            false
+        }
+        // The reservation is not retried, so a missing key proves that the deletion succeeded.
+        WriteOutcome::Unknown(error) => {
+            let is_deleted = matches!(store.read(group).await, Ok(ReadResult::Missing { .. }));
+            if !is_deleted {
+                tracing::warn!(%group, %error, "rollback of group creation unconfirmed; it may be completed");
             }
-            // A look settles it: what is gone now was deleted, and the claim is not made again.
-            WriteOutcome::Unknown(error) => {
-                let is_deleted = matches!(store.read(group).await, Ok(ReadResult::Missing { .. }));
-                if !is_deleted {
-                    tracing::warn!(%group, %error, "a creation may not be undone; it will be completed then");
-                }
-                is_deleted
-            }
-            WriteOutcome::NotApplied(error) => {
-                tracing::warn!(%group, %error, "a creation could not be undone; it will be completed");
-                false
-            }
-        };
+            is_deleted
+        }
+        WriteOutcome::NotApplied(error) => {
+            tracing::warn!(%group, %error, "failed to roll back group creation; it will be completed");
+            false
+        }
+    };
     if is_deleted {
         meter::lifecycle("create", "undone");
         if let Err(error) = store.index_remove(group).await {
-            tracing::warn!(%group, %error, "an undone creation stays in the index");
+            tracing::warn!(%group, %error, "failed to remove rolled-back group from index");
         }
     }
     is_deleted
 }
 
-/// Records that the group's streams exist, frees its mutex and starts its actor. What fails here is completed by whoever
-/// loads the group.
+/// Marks the group as provisioned, releases its mutex and starts its actor.
+///
+/// On failure, the next actor that loads the group completes the creation.
 pub(crate) async fn activate(
     services: &Arc<Services>,
     reservation: Reservation,
@@ -318,7 +328,7 @@ async fn try_activate(services: &Arc<Services>, reservation: Reservation) -> Res
     let Reservation { group, token, version, now, .. } = reservation;
     let key = group.key.clone();
     let loaded = Loaded::from_snapshot(group, version);
-    // Nobody is in the group yet, so nothing can be judged or granted: a blank memory will do.
+    // The group has no members to expire or grant shards to, so a default state is enough.
     let tokens = MutexTokens::new(&services.settings.instance_id);
     let memory = ActorState::new(ExpiryGrace::new(services.lease(), Instant::now()), tokens);
     let context = context(services, &memory, now);
@@ -340,13 +350,13 @@ async fn try_activate(services: &Arc<Services>, reservation: Reservation) -> Res
             log_transitions(&key, &decided);
             Ok(group)
         }
-        // The mutex ran out on the way, or nobody knows: the group's own turn sees to it.
+        // The mutex expired during provisioning.
         WriteOutcome::Conflict(conflict) => {
-            tracing::debug!(group = %key, ?conflict, "the creation is completed by the group's actor");
+            tracing::debug!(group = %key, ?conflict, "conflict activating group; deferring to its actor");
             activate_via_actor(services, &key).await
         }
         WriteOutcome::Unknown(error) => {
-            tracing::warn!(group = %key, %error, "the answer to a commit was lost; the group's actor looks");
+            tracing::warn!(group = %key, %error, "outcome of group activation unknown; deferring to its actor");
             unlock_group(services, &key, token).await;
             activate_via_actor(services, &key).await
         }
@@ -358,7 +368,7 @@ async fn try_activate(services: &Arc<Services>, reservation: Reservation) -> Res
     }
 }
 
-/// Gives the mutex back, so that a commit that is still under way can no longer pass.
+/// Releases the mutex, which also fences any commit still in flight.
 async fn unlock_group(services: &Arc<Services>, group: &GroupKey, token: MutexToken) {
     release(services, HeldMutex::Group(group.clone(), token)).await;
 }
@@ -372,7 +382,7 @@ async fn activate_via_actor(services: &Arc<Services>, group: &GroupKey) -> Resul
             return Err(CoordinatorError::overloaded(group, services.settings.mailbox_capacity));
         }
         Err(PushError::Closed(CloseReason::Terminating, ..)) => return Err(CoordinatorError::terminating()),
-        // Its actor has just found that there is no such group: somebody was faster in deleting it.
+        // The group was deleted concurrently.
         Err(PushError::Closed(CloseReason::GroupAbsent, ..)) => {
             return Err(CoordinatorError::not_found(group));
         }

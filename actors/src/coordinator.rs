@@ -1,4 +1,4 @@
-//! The handle through which everything outside talks to the actors.
+//! The crate's public API.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,17 +39,16 @@ use crate::watchdog::{Watchdog, monitor_request_thread};
 use crate::workers::ArbiterPool;
 use crate::write_trouble::{Scope, WriteErrorTracker};
 
-/// How long the answer of a ping is good for.
 const PING_CACHE_TTL: Duration = Duration::from_millis(500);
 
-/// The coordinator. Cheap to clone, usable from any thread.
+/// A handle to the coordinator. Cheap to clone and usable from any thread.
 #[derive(Clone)]
 pub struct Coordinator {
     services: Arc<Services>,
     ping: Arc<Mutex<Option<Ping>>>,
 }
 
-/// When the store was last asked whether it is there, and what came of it.
+/// The result of the most recent store ping.
 struct Ping {
     at: Instant,
     result: Result<(), StoreError>,
@@ -63,9 +62,10 @@ impl std::fmt::Debug for Coordinator {
 }
 
 impl Coordinator {
-    /// Starts the supervisor and the threads of the group actors. Must be called inside a running actix
-    /// system, which must run on until [`Coordinator::stopped`] has resolved. The store need not be
-    /// reachable.
+    /// Starts the supervisor and the threads that run group actors.
+    ///
+    /// Must be called inside an actix system that keeps running until [`Coordinator::stopped`]
+    /// resolves. The store does not have to be reachable.
     pub fn start(settings: CoordinatorSettings, store: Arc<dyn GroupStore>) -> Coordinator {
         let settings = settings.clamped();
         let now = Instant::now();
@@ -92,21 +92,23 @@ impl Coordinator {
         Coordinator { services, ping: Arc::default() }
     }
 
-    /// What redis refused the last commit of this process with; `None`: it did not, or nothing was tried for a lease.
+    /// Returns the latest unresolved write error that Redis reported within the last lease period.
     #[must_use]
     pub fn recent_write_error(&self) -> Option<String> {
         self.services.write_errors.recent(self.services.lease())
     }
 
-    /// With what redis refuses everybody's writes, and what to do, as far as the last lease tells.
+    /// Returns why Redis rejects all writes, if it did so within the last lease period.
     #[must_use]
     pub fn global_write_error(&self) -> Option<String> {
         self.services.write_errors.get(&Scope::Global, self.services.lease())
     }
 
-    /// What the redis user may not do and has to, or else what keeps the servers from writing: on the coordinator's own keys and on the shards of these groups' streams, in a
-    /// sentence with the remedy; `None`: nothing that is known. The store is asked at most once a second unless
-    /// `afresh`, about some streams at a time.
+    /// Checks that Redis accepts writes and grants access to the coordinator's keys and the shards
+    /// of `groups`.
+    ///
+    /// Each call checks a bounded, rotating subset of the streams. The result is cached for one
+    /// second unless `force_refresh` is set.
     pub async fn check_access(
         &self,
         groups: &std::collections::BTreeSet<GroupKey>,
@@ -115,7 +117,9 @@ impl Coordinator {
         self.services.access.check(&self.services, groups, force_refresh).await
     }
 
-    /// Why a store that is there cannot be used: for whoever may read monitoring, since it may name addresses.
+    /// Returns why a reachable store cannot be used.
+    ///
+    /// The error may contain addresses. Show it only to callers with monitoring access.
     pub async fn store_error(&self) -> Option<StoreError> {
         match self.cached_ping().await {
             Err(error @ (StoreError::Misconfigured(_) | StoreError::Rejected(_))) => Some(error),
@@ -124,17 +128,18 @@ impl Coordinator {
         }
     }
 
-    /// How many groups of this process have commits that too few replicas have (`redis.wait-replicas`).
+    /// Returns the number of groups whose last commit reached fewer than `redis.wait-replicas`
+    /// replicas.
     #[must_use]
     pub fn unreplicated_groups(&self) -> usize {
         self.services.replication.count(self.services.lease())
     }
 
-    /// A member's heartbeat (protocol 4).
+    /// Processes a member's heartbeat (protocol: "Heartbeats").
     ///
     /// # Errors
-    /// Only what is answered with an HTTP error; every status of protocol 4 is a response. A body that breaks
-    /// the schema is `INVALID_REQUEST`.
+    /// `INVALID_REQUEST` if the request violates the schema, or the reason why the group cannot be
+    /// served. Heartbeat statuses such as `FENCED_MEMBER_EPOCH` are responses, not errors.
     pub async fn heartbeat(
         &self,
         group: &GroupKey,
@@ -150,18 +155,20 @@ impl Coordinator {
         }
     }
 
-    /// Watches over the calling thread for as long as its actix system runs: whoever brings heartbeats to [`Coordinator::heartbeat`] calls
-    /// this once on each thread that does. While such a thread stands still members go unheard, and must not lose their place for it
-    /// (protocol 4.1 rule 1). What the thread brings at the same time is handed to the actors together.
+    /// Registers the current thread as a caller of [`Coordinator::heartbeat`]. Call once per
+    /// thread.
+    ///
+    /// A pause of the thread delays heartbeats, so it starts an expiry grace period (protocol:
+    /// "Heartbeat processing"). Actor wake-ups from the thread are coalesced.
     pub fn register_request_thread(&self) {
         crate::gathering::enable_on_this_thread();
         actix_rt::spawn(monitor_request_thread(Arc::clone(&self.services.watchdog)));
     }
 
-    /// Creates a stream with its first groups.
+    /// Creates a stream and its initial groups.
     ///
     /// # Errors
-    /// See protocol 8; nothing is left behind then, or the refusal says that it may be, or is completed by itself.
+    /// See protocol: "HTTP API". No group was created unless the error is in doubt.
     pub async fn create_stream(
         &self,
         stream_prefix: &str,
@@ -172,10 +179,10 @@ impl Coordinator {
         Ok(creation::stream_response(stream_prefix, &groups))
     }
 
-    /// Creates one group; the first of a prefix makes the stream.
+    /// Creates a group, and its stream if this is the stream's first group.
     ///
     /// # Errors
-    /// See protocol 8; nothing is left behind then, or the refusal says that it may be, or is completed by itself.
+    /// See protocol: "HTTP API". The group was not created unless the error is in doubt.
     pub async fn create_group(
         &self,
         group: &GroupKey,
@@ -186,10 +193,11 @@ impl Coordinator {
         creation::group_response(&groups)
     }
 
-    /// Deletes a group; returns it as it was.
+    /// Deletes a group and returns its final state.
     ///
     /// # Errors
-    /// `GROUP_HAS_ACTIVE_MEMBERS` and `GROUP_METADATA_CORRUPT` unless forced; see protocol 8 for the rest.
+    /// `GROUP_HAS_ACTIVE_MEMBERS` or `GROUP_METADATA_CORRUPT` unless forced. See also protocol:
+    /// "HTTP API".
     pub async fn delete_group(
         &self,
         group: &GroupKey,
@@ -204,10 +212,11 @@ impl Coordinator {
         }
     }
 
-    /// Ends a membership: the member is fenced at once, and what it holds is on hold until its lease would have run out.
+    /// Fences a member. Its shards stay on hold until its lease would have expired.
     ///
     /// # Errors
-    /// `NOT_FOUND` for a member that the group does not know, `METADATA_SYNC_IN_PROGRESS`; see protocol 8 for the rest.
+    /// `NOT_FOUND` for an unknown member, or `METADATA_SYNC_IN_PROGRESS`. See also protocol: "HTTP
+    /// API".
     pub async fn evict(
         &self,
         group: &GroupKey,
@@ -232,7 +241,8 @@ impl Coordinator {
         }
     }
 
-    /// What an operator asks of a group's actor, answered while it still works on it if Redis is silent for long.
+    /// Submits an admin request to the group actor. After a timeout the request may still be
+    /// applied.
     async fn submit_admin(&self, group: &GroupKey, request: Request) -> Reply {
         let in_doubt = doubt::of(&request, group);
         let late = || Err(doubt::silent().in_doubt(in_doubt.as_deref()));
@@ -240,12 +250,13 @@ impl Coordinator {
         doubt::patiently(self.services.lease(), &Progress::new(), answer, late).await
     }
 
-    /// Changes a stream's shard count in all of its groups (protocol 6). `only_group`: asked for through one group, which
-    /// must be the stream's only one.
+    /// Changes the shard count of a stream in all of its groups (protocol: "Resharding").
+    ///
+    /// If `only_group` is set, it must be the stream's only group.
     ///
     /// # Errors
-    /// See protocol 8. `ACTIVE_MIGRATION_EXISTS` names the one that runs; after any 503 the migration may be on
-    /// record, and goes on by itself then.
+    /// `ACTIVE_MIGRATION_EXISTS`; see also protocol: "HTTP API". If the error is in doubt, the
+    /// migration may have started and will then continue in the background.
     pub async fn scale(
         &self,
         stream_prefix: &str,
@@ -255,10 +266,10 @@ impl Coordinator {
         resharding::scale(&self.services, stream_prefix, only_group, request).await
     }
 
-    /// Takes a migration back in all groups of the stream (protocol 6).
+    /// Rolls back a migration in all groups of the stream (protocol: "Resharding").
     ///
     /// # Errors
-    /// `MIGRATION_NOT_FOUND`, `ROLLBACK_NOT_ALLOWED` with the reason; see protocol 8 for the rest.
+    /// `MIGRATION_NOT_FOUND` or `ROLLBACK_NOT_ALLOWED`. See also protocol: "HTTP API".
     pub async fn roll_back(
         &self,
         group: &GroupKey,
@@ -268,18 +279,18 @@ impl Coordinator {
         resharding::roll_back(&self.services, group, resharding_id, request).await
     }
 
-    /// A group's migrations, and what the running one waits for.
+    /// Lists a group's migrations, including the progress of the active one.
     ///
     /// # Errors
-    /// As [`Coordinator::group`].
+    /// Same as [`Coordinator::group`].
     pub async fn migrations(&self, group: &GroupKey) -> Result<MigrationsResponse, CoordinatorError> {
         resharding::migrations(&self.services, group).await
     }
 
-    /// One of a group's migrations, and what it waits for.
+    /// Returns one migration and its progress.
     ///
     /// # Errors
-    /// As [`Coordinator::group`]; `MIGRATION_NOT_FOUND`.
+    /// Same as [`Coordinator::group`], plus `MIGRATION_NOT_FOUND`.
     pub async fn migration(
         &self,
         group: &GroupKey,
@@ -288,7 +299,7 @@ impl Coordinator {
         resharding::migration(&self.services, group, resharding_id).await
     }
 
-    /// A group's record, read from the store after the call; never takes the mutex, never writes.
+    /// Reads a group's current metadata from the store, without locking or writing.
     ///
     /// # Errors
     /// `GROUP_NOT_FOUND`, `GROUP_METADATA_MISSING`, `GROUP_METADATA_CORRUPT`, `REDIS_UNAVAILABLE`.
@@ -296,15 +307,15 @@ impl Coordinator {
         reads::group(&self.services, group).await
     }
 
-    /// As [`Coordinator::group`], with what is to be known about the record's instants.
+    /// Reads a group's metadata and the context needed to interpret its deadlines.
     ///
     /// # Errors
-    /// As [`Coordinator::group`].
+    /// Same as [`Coordinator::group`].
     pub async fn snapshot(&self, group: &GroupKey) -> Result<GroupSnapshot, CoordinatorError> {
         reads::snapshot(&self.services, group).await
     }
 
-    /// As [`Coordinator::group`], at a glance; a missing or unreadable record is shown as unhealthy.
+    /// Summarizes a group. Missing or corrupt metadata is reported as an unhealthy group.
     ///
     /// # Errors
     /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`.
@@ -312,7 +323,7 @@ impl Coordinator {
         reads::group_summary(&self.services, group).await
     }
 
-    /// Every group of the index.
+    /// Summarizes all groups.
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
@@ -320,7 +331,7 @@ impl Coordinator {
         listing::groups(&self.services).await
     }
 
-    /// Every group that has, or should have, a record, with the record.
+    /// Returns the metadata and actor status of all groups, including unhealthy ones.
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
@@ -328,8 +339,9 @@ impl Coordinator {
         listing::overviews(&self.services).await
     }
 
-    /// Every group that the index names and that has a record, or had one: names without a look at the records where the
-    /// names alone say whose a key is. `known`: what earlier calls found, by entry of the index; brought up to date.
+    /// Updates `known`, a map from index entry to group, to match the group index.
+    ///
+    /// Reads metadata only for new entries whose group name is ambiguous.
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
@@ -340,7 +352,7 @@ impl Coordinator {
         listing::refresh_names(&self.services, known).await
     }
 
-    /// For each of the groups the oldest `limit` entries of its history above the id beside it, oldest first.
+    /// Returns up to `limit` history entries after the given ID for each group, oldest first.
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
@@ -352,7 +364,7 @@ impl Coordinator {
         reads::history_since(&self.services, groups, limit).await
     }
 
-    /// When a group was deleted; `None`: it was not, as far as the store knows.
+    /// Returns when a group was deleted, or `None` if it has no tombstone.
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
@@ -360,27 +372,28 @@ impl Coordinator {
         reads::deleted_at(&self.services, group).await
     }
 
-    /// The store's clock.
+    /// Returns the store's current time.
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn store_time(&self) -> Result<Timestamp, CoordinatorError> {
-        let failed = |error| CoordinatorError::store_logged(&error, "ask for the time", "");
+        let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", "");
         self.services.store.ping().await.map_err(failed)
     }
 
-    /// What a group's producers are told (protocol 7), read from the store after the call.
+    /// Reads a group's current routing from the store (protocol: "Producer routing").
     ///
     /// # Errors
-    /// As [`Coordinator::group`]; `COORDINATOR_STATE_MUTEX_UNAVAILABLE` while the group is being created.
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_STATE_MUTEX_UNAVAILABLE` while the group
+    /// is being created.
     pub async fn routing(&self, group: &GroupKey) -> Result<ProducerRouting, CoordinatorError> {
         reads::routing(&self.services, group).await
     }
 
-    /// What the group's actor in this process is doing.
+    /// Returns the status of the group's actor in this process.
     ///
     /// # Errors
-    /// As [`Coordinator::group`] when there is no actor and no such group.
+    /// `GROUP_NOT_FOUND` or `REDIS_UNAVAILABLE`, only if no actor is running.
     pub async fn actor(&self, group: &GroupKey) -> Result<ActorStatus, CoordinatorError> {
         let instance_id = &self.services.settings.instance_id;
         if let Some(handle) = self.services.registry.get(group) {
@@ -397,18 +410,19 @@ impl Coordinator {
         }
     }
 
-    /// Whether termination has begun.
+    /// Returns whether shutdown has started.
     #[must_use]
     pub fn is_terminating(&self) -> bool {
         self.services.shutdown.is_terminating()
     }
 
-    /// Resolves once it [is terminating](Coordinator::is_terminating).
+    /// Resolves when shutdown starts.
     pub async fn terminating(&self) {
         self.services.shutdown.closed().await;
     }
 
-    /// `Ok` when work can be taken: not terminating, and the store answered a ping at most 500 ms ago.
+    /// Checks that shutdown has not started and that the store replied to a ping in the last 500
+    /// ms.
     ///
     /// # Errors
     /// `COORDINATOR_TERMINATING`, `REDIS_UNAVAILABLE`.
@@ -419,7 +433,6 @@ impl Coordinator {
         self.cached_ping().await.map_err(|error| CoordinatorError::store(&error))
     }
 
-    /// What a ping came to at most 500 ms ago.
     async fn cached_ping(&self) -> Result<(), StoreError> {
         let mut cached = self.ping.lock().await;
         if let Some(ping) = &*cached
@@ -429,20 +442,22 @@ impl Coordinator {
         }
         let result = self.services.store.ping().await.map(|_| ());
         if let Err(error) = &result {
-            tracing::debug!(%error, "the store does not answer a ping");
+            tracing::debug!(%error, "store ping failed");
         }
         *cached = Some(Ping { at: Instant::now(), result: result.clone() });
         result
     }
 
-    /// Enters terminating mode at once (protocol 9): new mutations and heartbeats are refused, so are queued
-    /// ones that have not begun; running turns go on to their end; ticks stop.
+    /// Starts a graceful shutdown (protocol: "Shutdown").
+    ///
+    /// Running transactions finish. New and queued heartbeats and changes are rejected, and
+    /// maintenance ticks stop.
     pub fn begin_termination(&self) {
         if !self.services.shutdown.close() {
             return;
         }
         meter::terminating();
-        tracing::info!("terminating: running turns finish, nothing new begins");
+        tracing::info!("terminating; waiting for running transactions");
         self.services.supervisor.stop();
         self.services.resharding.stop();
         for handle in self.services.registry.handles() {
@@ -450,16 +465,15 @@ impl Coordinator {
         }
     }
 
-    /// Resolves when every actor has finished its running turn and stopped, and every creation under way has
-    /// ended.
+    /// Waits until all actors and admin operations have finished after shutdown started.
     ///
     /// # Errors
-    /// The number that has not stopped within `timeout`.
+    /// Returns the number still running after `timeout`.
     pub async fn stopped(&self, timeout: Duration) -> Result<(), usize> {
         self.services.shutdown.stopped(timeout).await
     }
 
-    /// The shard count of a stream that is created without one, and the largest that it may get.
+    /// Returns the default and the maximum shard count of a stream.
     #[must_use]
     pub fn shard_counts(&self) -> (u32, u32) {
         (self.services.settings.default_shard_count, self.services.settings.max_shard_count)

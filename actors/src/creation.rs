@@ -1,8 +1,8 @@
-//! Creating a stream or a group (protocol 3, 6, 8): claim the metadata key, create the shards' streams, admit
-//! members. What cannot be completed is undone.
+//! Creates streams and groups (protocol: "Group lifecycle").
 //!
-//! A prefix has one shard count, which no single group's mutex can protect: creation on one prefix is
-//! serialised by the stream's mutex.
+//! Creation reserves each metadata key, provisions the shard streams and then activates the groups.
+//! It is rolled back on failure. All groups of a stream must have the same shard count, so it runs
+//! under the stream mutex.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,45 +22,45 @@ use crate::refusal::CoordinatorError;
 use crate::shared::Services;
 use crate::streams;
 
-/// The longest `requestedBy`, in bytes.
 const MAX_REQUESTED_BY_BYTES: usize = 512;
-/// The most groups that one request may create: each takes a claim and streams of its own.
+/// Bounds the work of one request: each group is reserved and provisioned separately.
 const MAX_GROUPS_PER_REQUEST: usize = 100;
-/// The longest `reason`, in bytes.
 const MAX_REASON_BYTES: usize = 1_024;
 
-/// What is kept for people and shown on a line of theirs.
+/// Rejects control characters in text that appears in logs and terminals.
 fn check_text(field: &str, text: &str) -> Result<(), CoordinatorError> {
-    // One that is blank has a refusal of its own.
+    // Callers report blank text with a more specific error.
     let is_blank = text.chars().all(char::is_whitespace);
     match text.chars().find(|character| character.is_control()) {
         Some(control) if !is_blank => Err(CoordinatorError::invalid(format!(
-            "{field} contains a control character (U+{:04X}): write plain text on one line",
+            "{field} contains a control character (U+{:04X}); use plain text on one line",
             u32::from(control)
         ))),
         _ => Ok(()),
     }
 }
 
-/// The same where nobody may keep the reason to himself; `what` is what it is the reason for, such as "the group is deleted".
+/// Validates `requestedBy` and a mandatory `reason`.
+///
+/// `action` completes the hint "state why ...", for example "the group is deleted".
 ///
 /// # Errors
 /// `INVALID_REQUEST`.
 pub fn check_reason(requested_by: &str, reason: &str, action: &str) -> Result<(), CoordinatorError> {
     check_request(requested_by, Some(reason))?;
     if reason.chars().all(char::is_whitespace) {
-        return Err(CoordinatorError::invalid(format!("reason is blank: say why {action}")));
+        return Err(CoordinatorError::invalid(format!("reason is blank; state why {action}")));
     }
     Ok(())
 }
 
-/// Checks who asks and why.
+/// Validates `requestedBy` and an optional `reason`.
 ///
 /// # Errors
 /// `INVALID_REQUEST`.
 pub fn check_request(requested_by: &str, reason: Option<&str>) -> Result<(), CoordinatorError> {
     if requested_by.chars().all(char::is_whitespace) {
-        return Err(CoordinatorError::invalid("requestedBy is blank: say who asks"));
+        return Err(CoordinatorError::invalid("requestedBy is blank; name the requester"));
     }
     if requested_by.len() > MAX_REQUESTED_BY_BYTES {
         let bytes = requested_by.len();
@@ -90,7 +90,7 @@ fn check_shard_count(services: &Services, requested: Option<i64>) -> Result<Opti
     }
 }
 
-/// What is to be created.
+/// A validated creation request.
 #[derive(Debug)]
 pub(crate) struct CreatePlan {
     prefix: String,
@@ -103,7 +103,7 @@ pub(crate) struct CreatePlan {
 }
 
 impl CreatePlan {
-    /// One stream with its first groups.
+    /// Validates a request to create a stream and its initial groups.
     pub(crate) fn stream(
         services: &Services,
         prefix: &str,
@@ -114,7 +114,7 @@ impl CreatePlan {
         let shard_count = check_shard_count(services, request.initial_shard_count)?;
         let names = request.consumer_groups.unwrap_or_else(|| vec![prefix.to_owned()]);
         if names.is_empty() {
-            let message = "consumerGroups is empty: name at least one, or leave it out for one group named like the stream";
+            let message = "consumerGroups is empty; name at least one group, or omit the field to create one named after the stream";
             return Err(CoordinatorError::invalid(message));
         }
         if names.len() > MAX_GROUPS_PER_REQUEST {
@@ -143,7 +143,7 @@ impl CreatePlan {
         })
     }
 
-    /// One group; the first one makes the stream.
+    /// Validates a request to create one group.
     pub(crate) fn group(
         services: &Services,
         group: &GroupKey,
@@ -162,7 +162,7 @@ impl CreatePlan {
     }
 }
 
-/// Creates what the plan says, whoever waits for it or not: it runs on the pool and is counted at the gate.
+/// Executes `plan` in a task that continues if the caller disconnects.
 pub(crate) async fn create(
     services: &Arc<Services>,
     plan: CreatePlan,
@@ -185,9 +185,9 @@ pub(crate) async fn create(
             Err(error) => {
                 let (prefix, requested_by, code) = (&plan.prefix, &plan.requested_by, error.code.as_str());
                 match &error.in_doubt {
-                    None => tracing::info!(prefix, requested_by, code, reason = error.message, "not created"),
+                    None => tracing::info!(prefix, requested_by, code, reason = error.message, "creation failed"),
                     Some(_) => {
-                        tracing::warn!(prefix, requested_by, code, reason = error.text(), "perhaps created: nobody knows, or it is completed by itself");
+                        tracing::warn!(prefix, requested_by, code, reason = error.text(), "outcome of creation unknown");
                     }
                 }
             }
@@ -198,7 +198,6 @@ pub(crate) async fn create(
     doubt::answered(services.lease(), &progress, answer, Some(&in_doubt)).await
 }
 
-/// Answer of `create_stream`.
 pub(crate) fn stream_response(prefix: &str, groups: &[Group]) -> CreateStreamResponse {
     CreateStreamResponse {
         stream_prefix: prefix.to_owned(),
@@ -208,7 +207,6 @@ pub(crate) fn stream_response(prefix: &str, groups: &[Group]) -> CreateStreamRes
     }
 }
 
-/// Answer of `create_group`.
 pub(crate) fn group_response(groups: &[Group]) -> Result<GroupResponse, CoordinatorError> {
     groups.first().map(Group::response).ok_or_else(CoordinatorError::internal)
 }
@@ -231,7 +229,7 @@ async fn create_locked(
     let shard_count = resolve_shard_count(services, plan).await?;
     let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
     for group in &plan.groups {
-        // The count was read under the lock: it must still be ours when the claim is made.
+        // The shard count is valid only while the stream mutex is still held.
         let result = match services.store.extend_stream_lock(&plan.prefix, stream_token).await {
             Ok(true) => claim::reserve(services, group, shard_count).await,
             Ok(false) => Err(CoordinatorError::new(
@@ -261,7 +259,7 @@ async fn create_locked(
     let mut created = Vec::with_capacity(reservations.len());
     let mut failed = None;
     for reservation in reservations {
-        // One that fails here stays: its streams exist, and whoever loads it finishes the creation.
+        // No rollback from here on: the streams exist, so the group actor can finish the creation.
         match claim::activate(services, reservation).await {
             Ok(group) => created.push(group),
             Err(error) => failed = Some(error),
@@ -269,7 +267,7 @@ async fn create_locked(
     }
     match failed {
         None => Ok(created),
-        // Others of them are there in any case.
+        // Some of the other groups may have been created.
         Some(error) if plan.groups.len() > 1 => {
             Err(CoordinatorError { in_doubt: Some(doubt::creation(&plan.prefix, &plan.groups)), ..error })
         }
@@ -285,11 +283,13 @@ async fn provision_all(services: &Services, reservations: &[Reservation]) -> Res
     Ok(())
 }
 
-/// The stream's shard count: that of the groups that exist on the prefix, else what is asked for, else the
-/// default. Groups that stand in the way are a refusal.
+/// Returns the shard count of the stream's existing groups, else the requested count, else the
+/// default.
+///
+/// Fails if an existing group prevents the creation.
 async fn resolve_shard_count(services: &Services, plan: &CreatePlan) -> Result<u32, CoordinatorError> {
     let mut count = None;
-    let failed = |error| CoordinatorError::store_logged(&error, "look at a stream's groups", &plan.prefix);
+    let failed = |error| CoordinatorError::store_logged(&error, "read a stream's groups", &plan.prefix);
     for candidates in streams::candidates_for_stream(services, &plan.prefix).await.map_err(failed)? {
         let is_requested = candidates.iter().any(|group| plan.groups.contains(group));
         let entry = resolve(services, candidates).await.map_err(failed)?;
@@ -300,7 +300,7 @@ async fn resolve_shard_count(services: &Services, plan: &CreatePlan) -> Result<u
                 let found = required_shard_count(plan, &group, &loaded.group)?;
                 if count.is_some_and(|count| count != found) {
                     let message = format!(
-                        "the groups of stream {} have different counts after redis lost writes: they are being brought to one, try again",
+                        "the groups of stream {} have different shard counts after Redis lost writes and are being repaired; try again",
                         plan.prefix
                     );
                     return Err(CoordinatorError::new(ErrorCode::ActiveMigrationExists, message));
@@ -308,7 +308,7 @@ async fn resolve_shard_count(services: &Services, plan: &CreatePlan) -> Result<u
                 count = Some(found);
             }
             IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => {}
-            // The group to be created itself: the claim says what is wrong with it.
+            // Reserving the key reports the problem.
             IndexEntry::Missing { .. } | IndexEntry::Corrupt { .. } if is_requested => {}
             IndexEntry::Missing { candidates } => {
                 let other = candidates.into_iter().find(|group| group.stream_prefix() == plan.prefix);
@@ -325,7 +325,7 @@ async fn resolve_shard_count(services: &Services, plan: &CreatePlan) -> Result<u
     Ok(count.or(plan.shard_count).unwrap_or(default))
 }
 
-/// The count that an existing group of the prefix dictates.
+/// Returns the shard count of `existing`, or the reason why it conflicts with `plan`.
 fn required_shard_count(
     plan: &CreatePlan,
     group: &GroupKey,
@@ -333,25 +333,26 @@ fn required_shard_count(
 ) -> Result<u32, CoordinatorError> {
     let reject = |code, message| Err(CoordinatorError::new(code, message));
     if plan.new_stream {
-        let message = format!("stream {} exists already: group {group} is on it", plan.prefix);
+        let message = format!("stream {} already exists with group {group}", plan.prefix);
         return reject(ErrorCode::StreamPrefixAlreadyExists, message);
     }
     if plan.groups.contains(group) {
-        return reject(ErrorCode::GroupAlreadyExists, format!("group {group} exists already"));
+        return reject(ErrorCode::GroupAlreadyExists, format!("group {group} already exists"));
     }
     if let Some(migration) = &existing.active_resharding_id {
-        let message = format!("migration {migration} of stream {} is running: wait for its end", plan.prefix);
+        let message =
+            format!("migration {migration} of stream {} is running; wait for it to finish", plan.prefix);
         return reject(ErrorCode::ActiveMigrationExists, message);
     }
     if existing.metadata_correction.is_some() {
-        let message = format!("the metadata of group {group} is being corrected: try again later");
+        let message = format!("the metadata of group {group} is being corrected; try again later");
         return reject(ErrorCode::MetadataSyncInProgress, message);
     }
     if let Some(requested) = plan.shard_count
         && requested != existing.shard_count
     {
         let message = format!(
-            "stream {} has {}, asked for were {requested}: leave initialShardCount out to take the stream's",
+            "stream {} has {}, but initialShardCount is {requested}; omit initialShardCount to use the stream's count",
             plan.prefix,
             rsc_protocol::pluralize(existing.shard_count, "shard")
         );

@@ -111,7 +111,7 @@ impl Decided {
     }
 }
 
-/// Tells people what a recorded decision did.
+/// Logs and counts the transitions of a committed decision.
 pub(crate) fn log_transitions(group: &GroupKey, decision: &Decided) {
     use Transition as T;
     meter::decided(&decision.counts);
@@ -129,7 +129,7 @@ pub(crate) fn log_transitions(group: &GroupKey, decision: &Decided) {
             }
             T::MemberLeaving { member_id } => tracing::info!(%group, version, member_id, "member leaving"),
             T::MemberGone { member_id, cause, held } => {
-                tracing::info!(%group, version, member_id, ?cause, held, "member gone");
+                tracing::info!(%group, version, member_id, ?cause, held, "member terminated");
             }
             T::TargetChanged { moved, members } => {
                 tracing::info!(%group, version, moved, members, "target changed");
@@ -137,25 +137,26 @@ pub(crate) fn log_transitions(group: &GroupKey, decision: &Decided) {
             T::Granted { member_id, shards } => {
                 tracing::info!(%group, version, member_id, shards, "shards granted");
             }
-            // Everybody who has seen the lost writes says so once: one loss, many signs.
+            // Every member that saw the lost writes reports them, so only the first report is a
+            // warning.
             T::CorrectionBegun { observed_metadata_version, again: true } => {
-                tracing::debug!(%group, version, observed_metadata_version, "a further sign that redis lost writes: the correction round begins anew");
+                tracing::debug!(%group, version, observed_metadata_version, "restarting metadata correction");
             }
             T::CorrectionBegun { observed_metadata_version, again: false } => {
-                tracing::warn!(%group, version, observed_metadata_version, "redis lost writes: correction round begun");
+                tracing::warn!(%group, version, observed_metadata_version, "Redis lost writes; starting metadata correction");
             }
-            T::CorrectionEnded {} => tracing::info!(%group, version, "correction round ended"),
+            T::CorrectionEnded {} => tracing::info!(%group, version, "metadata correction finished"),
             T::Held { member_id, shards } => {
-                tracing::info!(%group, version, member_id, shards, "shards on hold for who reads them from a lost future");
+                tracing::info!(%group, version, member_id, shards, "holding shards reported by member after metadata loss");
             }
-            // Recorded by `rsc restore`, never by a turn.
-            T::Restored {} => tracing::info!(%group, version, "record restored"),
+            // Only `rsc restore` writes this transition.
+            T::Restored {} => tracing::info!(%group, version, "metadata restored"),
             T::MigrationStep { resharding_id, step, state, shard_count } => {
                 meter::migration_step(step);
                 tracing::info!(%group, version, resharding_id, step, ?state, shard_count, "migration step");
             }
             T::Warning { member_id, kind, message } => {
-                tracing::warn!(%group, version, member_id, ?kind, detail = message, "a consumer does not do as it is told");
+                tracing::warn!(%group, version, member_id, ?kind, detail = message, "member is misbehaving");
             }
             T::GroupStable {} => tracing::info!(%group, version, "group is stable"),
             T::Released { member_id, shards } => {
@@ -168,7 +169,7 @@ pub(crate) fn log_transitions(group: &GroupKey, decision: &Decided) {
             %group,
             version,
             requests = decision.counts.evidence_of_loss,
-            "members report a newer state than redis has: redis lost writes"
+            "members report newer metadata than Redis has"
         );
     }
 }

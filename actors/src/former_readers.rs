@@ -1,6 +1,8 @@
-//! Members of groups that are not there. Somebody who reports an epoch was a member once: Redis has lost the group, index and all, and nothing
-//! is left that tells of it (protocol 5). Others of that group may still be reading under their leases, so a group created in its
-//! place grants nothing before those are over (ADR 0011).
+//! Tracks leases that may outlive a group lost together with all Redis data.
+//!
+//! A heartbeat with a positive epoch for an unknown group is the only evidence of such a loss.
+//! Other members may still be reading, so a recreated group must not grant shards until their
+//! leases have expired (protocol: "Metadata correction", ADR 0011).
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -11,10 +13,10 @@ use rsc_protocol::GroupKey;
 
 use crate::inbox::Request;
 
-/// Groups remembered, at most: their names are whatever a sender invents. Who is one too many counts for all groups.
+/// Bounds memory, since clients choose the names. Beyond it, one deadline applies to all groups.
 const MAX_GROUPS: usize = 1_000;
 
-/// Until when somebody may be reading, by group.
+/// The time until which members of each lost group may still be reading.
 #[derive(Debug, Default)]
 pub(crate) struct OrphanedLeases(Mutex<Deadlines>);
 
@@ -25,7 +27,7 @@ struct Deadlines {
 }
 
 impl OrphanedLeases {
-    /// A request came for a group that is not there and that nobody has deleted.
+    /// Tracks a request for a group that has neither metadata nor a tombstone.
     pub(crate) fn track(&self, group: &GroupKey, request: &Request, lease: Duration) {
         let Request::Command(Command::Heartbeat { request, .. }) = request else { return };
         if request.member_epoch <= 0 {
@@ -33,7 +35,7 @@ impl OrphanedLeases {
         }
         let now = Instant::now();
         let mut deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // The first one counts: nobody has renewed a lease since the loss, which was before it.
+        // Keep the first deadline: no lease has been renewed since the loss.
         if deadlines.groups.get(group).is_some_and(|until| now < *until) {
             return;
         }
@@ -47,7 +49,7 @@ impl OrphanedLeases {
         }
     }
 
-    /// For how long somebody may still be reading shards of such a group.
+    /// Returns how much longer former members of `group` may be reading.
     pub(crate) fn remaining(&self, group: &GroupKey) -> Option<Duration> {
         let deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let until = deadlines.groups.get(group).copied().max(deadlines.overflow)?;

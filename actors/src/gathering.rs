@@ -1,8 +1,8 @@
-//! Requests that a thread brings at the same time are handed to their actors together (ADR 0028).
+//! Coalesces actor wake-ups so that concurrent requests share a transaction (ADR 0028).
 //!
-//! An actor that is woken by the first of ten heartbeats that lie in their sockets makes a turn, and a round trip, for that one alone. So the
-//! thread first reads what is there. Nothing is waited for: when a look at the sockets brings no request, the actors are woken. Requests are in
-//! their inboxes all along, where a tick, or a wake-up from another thread, finds them.
+//! Waking the actor for the first of ten readable sockets would spend a Redis round trip on one
+//! heartbeat. Instead, the thread defers wake-ups until polling its sockets yields no new request.
+//! Requests are queued immediately, so an actor that wakes for another reason still sees them.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -10,27 +10,27 @@ use std::time::{Duration, Instant};
 
 use crate::inbox::Inbox;
 
-/// A thread that finds requests with each look does not look again after so long.
+/// Limits the delay when requests keep arriving.
 const MAX_DELAY: Duration = Duration::from_millis(1);
 
 thread_local! {
-    /// The inbox of each request whose actor is yet to be woken; `None`: this thread does not gather.
+    /// One inbox per deferred wake-up. `None` if coalescing is disabled on this thread.
     static DEFERRED: RefCell<Option<Vec<Arc<Inbox>>>> = const { RefCell::new(None) };
 }
 
-/// This thread gathers from now on; it runs one runtime, of one thread.
+/// Enables coalescing on the current thread, which must run a single-threaded runtime.
 pub(crate) fn enable_on_this_thread() {
     DEFERRED.with_borrow_mut(|deferred| {
         deferred.get_or_insert_default();
     });
 }
 
-/// Sees to it that the actor of `inbox` is woken; `false`: the caller has to.
+/// Schedules a wake-up of the inbox's actor. Returns `false` if coalescing is disabled.
 pub(crate) fn defer_wake(inbox: &Arc<Inbox>) -> bool {
     DEFERRED.with_borrow_mut(|deferred| {
         let Some(deferred) = deferred else { return false };
         if deferred.is_empty() {
-            // A task of its own: the request's may end with its connection.
+            // Use a separate task: the request's task is cancelled if its client disconnects.
             tokio::spawn(flush_when_idle(Instant::now()));
         }
         deferred.push(Arc::clone(inbox));
@@ -43,7 +43,7 @@ async fn flush_when_idle(since: Instant) {
     let mut before = 0;
     while count() > before && since.elapsed() < MAX_DELAY {
         before = count();
-        // tokio looks at the sockets before it goes on with a task that yields.
+        // tokio polls I/O before it resumes a task that yielded.
         tokio::task::yield_now().await;
     }
     DEFERRED.with_borrow_mut(|deferred| {

@@ -1,6 +1,7 @@
-//! Mutexes under which nobody works any more, and that could not be given back, or may have been taken by a request that was not
-//! answered. Others would wait until their time is over; so they are given back as soon as the store answers. (A group's actor
-//! sees to its own.)
+//! Releases mutexes, retrying in the background while Redis is unavailable.
+//!
+//! An abandoned mutex would block other instances until its TTL expires. Group actors do not use
+//! this module; they recover their own mutex in their next transaction.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,11 +12,10 @@ use rsc_store::{MutexToken, StoreError};
 use crate::section::Backoff;
 use crate::shared::Services;
 
-/// Such a mutex.
+/// A mutex that this instance holds or may hold.
 pub(crate) enum HeldMutex {
-    /// Of this group.
     Group(GroupKey, MutexToken),
-    /// Of this stream prefix.
+    /// The mutex of a stream prefix.
     Stream(String, MutexToken),
 }
 
@@ -28,19 +28,18 @@ impl HeldMutex {
     }
 }
 
-/// Gives it back, now or later.
+/// Releases the mutex, falling back to [`release_in_background`] on failure.
 pub(crate) async fn release(services: &Arc<Services>, mutex: HeldMutex) {
     if let Err(error) = mutex.release(services).await {
-        tracing::debug!(%error, "a mutex could not be given back yet");
+        tracing::debug!(%error, "failed to release mutex; retrying in the background");
         release_in_background(services, mutex);
     }
 }
 
-/// Gives it back as soon as the store answers, while the caller goes on.
+/// Retries the release until it succeeds, the mutex expires or shutdown starts.
 pub(crate) fn release_in_background(services: &Arc<Services>, mutex: HeldMutex) {
     let task = Arc::clone(services);
     services.arbiters.spawn(async move {
-        // By then it has ended by itself.
         let expires_at = Instant::now() + task.settings.mutex_ttl;
         let mut backoff = Backoff::new();
         while backoff.wait(expires_at).await && !task.shutdown.is_terminating() {

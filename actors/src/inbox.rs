@@ -1,9 +1,8 @@
-//! What waits for one group: a bounded queue that outlives the actor that works on it.
+//! A group's bounded request queue.
 //!
-//! Commands are not kept in the actix mailbox. A mailbox that is flooded is drained before anything else of
-//! the actor runs, so a turn's completion and the timers would wait behind new requests; and what is in it
-//! is lost with the actor. Here at most one `Wake` is in the mailbox, and a fresh actor finds the queue as
-//! the crashed one left it.
+//! Requests bypass the actix mailbox for two reasons. Actix drains the mailbox before it polls an
+//! actor's futures, so a flood of requests would starve transactions and timers. The mailbox is
+//! also lost when the actor panics, whereas the inbox passes to its replacement.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -60,41 +59,37 @@ impl Envelope {
     }
 }
 
-/// Why nothing is queued for a group any more.
+/// The reason why an inbox no longer accepts requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
-    /// The group is gone; whoever asks again looks at the store first.
+    /// The group does not exist. The sender should check the store again, as it may be recreated.
     GroupAbsent,
-    /// The process is terminating.
     Terminating,
 }
 
-/// Why a request was not queued.
 #[derive(Debug)]
 pub(crate) enum PushError {
-    /// As many as allowed are waiting.
     Full,
-    /// See [`Closed`]; the request comes back.
+    /// Returns the request so that the sender can retry.
     Closed(CloseReason, Request, oneshot::Sender<Reply>),
 }
 
-/// What a turn is about.
+/// The input of one transaction.
 #[derive(Debug)]
 pub(crate) enum Work {
-    /// Commands that are decided on together.
+    /// Commands that are applied together. An empty batch only runs maintenance.
     Batch(Vec<Envelope>),
-    /// One deletion.
     Delete(DeleteGroupRequest, oneshot::Sender<Reply>, Span),
 }
 
 impl Work {
-    /// A command of the actor's own, for whose answer nobody waits.
+    /// Wraps a command issued by the actor itself. Its reply is discarded.
     pub(crate) fn internal(command: Command) -> Self {
         let (reply, _) = oneshot::channel();
         Work::Batch(vec![Envelope { request: Request::Command(command), reply, span: Span::none() }])
     }
 
-    /// What the requests are part of.
+    /// Returns the tracing spans of the requests.
     pub(crate) fn spans(&self) -> impl Iterator<Item = &Span> {
         let (batch, deletion) = match self {
             Work::Batch(requests) => (requests.as_slice(), None),
@@ -108,9 +103,8 @@ impl Work {
 struct State {
     queue: VecDeque<Envelope>,
     closed: Option<CloseReason>,
-    /// The actor has been told and has not looked yet.
+    /// The actor will check the inbox without a further [`Wake`].
     woken: bool,
-    /// Somebody thinks that time alone has work for the group.
     tick_requested: bool,
     actor: Option<Addr<GroupActor>>,
 }
@@ -139,7 +133,7 @@ impl Inbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes `actor` the one that is woken; it is woken at once if something waits.
+    /// Sets the actor to wake, and wakes it if there is pending work.
     pub(crate) fn attach(&self, actor: Addr<GroupActor>) {
         let mut state = self.state();
         if !state.queue.is_empty() || state.tick_requested || state.closed.is_some() {
@@ -152,12 +146,12 @@ impl Inbox {
         if !std::mem::replace(&mut state.woken, true)
             && let Some(actor) = &state.actor
         {
-            // `do_send` ignores the mailbox's capacity; there is at most one of these in it.
+            // `do_send` ignores the mailbox capacity, but `woken` limits it to one message.
             actor.do_send(Wake);
         }
     }
 
-    /// Queues a request; the answer comes through `reply`.
+    /// Queues a request. The result is sent to `reply`.
     pub(crate) fn push(
         self: &Arc<Self>,
         request: Request,
@@ -178,7 +172,6 @@ impl Inbox {
         Ok(())
     }
 
-    /// Wakes the actor, unless it has taken everything meanwhile.
     pub(crate) fn wake_if_not_empty(&self) {
         let mut state = self.state();
         if !state.queue.is_empty() {
@@ -186,26 +179,27 @@ impl Inbox {
         }
     }
 
-    /// Asks the actor to look whether time alone has work to do.
+    /// Asks the actor to run maintenance, such as expiring members.
     pub(crate) fn request_tick(&self) {
         let mut state = self.state();
         state.tick_requested = true;
         Self::wake(&mut state);
     }
 
-    /// Whether somebody has asked since the last call.
+    /// Returns whether a tick was requested since the last call.
     pub(crate) fn take_tick_request(&self) -> bool {
         std::mem::take(&mut self.state().tick_requested)
     }
 
-    /// The next requests in order: up to `limit` commands, or one deletion. `None`: nothing waits. From then
-    /// on the actor is told again of what comes.
+    /// Takes up to `limit` consecutive commands, or one deletion.
+    ///
+    /// After this returns `None`, the next request wakes the actor.
     pub(crate) fn take(&self, limit: usize) -> Option<Work> {
         let mut state = self.state();
-        // An actor that gets work looks again by itself when that is done.
+        // An actor that receives work checks the inbox again when it finishes.
         state.woken = !state.queue.is_empty();
         if state.tick_requested {
-            // It came after the actor asked, while that counted as woken.
+            // The request arrived after `take_tick_request`, while `woken` suppressed the wake-up.
             Self::wake(&mut state);
         }
         match state.queue.pop_front() {
@@ -219,12 +213,12 @@ impl Inbox {
         Some(Work::Batch(state.commands(limit)))
     }
 
-    /// The commands that have come since: up to `limit`, and none that came behind a deletion.
+    /// Takes up to `limit` commands, stopping at the first deletion.
     pub(crate) fn take_commands(&self, limit: usize) -> Vec<Envelope> {
         self.state().commands(limit)
     }
 
-    /// Queues nothing any more; returns what was waiting.
+    /// Closes the inbox and returns the queued requests.
     pub(crate) fn close(&self, reason: CloseReason) -> Vec<Envelope> {
         let mut state = self.state();
         state.closed = Some(reason);
@@ -234,7 +228,8 @@ impl Inbox {
         rest
     }
 
-    /// Closes the queue of a group that is gone, unless something waits.
+    /// Closes the inbox of an absent group. Returns `false`, leaving it open, if requests are
+    /// queued.
     pub(crate) fn close_if_empty(&self) -> bool {
         let mut state = self.state();
         if !state.queue.is_empty() {
@@ -245,12 +240,11 @@ impl Inbox {
         true
     }
 
-    /// Whether the queue was closed.
     pub(crate) fn is_closed(&self) -> bool {
         self.state().closed.is_some()
     }
 
-    /// Requests that wait.
+    /// Returns the number of queued requests.
     pub(crate) fn depth(&self) -> usize {
         self.state().queue.len()
     }
@@ -261,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nudge_that_comes_while_the_actor_looks_for_work_wakes_it_again() {
+    fn tick_request_racing_with_take_wakes_actor() {
         let inbox = Arc::new(Inbox::new(1));
         inbox.push(Request::Command(Command::Tick), oneshot::channel().0).unwrap();
         assert!(inbox.take(1).is_some() && !inbox.take_tick_request());

@@ -1,5 +1,7 @@
-//! What the entries of the index mean. An entry is a metadata key; which pair of names it belongs to only the
-//! record itself can say.
+//! Resolves entries of the group index.
+//!
+//! An entry is a metadata key. Names may contain colons, so `{a:b:c}` can belong to stream `a` or
+//! stream `a:b`. Only the stored metadata identifies the owner.
 
 use rsc_core::{LoadError, Loaded, RawFields, record};
 use rsc_protocol::GroupKey;
@@ -8,52 +10,44 @@ use rsc_store::{ReadResult, StoreError};
 
 use crate::shared::Services;
 
-/// Every pair of names whose metadata key an entry is. The key's prefix has no braces, so it is what stands
-/// before the first one.
+/// Returns every group whose metadata key is `entry`.
+///
+/// The key prefix cannot contain braces, so it ends at the first one.
 pub(crate) fn candidates(entry: &str) -> Vec<GroupKey> {
     let prefix = entry.split_once(":{").and_then(|(prefix, _)| Keys::new(prefix).ok());
     prefix.map(|keys| keys.candidate_groups(entry)).unwrap_or_default()
 }
 
-/// What an entry of the index leads to.
+/// A resolved index entry.
 #[derive(Debug)]
 pub(crate) enum IndexEntry {
-    /// A healthy record.
+    /// The key holds valid metadata.
     Group {
-        /// The group that the record names.
         group: GroupKey,
-        /// It, boxed: the other variants are small.
         loaded: Box<Loaded>,
-        /// What its mutex key holds, if that is no mutex.
+        /// The Redis type of the mutex key, if it is not a string.
         invalid_mutex: Option<String>,
     },
-    /// A record that cannot be read.
+    /// The key cannot be decoded.
     Corrupt {
-        /// Whose it probably is.
+        /// The most likely owner.
         group: GroupKey,
-        /// What is wrong.
         cause: String,
     },
-    /// No record, and no tombstone of any pair that the key could be.
-    Missing {
-        /// Whose it could be.
-        candidates: Vec<GroupKey>,
-    },
-    /// No record, but a tombstone.
-    Deleted {
-        /// Whose.
-        group: GroupKey,
-    },
-    /// No metadata key at all.
+    /// The key is missing and no candidate has a tombstone.
+    Missing { candidates: Vec<GroupKey> },
+    /// The key is missing and the group has a tombstone.
+    Deleted { group: GroupKey },
+    /// The entry is not a valid metadata key.
     InvalidKey,
 }
 
-/// Reads the record that an entry of the index leads to, given its [`candidates`].
+/// Resolves an index entry, given its [`candidates`].
 pub(crate) async fn resolve(
     services: &Services,
     candidates: Vec<GroupKey>,
 ) -> Result<IndexEntry, StoreError> {
-    // All candidates have the same key: any of them reads the record.
+    // All candidates share one key, so any of them can be used to read it.
     let Some(first) = candidates.first().cloned() else { return Ok(IndexEntry::InvalidKey) };
     Ok(match services.store.read(&first).await? {
         ReadResult::Metadata { fields, invalid_mutex_type: invalid_mutex, .. } => {
@@ -102,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_leads_to_every_pair_that_has_its_key() {
+    fn lists_all_groups_sharing_a_key() {
         let pair = |prefix: &str, group: &str| GroupKey::new(prefix, group).unwrap();
         assert_eq!(candidates("redis-stream:coord:{orders:billing}:metadata"), [pair("orders", "billing")]);
         assert_eq!(candidates("p:{a:b:c}:metadata"), [pair("a", "b:c"), pair("a:b", "c")]);

@@ -1,4 +1,4 @@
-//! Every group at once (protocol 8), from the store after the request arrived, without the mutex, without writing.
+//! Lists all groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,33 +18,32 @@ use crate::shared::Services;
 use crate::status::ActorStatus;
 use crate::write_trouble::Scope;
 
-/// Reads of the store that one listing makes at a time.
 const MAX_CONCURRENT_READS: usize = 8;
 
-/// Every group that the index names.
+/// All groups in the group index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupList {
-    /// The groups, by name; unreadable ones with `healthy: false`.
+    /// Groups sorted by name. Those that cannot be served have `healthy: false`.
     pub groups: Vec<GroupResponse>,
-    /// Metadata keys of the index without a record.
+    /// Index entries whose metadata key does not exist.
     pub missing: Vec<String>,
 }
 
-/// One group as it is recorded, and its actor in this process.
+/// A group's stored metadata and the status of its actor in this process.
 #[derive(Clone, Debug)]
 pub struct GroupOverview {
-    /// Which group.
+    /// The group's name.
     pub key: GroupKey,
-    /// Its record, or why there is none that can be used.
+    /// The metadata, or the reason why it is unusable.
     pub metadata: Result<Group, CoordinatorError>,
-    /// The store's clock about when the record was read; never behind it.
+    /// The approximate store time of the read. Never earlier than the group's last write.
     pub now: Timestamp,
-    /// The actor.
+    /// The actor's status.
     pub actor: ActorStatus,
 }
 
-/// A group whose record can be read, at a glance.
+/// Summarizes a group, marking it unhealthy if writes are `blocked`.
 pub(crate) fn group_response(group: &Group, blocked: Option<CoordinatorError>) -> GroupResponse {
     let group_response = group.response();
     match blocked {
@@ -55,14 +54,16 @@ pub(crate) fn group_response(group: &Group, blocked: Option<CoordinatorError>) -
 
 fn store_error(services: &Services, error: StoreError) -> CoordinatorError {
     if matches!(error, StoreError::Rejected(_)) {
-        // Health says it in the words of the store; a key that holds something else is named by the refusal.
+        // The returned error omits Redis's message and refers to the health endpoint for it.
         services.write_errors.track(Scope::Index, &error);
     }
     CoordinatorError::store_logged(&error, "list the groups", "")
 }
 
-/// What the index's entries lead to, and where groups are that this instance has served and the index does not name: an
-/// emptied Redis must not make the overview green. No order; `None`: the group is not in the index.
+/// Resolves every index entry, in no particular order.
+///
+/// Also includes, with entry `None`, groups that this instance has served but the index lacks.
+/// Otherwise a flushed Redis would look healthy.
 async fn resolve_all(
     services: &Arc<Services>,
 ) -> Result<Vec<(Option<String>, IndexEntry)>, CoordinatorError> {
@@ -94,7 +95,7 @@ async fn resolve_all(
     Ok(found)
 }
 
-/// Every group at a glance.
+/// Summarizes all groups.
 pub(crate) async fn groups(services: &Arc<Services>) -> Result<GroupList, CoordinatorError> {
     let mut list = GroupList { groups: Vec::new(), missing: Vec::new() };
     for (entry, resolved) in resolve_all(services).await? {
@@ -129,7 +130,7 @@ pub(crate) async fn groups(services: &Arc<Services>) -> Result<GroupList, Coordi
     Ok(list)
 }
 
-/// Every group that has, or should have, a record.
+/// Returns an overview of every group that has, or should have, metadata.
 pub(crate) async fn overviews(services: &Arc<Services>) -> Result<Vec<GroupOverview>, CoordinatorError> {
     let clock = services.store.ping().await.map_err(|error| store_error(services, error))?;
     let mut found = Vec::new();
@@ -154,8 +155,8 @@ pub(crate) async fn overviews(services: &Arc<Services>) -> Result<Vec<GroupOverv
                 let error = CoordinatorError::corrupt(&group, &what);
                 push(group, Err(error));
             }
-            // Of several that share the key, those of whom it is known that they were there; where that is known of none, as
-            // after a restart, every one of them: that something is missing must not go unsaid.
+            // Report the candidates known to have existed. If none is known, as after a restart,
+            // report all of them rather than hide the loss.
             IndexEntry::Missing { mut candidates } => {
                 if candidates.iter().any(|it| services.registry.is_known_to_exist(it)) {
                     candidates.retain(|it| services.registry.is_known_to_exist(it));
@@ -187,7 +188,7 @@ pub(crate) async fn refresh_names(
         let group = match pairs.len() {
             0 => continue,
             1 => pairs.remove(0),
-            // A name with a colon: only the record says where one ends and the other begins.
+            // A name contains a colon, so only the metadata identifies the group.
             _ => match resolve(services, pairs).await.map_err(|error| store_error(services, error))? {
                 IndexEntry::Group { loaded, .. } => loaded.group.key,
                 _ => continue,

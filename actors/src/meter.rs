@@ -1,4 +1,4 @@
-//! The metrics that the crate's documentation lists, in one place.
+//! Records the crate's metrics.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use rsc_protocol::Status;
 use crate::inbox::{Reply, Response};
 use crate::service_watch::GraceCause;
 
-/// What every heartbeat or turn counts, looked up once: the recorder has to be there before the first one.
+/// Cached handles for per-request metrics. The recorder must be installed before first use.
 struct HotPathMetrics {
     queue_depth: Gauge,
     heartbeats_ok: Counter,
@@ -38,27 +38,22 @@ fn float(n: usize) -> f64 {
     n as f64
 }
 
-/// Requests have joined a queue.
 pub(crate) fn enqueued(requests: usize) {
     HOT.queue_depth.increment(float(requests));
 }
 
-/// Requests have left a queue.
 pub(crate) fn dequeued(requests: usize) {
     HOT.queue_depth.decrement(float(requests));
 }
 
-/// Answers are held back.
 pub(crate) fn long_polls_started(heartbeats: usize) {
     gauge!("rsc_heartbeats_waiting").increment(float(heartbeats));
 }
 
-/// They no longer are.
 pub(crate) fn long_polls_ended(heartbeats: usize) {
     gauge!("rsc_heartbeats_waiting").decrement(float(heartbeats));
 }
 
-/// A request was answered.
 pub(crate) fn replied(reply: &Reply) {
     match reply {
         Ok(Response::Heartbeat(response)) if response.status == Status::Ok => HOT.heartbeats_ok.increment(1),
@@ -70,12 +65,10 @@ pub(crate) fn replied(reply: &Reply) {
     }
 }
 
-/// A request was refused with an error code.
 pub(crate) fn rejected(code: &'static str) {
     counter!("rsc_refused_total", "code" => code).increment(1);
 }
 
-/// A turn came to its end.
 pub(crate) fn txn_finished(outcome: &'static str, batch: usize, elapsed: Duration) {
     match outcome {
         "done" => HOT.txns_done.increment(1),
@@ -85,17 +78,16 @@ pub(crate) fn txn_finished(outcome: &'static str, batch: usize, elapsed: Duratio
     HOT.txn_seconds.record(elapsed.as_secs_f64());
 }
 
-/// Too few replicas have a commit.
+/// Counts a commit that too few replicas acknowledged.
 pub(crate) fn replica_shortfall() {
     counter!("rsc_replica_shortfall_total").increment(1);
 }
 
-/// How many groups have commits that too few replicas have.
 pub(crate) fn unreplicated_groups(groups: usize) {
     gauge!("rsc_unreplicated_groups").set(float(groups));
 }
 
-/// One attempt to commit, by what became of it.
+/// Counts a commit attempt by outcome.
 pub(crate) fn committed(outcome: &'static str) {
     match outcome {
         "applied" => HOT.commits_applied.increment(1),
@@ -103,7 +95,7 @@ pub(crate) fn committed(outcome: &'static str) {
     }
 }
 
-/// What a recorded decision did.
+/// Counts the effects of a committed decision.
 pub(crate) fn decided(counts: &DecisionStats) {
     for (name, number) in [
         ("rsc_evidence_of_loss_total", counts.evidence_of_loss),
@@ -129,17 +121,15 @@ pub(crate) fn decided(counts: &DecisionStats) {
     }
 }
 
-/// An invariant did not hold after a decision.
 pub(crate) fn invariant_violated(violation: &Violation) {
     counter!("rsc_invariant_violation_total", "invariant" => violation.invariant).increment(1);
 }
 
-/// Redis time was found behind a record.
+/// Counts an episode of Redis time being behind a group's last write.
 pub(crate) fn redis_time_behind() {
     counter!("rsc_redis_time_behind_total").increment(1);
 }
 
-/// This instance went out of service for a group.
 pub(crate) fn grace_period_started(cause: GraceCause) {
     counter!("rsc_out_of_service_total", "cause" => cause.label()).increment(1);
     if cause == GraceCause::VersionRegressed {
@@ -147,80 +137,70 @@ pub(crate) fn grace_period_started(cause: GraceCause) {
     }
 }
 
-/// A metadata key had a TTL.
+/// Counts a metadata key found with a TTL.
 pub(crate) fn ttl_found() {
     counter!("rsc_metadata_ttl_found_total").increment(1);
 }
 
-/// A record could not be read.
 pub(crate) fn corrupt_load() {
     counter!("rsc_metadata_corrupt_total").increment(1);
 }
 
-/// A metadata key was gone.
 pub(crate) fn missing_load() {
     counter!("rsc_metadata_missing_total").increment(1);
 }
 
-/// The state machine panicked.
 pub(crate) fn decide_panicked() {
     counter!("rsc_decide_panic_total").increment(1);
 }
 
-/// An actor crashed and a fresh one took over.
+/// Counts a group actor restarted after a panic.
 pub(crate) fn restarted() {
     counter!("rsc_actor_restart_total").increment(1);
 }
 
-/// The number of group actors.
 pub(crate) fn actors(number: usize) {
     gauge!("rsc_actor_groups").set(float(number));
 }
 
-/// Terminating mode.
 pub(crate) fn terminating() {
     gauge!("rsc_terminating").set(1.0);
 }
 
-/// How what was asked for counts that was refused.
+/// Returns the `outcome` label of a failed admin operation.
 pub(crate) fn error_outcome(error: &crate::refusal::CoordinatorError) -> &'static str {
     if error.in_doubt.is_some() { "in_doubt" } else { "refused" }
 }
 
-/// A group was created or deleted, or that failed.
+/// Counts an admin operation by outcome.
 pub(crate) fn lifecycle(operation: &'static str, outcome: &'static str) {
     counter!("rsc_lifecycle_total", "operation" => operation, "outcome" => outcome).increment(1);
 }
 
-/// Shards were provisioned, or could not be.
 pub(crate) fn provisioned(groups: usize, succeeded: bool) {
     let outcome = if succeeded { "done" } else { "failed" };
     counter!("rsc_provision_total", "outcome" => outcome).increment(count(groups));
 }
 
-/// One pass of the supervisor over the index.
 pub(crate) fn index_refreshed(succeeded: bool) {
     let outcome = if succeeded { "done" } else { "failed" };
     counter!("rsc_index_refresh_total", "outcome" => outcome).increment(1);
 }
 
-/// A step of a migration was recorded.
 pub(crate) fn migration_step(step: &'static str) {
     counter!("rsc_migration_step_total", "step" => step).increment(1);
 }
 
-/// One pass over a stream with a migration.
 pub(crate) fn migration_pass(outcome: &'static str) {
     counter!("rsc_migration_pass_total", "outcome" => outcome).increment(1);
 }
 
-/// An attempt to delete the key of a removed shard.
+/// Counts an attempt to delete a removed shard's key.
 pub(crate) fn shard_deleted(deleted: bool) {
     let outcome = if deleted { "deleted" } else { "kept" };
     counter!("rsc_shard_delete_total", "outcome" => outcome).increment(1);
 }
 
-/// A monitoring read of streams has come back from the store, or never got there.
 pub(crate) fn stream_read(query: &'static str, outcome: &'static str) {
     counter!("rsc_stream_read_total", "question" => query, "outcome" => outcome).increment(1);
 }

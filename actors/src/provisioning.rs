@@ -1,5 +1,4 @@
-//! Creating the streams and consumer groups of a group's shards (protocol 6, *Provision*), and keeping mutexes
-//! alive meanwhile.
+//! Creates the Redis streams and consumer groups for a group's shards (protocol: "Resharding").
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +10,10 @@ use crate::meter;
 use crate::refusal::CoordinatorError;
 use crate::shared::Services;
 
-/// What fails within this time is tried once more.
+/// An attempt that fails faster than this is retried once.
 const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// Creates what is not there yet; safe to repeat. Does nothing where nothing is provisioned.
+/// Creates missing streams and consumer groups. Idempotent; a no-op if provisioning is disabled.
 pub(crate) async fn provision(
     services: &Services,
     group: &GroupKey,
@@ -30,15 +29,14 @@ pub(crate) async fn provision(
     if matches!(result, Err(ProvisionError::Store(StoreError::Unavailable(_))))
         && started.elapsed() < FAST_FAILURE_THRESHOLD
     {
-        // A connection that broke, and no Redis that is silent: the next one is there already.
+        // A fast failure means a broken connection rather than a timeout, so a retry is cheap.
         result = provision().await;
     }
     meter::provisioned(1, result.is_ok());
     result.map_err(|error| {
-        tracing::warn!(%group, %error, "could not create the streams of the group's shards");
+        tracing::warn!(%group, %error, "failed to provision shard streams");
         let mut code = ErrorCode::ProvisioningFailed;
         let message = match &error {
-            // Names the key and what to do about it.
             ProvisionError::WrongType { .. } => format!("group {group}: {error}"),
             ProvisionError::Store(StoreError::Rejected(said)) if said.starts_with("NOPERM") => {
                 services.access.record_provision_denial(group);
@@ -53,24 +51,24 @@ pub(crate) async fn provision(
                 if matches!(error, StoreError::Unavailable(_)) {
                     code = of_store;
                 }
-                format!("the streams of group {group} could not all be created: {what}")
+                format!("failed to create the streams of group {group}: {what}")
             }
         };
         CoordinatorError::new(code, message)
     })
 }
 
-/// Mutexes that are held over a long piece of work.
+/// Keeps mutexes from expiring during a long operation.
 pub(crate) struct MutexKeepAlive<'m> {
-    /// The stream prefix whose mutex is held, and its token.
+    /// The stream prefix and its mutex token.
     pub(crate) stream: (&'m str, &'m MutexToken),
-    /// Groups whose mutexes are held, and their tokens.
     pub(crate) groups: Vec<(GroupKey, MutexToken)>,
 }
 
 impl MutexKeepAlive<'_> {
-    /// Runs `work` and renews every mutex each third of its TTL until it ends. A mutex that could not be
-    /// renewed shows when something is committed under it.
+    /// Runs `work`, renewing the mutexes every third of their TTL.
+    ///
+    /// Renewal failures are only logged: the next write under a lost mutex fails.
     pub(crate) async fn run<T>(&self, services: &Services, work: impl Future<Output = T>) -> T {
         let interval = (services.settings.mutex_ttl / 3).max(Duration::from_millis(1));
         tokio::pin!(work);
@@ -78,7 +76,7 @@ impl MutexKeepAlive<'_> {
             match tokio::time::timeout(interval, &mut work).await {
                 Ok(result) => return result,
                 Err(_) => {
-                    // Both at once: the work must not wait for an answer about a mutex.
+                    // Keep polling `work` so that a slow renewal does not delay it.
                     tokio::select! {
                         biased;
                         result = &mut work => return result,
@@ -92,11 +90,11 @@ impl MutexKeepAlive<'_> {
     async fn renew(&self, services: &Services) {
         let (prefix, token) = self.stream;
         if !matches!(services.store.extend_stream_lock(prefix, token).await, Ok(true)) {
-            tracing::debug!(prefix, "the stream's mutex could not be renewed");
+            tracing::debug!(prefix, "failed to renew stream mutex");
         }
         for (group, token) in &self.groups {
             if !matches!(services.store.extend_lock(group, token).await, Ok(true)) {
-                tracing::debug!(%group, "the group's mutex could not be renewed");
+                tracing::debug!(%group, "failed to renew group mutex");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Reads (protocol 8): from the store after the request arrived, without the mutex, without writing.
+//! Queries about a single group.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,32 +18,31 @@ use crate::service_watch::version_poll_interval;
 use crate::shared::Services;
 use crate::turn::DELETED;
 
-/// To what the end of being out of service is rounded.
 const GRACE_END_ROUNDING_MS: i64 = 100;
 
-/// A group as it was read.
+/// A group's metadata and the context needed to interpret its deadlines.
 #[derive(Clone, Debug)]
 pub struct GroupSnapshot {
-    /// The record.
+    /// The stored metadata.
     pub group: Group,
-    /// The store's time then; never before the record's last write, and that where nothing can be recorded.
+    /// The store time of the read, never earlier than the last write. While writes are blocked,
+    /// this is the time of the last write.
     pub read_at: Timestamp,
-    /// This instance is out of service (protocol 4.1 rule 1): it expires and fences nobody before. Another one may. `None` also while
-    /// another one is at work.
+    /// The end of this instance's expiry grace period (protocol: "Heartbeat processing"). `None` if
+    /// there is none, or if another instance is actively serving the group.
     pub expiry_suspended_until: Option<Timestamp>,
-    /// Why nothing can be recorded of the group; nobody is expired or fenced then.
+    /// The reason why the group cannot be written. No member is expired or fenced while it is set.
     pub blocked: Option<CoordinatorError>,
-    /// Another instance serves the group, or did until it ended: whether that one is in service is not known here.
+    /// Another instance served the group last. Its grace period is not known here.
     pub is_served_elsewhere: bool,
 }
 
-/// What a read found.
+/// The result of looking up a group.
 pub(crate) enum Presence {
-    /// A healthy record, the store's time, and why nobody can write the record all the same, if that is so.
+    /// The metadata, the store time, and an error if the mutex key has the wrong type.
     Healthy(Box<Group>, Timestamp, Option<CoordinatorError>),
-    /// A record, or its absence, that needs an operator.
+    /// The metadata is corrupt or unexpectedly missing.
     Unhealthy(CoordinatorError),
-    /// Never created, deleted, or the key is another group's.
     Absent(&'static str),
 }
 
@@ -51,7 +50,7 @@ fn store_error(group: &GroupKey, error: &StoreError) -> CoordinatorError {
     CoordinatorError::store_logged(error, "read a group", &group.hash_tag())
 }
 
-/// Looks a group up (protocol 3).
+/// Reads a group and classifies the result (protocol: "Group lifecycle").
 pub(crate) async fn presence(
     services: &Arc<Services>,
     group: &GroupKey,
@@ -90,9 +89,8 @@ pub(crate) async fn presence(
     })
 }
 
-/// A read that shows a deadline that has passed reminds the actor: another instance may have served this group
-/// and died, and then nothing else tells this one that there is somebody to expire. The read itself writes
-/// nothing.
+/// Wakes the actor if a deadline has passed. The instance that served the group may have died, and
+/// the local actor may not know about its members yet.
 fn request_tick_if_overdue(services: &Services, group: &Group, now: Timestamp) {
     let timing = &services.settings.timing;
     if group.next_deadline(timing).is_some_and(|deadline| deadline <= now)
@@ -102,12 +100,10 @@ fn request_tick_if_overdue(services: &Services, group: &Group, now: Timestamp) {
     }
 }
 
-/// One group's record.
 pub(crate) async fn group(services: &Arc<Services>, group: &GroupKey) -> Result<Group, CoordinatorError> {
     Ok(snapshot(services, group).await?.group)
 }
 
-/// One group's record, and what is to be known about its instants.
 pub(crate) async fn snapshot(
     services: &Arc<Services>,
     group: &GroupKey,
@@ -115,7 +111,8 @@ pub(crate) async fn snapshot(
     match presence(services, group).await? {
         Presence::Healthy(found, now, invalid_mutex) => {
             let blocked = blocked::write_blocker(services, group, invalid_mutex).await;
-            // Where nothing can be recorded no heartbeat can be: that none is on record says nothing about members.
+            // Heartbeats cannot be stored while writes are blocked. Freeze the clock so that
+            // members do not appear overdue.
             let actor = services.registry.get(group);
             let is_blocked =
                 blocked.is_some() || actor.is_some_and(|actor| actor.status.stats().error.is_some());
@@ -128,25 +125,25 @@ pub(crate) async fn snapshot(
     }
 }
 
-/// When this instance may expire members again, `None`: it may, or another one is at work; and whether another one serves the group.
+/// Returns [`GroupSnapshot::expiry_suspended_until`] and [`GroupSnapshot::is_served_elsewhere`].
 fn expiry_status(services: &Services, group: &Group, now: Timestamp) -> (Option<Timestamp>, bool) {
     let lease = services.lease();
     let at = Instant::now();
     let written_ago = Duration::from_millis(u64::try_from(now.since(group.updated_at)).unwrap_or(0));
-    // An actor that has yet to start will be out of service for one lease.
+    // An actor that has not started yet will begin with a full grace period.
     let (mut grace_end, mut is_served_elsewhere) = (at + lease, false);
     if let Some(handle) = services.registry.get(&group.key) {
         let stats = handle.status.stats();
         grace_end = stats.expiry_resumes_at.unwrap_or(grace_end);
-        // What was written before may be the work of a process that this one has replaced, or the group's creation. Two clocks
-        // meet here.
+        // Writes from before the actor started may come from a previous process or the group's
+        // creation. The extra second allows for comparing Redis time with the local clock.
         let since = written_ago + Duration::from_secs(1);
         let written_since_start =
             stats.started.is_some_and(|started| since < at.saturating_duration_since(started));
         let is_idle = stats.last_commit_at.is_none_or(|own| group.updated_at.since(own) > millis(lease));
         is_served_elsewhere = written_since_start && is_idle && !stats.in_txn;
         if is_served_elsewhere && let Some((seen_at, _)) = &stats.last_polled {
-            // As its next turn will have it.
+            // The actor's next transaction will extend the grace period in the same way.
             grace_end = grace_end.max(*seen_at + lease + version_poll_interval(lease));
         }
     }
@@ -154,7 +151,7 @@ fn expiry_status(services: &Services, group: &Group, now: Timestamp) -> (Option<
         return (None, true);
     }
     let remaining = millis(grace_end.saturating_duration_since(at));
-    // Two clocks meet here: rounded up, so that whoever asks again is told the same.
+    // Round up so that jitter between the two clocks does not change repeated responses.
     let at = now.plus(remaining).as_millis().saturating_add(GRACE_END_ROUNDING_MS - 1);
     let before = (remaining > 0).then(|| Timestamp::from_millis(at - at.rem_euclid(GRACE_END_ROUNDING_MS)));
     (before, is_served_elsewhere)
@@ -164,7 +161,7 @@ fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// One group at a glance, unhealthy ones too.
+/// Summarizes a group, even an unhealthy one.
 pub(crate) async fn group_summary(
     services: &Arc<Services>,
     group: &GroupKey,
@@ -178,14 +175,13 @@ pub(crate) async fn group_summary(
     }
 }
 
-/// When a group was deleted, by its tombstone.
+/// Returns the deletion time from the group's tombstone.
 pub(crate) async fn deleted_at(
     services: &Services,
     group: &GroupKey,
 ) -> Result<Option<Timestamp>, CoordinatorError> {
-    let store_error = |error: StoreError| {
-        CoordinatorError::store_logged(&error, "look whether a group was deleted", &group.to_string())
-    };
+    let store_error =
+        |error: StoreError| CoordinatorError::store_logged(&error, "read a tombstone", &group.to_string());
     Ok(match services.store.read(group).await.map_err(store_error)? {
         ReadResult::Missing { tombstone, .. } => {
             tombstone.filter(|tombstone| tombstone.belongs_to(group)).map(|tombstone| tombstone.deleted_at)
@@ -194,7 +190,7 @@ pub(crate) async fn deleted_at(
     })
 }
 
-/// What was added to histories.
+/// Returns each group's history entries after the given ID.
 pub(crate) async fn history_since(
     services: &Arc<Services>,
     groups: &[(GroupKey, EntryId)],
@@ -209,14 +205,14 @@ pub(crate) async fn history_since(
     Ok(history_since.into_iter().map(|entries| entries.into_iter().map(entry).collect()).collect())
 }
 
-/// What producers of a group are told (protocol 7).
+/// Returns the group's routing (protocol: "Producer routing").
 pub(crate) async fn routing(
     services: &Arc<Services>,
     key: &GroupKey,
 ) -> Result<ProducerRouting, CoordinatorError> {
     let group = group(services, key).await?;
     if group.provisioning_pending {
-        let message = format!("the streams of group {key} are still being created: try again");
+        let message = format!("the streams of group {key} are still being created; try again");
         return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message));
     }
     Ok(group.routing(services.settings.timing.routing_cache_ttl_ms))

@@ -1,34 +1,36 @@
-//! The Redis clock measured against the monotonic clock of this process (protocol 2, *time that jumped*).
+//! Detects forward jumps of the Redis clock (protocol: "Redis layout").
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use rsc_protocol::Timestamp;
 
-/// What two undisturbed clocks may drift apart, as a fraction: twice of what NTP corrects at most.
+/// Tolerated drift in parts per million: twice NTP's maximum slew rate.
 const MAX_DRIFT_PPM: i128 = 1_000;
-/// Parts that the observed window is kept in.
+/// Samples within one bucket are merged to bound memory.
 const BUCKETS_PER_LEASE: u32 = 16;
 
-/// How far the Redis clock was ahead of the monotonic one, at most, around one instant.
+/// An upper bound on the offset of the Redis clock from the local monotonic clock.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     taken_at: Instant,
     upper_bound_us: i64,
 }
 
-/// Finds out whether Redis time gained more than a tenth of a lease on the monotonic clock within the last
-/// lease, in one jump or in many. The gain between two round trips counts as far as it is certain: from the
-/// beginning of the first to the end of the second. That is what the promise needs, as a member counts its lease
-/// from before the first, and nobody is granted anything before the second has ended.
+/// Detects when Redis time gains more than a tenth of a lease on the monotonic clock within one
+/// lease period, in one step or several.
 ///
-/// Redis time is taken in the whole milliseconds that records are made of.
+/// Only the certain gain counts, measured from the start of one round trip to the end of a later
+/// one. That is sufficient: a member measures its lease from before the first round trip, and no
+/// shard is granted before the second ends.
+///
+/// Redis time has millisecond resolution, like stored timestamps.
 #[derive(Clone, Debug)]
 pub(crate) struct ClockJumpDetector {
     lease: Duration,
     origin: Instant,
-    /// Oldest first. Exactly one of them is older than a lease, once there has been one: a jump is measured from
-    /// before the oldest lease that still runs, however seldom this actor looks.
+    /// Oldest first. One sample older than a lease is kept, so that the baseline predates every
+    /// running lease however rarely the actor samples.
     samples: VecDeque<Sample>,
 }
 
@@ -37,8 +39,9 @@ impl ClockJumpDetector {
         ClockJumpDetector { lease, origin: now, samples: VecDeque::new() }
     }
 
-    /// Takes in that Redis said `redis` in a round trip from `before` to `after`; `true` if time has jumped.
-    /// After a jump the new time is the one to compare with.
+    /// Adds the Redis time returned by a round trip from `before` to `after`.
+    ///
+    /// Returns `true` if the clock jumped. The new time then becomes the baseline.
     pub(crate) fn observe(&mut self, before: Instant, after: Instant, redis: Timestamp) -> bool {
         let redis_us = redis.as_millis().saturating_mul(1_000);
         let lower_bound_us = redis_us.saturating_sub(self.since_origin(after));
@@ -52,14 +55,14 @@ impl ClockJumpDetector {
     }
 
     fn since_origin(&self, at: Instant) -> i64 {
-        // Before the origin only if a caller measured before it made this clock: 0 is then exact enough.
+        // Saturating to zero is accurate enough for an instant taken just before `new`.
         i64::try_from(at.saturating_duration_since(self.origin).as_micros()).unwrap_or(i64::MAX)
     }
 
     fn exceeds_tolerance(&self, now: Instant, lower_bound_us: i64) -> bool {
         let micros = |length: Duration| i128::try_from(length.as_micros()).unwrap_or(i128::MAX);
-        // Drift counts like jumps as long as it cannot be much. An actor that knows of a live member looks once
-        // a lease; what it has missed after a longer time is not this clock's to tell.
+        // An actor with active members samples at least once per lease. Allow for drift only over
+        // longer gaps, where it can add up to look like a jump.
         let allowed = |age: Duration| {
             let drift = micros(age.saturating_sub(2 * self.lease));
             micros(self.lease) / 10 + drift.saturating_mul(MAX_DRIFT_PPM) / 1_000_000
@@ -101,7 +104,7 @@ mod tests {
             Fixture { start, clock: ClockJumpDetector::new(LEASE, start) }
         }
 
-        /// A round trip of `trip_ms` that ends at `at_ms`, in whose middle Redis is `ahead_ms` ahead.
+        /// Simulates a round trip of `trip_ms` ending at `at_ms`, with Redis `ahead_ms` ahead.
         fn observe(&mut self, at_ms: u64, trip_ms: u64, ahead_ms: i64) -> bool {
             let at = |ms: u64| self.start + Duration::from_millis(ms);
             let middle = i64::try_from(at_ms - trip_ms / 2).unwrap();
@@ -111,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_clock_never_jumps() {
+    fn steady_clock_never_jumps() {
         let mut fixture = Fixture::new();
         for step in 1..20_000 {
             assert!(!fixture.observe(step * 37, step % 30, 0));
@@ -120,14 +123,14 @@ mod tests {
     }
 
     #[test]
-    fn more_than_a_tenth_of_a_lease_is_a_jump_and_less_is_none() {
+    fn threshold_is_a_tenth_of_a_lease() {
         let mut fixture = Fixture::new();
         assert!(!fixture.observe(1_000, 2, 0));
         assert!(!fixture.observe(2_000, 2, 1_490));
         let mut fixture = Fixture::new();
         assert!(!fixture.observe(1_000, 2, 0));
         assert!(fixture.observe(2_000, 2, 1_510));
-        assert!(!fixture.observe(3_000, 2, 1_510), "the new time is the one to compare with");
+        assert!(!fixture.observe(3_000, 2, 1_510), "the baseline is reset after a jump");
     }
 
     #[test]
@@ -140,10 +143,9 @@ mod tests {
         assert_eq!(jumps.count(), 1);
     }
 
-    /// Nothing happens for six leases, then 90 ms are gained every 500 ms: noticed as soon as that exceeds a tenth
-    /// within a lease and somebody looks, and not before.
+    /// After six steady leases, Redis gains 90 ms every 500 ms.
     #[test]
-    fn the_sum_of_small_steps_within_a_lease_stays_under_a_tenth_however_seldom_it_is_looked() {
+    fn detects_accumulated_gain_at_any_sampling_rate() {
         let gained = |at: u64| i64::try_from(at.saturating_sub(90_000) / 500).unwrap() * 90;
         for every in [40, 700, 900, 1_000, 3_000, 7_000, 14_000, 15_000, 16_000] {
             let mut fixture = Fixture::new();
@@ -152,23 +154,21 @@ mod tests {
                 let noticed = fixture.observe(*at, 0, gained(*at));
                 assert!(
                     noticed || within_lease <= 1_500,
-                    "{within_lease} ms gained at {at}, looked every {every} ms"
+                    "{within_lease} ms gained at {at}, sampled every {every} ms"
                 );
                 noticed
             });
-            let noticed = noticed.unwrap_or_else(|| panic!("never noticed, looked every {every} ms"));
-            assert!(gained(noticed) > 1_500, "noticed at {noticed}, looked every {every} ms");
+            let noticed = noticed.unwrap_or_else(|| panic!("never detected, sampled every {every} ms"));
+            assert!(gained(noticed) > 1_500, "detected at {noticed}, sampled every {every} ms");
         }
     }
 
-    /// The last look before the first step counts, even if it is long ago: who looks once a lease must not
-    /// forget it at the look after.
     #[test]
-    fn steps_on_both_sides_of_a_look_add_up() {
+    fn keeps_baseline_older_than_one_lease() {
         let mut fixture = Fixture::new();
         assert!(!fixture.observe(1_000, 0, 0));
         assert!(!fixture.observe(16_000, 0, 1_400), "the first step");
-        assert!(!fixture.observe(17_500, 0, 1_400), "the first look is more than a lease ago");
+        assert!(!fixture.observe(17_500, 0, 1_400), "the first sample is over a lease old");
         assert!(fixture.observe(27_000, 0, 2_800), "the second step, within a lease of the first");
     }
 
@@ -182,20 +182,20 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_round_trip_proves_nothing() {
+    fn slow_round_trip_is_not_a_jump() {
         let mut fixture = Fixture::new();
         assert!(!fixture.observe(1_000, 2, 0));
-        // Redis answered at once and the answer was late: nothing is gained.
+        // Redis reads its clock at the start of the round trip.
         let late = fixture.start + Duration::from_millis(6_000);
         let redis = Timestamp::from_millis(1_700_000_000_000 + 1_001);
         assert!(!fixture.clock.observe(fixture.start + Duration::from_millis(1_000), late, redis));
-        // Redis answered at the very end: nothing is gained either.
+        // Redis reads its clock at the end of the round trip.
         let redis = Timestamp::from_millis(1_700_000_000_000 + 11_000);
         assert!(!fixture.clock.observe(late, fixture.start + Duration::from_millis(11_000), redis));
     }
 
     #[test]
-    fn time_that_runs_backwards_and_returns_has_jumped_once() {
+    fn step_back_and_forward_is_one_jump() {
         let mut fixture = Fixture::new();
         assert!(!fixture.observe(1_000, 2, 0));
         assert!(!fixture.observe(2_000, 2, -5_000));
@@ -204,15 +204,15 @@ mod tests {
     }
 
     #[test]
-    fn an_old_sample_is_compared_with_allowance_for_drift() {
+    fn allows_for_drift_since_old_sample() {
         let hour = 3_600_000;
         let mut fixture = Fixture::new();
         assert!(!fixture.observe(1_000, 2, 0));
-        // A thousandth of an hour is 3.6 s, beside the tenth of a lease.
+        // The tolerance is 3.6 s of drift plus a tenth of a lease.
         assert!(!fixture.observe(hour, 2, 5_000));
         let mut fixture = Fixture::new();
         assert!(!fixture.observe(1_000, 2, 0));
-        assert!(fixture.observe(30_900, 2, 1_510), "none within two leases");
+        assert!(fixture.observe(30_900, 2, 1_510), "no drift allowance within two leases");
         let mut fixture = Fixture::new();
         assert!(!fixture.observe(1_000, 2, 0));
         assert!(fixture.observe(hour, 2, 5_200));

@@ -1,4 +1,4 @@
-//! Commits that replicas may not have (protocol 12, `redis.wait-replicas`; ADR 0017): while that is so, answers start nothing.
+//! Tracks groups whose last commit reached fewer than `redis.wait-replicas` replicas.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -12,12 +12,12 @@ use rsc_store::ReplicaShortfall;
 use crate::inbox::{Envelope, Request};
 use crate::meter;
 
-/// The groups of this process whose last commits too few replicas have, for people.
+/// The time of each under-replicated group's last commit.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicationTracker(Mutex<BTreeMap<GroupKey, Instant>>);
 
 impl ReplicationTracker {
-    /// Notes what the last commit of a group has come to.
+    /// Tracks the replication result of a group's latest commit.
     pub(crate) fn track(&self, group: &GroupKey, shortfall: Option<ReplicaShortfall>) {
         let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let changed = match shortfall {
@@ -29,15 +29,14 @@ impl ReplicationTracker {
             Some(ReplicaShortfall { required: wanted, confirmed }) => {
                 meter::replica_shortfall();
                 if changed {
-                    tracing::warn!(%group, wanted, confirmed, "replicas do not have the last commit: nobody starts a shard of this group until they do");
+                    tracing::warn!(%group, wanted, confirmed, "commit is under-replicated; withholding new grants");
                 }
             }
-            None if changed => tracing::info!(%group, "replicas have everything again"),
+            None if changed => tracing::info!(%group, "replicas caught up"),
             None => {}
         }
     }
 
-    /// The group is gone.
     pub(crate) fn remove(&self, group: &GroupKey) {
         let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if groups.remove(group).is_some() {
@@ -45,7 +44,8 @@ impl ReplicationTracker {
         }
     }
 
-    /// The number of those that were found so within `age`: what this instance no longer serves it knows nothing of.
+    /// Counts under-replicated groups. Entries older than `max_age` are dropped, since this
+    /// instance may no longer serve them.
     pub(crate) fn count(&self, max_age: Duration) -> usize {
         let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         groups.retain(|_, at| at.elapsed() <= max_age);

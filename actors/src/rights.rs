@@ -1,4 +1,4 @@
-//! Rights that the Redis user lacks, as `/monitoring/health` tells them.
+//! Checks for missing Redis ACL permissions and other conditions that block writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
@@ -10,53 +10,49 @@ use tokio::sync::Mutex;
 
 use crate::shared::Services;
 
-/// How long the answer is good for.
 const CACHE_TTL: Duration = Duration::from_secs(1);
-/// How long a look may take: people wait for it. What was known stands until one succeeds.
+/// Short, because health requests wait for the check. The previous result is kept on timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Of how many streams the keys are tried at a time; the next look goes on with the next ones.
+/// Successive checks rotate through the streams.
 const MAX_STREAMS_PER_CHECK: usize = 64;
-/// Of how many groups of each of them.
 const MAX_GROUPS_PER_STREAM: usize = 4;
 
-/// For how long it is told that streams could not be created for want of a right: time to look at health, and less than the alert
-/// `RscDegraded` waits, so that one mistyped name alarms nobody.
+/// How long a denied provisioning attempt is reported. Shorter than the `for` duration of the
+/// `RscDegraded` alert, so that one mistyped stream name does not fire it.
 const PROVISION_DENIAL_TTL: Duration = Duration::from_secs(90);
-/// Of how many streams that is remembered.
 const MAX_PROVISION_DENIALS: usize = 64;
 
-/// What was found, and where to go on.
+/// Runs access checks and caches the result.
 #[derive(Debug, Default)]
 pub(crate) struct AccessChecker {
     last_check: Mutex<LastCheck>,
-    /// Groups whose streams the user may not create, and when that was tried: they need not exist, so that nobody else looks
-    /// at them.
+    /// When provisioning was last denied, by group. These groups may not exist, so they would not
+    /// be checked otherwise.
     provision_denials: std::sync::Mutex<BTreeMap<GroupKey, Instant>>,
 }
 
-/// What the redis user may not do and has to, or what keeps the servers from writing.
+/// A missing Redis permission, or another reason why Redis rejects writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessProblem {
-    /// In a sentence, with the remedy.
+    /// A description of the problem and how to fix it.
     pub message: String,
-    /// The last look succeeded and found it. Otherwise it is from before, and may be over: what is wrong now explains more.
+    /// `false` if the latest check failed, so this result is from an earlier one and may be stale.
     pub is_current: bool,
 }
 
 #[derive(Debug, Default)]
 struct LastCheck {
     at: Option<Instant>,
-    /// What people are told.
     problem: Option<AccessProblem>,
-    /// Streams on which something was refused: they are looked at each time until it is not.
+    /// Streams with missing permissions. Included in every check until they pass.
     denied_streams: BTreeSet<String>,
-    /// The last stream that was looked at in its turn.
+    /// The last stream of the previous batch.
     cursor: Option<String>,
 }
 
 impl AccessChecker {
-    /// What there is to tell; `None`: nothing that is known, or the store does not say. `afresh`:
-    /// something was refused just now, and what was found before may be older than that.
+    /// Returns the last known access problem, refreshing it if it is stale or `force_refresh` is
+    /// set.
     pub(crate) async fn check(
         &self,
         services: &Services,
@@ -70,12 +66,12 @@ impl AccessChecker {
             return last_check.problem.clone();
         }
         let started = Instant::now();
-        // Also when whoever asks gives up.
+        // Set this first so that a cancelled check is rate-limited too.
         last_check.at = Some(started);
         if let Some(problem) = &mut last_check.problem {
             problem.is_current = false;
         }
-        // Also of groups that nobody could list, perhaps for want of a right.
+        // Add locally known groups: the caller may have lacked permission to read the index.
         let provision_denials = self.provision_denials();
         let groups: BTreeSet<GroupKey> = groups
             .iter()
@@ -110,7 +106,7 @@ impl AccessChecker {
                     batch.contains(&stream) && !is_denied(&stream)
                 });
                 last_check.denied_streams = batch.into_iter().filter(is_denied).collect();
-                // A group on the one master that refuses writes notices by itself.
+                // If only some masters reject writes, the affected groups report their own errors.
                 services.write_errors.set_global(no_writes.as_ref().filter(|_| is_everywhere));
                 if missing.is_empty() && no_writes.is_none() {
                     services.write_errors.clear_before(started);
@@ -122,8 +118,8 @@ impl AccessChecker {
                 let message = missing.first().map(|first| format!("{first}{others}")).or(no_writes);
                 last_check.problem = message.map(|message| AccessProblem { message, is_current: true });
             }
-            Ok(Err(error)) => tracing::debug!(%error, "could not look what the redis user may do"),
-            Err(_) => tracing::debug!("nobody has told in time what the redis user may do"),
+            Ok(Err(error)) => tracing::debug!(%error, "Redis access check failed"),
+            Err(_) => tracing::debug!("Redis access check timed out"),
         }
         last_check.at = Some(Instant::now());
         last_check.problem.clone()
@@ -131,7 +127,7 @@ impl AccessChecker {
 }
 
 impl AccessChecker {
-    /// The user may not create this group's streams.
+    /// Remembers that Redis denied permission to create the group's streams.
     pub(crate) fn record_provision_denial(&self, group: &GroupKey) {
         let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
         if provision_denials.len() < MAX_PROVISION_DENIALS {
@@ -157,7 +153,7 @@ impl AccessChecker {
 }
 
 impl LastCheck {
-    /// The streams that are looked at now.
+    /// Returns the next streams in the rotation, plus those that were denied before.
     fn next_batch(&mut self, streams: &BTreeSet<String>) -> BTreeSet<String> {
         let cursor = self.cursor.as_ref();
         let after = streams.iter().filter(|stream| cursor.is_none_or(|cursor| *stream > cursor));
@@ -181,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_stream_has_its_turn_and_refused_ones_have_each() {
+    fn rotates_through_streams_and_rechecks_denied_ones() {
         let streams: BTreeSet<String> = (0..150).map(|number| format!("s{number:03}")).collect();
         let mut last_check = LastCheck {
             denied_streams: BTreeSet::from(["s001".to_owned(), "gone".to_owned()]),
@@ -199,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn one_refused_creation_raises_no_alert() {
+    fn single_provision_denial_does_not_fire_alert() {
         let rules = include_str!("../../deploy/prometheus/rules.yml");
         let rule = rules.split("- alert: ").find(|rule| rule.starts_with("RscDegraded\n")).unwrap();
         let minutes =

@@ -1,8 +1,8 @@
-//! Whether this instance may judge the members of a group: *out of service*, protocol 4.1 rule 1.
+//! The expiry grace period (protocol: "Heartbeat processing").
 //!
-//! A stall of the process, an outage of Redis or a rollback of its data must not cost every member its place.
-//! While one lasts and for one lease after it nobody is expired, fenced for slowness or pruned; after a jump of
-//! Redis time nothing new is granted for that lease either.
+//! Missing heartbeats can mean that the coordinator or Redis was unavailable, not that members
+//! failed. For one lease period after such an event, the actor keeps serving requests but suspends
+//! expiry, timeout fencing and pruning. A Redis clock jump also suspends new grants.
 
 use std::time::{Duration, Instant};
 
@@ -12,20 +12,20 @@ use rsc_protocol::Timestamp;
 
 use crate::redis_clock::ClockJumpDetector;
 
-/// Why an instance went out of service.
+/// The event that started a grace period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GraceCause {
-    /// The process, or the thread of this actor, did not run for more than a quarter of a lease.
+    /// The actor's thread or a request thread was paused for more than a quarter of a lease.
     ProcessPaused,
-    /// For half a lease no turn could be finished.
+    /// No transaction completed for half a lease, despite attempts.
     NoProgress,
     /// Redis time jumped forward.
     ClockJumped,
-    /// The record is older than what this actor has committed or seen.
+    /// The stored metadata is older than a version this actor has seen.
     VersionRegressed,
-    /// The key was gone and came back.
+    /// The metadata key reappeared after being missing.
     KeyRestored,
-    /// A correction round began, or one is on that is younger than a lease.
+    /// A metadata correction started less than one lease ago.
     MetadataCorrection,
 }
 
@@ -42,28 +42,28 @@ impl GraceCause {
     }
 }
 
-/// What one actor knows about its own right to judge. Pure: every instant is given to it.
+/// Tracks one actor's grace period. Reads no clock; callers pass in the time.
+///
+/// The `on_*` methods return a cause if the event starts or extends the grace period.
 #[derive(Clone, Debug)]
 pub(crate) struct ExpiryGrace {
     lease: Duration,
-    /// From here on members may be expired.
     expiry_resumes_at: Instant,
-    /// From here on shards may be granted.
     grants_resume_at: Instant,
-    /// The first of the turns since which none has finished.
+    /// The start of the first transaction since the last successful one.
     trying_since: Option<Instant>,
-    /// The latest stall that has been taken into account.
+    /// The end of the latest process pause already handled.
     last_pause: Option<Instant>,
-    /// This actor's last commit, and when it was made.
+    /// The version and time of this actor's last commit.
     own_commit: Option<(StoreVersion, Instant)>,
-    /// The latest state that this actor, or the supervisor for it, has seen stored.
+    /// The latest stored version seen by this actor or polled by the supervisor.
     last_seen: Option<StoreVersion>,
     key_was_missing: bool,
     clock: ClockJumpDetector,
 }
 
 impl ExpiryGrace {
-    /// An actor that has just started: out of service for one lease.
+    /// Starts with a grace period, since members may have had no coordinator until now.
     pub(crate) fn new(lease: Duration, now: Instant) -> Self {
         ExpiryGrace {
             lease,
@@ -83,35 +83,34 @@ impl ExpiryGrace {
         cause
     }
 
-    /// A turn begins: from now on this actor tries to finish one.
     pub(crate) fn on_txn_started(&mut self, now: Instant) {
         self.trying_since.get_or_insert(now);
     }
 
-    /// The turn reached the store and came to an end there.
+    /// Called only for transactions that did not fail.
     pub(crate) fn on_txn_finished(&mut self) {
         self.trying_since = None;
     }
 
-    /// The store has answered at last: did that take half a lease or more?
+    /// Starts a grace period if reaching the store took half a lease or more.
     pub(crate) fn on_store_reply(&mut self, now: Instant) -> Option<GraceCause> {
         let tried = now.saturating_duration_since(self.trying_since?);
         if tried < self.lease / 2 {
             return None;
         }
-        // The time spent is accounted for; the rest of this turn counts anew.
+        // Count this outage only once.
         self.trying_since = Some(now);
         Some(self.suspend_expiry(now, GraceCause::NoProgress))
     }
 
-    /// The process stalled last until `ended`.
+    /// Handles the end time of the latest pause reported by the watchdog.
     pub(crate) fn on_process_pause(&mut self, ended: Option<Instant>) -> Option<GraceCause> {
         let ended = ended.filter(|ended| self.last_pause.is_none_or(|known| known < *ended))?;
         self.last_pause = Some(ended);
         Some(self.suspend_expiry(ended, GraceCause::ProcessPaused))
     }
 
-    /// Redis said that it is `redis`, in a round trip from `before` to `after`.
+    /// Handles the Redis time returned by a round trip from `before` to `after`.
     pub(crate) fn on_redis_time(
         &mut self,
         before: Instant,
@@ -125,8 +124,7 @@ impl ExpiryGrace {
         Some(self.suspend_expiry(after, GraceCause::ClockJumped))
     }
 
-    /// The record was found with this stamp. No successor of what this actor has committed or seen before: Redis lost
-    /// writes.
+    /// Handles a loaded version. If it does not follow the last seen version, Redis lost writes.
     pub(crate) fn on_loaded(&mut self, now: Instant, version: &StoreVersion) -> Option<GraceCause> {
         let was_restored = std::mem::take(&mut self.key_was_missing);
         if self.last_seen.as_ref().is_some_and(|last_seen| !is_successor(version, last_seen)) {
@@ -138,21 +136,21 @@ impl ExpiryGrace {
         was_restored.then(|| self.suspend_expiry(now, GraceCause::KeyRestored))
     }
 
-    /// The supervisor saw this state stored, at `at`. Nothing, if it is older than what is known by now.
+    /// Handles a version polled by the supervisor. Ignores it if a newer one has been seen since.
     pub(crate) fn on_polled(&mut self, at: Instant, version: &StoreVersion) {
         if self.last_seen.as_ref().is_some_and(|last_seen| is_successor(version, last_seen)) {
             self.observe_version(at, version);
         }
     }
 
-    /// Whether nothing else than this state has been seen stored since.
     pub(crate) fn is_last_seen(&self, version: &StoreVersion) -> bool {
         self.last_seen.as_ref() == Some(version)
     }
 
-    /// While another instance serves the group and this one commits nothing, Redis can lose many of the other's
-    /// lease renewals, and what is left looks to this one like what it has always known. So it judges nobody before
-    /// a lease has passed since the other was last seen at work, and the time in which it may have gone on unseen.
+    /// Extends the grace period while only another instance is writing to the group.
+    ///
+    /// Redis could lose that instance's lease renewals without this one noticing. Expiry therefore
+    /// waits one lease after the last observed write, plus one poll interval for unobserved ones.
     fn observe_version(&mut self, at: Instant, version: &StoreVersion) {
         let changed = self.last_seen.as_ref().is_some_and(|last_seen| last_seen != version);
         let own = self.own_commit.as_ref();
@@ -165,49 +163,47 @@ impl ExpiryGrace {
         self.last_seen = Some(version.clone());
     }
 
-    /// A correction round is on that is younger than one lease. `Some` when that is news.
+    /// Extends the grace period during the first lease of a metadata correction. Returns a cause
+    /// only if expiry was not already suspended.
     pub(crate) fn on_recent_correction(&mut self, now: Instant) -> Option<GraceCause> {
         let changed = self.may_expire(now);
         let cause = self.suspend_expiry(now, GraceCause::MetadataCorrection);
         changed.then_some(cause)
     }
 
-    /// The key is gone.
     pub(crate) fn on_key_missing(&mut self) {
         self.key_was_missing = true;
     }
 
-    /// The group does not exist: what comes under its name succeeds nothing.
+    /// Forgets the versions seen, so that a recreated group does not look like a regression.
     pub(crate) fn on_group_absent(&mut self) {
         self.own_commit = None;
         self.last_seen = None;
         self.key_was_missing = false;
     }
 
-    /// This actor's own write was applied.
     pub(crate) fn on_committed(&mut self, now: Instant, version: &StoreVersion) {
         self.own_commit = Some((version.clone(), now));
         self.last_seen = Some(version.clone());
     }
 
-    /// Whether members may be expired, fenced for slowness and pruned.
+    /// Returns whether members may be expired, fenced for timeouts and pruned.
     pub(crate) fn may_expire(&self, now: Instant) -> bool {
         now >= self.expiry_resumes_at
     }
 
-    /// Whether something new may be granted.
+    /// Returns whether new shards may be granted.
     pub(crate) fn may_grant(&self, now: Instant) -> bool {
         now >= self.grants_resume_at
     }
 
-    /// From when on members may be expired, as things stand.
     pub(crate) fn expiry_resumes_at(&self) -> Instant {
         self.expiry_resumes_at
     }
 }
 
-/// How often an instance looks at what others record in a group that it does not serve itself: a third of a lease, so
-/// that no loss of more than that goes unnoticed.
+/// Returns how often the supervisor polls group versions. This bounds the span of writes that Redis
+/// can lose unnoticed.
 pub(crate) fn version_poll_interval(lease: Duration) -> Duration {
     lease / 3
 }

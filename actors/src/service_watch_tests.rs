@@ -7,7 +7,6 @@ struct Fixture {
     grace: ExpiryGrace,
 }
 
-/// A watch that has been in service for long.
 fn past_startup_grace() -> Fixture {
     let start = Instant::now();
     let mut fixture = Fixture { start, grace: ExpiryGrace::new(LEASE, start) };
@@ -21,7 +20,6 @@ impl Fixture {
         self.start + Duration::from_millis(ms)
     }
 
-    /// Out of service from `ms` on for exactly one lease.
     fn assert_suspended_for_one_lease_from(&self, ms: u64) {
         let resumes_at = self.at(ms) + LEASE;
         assert!(!self.grace.may_expire(self.at(ms)));
@@ -36,21 +34,21 @@ fn version(revision: u64, live_revision: u64, write_id: &str) -> StoreVersion {
 }
 
 #[test]
-fn just_started_is_out_of_service_for_one_lease() {
+fn suspends_expiry_after_startup() {
     let start = Instant::now();
     let grace = ExpiryGrace::new(LEASE, start);
     let fixture = Fixture { start, grace };
     fixture.assert_suspended_for_one_lease_from(0);
-    assert!(fixture.grace.may_grant(start), "granting needs no waiting after a start");
+    assert!(fixture.grace.may_grant(start), "startup does not suspend grants");
 }
 
 #[test]
-fn a_stall_counts_once_from_its_end() {
+fn counts_pause_once_from_its_end() {
     let mut fixture = past_startup_grace();
     assert_eq!(fixture.grace.on_process_pause(None), None);
     let ended = fixture.at(0);
     assert_eq!(fixture.grace.on_process_pause(Some(ended)), Some(GraceCause::ProcessPaused));
-    assert_eq!(fixture.grace.on_process_pause(Some(ended)), None, "the same stall again");
+    assert_eq!(fixture.grace.on_process_pause(Some(ended)), None, "same pause");
     fixture.assert_suspended_for_one_lease_from(0);
     let later = fixture.at(4_000);
     assert_eq!(fixture.grace.on_process_pause(Some(later)), Some(GraceCause::ProcessPaused));
@@ -58,7 +56,7 @@ fn a_stall_counts_once_from_its_end() {
 }
 
 #[test]
-fn an_old_stall_does_not_shorten_what_is_left() {
+fn earlier_pause_does_not_shorten_grace_period() {
     let mut fixture = past_startup_grace();
     fixture.grace.on_txn_started(fixture.at(0));
     fixture.grace.on_store_reply(fixture.at(9_000));
@@ -67,7 +65,7 @@ fn an_old_stall_does_not_shorten_what_is_left() {
 }
 
 #[test]
-fn an_idle_group_is_no_stall() {
+fn idle_time_does_not_suspend_expiry() {
     let mut fixture = past_startup_grace();
     fixture.grace.on_txn_started(fixture.at(0));
     assert_eq!(fixture.grace.on_store_reply(fixture.at(5)), None);
@@ -78,20 +76,20 @@ fn an_idle_group_is_no_stall() {
 }
 
 #[test]
-fn half_a_lease_without_a_finished_turn_is_out_of_service() {
+fn suspends_expiry_after_half_a_lease_without_progress() {
     let mut fixture = past_startup_grace();
     fixture.grace.on_txn_started(fixture.at(0));
     assert_eq!(fixture.grace.on_store_reply(fixture.at(7_499)), None, "less than half a lease");
     fixture.grace.on_txn_finished();
 
-    // Several turns that fail are one attempt to finish one.
+    // Consecutive failures are measured from the first one.
     for failed in [10_000, 12_000, 15_000] {
         fixture.grace.on_txn_started(fixture.at(failed));
     }
     fixture.grace.on_txn_started(fixture.at(17_400));
     assert_eq!(fixture.grace.on_store_reply(fixture.at(17_500)), Some(GraceCause::NoProgress));
     fixture.assert_suspended_for_one_lease_from(17_500);
-    // The same turn goes on: its start is not counted again.
+    // The same outage is not counted twice.
     assert_eq!(fixture.grace.on_store_reply(fixture.at(17_600)), None);
     fixture.grace.on_txn_finished();
     fixture.grace.on_txn_started(fixture.at(40_000));
@@ -100,7 +98,7 @@ fn half_a_lease_without_a_finished_turn_is_out_of_service() {
 }
 
 #[test]
-fn a_jump_of_redis_time_stops_expiry_and_grants() {
+fn clock_jump_suspends_expiry_and_grants() {
     let mut fixture = past_startup_grace();
     let redis = |ms: i64| Timestamp::from_millis(1_700_000_000_000 + ms);
     assert_eq!(fixture.grace.on_redis_time(fixture.at(0), fixture.at(1), redis(0)), None);
@@ -116,7 +114,7 @@ fn a_jump_of_redis_time_stops_expiry_and_grants() {
 }
 
 #[test]
-fn everything_but_a_time_jump_leaves_grants_alone() {
+fn other_causes_do_not_suspend_grants() {
     let mut fixture = past_startup_grace();
     fixture.grace.on_process_pause(Some(fixture.at(0)));
     fixture.grace.on_txn_started(fixture.at(0));
@@ -128,7 +126,7 @@ fn everything_but_a_time_jump_leaves_grants_alone() {
 }
 
 #[test]
-fn what_is_older_than_the_own_last_commit_is_a_loss() {
+fn detects_regression_from_own_commit() {
     for (found, older) in [
         (version(4, 99, "x"), true),
         (version(5, 8, "x"), true),
@@ -149,18 +147,17 @@ fn what_is_older_than_the_own_last_commit_is_a_loss() {
 }
 
 #[test]
-fn without_anything_seen_no_record_is_old() {
+fn first_load_is_not_a_regression() {
     let mut fixture = past_startup_grace();
     assert_eq!(fixture.grace.on_loaded(fixture.at(0), &version(1, 0, "")), None);
 }
 
 #[test]
-fn what_another_has_committed_and_is_gone_again_is_a_loss_too() {
+fn detects_loss_of_peer_commit() {
     for polled in [false, true] {
         let mut fixture = past_startup_grace();
         let now = fixture.at(0);
         fixture.grace.on_committed(now, &version(5, 9, "own"));
-        // By a turn of this actor, or by the supervisor.
         match polled {
             true => fixture.grace.on_polled(now, &version(5, 12, "other")),
             false => assert_eq!(fixture.grace.on_loaded(now, &version(5, 12, "other")), None),
@@ -172,7 +169,7 @@ fn what_another_has_committed_and_is_gone_again_is_a_loss_too() {
 }
 
 #[test]
-fn an_old_sighting_says_nothing() {
+fn ignores_stale_polled_version() {
     let mut fixture = past_startup_grace();
     let now = fixture.at(0);
     fixture.grace.on_committed(now, &version(5, 12, "own"));
@@ -181,9 +178,8 @@ fn an_old_sighting_says_nothing() {
     assert!(fixture.grace.may_expire(now));
 }
 
-/// The other's last renewals may be lost, and nothing of that can be seen here.
 #[test]
-fn who_only_watches_another_serve_judges_nobody_for_a_lease_and_a_look() {
+fn suspends_expiry_while_only_peer_writes() {
     let mut fixture = past_startup_grace();
     let poll_interval = version_poll_interval(LEASE);
     fixture.grace.on_committed(fixture.at(0), &version(5, 9, "own"));
@@ -191,32 +187,32 @@ fn who_only_watches_another_serve_judges_nobody_for_a_lease_and_a_look() {
     fixture.grace.on_polled(later, &version(5, 10, "other"));
     assert!(!fixture.grace.may_expire(later + LEASE + poll_interval - Duration::from_millis(1)));
     assert!(fixture.grace.may_expire(later + LEASE + poll_interval));
-    // Unchanged since: the wait does not begin anew.
+    // An unchanged version does not extend the grace period.
     let later = later + LEASE;
     assert_eq!(fixture.grace.on_loaded(later, &version(5, 10, "other")), None);
     assert!(fixture.grace.may_expire(later + poll_interval));
 }
 
 #[test]
-fn who_serves_too_or_alone_judges() {
+fn allows_expiry_when_also_writing_or_alone() {
     let mut fixture = past_startup_grace();
     let mut at = fixture.at(0);
     fixture.grace.on_committed(at, &version(5, 9, "own"));
     at += LEASE;
     assert_eq!(fixture.grace.on_loaded(at, &version(5, 10, "other")), None);
-    assert!(fixture.grace.may_expire(at), "the last own commit is a lease old, and no older");
+    assert!(fixture.grace.may_expire(at), "own commit is exactly one lease old");
     at += LEASE;
     fixture.grace.on_committed(at, &version(5, 11, "own"));
     at += LEASE * 10;
     assert_eq!(fixture.grace.on_loaded(at, &version(5, 11, "own")), None);
-    assert!(fixture.grace.may_expire(at), "an idle group is no stall");
+    assert!(fixture.grace.may_expire(at), "idle time does not suspend expiry");
 }
 
 #[test]
-fn a_key_that_comes_back_is_out_of_service_from_then() {
+fn restored_key_suspends_expiry() {
     let mut fixture = past_startup_grace();
     fixture.grace.on_key_missing();
-    assert!(fixture.grace.may_expire(fixture.at(0)), "nothing to expire while it is gone");
+    assert!(fixture.grace.may_expire(fixture.at(0)), "a missing key has no members to expire");
     assert_eq!(
         fixture.grace.on_loaded(fixture.at(5_000), &version(3, 3, "a")),
         Some(GraceCause::KeyRestored)
@@ -226,7 +222,7 @@ fn a_key_that_comes_back_is_out_of_service_from_then() {
 }
 
 #[test]
-fn what_is_created_after_the_group_was_gone_is_compared_with_nothing() {
+fn recreated_group_is_not_a_regression() {
     let mut fixture = past_startup_grace();
     fixture.grace.on_committed(fixture.at(0), &version(9, 9, "own"));
     fixture.grace.on_key_missing();

@@ -1,27 +1,26 @@
-//! What a coordinator is told at start.
+//! Coordinator settings.
 
 use std::time::Duration;
 
-/// A hundred years: as good as for ever, and far from the end of every clock.
+/// 100 years: effectively unlimited, but safe to add to an `Instant`.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// Settings of one coordinator process; the same for every group.
 #[derive(Clone, Debug)]
 pub struct CoordinatorSettings {
-    /// Names this process, in mutex tokens and in [`crate::ActorStatus`].
+    /// Identifies this process in mutex tokens and in [`crate::ActorStatus`].
     pub instance_id: String,
     /// Heartbeat interval, lease, rebalance timeout, retention, member limit, routing cache lease.
     pub timing: rsc_core::Settings,
-    /// At most one tick of a group per interval.
+    /// Minimum time between maintenance ticks of a group.
     pub tick_interval: Duration,
-    /// How long a mutex lasts unless renewed; the store's own setting, repeated here so that long work
-    /// renews in time.
+    /// Mutex TTL, used to schedule renewals. Must match the store's setting.
     pub mutex_ttl: Duration,
-    /// How long a turn waits for a mutex that another instance holds.
+    /// How long to wait for a mutex held by another instance.
     pub mutex_acquire_timeout: Duration,
     /// How often the index of groups is read.
     pub index_refresh_interval: Duration,
-    /// Commands that may wait for one group; beyond it they are refused with `COORDINATOR_OVERLOADED`.
+    /// Maximum queued requests per group. Further requests fail with `COORDINATOR_OVERLOADED`.
     pub mailbox_capacity: usize,
     /// Arbiters (threads) that group actors are spread over; at least one.
     pub workers: usize,
@@ -31,12 +30,12 @@ pub struct CoordinatorSettings {
     pub default_shard_count: u32,
     /// The largest shard count that a stream may be created with.
     pub max_shard_count: u32,
-    /// Whether the store waits for replicas: then nobody starts a shard whose grant they may not have.
+    /// Whether commits wait for replicas. If so, grants are withheld until they are replicated.
     pub waits_for_replicas: bool,
 }
 
 impl CoordinatorSettings {
-    /// The defaults of protocol 10 and 12 for an instance of this name.
+    /// Returns the default settings (protocol: "Timing", "Configuration").
     #[must_use]
     pub fn new(instance_id: impl Into<String>) -> Self {
         CoordinatorSettings {
@@ -55,7 +54,7 @@ impl CoordinatorSettings {
         }
     }
 
-    /// The same with every duration short enough to be added to an instant.
+    /// Clamps durations so that adding them to an `Instant` cannot overflow.
     pub(crate) fn clamped(mut self) -> Self {
         for duration in [
             &mut self.tick_interval,
@@ -72,7 +71,6 @@ impl CoordinatorSettings {
         self
     }
 
-    /// The member lease.
     pub(crate) fn lease(&self) -> Duration {
         Duration::from_millis(self.timing.member_lease_ttl_ms)
     }

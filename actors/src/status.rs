@@ -1,4 +1,4 @@
-//! What `/actor` shows of a group's actor.
+//! The status that a group actor publishes for monitoring and supervision.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::refusal::CoordinatorError;
 
-/// A group's actor in this process at a glance.
+/// The status of a group's actor in this process. A "turn" is one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ActorStatus {
@@ -17,60 +17,60 @@ pub struct ActorStatus {
     pub stream_prefix: String,
     /// The consumer group.
     pub consumer_group: String,
-    /// This process.
+    /// The ID of this coordinator instance.
     pub instance_id: String,
-    /// `false`: no actor in this process yet, nothing was asked of it.
+    /// Whether this instance has started an actor for the group.
     pub running: bool,
     /// `IDLE`, `IN_TURN`, `UNHEALTHY` or `NOT_RUNNING`.
     pub state: String,
-    /// Commands that wait.
+    /// The number of queued requests.
     pub mailbox_depth: usize,
-    /// The remembered `storeRevision`.
+    /// The cached `storeRevision`.
     pub revision: Option<u64>,
-    /// The remembered `liveRevision`.
+    /// The cached `liveRevision`.
     pub live_revision: Option<u64>,
-    /// The remembered `metadataVersion`.
+    /// The cached `metadataVersion`.
     pub metadata_version: Option<u64>,
-    /// When the last turn ended, in Redis time as far as it is known.
+    /// When the last transaction ended, in estimated Redis time.
     pub last_turn_at: Option<Timestamp>,
-    /// How long it took.
+    /// The duration of the last transaction, in milliseconds.
     pub last_turn_ms: Option<u64>,
-    /// How many commands it decided on.
+    /// The number of requests in the last transaction.
     pub last_batch_size: Option<usize>,
-    /// When the last turn that time alone had asked for ended.
+    /// When the last maintenance tick ended.
     pub last_tick_at: Option<Timestamp>,
     /// When this actor last committed.
     pub last_commit_at: Option<Timestamp>,
-    /// Turns so far.
+    /// The number of transactions run.
     pub turns: u64,
-    /// Commits that found another state than the expected one.
+    /// The number of commits rejected because of a concurrent change.
     pub conflicts: u64,
-    /// Commits whose answer was lost.
+    /// The number of commits that got no reply.
     pub unknown_outcomes: u64,
-    /// Crashes after which a fresh actor took over.
+    /// The number of restarts after a panic.
     pub restarts: u64,
-    /// Members may be expired (protocol 4.1.1).
+    /// `false` during an expiry grace period, when requests are served but members are not expired.
     pub in_service: bool,
-    /// How far Redis time is behind what is recorded, in milliseconds: nothing ends until it has caught up. `null`: it
-    /// is not, or by less than a second.
+    /// How far Redis time is behind the group's last write, in milliseconds; `null` below one
+    /// second. No deadline passes until it catches up.
     pub redis_time_behind_ms: Option<i64>,
     /// Why the actor is `UNHEALTHY`.
     pub error_code: Option<ErrorCode>,
-    /// The same for people.
+    /// A human-readable description of the error.
     pub message: Option<String>,
 }
 
-/// The part of [`ActorStatus`] that the actor writes.
+/// The data behind [`ActorStatus`], updated after each transaction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ActorStats {
     /// The actor has loaded the group before.
     pub(crate) exists: bool,
     pub(crate) in_txn: bool,
     pub(crate) version: Option<StoreVersion>,
-    /// What the supervisor has seen stored since the last turn, and when.
+    /// The latest version polled by the supervisor since the last transaction, and when.
     pub(crate) last_polled: Option<(std::time::Instant, StoreVersion)>,
     pub(crate) redis_behind_ms: Option<i64>,
-    /// The group had live members in the last turn.
+    /// The group had active members after the last transaction.
     pub(crate) has_members: bool,
     pub(crate) metadata_version: Option<u64>,
     pub(crate) last_txn_at: Option<Timestamp>,
@@ -86,11 +86,11 @@ pub(crate) struct ActorStats {
     /// When the actor started.
     pub(crate) started: Option<std::time::Instant>,
     pub(crate) error: Option<CoordinatorError>,
-    /// When a turn last ended like that.
+    /// When a transaction last failed.
     pub(crate) error_at: Option<std::time::Instant>,
 }
 
-/// Written by the actor, read by anybody; outlives the actor.
+/// Shared access to [`ActorStats`]. Survives actor restarts.
 #[derive(Debug, Default)]
 pub(crate) struct StatusCell(Mutex<ActorStats>);
 

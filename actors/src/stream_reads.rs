@@ -1,8 +1,7 @@
-//! Monitoring reads of Redis streams (protocol 8): how far shards are read, who has what pending, the records
-//! themselves, a group's history. They take no mutex, write nothing, and decide nothing.
+//! Monitoring queries on Redis streams: offsets, pending messages, message contents and history.
 //!
-//! Who watches a screen must not keep Redis busy: answers of the store are shown again for a second, the same
-//! question is asked once at a time, and a few questions at a time go to the store at all.
+//! To keep dashboards from overloading Redis, results are cached for a second, identical queries
+//! share one read, and concurrency is limited.
 
 mod views;
 
@@ -28,25 +27,20 @@ use crate::refusal::CoordinatorError;
 use crate::shared::Services;
 use crate::{Coordinator, streams};
 
-/// Questions that are with the store at a time, per process.
 const MAX_CONCURRENT_READS: usize = 4;
-/// How long a question waits for its turn.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an answer is shown again.
 const CACHE_TTL: Duration = Duration::from_secs(1);
-/// Groups whose answers are remembered.
 const MAX_CACHED_GROUPS: u64 = 1_000;
-/// Kibibytes of records that are remembered.
 const MAX_CACHED_MESSAGES_KIB: u64 = 64 * 1024;
-/// Above the highest shard on record, so many indexes in a row without a stream end the search for further ones.
+/// The scan for unknown shards stops after this many consecutive indexes without a stream.
 const SCAN_WINDOW: u32 = 256;
 
-/// A group as its record stood at one version.
+/// A group and its metadata version.
 type GroupVersion = (GroupKey, u64);
-/// Pending entries by consumer, by shard; `None` where there is no such stream or group.
+/// Pending counts per consumer, by shard. `None` if the stream or consumer group does not exist.
 type Pending = BTreeMap<u32, Option<Vec<(String, u64)>>>;
 
-/// What was read a moment ago, and the permits for reading more.
+/// Runs and caches the queries.
 pub(crate) struct StreamReader {
     permits: Semaphore,
     views: Cache<GroupVersion, Arc<BTreeMap<u32, ShardView>>>,
@@ -79,7 +73,7 @@ impl Default for StreamReader {
     }
 }
 
-/// What a page weighs in the memory, a record's own weight included.
+/// Estimates a page's memory use, including per-field overhead.
 fn kibibytes(page: &MessagePage) -> u32 {
     let fields = page.messages.iter().flat_map(|message| &message.fields);
     let bytes: usize = fields.map(|(name, value)| name.len() + value.len() + 64).sum();
@@ -87,7 +81,7 @@ fn kibibytes(page: &MessagePage) -> u32 {
 }
 
 impl StreamReader {
-    /// Asks the store once it is this question's turn.
+    /// Runs `read` under the concurrency limit.
     async fn limited<T>(
         &self,
         query: &'static str,
@@ -97,7 +91,7 @@ impl StreamReader {
         let Ok(Ok(_permit)) = tokio::time::timeout(PERMIT_TIMEOUT, self.permits.acquire()).await else {
             meter::stream_read(query, "overloaded");
             let message = format!(
-                "{MAX_CONCURRENT_READS} monitoring reads of streams are under way and took too long: try again later"
+                "timed out waiting behind {MAX_CONCURRENT_READS} other monitoring reads; try again later"
             );
             return Err(CoordinatorError::new(ErrorCode::CoordinatorOverloaded, message));
         };
@@ -107,26 +101,26 @@ impl StreamReader {
     }
 }
 
-/// Which records of a shard are asked for.
+/// Selects a range of messages in one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessagesQuery {
     /// The shard.
     pub shard_index: u32,
     /// The lowest id, inclusive.
     pub lowest: EntryId,
-    /// The highest id, inclusive; below `lowest`: nothing is asked for.
+    /// The highest id, inclusive. The range is empty if it is below `lowest`.
     pub highest: EntryId,
     /// The order.
     pub order: RecordOrder,
-    /// How many records at most, at least 1.
+    /// The maximum number of messages; at least 1.
     pub limit: usize,
 }
 
 impl Coordinator {
-    /// How far each shard of a group's stream is read.
+    /// Returns the read position and lag of each shard.
     ///
     /// # Errors
-    /// As [`Coordinator::group`]; `COORDINATOR_OVERLOADED`.
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
     pub async fn offsets(&self, key: &GroupKey) -> Result<OffsetsResponse, CoordinatorError> {
         let services = self.services();
         let group = reads::group(services, key).await?;
@@ -135,17 +129,17 @@ impl Coordinator {
         let views = cache.views.try_get_with((key.clone(), group.metadata_version), fetch).await;
         let views = views.map_err(|error| (*error).clone())?;
         let groups = match views::any_backlog(&views) {
-            // Which of them are coordinated is a remark; a broken record among them does not matter here.
+            // Only used to label consumer groups as coordinated, so errors are ignored.
             true => streams::load_stream_groups(services, key.stream_prefix()).await.unwrap_or_default(),
             false => Vec::new(),
         };
         Ok(views::offsets(&group, &groups, &views))
     }
 
-    /// What each member of a group reads, by its own words and by Redis'.
+    /// Returns each member's progress, as reported by the member and by Redis.
     ///
     /// # Errors
-    /// As [`Coordinator::group`]; `COORDINATOR_OVERLOADED`.
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
     pub async fn consumption(&self, key: &GroupKey) -> Result<ConsumptionResponse, CoordinatorError> {
         let services = self.services();
         let group = reads::group(services, key).await?;
@@ -159,11 +153,11 @@ impl Coordinator {
         Ok(views::consumption(&group, &pending))
     }
 
-    /// Records of one shard.
+    /// Reads messages from one shard.
     ///
     /// # Errors
-    /// As [`Coordinator::group`]; `COORDINATOR_OVERLOADED`; `NOT_FOUND` for a shard that no record names and
-    /// that has no stream.
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`, and `NOT_FOUND` for a shard
+    /// that is neither in the metadata nor in Redis.
     pub async fn messages(
         &self,
         key: &GroupKey,
@@ -182,7 +176,7 @@ impl Coordinator {
         let is_stream = page.key_type.as_deref() == Some("stream");
         if !is_stream && !views::known_shards(&group).contains(shard) {
             let message = format!(
-                "stream {prefix} has no shard {shard}: it has {}, GET …/offsets lists them and what is left of removed ones",
+                "stream {prefix} has no shard {shard}: it has {}; the offsets list current and removed shards",
                 rsc_protocol::pluralize(group.shard_count, "shard")
             );
             return Err(CoordinatorError::new(ErrorCode::NotFound, message));
@@ -190,8 +184,9 @@ impl Coordinator {
         Ok(messages_response(key, query, &page))
     }
 
-    /// At most `limit` entries of a group's history, newest first, below `before`. Also of a group whose record is
-    /// missing or unreadable.
+    /// Returns up to `limit` history entries older than `before`, newest first.
+    ///
+    /// Works even if the group's metadata is missing or corrupt.
     ///
     /// # Errors
     /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`, `COORDINATOR_OVERLOADED`.
@@ -222,8 +217,10 @@ impl Coordinator {
     }
 }
 
-/// Looks into every shard that the record names, and searches for streams beyond them: a record may have lost an
-/// activation (protocol 5, *What remains*), or forgotten an old migration.
+/// Inspects the shards in the metadata, and scans for streams beyond them.
+///
+/// Such streams exist if Redis lost a scale-out (protocol: "Metadata correction") or an old
+/// migration was pruned.
 async fn inspect_shards(services: &Services, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
     let key = &group.key;
     let mut shards = views::known_shards(group);

@@ -1,4 +1,4 @@
-//! What concerns all groups of one stream prefix: its mutex, and its groups (protocol 6).
+//! The stream mutex, which serializes group creation and resharding on one stream prefix.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,7 +14,7 @@ use crate::refusal::CoordinatorError;
 use crate::section::{Backoff, is_unanswered};
 use crate::shared::Services;
 
-/// Takes the mutex that serialises creation and migrations on one prefix, waiting as long as a turn waits for its own.
+/// Acquires the stream mutex, waiting up to the mutex acquire timeout.
 pub(crate) async fn lock(services: &Arc<Services>, prefix: &str) -> Result<MutexToken, CoordinatorError> {
     let deadline = Instant::now() + services.settings.mutex_acquire_timeout;
     let mut backoff = Backoff::new();
@@ -24,7 +24,7 @@ pub(crate) async fn lock(services: &Arc<Services>, prefix: &str) -> Result<Mutex
             None if backoff.wait(deadline).await => {}
             None => {
                 let message =
-                    format!("another creation or migration step on stream {prefix} is under way: try again");
+                    format!("stream {prefix} is locked by another creation or migration step; try again");
                 return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message));
             }
         }
@@ -49,12 +49,11 @@ pub(crate) async fn try_lock(
     }
 }
 
-/// Gives the mutex back.
 pub(crate) async fn unlock(services: &Arc<Services>, prefix: &str, token: MutexToken) {
     release(services, HeldMutex::Stream(prefix.to_owned(), token)).await;
 }
 
-/// Whether the mutex is still ours, for another TTL.
+/// Extends the mutex by one TTL. Fails if `token` no longer holds it.
 pub(crate) async fn renew(
     services: &Services,
     prefix: &str,
@@ -63,15 +62,15 @@ pub(crate) async fn renew(
     match services.store.extend_stream_lock(prefix, token).await {
         Ok(true) => Ok(()),
         Ok(false) => {
-            let message = format!("the lock of stream {prefix} was lost: try again");
+            let message = format!("lost the mutex of stream {prefix}; try again");
             Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message))
         }
-        Err(error) => Err(CoordinatorError::store_logged(&error, "renew the lock of a stream", prefix)),
+        Err(error) => Err(CoordinatorError::store_logged(&error, "renew a stream mutex", prefix)),
     }
 }
 
-/// Every key that may be a group of this prefix: those of the index, and those that this process knows though
-/// the index may have forgotten them.
+/// Returns the [`candidates`] of every metadata key that may belong to the stream, including groups
+/// that have a local actor but are missing from the index.
 pub(crate) async fn candidates_for_stream(
     services: &Services,
     prefix: &str,
@@ -90,16 +89,15 @@ pub(crate) async fn candidates_for_stream(
     Ok(keys)
 }
 
-/// Every group of the prefix as the store has it now, in ascending order; empty when there is none.
+/// Loads all groups of a stream, sorted by name.
 ///
 /// # Errors
-/// `GROUP_METADATA_MISSING` or `GROUP_METADATA_CORRUPT` when one of them has no record to go by, `REDIS_UNAVAILABLE`.
+/// `REDIS_UNAVAILABLE`, or `GROUP_METADATA_MISSING` or `GROUP_METADATA_CORRUPT` for any of them.
 pub(crate) async fn load_stream_groups(
     services: &Services,
     prefix: &str,
 ) -> Result<Vec<Group>, CoordinatorError> {
-    let failed =
-        |error: StoreError| CoordinatorError::store_logged(&error, "look at a stream's groups", prefix);
+    let failed = |error: StoreError| CoordinatorError::store_logged(&error, "read a stream's groups", prefix);
     let mut groups = Vec::new();
     for candidates in candidates_for_stream(services, prefix).await.map_err(failed)? {
         let entry = resolve(services, candidates).await.map_err(failed)?;

@@ -1,6 +1,7 @@
-//! Heartbeats whose answers are held back (protocol 4.5): who waits, and until when.
+//! Parks heartbeat responses until the assignment changes (protocol: "Long polling").
 //!
-//! What they are compared with and answered by is [`rsc_core::waiting`]; here are the callers and the clock.
+//! The engine decides when a parked heartbeat has a new response. This module keeps the reply
+//! channels and deadlines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,20 +16,19 @@ use crate::inbox::{Envelope, Reply, Request, Response};
 use crate::meter;
 use crate::refusal::TxnError;
 
-/// Waits that end within this time of each other end in one turn. An answer may come that much early.
+/// Long polls may end this much early, so that close deadlines share one transaction.
 const DEADLINE_SLACK: Duration = Duration::from_millis(20);
 
-/// Who waits; what was asked is with the view.
 struct Caller {
     reply: oneshot::Sender<Reply>,
     span: Span,
     deadline: Instant,
 }
 
-/// The waiting heartbeats of one actor.
+/// An actor's parked heartbeats, keyed by member ID.
 #[derive(Default)]
 pub(crate) struct LongPolls {
-    /// What the state machine compares.
+    /// The requests and their last responses, for the engine to compare against.
     pub(crate) parked: rsc_core::LongPolls,
     callers: BTreeMap<String, Caller>,
     deadlines: BTreeSet<(Instant, String)>,
@@ -39,12 +39,12 @@ impl LongPolls {
         self.callers.is_empty()
     }
 
-    /// When the first of them is to be answered whatever has happened.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// The next turn answers those whose time is over, and forgets those whose callers have gone.
+    /// Marks timed-out long polls for the next transaction, dropping those whose caller
+    /// disconnected.
     pub(crate) fn mark_due(&mut self, now: Instant) {
         let mut disconnected = Vec::new();
         for (_, id) in self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now + DEADLINE_SLACK) {
@@ -58,8 +58,10 @@ impl LongPolls {
         }
     }
 
-    /// What a turn that was recorded came to: its answers, without those that are held back from now on, and with those
-    /// that no longer are. `group` is the state after it.
+    /// Parks eligible heartbeats after a commit and returns the replies that are ready to send.
+    ///
+    /// `released` holds the responses to previously parked heartbeats. `group` is the committed
+    /// state.
     pub(crate) fn settle(
         &mut self,
         replies: Vec<(Envelope, Reply)>,
@@ -90,7 +92,7 @@ impl LongPolls {
 
     fn park(&mut self, parked: ParkedHeartbeat, envelope: Envelope, deadline: Instant) {
         let id = parked.request.member_id.clone();
-        // An older one was let go by the turn that applied this one.
+        // Normally a no-op: applying this heartbeat released the member's previous one.
         drop(self.take(&id));
         self.parked.insert(parked);
         self.deadlines.insert((deadline, id.clone()));
@@ -110,7 +112,7 @@ impl LongPolls {
         Some(Envelope { request, reply: caller.reply, span: caller.span })
     }
 
-    /// Nothing came of the turn that was to answer those whose time is over.
+    /// Fails the timed-out long polls after their transaction failed.
     pub(crate) fn fail_due(
         &mut self,
         failure: &TxnError,
@@ -125,7 +127,7 @@ impl LongPolls {
         due.iter().filter_map(|id| self.take(id)).map(answer).collect()
     }
 
-    /// All of them, to be answered one way or another.
+    /// Removes all long polls. The caller must reply to them.
     pub(crate) fn take_all(&mut self) -> Vec<Envelope> {
         let all: Vec<String> = self.callers.keys().cloned().collect();
         all.iter().filter_map(|id| self.take(id)).collect()
@@ -140,7 +142,7 @@ impl Drop for LongPolls {
 
 impl std::fmt::Debug for LongPolls {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Waits").field("callers", &self.callers.len()).finish_non_exhaustive()
+        formatter.debug_struct("Waits").field("LongPolls", &self.callers.len()).finish_non_exhaustive()
     }
 }
 

@@ -1,12 +1,12 @@
-//! Tells a stall of the process (or of one of its threads) by a timer that comes late (protocol 4.1 rule 1).
+//! Detects process and thread pauses by watching for late timers.
 //!
-//! A group without requests is no stall: the timers run whether there is work or not.
+//! The timers run regardless of load, so an idle thread is not mistaken for a paused one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// One thread's heartbeat, in milliseconds since the watchdog's origin; 0 is "never".
+/// One thread's timer. Times are milliseconds since the watchdog's origin; 0 means never.
 #[derive(Debug, Default)]
 struct ThreadTimer {
     last: AtomicU64,
@@ -21,8 +21,10 @@ impl ThreadTimer {
         }
     }
 
-    /// When the last stall ended, 0 for never. Looks at the beat's age as well: after a stall whoever runs first must know, timer or not.
-    /// An overdue beat is a stall that ends now.
+    /// Returns when the last pause ended, or 0.
+    ///
+    /// An overdue tick counts as a pause ending now, because the caller may resume before the timer
+    /// does.
     fn last_pause(&self, now: u64, max_gap: u64) -> u64 {
         let last = self.last.load(Ordering::SeqCst);
         if last != 0 && now.saturating_sub(last) > max_gap {
@@ -32,22 +34,23 @@ impl ThreadTimer {
     }
 }
 
-/// The watchdog of one process: a beat for each worker thread, and for each thread that brings heartbeats.
+/// Monitors the arbiter threads and the threads that receive heartbeats.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
     origin: Instant,
     period: Duration,
     max_gap_ms: u64,
     arbiters: Vec<ThreadTimer>,
-    /// While one of these stands still members go unheard, whichever group they are in.
+    /// A pause of any of these threads delays heartbeats for every group.
     request_threads: Mutex<Vec<Weak<ThreadTimer>>>,
 }
 
 impl Watchdog {
-    /// A watchdog for `workers` threads that expects each to beat every eighth of a lease, and takes a beat
-    /// that is late by more than a quarter of a lease for a stall.
+    /// Creates a watchdog for `workers` arbiters.
+    ///
+    /// Threads tick every eighth of a lease. A tick more than a quarter of a lease late is a pause.
     pub(crate) fn new(lease: Duration, workers: usize, now: Instant) -> Self {
-        // Never 0: that means "never".
+        // Keep timestamps above 0, which means never.
         let origin = now.checked_sub(Duration::from_millis(1)).unwrap_or(now);
         let period = (lease / 8).max(Duration::from_millis(1));
         let max_gap = period + lease / 4;
@@ -64,7 +67,6 @@ impl Watchdog {
         watchdog
     }
 
-    /// How often a thread beats.
     pub(crate) fn period(&self) -> Duration {
         self.period
     }
@@ -73,14 +75,13 @@ impl Watchdog {
         u64::try_from(at.saturating_duration_since(self.origin).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The thread runs.
     pub(crate) fn tick(&self, worker: usize, now: Instant) {
         if let Some(timer) = self.arbiters.get(worker) {
             timer.tick(self.ms(now), self.max_gap_ms);
         }
     }
 
-    /// A thread more that brings heartbeats; watched until the beat is dropped.
+    /// Monitors a request thread until the returned timer is dropped.
     fn register_request_thread(&self) -> Arc<ThreadTimer> {
         let timer = Arc::<ThreadTimer>::default();
         let mut request_threads = self.request_threads.lock().unwrap_or_else(PoisonError::into_inner);
@@ -89,7 +90,7 @@ impl Watchdog {
         timer
     }
 
-    /// When the last stall ended of this thread, or of one that brings heartbeats.
+    /// Returns when the last pause of arbiter `worker` or any request thread ended.
     pub(crate) fn last_pause(&self, worker: usize, now: Instant) -> Option<Instant> {
         let now = self.ms(now);
         let pause = |timer: &ThreadTimer| timer.last_pause(now, self.max_gap_ms);
@@ -100,7 +101,7 @@ impl Watchdog {
     }
 }
 
-/// Beats for one thread as long as it lives; to be run on that thread.
+/// Ticks forever. Must run on the monitored arbiter.
 pub(crate) async fn monitor_arbiter(watchdog: Arc<Watchdog>, worker: usize) {
     loop {
         watchdog.tick(worker, Instant::now());
@@ -108,7 +109,7 @@ pub(crate) async fn monitor_arbiter(watchdog: Arc<Watchdog>, worker: usize) {
     }
 }
 
-/// The same for a thread that brings heartbeats.
+/// Ticks forever. Must run on the monitored request thread.
 pub(crate) async fn monitor_request_thread(watchdog: Arc<Watchdog>) {
     let timer = watchdog.register_request_thread();
     loop {
@@ -124,7 +125,7 @@ mod tests {
     const LEASE: Duration = Duration::from_secs(8);
 
     #[test]
-    fn beats_in_time_are_no_stall() {
+    fn timely_ticks_are_not_a_pause() {
         let start = Instant::now();
         let watchdog = Watchdog::new(LEASE, 1, start);
         for second in 1..100 {
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_beat_late_by_more_than_a_quarter_of_a_lease_is_a_stall_that_ended_then() {
+    fn late_tick_ends_a_pause() {
         let start = Instant::now();
         let watchdog = Watchdog::new(LEASE, 2, start);
         let late = start + Duration::from_millis(3_002);
@@ -148,12 +149,12 @@ mod tests {
         assert_eq!(
             watchdog.last_pause(1, start + Duration::from_secs(1)),
             None,
-            "another thread's beats are its own"
+            "other arbiters are unaffected"
         );
     }
 
     #[test]
-    fn a_thread_that_brings_heartbeats_is_watched_for_all_until_it_ends() {
+    fn request_thread_pause_affects_arbiters_until_dropped() {
         let start = Instant::now();
         let watchdog = Watchdog::new(LEASE, 1, start);
         let timer = watchdog.register_request_thread();
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_looks_first_after_a_stall_sees_it() {
+    fn detects_pause_before_timer_runs() {
         let start = Instant::now();
         let watchdog = Watchdog::new(LEASE, 1, start);
         let now = start + Duration::from_secs(20);

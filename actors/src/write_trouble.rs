@@ -1,4 +1,4 @@
-//! A Redis that answers and takes no writes: reads show nothing of it, so that it has to be remembered for people.
+//! Remembers recent write errors, since reads cannot reveal that Redis is rejecting writes.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -7,18 +7,17 @@ use std::time::{Duration, Instant};
 use rsc_protocol::GroupKey;
 use rsc_store::StoreError;
 
-/// What the last commits were refused with, and when.
+/// The latest write error in each scope.
 #[derive(Debug, Default)]
 pub(crate) struct WriteErrorTracker(Mutex<BTreeMap<Scope, WriteError>>);
 
-/// Who was refused.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Scope {
-    /// The servers were asked, and none takes writes.
+    /// An access check found that every server rejects writes.
     Global,
-    /// No group's in particular: the index could not be read.
+    /// Redis rejected a read of the group index.
     Index,
-    /// A turn of this group.
+    /// Redis rejected a transaction of this group.
     Group(GroupKey),
 }
 
@@ -26,12 +25,12 @@ pub(crate) enum Scope {
 struct WriteError {
     at: Instant,
     message: String,
-    /// It is about one key, of which nothing that is tried on others tells.
+    /// The error concerns one key, so a successful access check does not clear it.
     is_key_specific: bool,
 }
 
 impl WriteErrorTracker {
-    /// Something was refused. Only what Redis itself said counts: that it is away shows elsewhere.
+    /// Tracks an error reply. Connection failures are ignored; the readiness check reports them.
     pub(crate) fn track(&self, scope: Scope, error: &StoreError) {
         if matches!(error, StoreError::Rejected(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_))
         {
@@ -40,7 +39,7 @@ impl WriteErrorTracker {
         }
     }
 
-    /// The servers were asked: with this they refuse everybody's writes; `None`: they do not.
+    /// Sets or clears the error that affects all writes.
     pub(crate) fn set_global(&self, message: Option<&String>) {
         match message {
             Some(message) => self.insert(Scope::Global, message.clone(), false),
@@ -52,30 +51,29 @@ impl WriteErrorTracker {
         self.all().insert(scope, WriteError { at: Instant::now(), message, is_key_specific });
     }
 
-    /// A commit of this group was applied.
+    /// Clears the group's error and the global and index errors after a successful commit.
     pub(crate) fn clear(&self, group: &GroupKey) {
-        // Nearly always there is nothing.
         self.all().retain(|scope, _| matches!(scope, Scope::Group(other) if other != group));
     }
 
-    /// At `looked` the user was found to have all rights, and every server to take writes: a refusal from before that is history.
+    /// Clears errors that predate a successful access check.
     pub(crate) fn clear_before(&self, checked_at: Instant) {
         self.all().retain(|_, error| error.at >= checked_at || error.is_key_specific);
     }
 
-    /// The last refusal, if it is no older than `age`.
+    /// Returns the latest error in any scope, if it is within `max_age`.
     pub(crate) fn recent(&self, max_age: Duration) -> Option<String> {
         let all = self.all();
         let recent = all.values().filter(|error| error.at.elapsed() <= max_age);
         recent.max_by_key(|error| error.at).map(|error| error.message.clone())
     }
 
-    /// Why nothing of this group can be written, as far as no more than `age` ago.
+    /// Returns the error that blocks writes to `group`, if it is within `max_age`.
     pub(crate) fn for_group(&self, group: &GroupKey, max_age: Duration) -> Option<String> {
         self.get(&Scope::Global, max_age).or_else(|| self.get(&Scope::Group(group.clone()), max_age))
     }
 
-    /// The last refusal of these, if it is no older than `age`.
+    /// Returns the error in `scope`, if it is within `max_age`.
     pub(crate) fn get(&self, scope: &Scope, max_age: Duration) -> Option<String> {
         let all = self.all();
         all.get(scope).filter(|error| error.at.elapsed() <= max_age).map(|error| error.message.clone())

@@ -1,4 +1,4 @@
-//! How often somebody may do something (`security.rate-limit`): so many times within a minute, which begins with the first.
+//! A fixed-window rate limiter. A key's window starts with its first request.
 
 use std::hash::Hash;
 use std::sync::Arc;
@@ -7,12 +7,11 @@ use std::time::{Duration, Instant};
 
 use moka::sync::Cache;
 
-/// What a limit counts over.
 const WINDOW: Duration = Duration::from_secs(60);
-/// Callers that are remembered at most. Whoever is forgotten under a flood of others begins anew.
+/// An evicted key starts a new window.
 const MAX_TRACKED_KEYS: u64 = 100_000;
 
-/// How often each of many may do something within [`WINDOW`].
+/// Limits the requests per key within [`WINDOW`].
 #[derive(Debug)]
 pub(crate) struct RateLimiter<Key: Hash + Eq + Send + Sync + 'static> {
     limit: u32,
@@ -25,17 +24,17 @@ struct Window {
     count: AtomicU32,
 }
 
-/// Too often.
+/// The rate limit was exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RateLimited {
-    /// When the minute is over.
+    /// Time until the window ends.
     pub(crate) retry_after: Duration,
-    /// This is the first time in this minute.
+    /// Whether this is the first rejection in the window.
     pub(crate) is_first: bool,
 }
 
 impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
-    /// `most` times a minute; 0: as often as they like.
+    /// Creates a limiter. A limit of 0 disables it.
     pub(crate) fn per_minute(limit: u32) -> Self {
         RateLimiter {
             limit,
@@ -43,15 +42,14 @@ impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
         }
     }
 
-    /// How often a minute.
     pub(crate) fn limit(&self) -> u32 {
         self.limit
     }
 
-    /// Counts one more time.
+    /// Counts one request.
     ///
     /// # Errors
-    /// When that is too often.
+    /// Fails if the request exceeds the limit.
     pub(crate) fn acquire(&self, key: Key) -> Result<(), RateLimited> {
         if self.limit == 0 {
             return Ok(());
@@ -59,7 +57,7 @@ impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
         let window = self
             .windows
             .get_with(key, || Arc::new(Window { since: Instant::now(), count: AtomicU32::new(0) }));
-        // It ends at a number that no minute reaches, and not at the largest one, where it would begin anew.
+        // Saturate, because wrapping would reset the limit.
         let before = window
             .count
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| Some(count.saturating_add(1)))
@@ -67,10 +65,10 @@ impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
         if before < self.limit { Ok(()) } else { Err(window.exceeded(before == self.limit)) }
     }
 
-    /// Whether one more time would be too often; counts nothing.
+    /// Checks the limit without counting a request.
     ///
     /// # Errors
-    /// When it would.
+    /// Fails if another request would exceed the limit.
     pub(crate) fn check(&self, key: &Key) -> Result<(), RateLimited> {
         match self.windows.get(key) {
             Some(window) if self.limit > 0 && window.count.load(Ordering::Relaxed) >= self.limit => {
@@ -92,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_has_a_count_of_its_own_and_is_told_how_long_to_wait() {
+    fn limits_each_key_separately() {
         let limit = RateLimiter::per_minute(2);
         assert!(limit.check(&"a").is_ok());
         assert!(limit.acquire("a").is_ok() && limit.check(&"a").is_ok() && limit.acquire("a").is_ok());
@@ -104,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_is_no_limit() {
+    fn zero_disables_limit() {
         let limit = RateLimiter::per_minute(0);
         assert!((0..1_000).all(|_| limit.acquire(1).is_ok() && limit.check(&1).is_ok()));
     }

@@ -1,6 +1,6 @@
-//! Who calls, and what they may (protocol 8): users with roles, passwords, bearer tokens, and limits on how often.
+//! Users, passwords, bearer tokens and rate limits (protocol: "HTTP API").
 //!
-//! Nothing here knows routes: `http::access` asks for every request what its route needs.
+//! This module knows nothing about routes. `http::middleware::access` maps routes to permissions.
 
 pub(crate) mod limits;
 pub(crate) mod passwords;
@@ -26,42 +26,36 @@ use self::passwords::{Password, PasswordChecker};
 use self::tokens::{TokenCodec, TokenError};
 use crate::config::SecurityConfig;
 
-/// Characters of a password that is made up, of 62 each: 142 bits.
+/// 24 alphanumeric characters give 142 bits of entropy.
 const GENERATED_PASSWORD_LENGTH: usize = 24;
-/// Refusals a minute and caller that the audit trail is told of, and the first one beyond: nobody who may do nothing can wash
-/// it away.
+/// Limit per caller, so that unauthorized callers cannot flood the audit log. The first denial over
+/// the limit is audited too.
 const AUDITED_DENIALS_PER_MINUTE: u32 = 5;
-/// Tokens that were good and are remembered.
 const TOKEN_CACHE_CAPACITY: u64 = 1_000;
-/// Whom a made-up password is for.
 const GENERATED_USER: &str = "admin";
-/// Longest `Authorization` that is looked at, bytes.
 const MAX_AUTHORIZATION_BYTES: usize = 8 * 1024;
 
-/// Whoever sent a request.
+/// The identity behind a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
-    /// The user; `None`: nobody said who they are.
+    /// `None` for an anonymous caller.
     pub(crate) user: Option<String>,
-    /// What they may.
     pub(crate) roles: Vec<Role>,
-    /// Seconds since 1970 at which what they showed is over; `None`: never.
+    /// Token expiry in Unix seconds. `None` if no token was used.
     pub(crate) expires_at: Option<u64>,
 }
 
 impl Caller {
-    /// One who has not said who they are.
     pub(crate) fn anonymous() -> Self {
         Caller { user: None, roles: Vec::new(), expires_at: None }
     }
 
-    /// Whether what they showed is over by now: what goes on for long ends then.
+    /// Whether the caller's token has expired.
     pub(crate) fn is_expired(&self) -> bool {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.expires_at.is_some_and(|at| now.as_secs() >= at)
     }
 
-    /// Whether one of the roles is enough.
     pub(crate) fn has_permission(&self, permission: Permission) -> bool {
         self.roles.iter().any(|role| permission.is_granted_to(*role))
     }
@@ -84,22 +78,21 @@ impl From<passwords::Busy> for AuthError {
     }
 }
 
-/// A token that was handed out.
 pub(crate) struct IssuedToken {
     pub(crate) token: String,
-    /// Seconds since 1970.
+    /// Unix seconds.
     pub(crate) expires_at: u64,
     pub(crate) expires_in: u64,
     pub(crate) roles: Vec<Role>,
 }
 
-/// Users and how they prove who they are.
+/// Verifies credentials, issues tokens and enforces per-caller rate limits.
 pub(crate) struct Authenticator {
-    /// `None`: everybody may do everything (`--insecure`).
+    /// `None` if authentication is disabled (`--insecure`).
     users: Option<BTreeMap<String, User>>,
     passwords: PasswordChecker,
     tokens: TokenCodec,
-    /// Whose tokens were good: each would be read anew with every heartbeat.
+    /// Avoids verifying the same signature for every heartbeat.
     verified_tokens: Cache<String, Caller>,
     failed_logins: RateLimiter<IpAddr>,
     mutations: RateLimiter<String>,
@@ -111,20 +104,21 @@ pub(crate) struct Authenticator {
 struct User {
     password: Password,
     roles: Vec<Role>,
-    /// Stands for the password in tokens.
+    /// Password fingerprint embedded in tokens, so that changing the password revokes them.
     credential: String,
 }
 
 impl Authenticator {
-    /// From a checked configuration. With no user configured one is made up; its password is returned, to be shown once.
+    /// Creates an authenticator. If no user is configured, also generates and returns admin
+    /// credentials.
     ///
     /// # Errors
-    /// When the system gives no random numbers.
+    /// Fails if the system's random number generator is unavailable.
     pub(crate) fn new(
         config: &SecurityConfig,
         insecure: bool,
     ) -> anyhow::Result<(Self, Option<GeneratedCredentials>)> {
-        let rng_error = |_| anyhow::anyhow!("the system gives no random numbers");
+        let rng_error = |_| anyhow::anyhow!("the system's random number generator is unavailable");
         let secret = match &config.token_secret {
             Some(secret) => secret.expose().as_bytes().to_vec(),
             None => rand::random::<[u8; 32]>().to_vec(),
@@ -166,15 +160,14 @@ impl Authenticator {
         Ok((auth, generated))
     }
 
-    /// Whether callers have to say who they are at all.
     pub(crate) fn is_enabled(&self) -> bool {
         self.users.is_some()
     }
 
-    /// Who sends `authorization`, the header of that name as it was sent.
+    /// Authenticates the value of an `Authorization` header.
     ///
     /// # Errors
-    /// When it proves nothing.
+    /// Fails if the credentials are malformed or invalid, or if a login limit is reached.
     pub(crate) async fn authenticate(
         &self,
         authorization: &[u8],
@@ -201,7 +194,7 @@ impl Authenticator {
     }
 
     fn bearer(&self, token: &str) -> Result<Caller, AuthError> {
-        // Users and their roles stay as they are until the process ends; only time changes what a token is worth.
+        // Users and roles are fixed at startup, so only expiry can invalidate a cached token.
         if let Some(caller) = self.verified_tokens.get(token).filter(|caller| !caller.is_expired()) {
             return Ok(caller);
         }
@@ -230,10 +223,10 @@ impl Authenticator {
         }
     }
 
-    /// Who has this name and password.
+    /// Authenticates a username and password.
     ///
     /// # Errors
-    /// When nobody has, or too many were wrong from this address.
+    /// Fails if the credentials are wrong or a login limit is reached.
     pub(crate) async fn log_in(
         &self,
         user: &str,
@@ -247,7 +240,8 @@ impl Authenticator {
             expires_at: None,
         };
         let address = address.map(rate_limit_address);
-        // First of all: whoever guesses must not be told by what is quicker, or let in by what was right before.
+        // Check the limit before the cache. Otherwise a blocked address could keep guessing
+        // passwords that were verified recently.
         let check_limit = || match &address {
             Some(address) => self.failed_logins.check(address).map_err(AuthError::RateLimited),
             None => Ok(()),
@@ -266,18 +260,18 @@ impl Authenticator {
         Err(AuthError::Unknown("wrong user or password (security.users)"))
     }
 
-    /// Counts a refusal that the audit trail would be told of: somebody who proves nothing or may not.
+    /// Counts a denied mutation against the caller's audit quota.
     ///
     /// # Errors
-    /// When there were enough of them in this minute; of the ones beyond the first is told.
+    /// Fails if the quota is used up.
     pub(crate) fn record_denial(&self, caller: &Caller, address: Option<IpAddr>) -> Result<(), RateLimited> {
         self.denials.acquire(rate_limit_key(caller, address))
     }
 
-    /// Counts a mutation of a caller.
+    /// Counts a mutation against the caller's rate limit.
     ///
     /// # Errors
-    /// When it is one too many.
+    /// Fails if the limit is exceeded.
     pub(crate) fn record_mutation(
         &self,
         caller: &Caller,
@@ -286,17 +280,15 @@ impl Authenticator {
         self.mutations.acquire(rate_limit_key(caller, address))
     }
 
-    /// Failed logins a minute and address.
     pub(crate) fn failed_login_limit(&self) -> u32 {
         self.failed_logins.limit()
     }
 
-    /// Mutations a minute and caller.
     pub(crate) fn mutation_limit(&self) -> u32 {
         self.mutations.limit()
     }
 
-    /// A token for a user who has proven who they are; `None` for whom there is none.
+    /// Issues a token. Returns `None` if the caller is not a configured user or signing fails.
     pub(crate) fn issue(&self, caller: &Caller) -> Option<IssuedToken> {
         let name = caller.user.as_deref()?;
         let user = self.users.as_ref()?.get(name)?;
@@ -310,16 +302,15 @@ impl Authenticator {
     }
 }
 
-/// Whom a limit is about.
 fn rate_limit_key(caller: &Caller, address: Option<IpAddr>) -> String {
     match (&caller.user, address.map(rate_limit_address)) {
         (Some(user), _) => format!("user {user}"),
         (None, Some(address)) => format!("address {address}"),
-        (None, None) => "somebody".to_owned(),
+        (None, None) => "unknown".to_owned(),
     }
 }
 
-/// Whose an address is: of IPv6 everybody has 2^64, which count as one.
+/// Masks an IPv6 address to its /64, because one client usually controls the whole prefix.
 fn rate_limit_address(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((u128::from(address) & !u128::from(u64::MAX)).into()),
@@ -327,13 +318,13 @@ fn rate_limit_address(address: IpAddr) -> IpAddr {
     }
 }
 
-/// A user that nobody configured.
+/// The admin account that is generated when no user is configured.
 pub(crate) struct GeneratedCredentials {
     pub(crate) user: &'static str,
     pub(crate) password: String,
 }
 
-/// Tells passwords apart without telling anything about them.
+/// Computes a keyed fingerprint that reveals nothing about the password.
 fn credential(key: &hmac::Key, user: &str, password: &str) -> String {
     let mut context = hmac::Context::with_key(key);
     for part in ["credential", user, password] {
@@ -344,7 +335,6 @@ fn credential(key: &hmac::Key, user: &str, password: &str) -> String {
     URL_SAFE_NO_PAD.encode(tag.as_ref().get(..16).unwrap_or_default())
 }
 
-/// How long to wait, in whole seconds for `Retry-After`.
 pub(crate) fn ceil_seconds(retry_after: Duration) -> u64 {
     retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0)
 }
@@ -372,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn basic_and_bearer_say_who_somebody_is() {
+    async fn authenticates_basic_and_bearer() {
         let auth = with_users();
         let anna = basic(&auth, "anna:a:b").await.unwrap();
         assert_eq!(anna.user.as_deref(), Some("anna"));
@@ -387,7 +377,7 @@ mod tests {
         let bearer = format!("bearer  {} ", issued.token);
         let anna = Caller { expires_at: Some(issued.expires_at), ..anna };
         assert_eq!(auth.authenticate(bearer.as_bytes(), LOCALHOST).await, Ok(anna.clone()));
-        // The same users and secret: another instance, or the next start.
+        // Another instance with the same users and secret accepts the token.
         assert_eq!(with_users().authenticate(bearer.as_bytes(), LOCALHOST).await, Ok(anna));
         for (changed, why) in [
             ("users = [{ username = 'anna', password = 'a:c', roles = ['ADMIN'] }]", "another password"),
@@ -413,7 +403,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_proves_nothing_is_refused() {
+    async fn rejects_malformed_headers() {
         let auth = with_users();
         for header in [
             "",
@@ -434,7 +424,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn after_ten_failures_an_address_waits_even_with_the_right_password() {
+    async fn blocks_address_after_failed_logins() {
         let auth = with_users();
         for _ in 0..10 {
             assert!(matches!(basic(&auth, "anna:x").await, Err(AuthError::Unknown(_))));
@@ -444,14 +434,14 @@ mod tests {
         }
         let elsewhere = Some(IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1)));
         assert!(auth.log_in("anna", "a:b", elsewhere).await.is_ok());
-        // Who holds a token does not notice.
+        // Tokens still work from the blocked address.
         let anna = auth.log_in("anna", "a:b", elsewhere).await.unwrap();
         let bearer = format!("Bearer {}", auth.issue(&anna).unwrap().token);
         assert!(auth.authenticate(bearer.as_bytes(), LOCALHOST).await.is_ok());
     }
 
     #[test]
-    fn with_nobody_configured_there_is_one_whose_password_nobody_knows() {
+    fn generates_admin_password_without_users() {
         let (_, generated) = Authenticator::new(&SecurityConfig::default(), false).unwrap();
         let (_, another) = Authenticator::new(&SecurityConfig::default(), false).unwrap();
         let (generated, another) = (generated.unwrap(), another.unwrap());

@@ -1,4 +1,4 @@
-//! Passwords: in clear in the configuration, or as Argon2 hashes; comparing takes the same time whoever is asked for.
+//! Verifies plaintext and Argon2 passwords without revealing through timing whether a user exists.
 
 use std::time::Duration;
 
@@ -10,51 +10,49 @@ use ring::hmac;
 use ring::rand::SystemRandom;
 use tokio::sync::Semaphore;
 
-/// Hashes that are computed at the same time: each takes a core, and 19 MiB with the usual parameters.
+/// Each hash uses one core and, with default parameters, 19 MiB.
 const MAX_CONCURRENT_HASHES: usize = 2;
-/// How long a request waits for its turn to have its password looked at.
+/// Maximum wait for a hashing permit.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a password that was right need not be hashed again: every request of a caller with Basic would.
+/// Verified passwords are cached, because Basic authentication sends one with every request.
 const CACHE_TTL: Duration = Duration::from_secs(300);
-/// Passwords that were right and are remembered, as tags of a key that is made anew at each start.
 const CACHE_CAPACITY: u64 = 10_000;
-/// Dearest hash that is accepted, in KiB of memory and passes over it: it is computed for everybody who knocks.
+/// Upper bounds on hash cost. Unauthenticated callers can trigger the computation.
 const MAX_MEMORY_KIB: u32 = 256 * 1024;
 const MAX_PASSES: u32 = 20;
 const MAX_LANES: u32 = 16;
-/// Cheapest one.
 const MIN_MEMORY_KIB: u32 = 4 * 1024;
 
 /// One user's password.
 pub(crate) enum Password {
-    /// A tag of the clear one: comparing tags tells nothing about it, not even its length.
+    /// An HMAC of the plaintext password, so that comparison leaks neither content nor length.
     Plaintext(hmac::Tag),
     /// A PHC string, `$argon2id$v=19$…`.
     Hashed(String),
 }
 
-/// Looks at passwords.
+/// Verifies passwords with bounded concurrency and caches successes.
 pub(crate) struct PasswordChecker {
     key: hmac::Key,
     verified: Cache<[u8; 32], ()>,
     permits: Semaphore,
-    /// Computed for users that do not exist.
+    /// Hashed for unknown and plaintext users, to equalize timing.
     decoy: Option<String>,
 }
 
-/// Too many passwords are waiting to be looked at.
+/// Timed out waiting for a hashing permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Busy;
 
-/// Whether a password of the configuration is a hash.
+/// Whether a configured password is meant as an Argon2 hash.
 pub(crate) fn is_hash(password: &str) -> bool {
     password.starts_with("$argon2")
 }
 
-/// What keeps a hash of the configuration from being used; the rest of a sentence about it.
+/// Validates a configured Argon2 hash.
 ///
 /// # Errors
-/// When it cannot be used.
+/// Fails if the hash is malformed or its cost is out of bounds.
 pub(crate) fn check_hash(hash: &str) -> Result<(), &'static str> {
     let unreadable =
         "begins like an argon2 hash and is none: take the whole line that rsc hash-password prints";
@@ -80,19 +78,19 @@ pub(crate) fn check_hash(hash: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Hashes a password with a salt of its own, for `security.users`.
+/// Hashes a password with a random salt, for `security.users`.
 ///
 /// # Errors
-/// When the system gives no random numbers.
+/// Fails if the system's random number generator is unavailable.
 pub(crate) fn hash(password: &str) -> Result<String, argon2::password_hash::Error> {
     Ok(Argon2::default().hash_password(password.as_bytes())?.to_string())
 }
 
 impl PasswordChecker {
-    /// `configured`: the passwords that will be asked for.
+    /// Creates a checker that uses the first hash in `configured` as its decoy.
     ///
     /// # Errors
-    /// When the system gives no random numbers.
+    /// Fails if the system's random number generator is unavailable.
     pub(crate) fn new<'a>(
         configured: impl Iterator<Item = &'a str>,
     ) -> Result<Self, ring::error::Unspecified> {
@@ -102,7 +100,7 @@ impl PasswordChecker {
         Ok(PasswordChecker { key, verified, permits: Semaphore::new(MAX_CONCURRENT_HASHES), decoy })
     }
 
-    /// A password of the configuration.
+    /// Converts a configured password into the form that [`Self::verify`] takes.
     pub(crate) fn prepare(&self, configured: &str) -> Password {
         if is_hash(configured) {
             Password::Hashed(configured.to_owned())
@@ -111,16 +109,18 @@ impl PasswordChecker {
         }
     }
 
-    /// Whether this pair was right a short while ago: nothing has to be computed then.
+    /// Whether these credentials were verified recently.
     pub(crate) fn is_cached(&self, user: &str, candidate: &str) -> bool {
         self.verified.contains_key(&self.cache_key(user, candidate))
     }
 
-    /// Whether `given` is the password; `None`: there is no such user. It takes the same time for everybody where hashes are
-    /// configured. `may_try` is asked when it is this one's turn: others may have failed meanwhile.
+    /// Checks `candidate` against `password`, which is `None` for an unknown user.
+    ///
+    /// `check_limit` runs after the wait for a permit, because concurrent attempts may have used up
+    /// the failed-login limit by then.
     ///
     /// # Errors
-    /// [`Busy`] when too many others wait; what `may_try` says.
+    /// Returns [`Busy`] if the wait times out, or the error from `check_limit`.
     pub(crate) async fn verify<E: From<Busy>>(
         &self,
         user: &str,
@@ -148,7 +148,7 @@ impl PasswordChecker {
                 let Ok(Ok(_permit)) = permit else { return Err(Busy.into()) };
                 check_limit()?;
                 if password.is_some() && self.is_cached(user, candidate) {
-                    // Of many requests that came at once with the same password, one computes.
+                    // A concurrent request verified the same credentials during the wait.
                     return Ok(true);
                 }
                 let (hash, guess) = (hash.clone(), candidate.to_owned());
@@ -183,10 +183,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn clear_and_hashed_passwords_are_right_or_wrong() {
+    async fn verifies_plaintext_and_hashed_passwords() {
         let hashed = hash("pass wörd").unwrap();
         assert!(is_hash(&hashed) && check_hash(&hashed).is_ok(), "{hashed}");
-        assert_ne!(hash("pass wörd").unwrap(), hashed, "the salt");
+        assert_ne!(hash("pass wörd").unwrap(), hashed, "hashes should be salted");
         for configured in ["pass wörd", hashed.as_str()] {
             let passwords = PasswordChecker::new([configured].into_iter()).unwrap();
             let password = passwords.prepare(configured);
@@ -208,12 +208,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_many_at_once_with_the_same_password_one_computes() {
+    async fn rechecks_cache_after_waiting() {
         let hashed = hash("right").unwrap();
         let passwords = PasswordChecker::new([hashed.as_str()].into_iter()).unwrap();
         let password = passwords.prepare(&hashed);
         let permits = passwords.permits.acquire_many(2).await.unwrap();
-        // Found right while this one waits for its turn; computing would say otherwise.
+        // The password is wrong, so only the cache entry added during the wait can make it pass.
         let waiting = passwords.verify("anna", Some(&password), "known", || Ok::<(), Busy>(()));
         let meanwhile = async {
             passwords.verified.insert(passwords.cache_key("anna", "known"), ());
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_that_cannot_be_used_are_refused() {
+    fn rejects_unusable_hashes() {
         let good = hash("x").unwrap();
         for bad in [
             "$argon2",

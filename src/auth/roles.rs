@@ -1,4 +1,4 @@
-//! Roles, and what each may do (protocol 8).
+//! Maps roles to permissions (protocol: "HTTP API").
 
 use std::fmt;
 
@@ -8,23 +8,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub(crate) enum Role {
-    /// Everything.
+    /// All operations.
     Admin,
-    /// Changes and reads.
+    /// Administrative changes and reads.
     Write,
-    /// Reads.
+    /// Read-only access.
     Read,
-    /// Reads; what a monitoring system is given.
+    /// Same as `Read`; intended for monitoring systems.
     Monitor,
-    /// Heartbeats and producer routing, where they need a role.
+    /// Heartbeats and producer routing.
     Member,
 }
 
 impl Role {
-    /// All of them.
     pub(crate) const ALL: [Role; 5] = [Role::Admin, Role::Write, Role::Read, Role::Monitor, Role::Member];
 
-    /// As it is written.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Role::Admin => "ADMIN",
@@ -42,21 +40,18 @@ impl fmt::Display for Role {
     }
 }
 
-/// What a request needs.
+/// A permission required by an API operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permission {
-    /// To read what is known.
     Read,
-    /// To change something.
     Write,
-    /// To speak as a member.
+    /// Send heartbeats.
     Member,
-    /// To ask where to publish: as a member does, or as one who reads.
+    /// Fetch producer routing.
     Routing,
 }
 
 impl Permission {
-    /// Whether `role` is enough.
     pub(crate) fn is_granted_to(self, role: Role) -> bool {
         match role {
             Role::Admin => true,
@@ -66,7 +61,7 @@ impl Permission {
         }
     }
 
-    /// The roles that are enough, for a refusal.
+    /// Lists the roles that grant this permission, for error messages.
     pub(crate) fn roles(self) -> String {
         let names: Vec<_> =
             Role::ALL.into_iter().filter(|role| self.is_granted_to(*role)).map(Role::name).collect();
@@ -79,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn protocol_8_says_who_may_do_what() {
+    fn roles_grant_specified_permissions() {
         let permissions = |role: Role| {
             [Permission::Read, Permission::Write, Permission::Member, Permission::Routing]
                 .map(|permission| permission.is_granted_to(role))
@@ -93,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_the_configuration() {
+    fn role_names_match_serialization() {
         for role in Role::ALL {
             assert_eq!(serde_json::to_string(&role).unwrap(), format!("\"{role}\""));
         }

@@ -1,7 +1,7 @@
-//! Bearer tokens: JSON Web Tokens, signed with HMAC-SHA-256 (protocol 8).
+//! Bearer tokens: JSON Web Tokens signed with HMAC-SHA-256.
 //!
-//! `jsonwebtoken` writes, reads and judges them. Of its two cryptographic backends one builds a C library, the other brings RSA
-//! and elliptic curves that nothing here uses, so the signatures are made by ring, which TLS brings anyway.
+//! `jsonwebtoken`'s own backends need either a C library or unused RSA and elliptic-curve code, so
+//! this module provides one based on `ring`, which TLS already requires.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +12,7 @@ use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-/// Makes and reads tokens of one secret.
+/// Issues and verifies tokens for one secret.
 pub(crate) struct TokenCodec {
     encoding: EncodingKey,
     decoding: DecodingKey,
@@ -20,40 +20,37 @@ pub(crate) struct TokenCodec {
     ttl: Duration,
 }
 
-/// What a token says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claims {
-    /// The user. What roles they have is what the configuration says when the token is shown.
+    /// The username. Roles are looked up in the configuration when the token is used.
     pub(crate) sub: String,
-    /// When it was made, seconds since 1970.
+    /// Issue time in Unix seconds.
     pub(crate) iat: u64,
-    /// When it ends, seconds since 1970.
+    /// Expiry time in Unix seconds.
     pub(crate) exp: u64,
-    /// Stands for the password that it was made for: a token ends with it.
+    /// Fingerprint of the user's password at issue time.
     pub(crate) cred: String,
 }
 
-/// Why a token is not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TokenError {
-    /// Its time is over.
     Expired,
-    /// It is none, or another secret has signed it.
+    /// Malformed, or signed with another secret.
     Invalid,
 }
 
 impl TokenCodec {
-    /// `secret`: every instance that has the same one accepts the tokens of the others.
+    /// Creates a codec. Instances that share `secret` accept each other's tokens.
     ///
     /// # Errors
-    /// When the secret cannot be one.
+    /// Fails if the secret is not a valid HMAC key.
     pub(crate) fn new(secret: &[u8], ttl: Duration) -> Result<Self, jsonwebtoken::errors::Error> {
-        // Whoever was first has installed the same.
+        // Fails only if this provider is already installed.
         let _installed = PROVIDER.install_default();
         let mut validation = Validation::new(Algorithm::HS256);
-        // A token ends when it says so, also at an instance whose clock is ahead of the one that made it.
+        // Allow no clock skew.
         validation.leeway = 0;
-        // Which is the beginning of the second `exp`, not its end.
+        // Expire at the start of second `exp`, not at its end.
         validation.reject_tokens_expiring_in_less_than = 1;
         validation.set_required_spec_claims(&["exp", "sub"]);
         Ok(TokenCodec {
@@ -64,10 +61,10 @@ impl TokenCodec {
         })
     }
 
-    /// A token for `user`, good from now on.
+    /// Issues a token for `user`.
     ///
     /// # Errors
-    /// When it cannot be signed, which no key of ours brings about.
+    /// Fails if signing fails.
     pub(crate) fn issue(
         &self,
         user: &str,
@@ -84,10 +81,10 @@ impl TokenCodec {
         Ok((token, claims))
     }
 
-    /// What `token` says, if it is one of ours and good.
+    /// Verifies a token and returns its claims.
     ///
     /// # Errors
-    /// See [`NotAccepted`].
+    /// Fails if the token is invalid or expired.
     pub(crate) fn verify(&self, token: &str) -> Result<Claims, TokenError> {
         match jsonwebtoken::decode::<Claims>(token, &self.decoding, &self.validation) {
             Ok(decoded) => Ok(decoded.claims),
@@ -135,7 +132,7 @@ impl JwtSigner for Hs256 {
 }
 
 impl Verifier<Vec<u8>> for Hs256 {
-    /// Takes the same time whatever differs.
+    /// Compares in constant time.
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         hmac::verify(&self.0, message, signature).map_err(|_| signature::Error::new())
     }
@@ -163,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_back_as_it_was_made_and_only_to_its_secret() {
+    fn round_trips_with_same_secret_only() {
         let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
         let (token, claims) = tokens.issue("anna", "c").unwrap();
         assert_eq!(tokens.verify(&token), Ok(claims.clone()));
@@ -175,9 +172,9 @@ mod tests {
         assert_eq!(TokenCodec::new(SECRET, Duration::from_secs(1)).unwrap().verify(&token), Ok(claims));
     }
 
-    /// RFC 7515 A.1.1: the signature of the example, so that other implementations read ours.
+    /// Test vector from RFC 7515, A.1.1.
     #[test]
-    fn signatures_are_those_of_the_standard() {
+    fn signature_matches_rfc_7515() {
         let key = URL_SAFE_NO_PAD
             .decode("AyM1SysPpbyDfgZld3umj1qzKObwVMkoqQ-EstJQLr_T-1qS0gZH75aKtMN3Yj0iPS4hcgUuTwjAzZr1Z9CAow")
             .unwrap();
@@ -187,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_ours_is_not_accepted() {
+    fn rejects_invalid_tokens() {
         let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
         let (token, _) = tokens.issue("anna", "c").unwrap();
         let head = r#"{"alg":"HS256","typ":"JWT"}"#;
@@ -215,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_over_from_the_second_that_it_names() {
+    fn expires_at_start_of_exp_second() {
         let tokens = TokenCodec::new(SECRET, Duration::from_secs(60)).unwrap();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
         let expiring_at = |at: u64| {

@@ -1,5 +1,4 @@
-//! The command line (protocol 12). Values of flags that stand for a key are read by the configuration, so
-//! that a bad one is refused with the same sentence wherever it comes from.
+//! The `rsc` command line (protocol: "Configuration").
 
 pub(crate) mod admin;
 pub(crate) mod dev;
@@ -23,10 +22,10 @@ use crate::cli::stream::consume::ConsumeArguments;
 use crate::cli::stream::produce::ProduceArguments;
 use crate::config::{Flag, Sources};
 
-/// The version, and behind it the commit, where the build knew it (`build.rs`).
+/// The package version, followed by the commit if `build.rs` found one.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("RSC_BUILT_FROM"));
 
-/// Redis Stream Coordinator: decides which consumer may read which shard of a sharded Redis Stream.
+/// Coordinates consumer groups over sharded Redis Streams.
 #[derive(Debug, Parser)]
 #[command(name = "rsc", version = VERSION, propagate_version = true)]
 pub(crate) struct Cli {
@@ -36,49 +35,51 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run the coordinator until it is told to stop
+    /// Run the coordinator
     Serve(ConfigArguments),
-    /// Run a coordinator with a demo stream and three consumers, for a first look
+    /// Run a local demo with a stream and three consumers
     Dev(DevArguments),
-    /// Look at the configuration without starting
+    /// Check or print the configuration
     Config {
         #[command(subcommand)]
         command: ConfigCommand,
     },
-    /// Read a password from standard input and print its hash, for security.users
+    /// Hash a password from standard input for security.users
     HashPassword,
-    // These two say more of themselves.
+    // Variants without a doc comment take their help text from the argument struct.
     Consume(ConsumeArguments),
     Produce(ProduceArguments),
-    /// Look at everything that breaks people, and say what to do about it
+    /// Diagnose configuration and Redis problems
     Doctor(DoctorArguments),
-    /// Make right what is broken in Redis
+    /// Repair coordinator data in Redis
     Repair {
         #[command(subcommand)]
         command: RepairCommand,
     },
-    /// Write the records of all groups to a file
+    /// Back up group metadata (not messages)
     Backup(BackupArguments),
-    /// Put records of a backup back
+    /// Restore group metadata from a backup
     Restore(RestoreArguments),
     #[command(flatten)]
     Operator(AdminCommand),
-    /// Print a script that completes this command line, for your shell
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
-    /// Write manual pages, one for each command, into a directory
+    /// Write manual pages to a directory
     ManPages {
-        /// The directory, such as /usr/local/share/man/man1; it is made if it is not there
+        /// Output directory, such as /usr/local/share/man/man1; created if missing
         #[arg(value_name = "DIRECTORY")]
         directory: PathBuf,
     },
 }
 
-/// Reads the arguments, or ends the process. The usage that an error shows is the command's own: clap's would name what the environment
-/// has set as if it had to be given.
+/// Parses the process arguments, exiting on a usage error.
+///
+/// Errors show the subcommand's plain usage line, because clap's default would list options set
+/// through the environment as if they were required.
 pub(crate) fn parse() -> Cli {
     Cli::try_parse().unwrap_or_else(|mut error| {
         if error.get(ContextKind::Usage).is_some() {
@@ -94,7 +95,7 @@ pub(crate) fn parse() -> Cli {
     })
 }
 
-/// The script that completes the command line in a shell.
+/// Generates the completion script for `shell`.
 pub(crate) fn completions(shell: clap_complete::Shell) -> anyhow::Result<String> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "rsc", &mut script);
@@ -105,25 +106,26 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> anyhow::Result<String>
 pub(crate) fn man_pages(directory: &Path) -> anyhow::Result<ExitCode> {
     std::fs::create_dir_all(directory)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), directory))
-        .with_context(|| format!("{}: no manual pages can be written there", directory.display()))?;
+        .with_context(|| format!("failed to write manual pages to {}", directory.display()))?;
     Ok(ExitCode::SUCCESS)
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Say whether `serve` would start with this configuration
+    /// Check that `serve` would start with this configuration
     Check(ConfigArguments),
     /// Print the merged configuration as TOML, secrets masked
     Show(ConfigArguments),
 }
 
-/// Flags that decide the configuration of whoever serves; what they do not set comes from `RSC_<SECTION>__<KEY>` environment
-/// variables, then from the file, then from the defaults.
+/// Server flags. They override `RSC_<SECTION>__<KEY>` variables, the file and the defaults.
+///
+/// Values are kept as strings so that the configuration loader validates all sources alike.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct ConfigArguments {
     #[command(flatten)]
     store: StoreArguments,
-    /// Address and port of the HTTP surface, such as 127.0.0.1:8080; port 0 takes any free one
+    /// HTTP listen address, such as 127.0.0.1:8080; port 0 picks a free port
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
     /// Serve without authentication, on loopback addresses only
@@ -131,16 +133,16 @@ pub(crate) struct ConfigArguments {
     insecure: bool,
 }
 
-/// Those of them that say where the groups are: all that the tools need, which serve nothing.
+/// Flags that locate the metadata store, shared by the server and the maintenance commands.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct StoreArguments {
     /// Configuration file (TOML)
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where group metadata is kept: redis or memory
+    /// Metadata store: redis or memory
     #[arg(long, value_name = "TYPE")]
     store: Option<String>,
-    /// Redis server, such as redis://user:password@host:6379/0; repeat it to name several
+    /// Redis server, such as redis://user:password@host:6379/0; may be repeated
     #[arg(long, value_name = "URL")]
     redis_url: Vec<String>,
     /// Kind of Redis deployment: standalone, cluster or sentinel
@@ -153,7 +155,7 @@ fn flag(name: &'static str, key: &'static str, value: &Option<String>) -> Option
 }
 
 impl ConfigArguments {
-    /// These flags together with the environment of this process.
+    /// Combines these flags with the process environment.
     pub(crate) fn sources(&self) -> Sources {
         let mut sources = self.store.sources();
         sources.flags.extend(flag("--listen", "server.listen", &self.listen));
@@ -163,7 +165,7 @@ impl ConfigArguments {
 }
 
 impl StoreArguments {
-    /// As [`ConfigArguments::sources`].
+    /// Combines these flags with the process environment.
     pub(crate) fn sources(&self) -> Sources {
         let urls = (!self.redis_url.is_empty()).then(|| Flag {
             name: "--redis-url",
@@ -189,12 +191,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn flags_stand_for_keys() {
+    fn maps_flags_to_configuration_keys() {
         let cli = Cli::parse_from([
             "rsc",
             "serve",
@@ -205,7 +207,7 @@ mod tests {
             "--redis-url",
             "redis://b",
         ]);
-        let Command::Serve(arguments) = cli.command else { panic!("serve was asked for") };
+        let Command::Serve(arguments) = cli.command else { panic!("expected `serve`") };
         let sources = arguments.sources();
         let flags: Vec<_> = sources.flags.iter().map(|flag| (flag.name, flag.key)).collect();
         assert_eq!(flags, [("--redis-url", "redis.urls"), ("--listen", "server.listen")]);
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn tools_offer_no_flags_of_a_server() {
+    fn maintenance_commands_reject_server_flags() {
         for tool in [&["doctor"][..], &["backup", "-"], &["restore", "-"], &["repair", "index"]] {
             let parsed = |flag: &str| Cli::try_parse_from([&["rsc"], tool, &[flag, "127.0.0.1:0"]].concat());
             let error_kind = parsed("--listen").unwrap_err().kind();

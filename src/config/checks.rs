@@ -1,4 +1,4 @@
-//! What cannot be true together, or not at all (protocol 10 and 12).
+//! Validates ranges and relations between keys (protocol: "Timing", "Configuration").
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use tracing_subscriber::EnvFilter;
 
 use super::{Config, ConfigError, redis_checks, security_checks};
 
-/// Longest duration anywhere, the year of humantime (365.25 days): what is longer is a slip of the pen.
+/// One year as `humantime` defines it (365.25 days). Longer values are assumed to be typos.
 const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
-/// Longest instance id, bytes: it is part of every mutex token.
+/// The instance ID is part of every mutex token.
 const MAX_INSTANCE_ID_BYTES: usize = 128;
 
-/// Refuses what cannot be run with. `origin` tells where the value of a key came from.
+/// Validates a merged configuration. `origin` returns the layer that set a key.
 pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> String) -> Result<(), ConfigError> {
     let check = Validator { config, origin };
     check.server()?;
@@ -45,8 +45,7 @@ impl Validator<'_> {
             return self.reject(
                 "server.listen",
                 format!(
-                    "{address} is not a loopback address, and --insecure serves without authentication on loopback \
-                     addresses only; write one such as 127.0.0.1:{}, or configure security.users and leave --insecure out",
+                    "{address} is not a loopback address, and --insecure serves loopback addresses only; use 127.0.0.1:{}, or configure security.users and drop --insecure",
                     address.port()
                 ),
             );
@@ -54,7 +53,7 @@ impl Validator<'_> {
         if let Some(id) = &server.instance_id {
             let key = "server.instance-id";
             if id.trim().is_empty() {
-                return self.reject(key, "is blank; give it a visible character or remove the key");
+                return self.reject(key, "is blank; set a value or remove the key");
             }
             if id.len() > MAX_INSTANCE_ID_BYTES {
                 let bytes = id.len();
@@ -124,7 +123,8 @@ impl Validator<'_> {
         Ok(())
     }
 
-    /// How durations must relate (protocol 10, and the ways a turn can outlast what protects it).
+    /// Checks that no timeout can outlast the lease or mutex that protects the operation (protocol:
+    /// "Timing").
     fn timing(&self) -> ValidationResult {
         let Config { server, redis, coordination, .. } = self.config;
         let heartbeat = ("coordination.heartbeat-interval", coordination.heartbeat_interval);
@@ -233,7 +233,8 @@ impl Validator<'_> {
 
     fn telemetry(&self) -> ValidationResult {
         let filter = &self.config.telemetry.log_filter;
-        let form = "write a level (error, warn, info, debug, trace, off) or target=level, comma-separated";
+        let form =
+            "expected a level (error, warn, info, debug, trace, off) or comma-separated target=level pairs";
         if filter.trim().is_empty() {
             return self.reject("telemetry.log-filter", format!("is blank; {form}"));
         }
@@ -244,13 +245,13 @@ impl Validator<'_> {
         let key = "telemetry.otlp-endpoint";
         match url::Url::parse(endpoint) {
             Ok(url) if !url.username().is_empty() || url.password().is_some() => {
-                self.reject(key, "holds a user or password: put them into OTEL_EXPORTER_OTLP_HEADERS")
+                self.reject(key, "contains credentials; pass them in OTEL_EXPORTER_OTLP_HEADERS")
             }
             Ok(url) if matches!(url.scheme(), "http" | "https") && url.has_host() => Ok(()),
             _ => self.reject(
                 key,
                 format!(
-                    "{endpoint:?} is no address of a collector: write http://host:4318 (OTLP over HTTP; gRPC on 4317 is not spoken)"
+                    "{endpoint:?} is not an OTLP/HTTP URL; expected http://host:4318 (gRPC is not supported)"
                 ),
             ),
         }

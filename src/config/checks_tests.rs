@@ -1,11 +1,11 @@
-//! Every refusal of `checks`, at its border.
+//! Boundary tests for every validation rule.
 
 use super::keys;
 use super::layers_tests::{environment, load_error, load_with};
 use super::*;
 
 #[test]
-fn lease_of_two_heartbeat_intervals_at_least() {
+fn lease_must_cover_two_heartbeat_intervals() {
     load_with(&[("RSC_COORDINATION__HEARTBEAT_INTERVAL", "7500ms")]);
     assert_eq!(
         load_error(&[("RSC_COORDINATION__HEARTBEAT_INTERVAL", "7501ms")]),
@@ -16,7 +16,7 @@ fn lease_of_two_heartbeat_intervals_at_least() {
 }
 
 #[test]
-fn relations_hold_up_to_their_border() {
+fn durations_are_bounded_by_lease() {
     let lease = ("RSC_COORDINATION__MEMBER_LEASE_TTL", "9s");
     for (name, allowed, rejected, message) in [
         ("RSC_COORDINATION__REBALANCE_TIMEOUT", "9s", "8999ms", "8s 999ms is shorter than the lease"),
@@ -38,7 +38,7 @@ fn relations_hold_up_to_their_border() {
 }
 
 #[test]
-fn command_timeout_shorter_than_the_mutex_ttl() {
+fn command_timeout_must_be_below_mutex_ttl() {
     let command = ("RSC_REDIS__COMMAND_TIMEOUT", "1500ms");
     load_with(&[command, ("RSC_COORDINATION__MUTEX_TTL", "1501ms")]);
     let message = load_error(&[command, ("RSC_COORDINATION__MUTEX_TTL", "1500ms")]);
@@ -47,7 +47,7 @@ fn command_timeout_shorter_than_the_mutex_ttl() {
 }
 
 #[test]
-fn replicas_are_waited_for_where_there_can_be_some() {
+fn wait_replicas_requires_redis_store() {
     let (memory, replicas) = (("RSC_STORE__TYPE", "memory"), ("RSC_REDIS__WAIT_REPLICAS", "1"));
     load_with(&[memory, ("RSC_REDIS__WAIT_REPLICAS", "0")]);
     load_with(&[replicas]);
@@ -57,7 +57,7 @@ fn replicas_are_waited_for_where_there_can_be_some() {
 }
 
 #[test]
-fn what_nobody_has_set_follows_a_short_lease() {
+fn default_timeouts_scale_down_with_lease() {
     let short = load_with(&[
         ("RSC_COORDINATION__HEARTBEAT_INTERVAL", "200ms"),
         ("RSC_COORDINATION__MEMBER_LEASE_TTL", "1s"),
@@ -74,14 +74,14 @@ fn what_nobody_has_set_follows_a_short_lease() {
 }
 
 #[test]
-fn drain_delay_within_the_shutdown_timeout() {
+fn drain_delay_must_be_below_shutdown_timeout() {
     load_with(&[("RSC_SERVER__SHUTDOWN_DRAIN_DELAY", "24s")]);
     let message = load_error(&[("RSC_SERVER__SHUTDOWN_DRAIN_DELAY", "25s")]);
     assert!(message.starts_with("server.shutdown-drain-delay (environment"), "{message}");
 }
 
 #[test]
-fn durations_are_not_zero_nor_finer_than_a_millisecond_nor_endless() {
+fn rejects_out_of_range_durations() {
     let mut seen = 0;
     for key in keys::leaves() {
         let default = serde_json::to_value(Config::default()).unwrap();
@@ -111,7 +111,7 @@ fn durations_are_not_zero_nor_finer_than_a_millisecond_nor_endless() {
 }
 
 #[test]
-fn numbers_keep_to_their_range() {
+fn rejects_out_of_range_numbers() {
     for (key, min, max) in [
         ("server.workers", 1, 512),
         ("coordination.max-members-per-group", 1, 100_000),
@@ -146,7 +146,7 @@ fn numbers_keep_to_their_range() {
 }
 
 #[test]
-fn without_authentication_it_listens_on_loopback_addresses_only() {
+fn insecure_requires_loopback_address() {
     for address in ["127.0.0.1:0", "127.9.9.9:1", "[::1]:8080", "[::ffff:127.0.0.1]:8080"] {
         load_with(&[("RSC_SERVER__LISTEN", address)]);
     }
@@ -167,7 +167,7 @@ fn without_authentication_it_listens_on_loopback_addresses_only() {
 }
 
 #[test]
-fn names_are_fit_to_be_names() {
+fn validates_instance_id_and_key_prefix() {
     for (text, fragment) in
         [("", "blank"), (" \t", "blank"), ("a\u{7}b", "control"), (&"x".repeat(129), "129 bytes")]
     {
@@ -188,7 +188,7 @@ fn names_are_fit_to_be_names() {
 }
 
 #[test]
-fn instance_ids_are_made_up_when_none_is_given() {
+fn generates_instance_id_by_default() {
     let config = Config::default();
     assert_ne!(config.server.instance_id_or_random(), config.server.instance_id_or_random());
     assert!(config.server.instance_id_or_random().len() <= 4 * 64 + 9);
@@ -196,7 +196,7 @@ fn instance_ids_are_made_up_when_none_is_given() {
 }
 
 #[test]
-fn redis_is_told_once_who_we_are() {
+fn rejects_conflicting_redis_credentials() {
     let url = ("RSC_REDIS__URLS", "redis://app:hunter2@h/2");
     for (name, same, other) in [
         ("RSC_REDIS__USERNAME", "app", "ops"),
@@ -214,7 +214,7 @@ fn redis_is_told_once_who_we_are() {
 }
 
 #[test]
-fn redis_gets_no_half_credentials() {
+fn rejects_incomplete_redis_credentials() {
     assert!(load_error(&[("RSC_REDIS__USERNAME", "app")]).starts_with("redis.username (environment"));
     assert!(load_error(&[("RSC_REDIS__URLS", "redis://app@h")]).starts_with("redis.urls (environment"));
     assert!(load_error(&[("RSC_REDIS__PASSWORD", "")]).contains("is empty"));
@@ -222,18 +222,18 @@ fn redis_gets_no_half_credentials() {
 }
 
 #[test]
-fn a_redis_flag_with_the_memory_store_is_a_contradiction() {
+fn rejects_redis_flag_with_memory_store() {
     let flag = |name, key, value: figment::value::Value| Flag { name, key, value };
     let urls = flag("--redis-url", "redis.urls", vec!["redis://h".to_owned()].into());
     let mut sources = environment(&[("RSC_STORE__TYPE", "memory"), ("RSC_REDIS__URLS", "redis://h")]);
-    assert!(load(&sources).is_ok(), "the environment may keep what this start does not need");
+    assert!(load(&sources).is_ok(), "unused environment variables are allowed");
     sources.flags = vec![urls];
     let message = load(&sources).unwrap_err().to_string();
     assert!(message.starts_with("redis.urls (flag --redis-url): no Redis is used"), "{message}");
 }
 
 #[test]
-fn log_filters_can_be_read() {
+fn validates_log_filter() {
     for filter in ["debug", "info,rsc_store=trace", "off", "rsc[turn{group=a}]=debug"] {
         load_with(&[("RSC_TELEMETRY__LOG_FILTER", filter)]);
     }
@@ -246,14 +246,14 @@ fn log_filters_can_be_read() {
 }
 
 #[test]
-fn traces_go_to_an_address_of_http() {
+fn validates_otlp_endpoint() {
     for endpoint in ["http://127.0.0.1:4318", "https://collector.example/v1/traces"] {
         load_with(&[("RSC_TELEMETRY__OTLP_ENDPOINT", endpoint)]);
     }
     for (endpoint, fragment) in [
-        ("", "is no address"),
-        ("127.0.0.1:4318", "is no address"),
-        ("grpc://h:4317", "is no address"),
+        ("", "is not an OTLP/HTTP URL"),
+        ("127.0.0.1:4318", "is not an OTLP/HTTP URL"),
+        ("grpc://h:4317", "is not an OTLP/HTTP URL"),
         ("http://anna:hunter2@h:4318", "OTEL_EXPORTER_OTLP_HEADERS"),
     ] {
         let message = load_error(&[("RSC_TELEMETRY__OTLP_ENDPOINT", endpoint)]);
@@ -266,7 +266,7 @@ fn traces_go_to_an_address_of_http() {
 }
 
 #[test]
-fn users_that_nobody_could_be_are_refused() {
+fn rejects_invalid_users() {
     let user = |name: &str, password: &str, roles: &str| {
         format!("{{username={name:?},password={password:?},roles=[{roles}]}}")
     };
@@ -292,7 +292,7 @@ fn users_that_nobody_could_be_are_refused() {
 }
 
 #[test]
-fn what_cannot_be_true_about_callers_is_refused() {
+fn rejects_invalid_security_settings() {
     for (name, value, fragment) in [
         ("SECURITY__TOKEN_SECRET", "hunter2", "has 7 bytes"),
         ("SECURITY__TOKEN_TTL", "999ms", "shorter than a second"),
@@ -300,8 +300,8 @@ fn what_cannot_be_true_about_callers_is_refused() {
         ("SECURITY__RATE_LIMIT__MUTATIONS_PER_MINUTE", "-1", "whole number"),
         ("AUDIT__REDIS_MAX_ENTRIES", "0", "out of range"),
         ("AUDIT__SINK", "syslog", "sink"),
-        ("SERVER__TLS__KEY_FILE", "x", "no use without server.tls.certificate-file"),
-        ("SERVER__TLS__CERTIFICATE_FILE", "x", "no use without server.tls.key-file"),
+        ("SERVER__TLS__KEY_FILE", "x", "requires server.tls.certificate-file"),
+        ("SERVER__TLS__CERTIFICATE_FILE", "x", "requires server.tls.key-file"),
     ] {
         let message = load_error(&[(&format!("RSC_{name}"), value)]);
         assert!(message.contains(fragment), "{name}: {message}");
@@ -317,7 +317,7 @@ fn what_cannot_be_true_about_callers_is_refused() {
 }
 
 #[test]
-fn what_cannot_be_true_about_redis_is_refused() {
+fn rejects_invalid_redis_settings() {
     let sentinel = [("RSC_REDIS__MODE", "sentinel"), ("RSC_REDIS__SENTINEL_MASTER", "m")];
     let cluster = [("RSC_REDIS__MODE", "cluster")];
     type Variables<'a> = &'a [(&'a str, &'a str)];

@@ -1,4 +1,4 @@
-//! Why a configuration was refused: always one sentence on one line.
+//! Configuration errors.
 
 use std::fmt;
 use std::path::Path;
@@ -8,25 +8,18 @@ use thiserror::Error;
 
 use super::keys;
 
-/// Why a configuration was refused. The text is one line and never contains a secret.
+/// An invalid configuration. The message is a single line and never contains a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum ConfigError {
     /// The file named by `--config` cannot be read.
     #[error("configuration file {path}: {problem}")]
-    Unreadable {
-        /// The file as it was named.
-        path: String,
-        /// What the system said.
-        problem: String,
-    },
+    Unreadable { path: String, problem: String },
     /// The file is not TOML.
     #[error("configuration file {path}, line {line}: not valid TOML: {problem}")]
     Syntax {
-        /// The file as it was named.
         path: String,
-        /// Line of the first error, from 1.
+        /// One-based line of the first error.
         line: usize,
-        /// What the parser missed.
         problem: String,
     },
     /// A key is unknown, or its value is not allowed.
@@ -36,28 +29,25 @@ pub(crate) enum ConfigError {
         key: String,
         /// File, environment variable, flag or built-in default.
         origin: String,
-        /// What is wrong and what is allowed.
+        /// The violated rule and the allowed values.
         problem: String,
     },
 }
 
 impl ConfigError {
-    /// A refusal of the file as a whole.
     pub(super) fn unreadable(path: &Path, problem: impl fmt::Display) -> Self {
         ConfigError::Unreadable { path: one_line(path.display()), problem: one_line(problem) }
     }
 
-    /// A refusal of the file's text.
     pub(super) fn syntax(path: &Path, line: usize, problem: impl fmt::Display) -> Self {
         ConfigError::Syntax { path: one_line(path.display()), line, problem: one_line(problem) }
     }
 
-    /// A refusal of one key.
     pub(super) fn key(key: impl fmt::Display, origin: impl fmt::Display, problem: impl fmt::Display) -> Self {
         ConfigError::Key { key: one_line(key), origin: one_line(origin), problem: one_line(problem) }
     }
 
-    /// Turns the merging library's error into our sentence; `origin` when the library lost it.
+    /// Converts a figment error, using `origin` if the error does not name its layer.
     pub(super) fn from_figment(error: FigmentError, origin: &str) -> Self {
         let key = dotted(&error.path);
         let origin = error.metadata.as_ref().map_or(origin, |metadata| metadata.name.as_ref());
@@ -66,7 +56,7 @@ impl ConfigError {
     }
 }
 
-/// Escapes what would break the line.
+/// Escapes control characters, so that the text stays on one line.
 pub(super) fn one_line(text: impl fmt::Display) -> String {
     let mut line = String::new();
     for character in text.to_string().chars() {
@@ -95,23 +85,22 @@ fn problem(kind: &Kind, secret: bool) -> String {
     match kind {
         Kind::InvalidType(actual, expected) | Kind::InvalidValue(actual, expected) => {
             let found = if secret { "the value".to_owned() } else { describe_actual(actual) };
-            format!("{found} is not allowed here; write {}", describe_expected(expected))
+            format!("{found} is not allowed here; expected {}", describe_expected(expected))
         }
         Kind::InvalidLength(length, expected) => {
-            format!("{length} entries are not allowed here; write {}", describe_expected(expected))
+            format!("{length} entries are not allowed here; expected {}", describe_expected(expected))
         }
-        Kind::UnknownVariant(fragment, allowed) => {
-            format!("{fragment:?} is not known; write {}", OneOf(allowed))
+        Kind::UnknownVariant(variant, allowed) => {
+            format!("unknown value {variant:?}; expected {}", OneOf(allowed))
         }
         Kind::UnknownField(field, allowed) => {
-            format!("{field} is not known; known are {}", allowed.join(", "))
+            format!("unknown field {field}; expected one of {}", allowed.join(", "))
         }
         Kind::MissingField(field) => format!("{field} is missing"),
         other => other.to_string(),
     }
 }
 
-/// The value as it was written, as far as it is short.
 fn describe_actual(actual: &Actual) -> String {
     match actual {
         Actual::Bool(value) => value.to_string(),
@@ -125,14 +114,14 @@ fn describe_actual(actual: &Actual) -> String {
     }
 }
 
-/// Says what a type means to somebody who writes a configuration.
+/// Translates serde's name for a type into TOML terms.
 fn describe_expected(expected: &str) -> String {
     match expected {
         "u16" => format!("a whole number from 0 to {}", u16::MAX),
         "u32" => format!("a whole number from 0 to {}", u32::MAX),
         "a duration" => "a duration such as 500ms, 3s or 10m".to_owned(),
         "a boolean" => "true or false".to_owned(),
-        "a string" => "a text in quotes".to_owned(),
+        "a string" => "a quoted string".to_owned(),
         "a sequence" => "a list such as [\"a\", \"b\"]".to_owned(),
         "a map" => "a table".to_owned(),
         other if other.starts_with("struct ") => "a table".to_owned(),

@@ -1,4 +1,4 @@
-//! The names of all keys, taken from the defaults so that there is no second list to forget.
+//! The set of configuration keys, derived from the serialized defaults.
 
 use std::sync::LazyLock;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::Config;
 
-/// Every leaf key of the configuration with its default as JSON (`null`: no value), dotted, in order.
+/// Every leaf key in dotted form, with its default (`null` if it has none).
 static LEAVES: LazyLock<Vec<(String, Value)>> = LazyLock::new(|| {
     let mut leaves = Vec::new();
     if let Ok(defaults) = serde_json::to_value(Config::default()) {
@@ -32,18 +32,15 @@ pub(super) fn leaves() -> impl Iterator<Item = &'static str> {
     LEAVES.iter().map(|(key, _)| key.as_str())
 }
 
-/// What a dotted name stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyKind {
     /// A key that takes a value.
     Leaf,
     /// A table of keys.
     Table,
-    /// Nothing.
     Unknown,
 }
 
-/// What `key` stands for.
 pub(super) fn kind(key: &str) -> KeyKind {
     if leaves().any(|leaf| leaf == key) {
         KeyKind::Leaf
@@ -64,7 +61,7 @@ pub(super) fn from_environment_name(variable: &str) -> Option<&'static str> {
     leaves().find(|leaf| environment_name(leaf) == variable)
 }
 
-/// What an unknown key could have been: the names in the innermost known table around it.
+/// Lists the keys of the innermost known table that contains `key`, as a hint for a typo.
 pub(super) fn describe_siblings(key: &str) -> String {
     let mut table = key;
     loop {
@@ -96,7 +93,7 @@ fn names_in(table: &str) -> String {
     names.join(", ")
 }
 
-/// Whether the value of `key` may contain a password, so that no message repeats it.
+/// Whether the value of `key` may contain a secret and must be kept out of error messages.
 pub(super) fn is_secret(key: &str) -> bool {
     ["redis.password", "redis.urls", "security.token-secret", "security.users"]
         .iter()
@@ -108,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_of_protocol_12_is_there() {
+    fn matches_specified_keys() {
         let expected = "server.listen server.instance-id server.workers server.max-body server.shutdown-drain-delay \
              server.shutdown-timeout server.tls.certificate-file server.tls.key-file store.type store.key-prefix store.partial-writes-from redis.mode redis.urls \
              redis.sentinel-master redis.username redis.password redis.database redis.tls.ca-file redis.tls.certificate-file redis.tls.key-file \
@@ -131,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stand_for_leaves_tables_or_nothing() {
+    fn classifies_keys() {
         assert_eq!(kind("redis.urls"), KeyKind::Leaf);
         assert_eq!(kind("redis.node-mappings"), KeyKind::Leaf);
         assert_eq!(kind("security.rate-limit"), KeyKind::Table);
@@ -141,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn environment_names_lead_back_to_their_key() {
+    fn environment_names_round_trip() {
         for key in leaves() {
             assert_eq!(from_environment_name(&environment_name(key)), Some(key));
         }
@@ -153,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_is_shown_its_neighbours() {
+    fn lists_siblings_of_unknown_key() {
         assert_eq!(describe_siblings("store.kind"), "[store] has key-prefix, partial-writes-from, type");
         assert_eq!(describe_siblings("store.kind.deep"), "[store] has key-prefix, partial-writes-from, type");
         assert!(

@@ -1,7 +1,7 @@
-//! The layers and their order: built-in defaults, file, environment, flags; later wins (protocol 12).
+//! Merges defaults, file, environment and flags; later layers win (protocol: "Configuration").
 //!
-//! Merging and remembering where a value came from is figment's work. Reading the layers is ours, see
-//! `docs/decisions/0003-configuration.md` for why its own environment and TOML readers are not used.
+//! figment merges the layers and tracks where each value came from. ADR 0003 explains why its TOML
+//! and environment providers are not used.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -20,39 +20,38 @@ use super::{Config, ConfigError, checks};
 pub(crate) struct Sources {
     /// The file named by `--config`.
     pub(crate) file: Option<PathBuf>,
-    /// Environment variables; all but `RSC_<SECTION>__<KEY>` are passed over.
+    /// Environment variables. Only `RSC_<SECTION>__<KEY>` variables are used.
     pub(crate) environment: Vec<(OsString, OsString)>,
-    /// Flags that stand for a key.
     pub(crate) flags: Vec<Flag>,
     /// Whether `--insecure` was given.
     pub(crate) insecure: bool,
 }
 
-/// A command line flag that stands for a key.
+/// A command-line flag that sets a configuration key.
 #[derive(Clone, Debug)]
 pub(crate) struct Flag {
-    /// As it is typed: `--listen`.
+    /// The flag's name, such as `--listen`.
     pub(crate) name: &'static str,
     /// The dotted key it sets.
     pub(crate) key: &'static str,
-    /// Its value.
     pub(crate) value: Value,
 }
 
-/// A checked configuration and what it was made from.
+/// A validated configuration and its sources.
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedConfig {
-    /// Safe to run with.
     pub(crate) config: Config,
-    /// The layers that set something, in their order, for people.
+    /// Human-readable names of the layers that were merged, in order.
     pub(crate) layers: Vec<String>,
 }
 
-/// Reads, merges and checks the configuration. Each layer must be readable by itself: a bad value is
-/// refused even where a later layer would cover it. Contradictions are looked for in the merged result.
+/// Reads, merges and validates the configuration.
+///
+/// Each layer must parse on its own, even if a later layer overrides it. Relations between keys are
+/// checked on the merged result.
 ///
 /// # Errors
-/// The first problem found, as one sentence.
+/// Returns the first problem found.
 pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
     let defaults = Layer::defaults()?;
     let base = Figment::from(&defaults);
@@ -61,12 +60,12 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
         layers.push(file_layer(&base, path)?);
     }
     let mut environment = sources.environment.clone();
-    // So that of two refusals always the same one is reported.
+    // Sort, so that the reported error is deterministic.
     environment.sort_unstable();
     for (name, value) in environment {
         layers.extend(environment_layer(&base, name, value)?);
     }
-    // The last layer: nothing covers it, so the merged result shows whether it can be read.
+    // Nothing overrides flags, so extracting the merged result also validates them.
     layers.extend(
         sources
             .flags
@@ -88,8 +87,8 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
     Ok(LoadedConfig { config, layers: layers.into_iter().map(|layer| one_line(layer.origin)).collect() })
 }
 
-/// Shortens what nobody has set to what the configured lease and mutex TTL allow, so that a short lease alone is
-/// no contradiction. What was set is checked as it is.
+/// Lowers default timeouts to fit the configured lease and mutex TTL, so that setting only a short
+/// lease is valid. Explicit values are left unchanged.
 fn scale_defaults_to_lease(config: &mut Config, origin: &dyn Fn(&str) -> String) {
     let part_of = |whole: Duration, parts: u128| {
         let millis = whole.as_millis() / parts;
@@ -114,10 +113,9 @@ fn scale_defaults_to_lease(config: &mut Config, origin: &dyn Fn(&str) -> String)
     }
 }
 
-/// How messages call the first layer.
 const DEFAULT_ORIGIN: &str = "built-in default";
 
-/// One layer: values with one origin.
+/// Values from one source.
 struct Layer {
     origin: String,
     values: Dict,
@@ -134,7 +132,7 @@ impl Layer {
         Layer { origin, values: figment::util::nest(key, value).into_dict().unwrap_or_default() }
     }
 
-    /// Whether the layer can be read on top of `base`.
+    /// Checks that the layer deserializes when merged onto `base`.
     fn validate_on(&self, base: &Figment) -> Result<(), ConfigError> {
         match self.extract_on(base) {
             Ok(_) => Ok(()),
@@ -173,7 +171,7 @@ fn file_layer(base: &Figment, path: &Path) -> Result<Layer, ConfigError> {
     Ok(layer)
 }
 
-/// Refuses names that stand for nothing.
+/// Rejects unknown keys.
 fn check_names(table: &toml::Table, parent: &str, origin: &str) -> Result<(), ConfigError> {
     for (name, value) in table {
         let key = if parent.is_empty() { name.clone() } else { format!("{parent}.{name}") };
@@ -192,7 +190,7 @@ fn check_names(table: &toml::Table, parent: &str, origin: &str) -> Result<(), Co
                 return Err(ConfigError::key(
                     &key,
                     origin,
-                    "a date is not allowed here; write text in quotes",
+                    "a date is not allowed here; expected a quoted string",
                 ));
             }
             (KeyKind::Leaf, _) => {}
@@ -205,7 +203,7 @@ fn unknown(key: &str, origin: &str) -> ConfigError {
     ConfigError::key(key, origin, format!("unknown key; {}", keys::describe_siblings(key)))
 }
 
-/// The layer of one environment variable, `None` for one that is no configuration.
+/// Builds the layer for one environment variable, or `None` if it is not a configuration variable.
 fn environment_layer(base: &Figment, name: OsString, value: OsString) -> Result<Option<Layer>, ConfigError> {
     let name = name.to_string_lossy().into_owned();
     let Some(path) = name.strip_prefix("RSC_").filter(|path| path.contains("__")) else {
@@ -221,9 +219,10 @@ fn environment_layer(base: &Figment, name: OsString, value: OsString) -> Result<
     parse_environment_value(base, key, &origin, &text).map(Some)
 }
 
-/// Gives the text of an environment variable the type that its key takes: the text itself where text is
-/// taken (`007` stays `007`), else what it says as TOML (`8`, `true`, `["a", "b"]`), else a list of its
-/// comma-separated parts.
+/// Parses an environment value as the type of its key.
+///
+/// Tries a string first (so `007` stays `007`), then a TOML value (`8`, `true`, `["a", "b"]`), then
+/// a comma-separated list.
 fn parse_environment_value(
     base: &Figment,
     key: &str,
@@ -239,7 +238,7 @@ fn parse_environment_value(
         let layer = Layer::for_key(origin.to_owned(), key, candidate);
         match layer.extract_on(base) {
             Ok(_) => return Ok(layer),
-            // A value of the right type that is not allowed says more than one of the wrong type.
+            // The type matched, so this error is more useful than a type mismatch.
             Err(error) if !matches!(error.kind, Kind::InvalidType(..)) => {
                 return Err(ConfigError::from_figment(*error, origin));
             }

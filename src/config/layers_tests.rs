@@ -1,4 +1,4 @@
-//! Layers: order, origins, types of environment values, round trip.
+//! Tests for layer precedence, origins and environment value parsing.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -9,7 +9,6 @@ use std::time::Duration;
 use super::*;
 use crate::config::keys;
 
-/// Sources made of environment variables alone.
 pub(super) fn environment(pairs: &[(&str, &str)]) -> Sources {
     Sources {
         environment: pairs.iter().map(|(name, value)| (name.into(), value.into())).collect(),
@@ -17,14 +16,14 @@ pub(super) fn environment(pairs: &[(&str, &str)]) -> Sources {
     }
 }
 
-/// The configuration with these environment variables.
+/// Loads the configuration from these environment variables.
 pub(super) fn load_with(pairs: &[(&str, &str)]) -> Config {
     load(&environment(pairs)).unwrap().config
 }
 
-/// The sentence that refuses these environment variables.
+/// Returns the error message that these environment variables cause.
 pub(super) fn load_error(pairs: &[(&str, &str)]) -> String {
-    let message = load(&environment(pairs)).expect_err("the configuration is refused").to_string();
+    let message = load(&environment(pairs)).expect_err("configuration should be invalid").to_string();
     assert_eq!(message.lines().count(), 1, "{message}");
     message
 }
@@ -46,17 +45,17 @@ fn sample() -> (String, Config) {
 }
 
 #[test]
-fn nothing_given_means_the_defaults() {
+fn uses_defaults_without_sources() {
     assert_eq!(load(&Sources::default()).unwrap().config, Config::default());
 }
 
 #[test]
-fn the_sample_file_is_the_defaults() {
+fn sample_file_matches_defaults() {
     assert_eq!(sample().1, Config::default());
 }
 
 #[test]
-fn the_sample_file_has_every_key_and_no_other() {
+fn sample_file_lists_every_key() {
     // Keys without a default are shown as `# key = value`; uncommented, the file must still be TOML.
     let (text, _) = sample();
     let uncommented: String = text
@@ -93,7 +92,7 @@ fn collect(key: &str, value: &toml::Value, into: &mut Vec<String>) {
 }
 
 #[test]
-fn what_is_shown_loads_again() {
+fn masked_toml_round_trips() {
     let config = load_with(&[
         ("RSC_SERVER__INSTANCE_ID", "quote\"d and\\ back"),
         ("RSC_SERVER__WORKERS", "3"),
@@ -109,7 +108,7 @@ fn what_is_shown_loads_again() {
 }
 
 #[test]
-fn no_secret_is_shown() {
+fn masks_secrets() {
     let config =
         load_with(&[("RSC_REDIS__URLS", "redis://user:hunter2@h"), ("RSC_REDIS__PASSWORD", "hunter2")]);
     let shown = format!("{}{config:?}", config.to_masked_toml().unwrap());
@@ -120,7 +119,7 @@ fn no_secret_is_shown() {
 }
 
 #[test]
-fn text_keys_take_environment_values_exactly_as_written() {
+fn keeps_environment_strings_verbatim() {
     for text in
         ["007", "12345", "1e3", "true", "1.0", " padded ", "[not, a, list]", "{x}", "\"quoted\"", "ünï🦀"]
     {
@@ -131,7 +130,7 @@ fn text_keys_take_environment_values_exactly_as_written() {
 }
 
 #[test]
-fn other_keys_take_environment_values_as_what_they_say() {
+fn parses_typed_environment_values() {
     let config = load_with(&[
         ("RSC_SERVER__WORKERS", " 8 "),
         ("RSC_SERVER__LISTEN", "[::1]:9"),
@@ -150,7 +149,7 @@ fn other_keys_take_environment_values_as_what_they_say() {
 }
 
 #[test]
-fn lists_are_written_with_commas_or_in_brackets() {
+fn parses_comma_separated_and_toml_lists() {
     for text in ["redis://a/1", "[\"redis://a/1\"]", " redis://a/1 ", "[ 'redis://a/1', ]"] {
         assert_eq!(
             load_with(&[("RSC_REDIS__URLS", text)]).redis.urls[0].to_string(),
@@ -169,7 +168,7 @@ fn lists_are_written_with_commas_or_in_brackets() {
 }
 
 #[test]
-fn variables_that_are_no_configuration_are_passed_over() {
+fn ignores_unrelated_variables() {
     let config = load_with(&[
         ("RSC_FOO", "1"),
         ("RSC_SERVER", "x"),
@@ -183,7 +182,7 @@ fn variables_that_are_no_configuration_are_passed_over() {
 }
 
 #[test]
-fn unknown_variables_are_refused() {
+fn rejects_unknown_variables() {
     assert_eq!(
         load_error(&[("RSC_STORE__KIND", "memory")]),
         "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has key-prefix, partial-writes-from, type"
@@ -197,7 +196,7 @@ fn unknown_variables_are_refused() {
 }
 
 #[test]
-fn variables_that_are_not_text_are_refused() {
+fn rejects_non_utf8_variables() {
     let bad = OsString::from_vec(vec![b'a', 0xff]);
     let sources =
         Sources { environment: vec![("RSC_SERVER__INSTANCE_ID".into(), bad)], ..Sources::default() };
@@ -206,7 +205,7 @@ fn variables_that_are_not_text_are_refused() {
 }
 
 #[test]
-fn a_secret_is_not_repeated_when_it_is_refused() {
+fn errors_omit_secrets() {
     for text in [
         "redis.password = 4711",
         "security.token-secret = [4711]",
@@ -220,18 +219,18 @@ fn a_secret_is_not_repeated_when_it_is_refused() {
 }
 
 #[test]
-fn files_are_taken_at_their_word() {
+fn rejects_mistyped_file_values() {
     for (text, message) in [
         ("server.workers = \"4\"", "server.workers"),
-        ("server.workers = -1", "-1 is not allowed here; write a whole number from 0 to 65535"),
+        ("server.workers = -1", "-1 is not allowed here; expected a whole number from 0 to 65535"),
         ("server.workers = 70000", "70000 is not allowed here"),
         ("server.workers = 1.5", "1.5 is not allowed here"),
-        ("server.instance-id = 7", "7 is not allowed here; write a text in quotes"),
+        ("server.instance-id = 7", "7 is not allowed here; expected a quoted string"),
         ("server.instance-id = 2024-01-01", "a date is not allowed here"),
         ("redis.mode = 0", "0 is not allowed here"),
         (
             "redis.mode = \"sentry\"",
-            "\"sentry\" is not known; write one of `standalone`, `cluster`, `sentinel`",
+            "unknown value \"sentry\"; expected one of `standalone`, `cluster`, `sentinel`",
         ),
         ("store = \"memory\"", "is a table, not a value; write [store]"),
         ("streams.provisioning-enabled = \"yes\"", "\"yes\" is not allowed here; write true or false"),
@@ -250,13 +249,13 @@ fn files_are_taken_at_their_word() {
 }
 
 #[test]
-fn text_that_would_break_the_line_is_escaped() {
+fn errors_escape_control_characters() {
     let message = from_file("\"a\\nb\\u001b[31m\" = 1").unwrap_err().to_string();
     assert!(message.starts_with("a\\nb\\u{1b}[31m (file"), "{message}");
 }
 
 #[test]
-fn each_layer_must_be_readable_by_itself() {
+fn rejects_invalid_value_even_if_overridden() {
     let mut sources = environment(&[("RSC_COORDINATION__TICK_INTERVAL", "5 parsecs")]);
     sources.flags = vec![Flag { name: "--tick", key: "coordination.tick-interval", value: "1s".into() }];
     assert!(load(&sources).unwrap_err().to_string().contains("RSC_COORDINATION__TICK_INTERVAL"));
@@ -267,13 +266,13 @@ fn each_layer_must_be_readable_by_itself() {
 }
 
 #[test]
-fn of_two_refusals_always_the_same_is_reported() {
+fn reported_error_is_deterministic() {
     let (one, other) = (("RSC_A__B", ""), ("RSC_C__D", ""));
     assert_eq!(load_error(&[one, other]), load_error(&[other, one]));
 }
 
 #[test]
-fn words_are_not_counted() {
+fn rejects_integers_for_enums() {
     for key in ["store.type", "redis.mode", "audit.sink", "telemetry.log-format"] {
         let message = from_file(&format!("{key} = 0")).unwrap_err().to_string();
         assert!(message.contains("0 is not allowed here"), "{message}");
@@ -281,7 +280,7 @@ fn words_are_not_counted() {
 }
 
 #[test]
-fn the_layers_that_were_used_are_named() {
+fn reports_merged_layers() {
     let mut sources = environment(&[("RSC_STORE__TYPE", "memory"), ("RSC_FOO", "")]);
     sources.flags = vec![Flag { name: "--store", key: "store.type", value: "redis".into() }];
     let layers = load(&sources).unwrap().layers;

@@ -1,12 +1,10 @@
-//! What cannot be true about how Redis is reached (protocol 12, section `redis`).
+//! Validates the `[redis]` section.
 
 use super::checks::{ValidationResult, Validator};
 use super::{RedisConfig, RedisMode, StoreType};
 
-/// Most replicas that a commit can wait for.
 const MAX_WAIT_REPLICAS: u64 = 10;
 
-/// Refuses what cannot be run with.
 pub(super) fn check(check: &Validator<'_>) -> ValidationResult {
     let redis = &check.config.redis;
     store(check)?;
@@ -31,7 +29,9 @@ fn store(check: &Validator<'_>) -> ValidationResult {
         let store = (check.origin)("store.type");
         return check.reject(
             "redis.wait-replicas",
-            format!("{replicas}, but nothing has replicas with store.type memory ({store}); set it to 0, or use redis"),
+            format!(
+                "is {replicas}, but store.type memory ({store}) has no replicas; set it to 0, or use redis"
+            ),
         );
     }
     Ok(())
@@ -46,7 +46,7 @@ fn addresses(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     if count == 0 {
         let what =
             if redis.mode == RedisMode::Cluster { "some nodes of the cluster" } else { "the sentinels" };
-        return check.reject("redis.urls", format!("names no server; name {what}"));
+        return check.reject("redis.urls", format!("is empty; list {what}"));
     }
     for (announced, reached) in &redis.node_mappings {
         for text in [announced, reached] {
@@ -66,7 +66,7 @@ fn addresses(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     if redis.mode == RedisMode::Standalone && !redis.node_mappings.is_empty() {
         return check.reject(
             "redis.node-mappings",
-            "nobody announces addresses in redis.mode standalone; remove the key, or set redis.mode",
+            "is not used with redis.mode standalone; remove the key, or set redis.mode",
         );
     }
     Ok(())
@@ -74,10 +74,9 @@ fn addresses(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
 
 fn mode(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     match (redis.mode, redis.sentinel_master.as_deref()) {
-        (RedisMode::Sentinel, None | Some("")) => check.reject(
-            "redis.sentinel-master",
-            "is needed with redis.mode sentinel: the name the sentinels know",
-        ),
+        (RedisMode::Sentinel, None | Some("")) => {
+            check.reject("redis.sentinel-master", "is required with redis.mode sentinel")
+        }
         (RedisMode::Standalone | RedisMode::Cluster, Some(_)) => check.reject(
             "redis.sentinel-master",
             "is only for redis.mode sentinel; remove the key, or set the mode",
@@ -107,8 +106,7 @@ fn mode(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
 fn tls(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     let with_tls = redis.urls.iter().filter(|url| url.is_tls()).count();
     if with_tls != 0 && with_tls != redis.urls.len() {
-        return check
-            .reject("redis.urls", "some ask for TLS (rediss://) and some do not; write all in one way");
+        return check.reject("redis.urls", "mixes redis:// and rediss://; use the same scheme for all URLs");
     }
     let tls = &redis.tls;
     for (key, is_set) in [
@@ -135,15 +133,15 @@ fn login(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
         ("redis.password", redis.password.as_ref().map(|password| password.expose())),
     ] {
         if value.is_some_and(str::is_empty) {
-            return check.reject(key, "is empty; write it or remove the key");
+            return check.reject(key, "is empty; set a value or remove the key");
         }
     }
-    // What a sentinel's URL says is for the sentinel alone.
+    // Credentials in a sentinel URL apply only to that sentinel.
     let is_shared = redis.mode != RedisMode::Sentinel;
     if is_shared {
         conflicting_credentials(check, redis)?;
     }
-    let missing_password = "a user without a password; add redis.password or remove the user";
+    let missing_password = "has a username but no password; set redis.password or remove the username";
     let own_user = redis.username.is_some() && redis.password.is_none();
     let url_password = is_shared && redis.urls.first().is_some_and(|url| url.password().is_some());
     if own_user && !url_password {
@@ -156,7 +154,7 @@ fn login(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     Ok(())
 }
 
-/// A user, password or database that both the URL and its own key give, or two URLs, and differently.
+/// Rejects a username, password or database that is set more than once with different values.
 fn conflicting_credentials(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     let urls = (check.origin)("redis.urls");
     for url in &redis.urls {
@@ -185,7 +183,6 @@ fn conflicting_credentials(check: &Validator<'_>, redis: &RedisConfig) -> Valida
     Ok(())
 }
 
-/// Whether both are given and not the same.
 fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
     matches!((one, other), (Some(one), Some(other)) if one != other)
 }

@@ -1,6 +1,7 @@
-//! The sections of the configuration with their defaults (protocol 12, defaults of protocol 10).
+//! The configuration sections and their defaults (protocol: "Configuration", "Timing").
 //!
-//! Every doc comment says unit, range and default. Ranges are enforced in `checks`. All durations have millisecond resolution and end at one year.
+//! Ranges are enforced in `validate`. Durations have millisecond resolution and are at most one
+//! year.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,40 +15,38 @@ use serde::{Deserialize, Serialize};
 use super::values::{RedisUrl, Secret, byte_size, listen_address, roles};
 use crate::auth::Role;
 
-/// `[server]`: where and how the daemon listens and ends.
+/// `[server]`: HTTP listener and shutdown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct ServerConfig {
-    /// Address and port of the HTTP surface; port 0 takes any free one. Loopback addresses only with
-    /// `--insecure`. Default `127.0.0.1:8080`.
+    /// Listen address; port 0 picks a free port. Must be a loopback address with `--insecure`.
     #[serde(deserialize_with = "listen_address")]
     pub(crate) listen: SocketAddr,
-    /// Names this process in mutex tokens, logs and `/actor`; must differ between running instances. 1 to
-    /// 128 bytes, no control characters. Default: host name and a random part, anew at each start.
+    /// Identifies this process in mutex tokens, logs and `/actor`. Must be unique among running
+    /// instances; 1 to 128 bytes. Defaults to the host name plus a random suffix.
     pub(crate) instance_id: Option<String>,
-    /// Threads of the HTTP server, 1 to 512. Default: one for every two cores.
+    /// HTTP worker threads, 1 to 512. Defaults to half the cores.
     pub(crate) workers: Option<u16>,
-    /// Largest accepted request body, 1KiB to 64MiB. Default `1MiB`.
+    /// Maximum request body size, 1KiB to 64MiB.
     #[serde(with = "byte_size")]
     pub(crate) max_body: ByteSize,
-    /// How long reads go on after a stop signal (protocol 9), 0s up to `shutdown-timeout`. Default `0s`.
+    /// How long reads are still served after a stop signal; less than `shutdown-timeout`.
     #[serde(with = "humantime_serde")]
     pub(crate) shutdown_drain_delay: Duration,
-    /// When the process ends at the latest, counted from the stop signal, drain delay included. Default
-    /// `25s`, below the 30 s that Kubernetes waits.
+    /// Maximum time from stop signal to exit, including the drain delay. The default is below
+    /// Kubernetes' 30 s grace period.
     #[serde(with = "humantime_serde")]
     pub(crate) shutdown_timeout: Duration,
-    /// Serves HTTPS instead of HTTP.
     pub(crate) tls: ServerTlsConfig,
 }
 
-/// `[server.tls]`: what HTTPS is served with; PEM files, read again when they change.
+/// `[server.tls]`: PEM files that enable HTTPS. They are reloaded when they change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct ServerTlsConfig {
-    /// The certificate, and behind it those that lead to its authority. Needs `key-file`. Default: none, HTTP is served.
+    /// Certificate chain, leaf first. Requires `key-file`.
     pub(crate) certificate_file: Option<PathBuf>,
-    /// Key of that certificate.
+    /// Private key of the certificate.
     pub(crate) key_file: Option<PathBuf>,
 }
 
@@ -66,8 +65,7 @@ impl Default for ServerConfig {
 }
 
 impl ServerConfig {
-    /// The configured instance id, or one made up from host name and chance. Call it once per start: each
-    /// call makes up another one.
+    /// Returns the configured instance ID, or generates a new one on every call.
     pub(crate) fn instance_id_or_random(&self) -> String {
         self.instance_id.clone().unwrap_or_else(|| {
             let host: String = gethostname::gethostname()
@@ -85,14 +83,12 @@ impl ServerConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct StoreConfig {
-    /// `redis` or `memory`. Default `redis`.
     #[serde(rename = "type")]
     pub(crate) store_type: StoreType,
-    /// Prefix of the coordinator's own keys (protocol 2): not blank, no braces, no control characters, at
-    /// most 512 bytes. Default `redis-stream:coord`.
+    /// Prefix of the coordinator's keys: 1 to 512 bytes without braces or control characters
+    /// (protocol: "Redis layout").
     pub(crate) key_prefix: String,
-    /// Members from which on a change of a group writes what changed, and not the whole group; 0: never.
-    /// Default 128.
+    /// Member count at which commits write a delta instead of the full snapshot; 0 disables deltas.
     pub(crate) partial_writes_from: u32,
 }
 
@@ -112,21 +108,21 @@ impl Default for StoreConfig {
 pub(crate) enum StoreType {
     /// In Redis, shared by all instances.
     Redis,
-    /// In this process, for a first look and for tests: nothing is provisioned, all is lost at the end.
+    /// In this process, for demos and tests. Streams are not provisioned and nothing is persisted.
     Memory,
 }
 
-/// `[redis]`: how Redis is reached.
+/// `[redis]`: connection settings.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct RedisConfig {
-    /// Kind of deployment. Default `standalone`.
     pub(crate) mode: RedisMode,
-    /// `redis://[user:password@]host[:port][/database]`, or `rediss://` for TLS. Exactly one in mode `standalone`, some
-    /// nodes in mode `cluster`, the sentinels in mode `sentinel` (user and password there are for the sentinels).
-    /// Default `redis://127.0.0.1:6379`.
+    /// `redis://[user:password@]host[:port][/database]`, or `rediss://` for TLS.
+    ///
+    /// Lists the standalone server, the cluster's seed nodes, or the sentinels. Credentials in a
+    /// sentinel URL apply only to that sentinel.
     pub(crate) urls: Vec<RedisUrl>,
-    /// Name under which the sentinels know the master; in mode `sentinel` only.
+    /// Master name, for mode `sentinel` only.
     pub(crate) sentinel_master: Option<String>,
     /// ACL user. Default: the one in the URL, else Redis's `default` user.
     pub(crate) username: Option<String>,
@@ -134,20 +130,17 @@ pub(crate) struct RedisConfig {
     pub(crate) password: Option<Secret>,
     /// Database number. Default: the one in the URL, else 0.
     pub(crate) database: Option<u32>,
-    /// How servers are known, for `rediss://`.
     pub(crate) tls: RedisTlsConfig,
-    /// How long opening a connection may take; at most a third of `coordination.member-lease-ttl`. Default
-    /// `2s`.
+    /// At most a third of `coordination.member-lease-ttl`.
     #[serde(with = "humantime_serde")]
     pub(crate) connect_timeout: Duration,
-    /// How long the answer to one command may take; shorter than `coordination.mutex-ttl`, at most a third
-    /// of `coordination.member-lease-ttl`; a ninth of it keeps every answer within a third of a lease while
-    /// Redis hangs. Default `1500ms`.
+    /// Less than `coordination.mutex-ttl` and at most a third of the lease. A ninth of the lease
+    /// keeps response times within a third of the lease while Redis hangs.
     #[serde(with = "humantime_serde")]
     pub(crate) command_timeout: Duration,
-    /// Addresses (`host:port`) that cluster nodes and sentinels announce → addresses that can be reached from here.
+    /// Maps the `host:port` that a cluster node or sentinel announces to a reachable address.
     pub(crate) node_mappings: BTreeMap<String, String>,
-    /// Replicas that must have a commit that changes ownership before what it hands out is used, 0 to 10. Default 0.
+    /// Replicas that must acknowledge an ownership change before its grants take effect, 0 to 10.
     pub(crate) wait_replicas: u32,
 }
 
@@ -170,26 +163,26 @@ impl Default for RedisConfig {
 }
 
 impl RedisConfig {
-    /// Who we are to the servers that hold the data; `None`: Redis's `default` user.
+    /// Returns the ACL username for data nodes, or `None` for Redis's `default` user.
     pub(crate) fn user(&self) -> Option<&str> {
         let url_user = || self.urls.first().and_then(RedisUrl::username);
-        // What a sentinel's URL says is for the sentinel.
+        // Credentials in a sentinel URL apply only to that sentinel.
         let url_user = if self.mode == RedisMode::Sentinel { None } else { url_user() };
         self.username.as_deref().or(url_user)
     }
 }
 
-/// `[redis.tls]`: how servers are known, and what is shown to them; PEM files.
+/// `[redis.tls]`: settings for `rediss://` URLs. Files are in PEM format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct RedisTlsConfig {
-    /// Certificates of the authorities that are trusted. Default: those of the operating system.
+    /// Trusted CA certificates. Defaults to the system's trust store.
     pub(crate) ca_file: Option<PathBuf>,
-    /// Our own certificate, for servers that ask for one. Needs `key-file`.
+    /// Client certificate for mutual TLS. Requires `key-file`.
     pub(crate) certificate_file: Option<PathBuf>,
-    /// Key of that certificate.
+    /// Private key of the client certificate.
     pub(crate) key_file: Option<PathBuf>,
-    /// Name that the servers' certificates must have. Default: the host each is reached under.
+    /// Expected name in server certificates. Defaults to the host being connected to.
     pub(crate) server_name: Option<String>,
 }
 
@@ -205,38 +198,39 @@ pub(crate) enum RedisMode {
     Sentinel,
 }
 
-/// `[coordination]`: timing and limits of groups and their members (protocol 10).
+/// `[coordination]`: timing and limits for groups and members (protocol: "Timing").
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct CoordinationConfig {
-    /// How often members are told to report; at most half a lease. Default `3s`.
+    /// Heartbeat interval sent to members; at most half a lease.
     #[serde(with = "humantime_serde")]
     pub(crate) heartbeat_interval: Duration,
-    /// How long a member lives without a heartbeat; at least two heartbeat intervals. Default `15s`.
+    /// Time without a heartbeat after which a member expires; at least two heartbeat intervals.
     #[serde(with = "humantime_serde")]
     pub(crate) member_lease_ttl: Duration,
-    /// How long a member may take to give shards back (protocol 4.2); at least a lease. Default `60s`.
+    /// Time allowed for releasing revoked shards; at least one lease (protocol: "Shard handoff").
     #[serde(with = "humantime_serde")]
     pub(crate) rebalance_timeout: Duration,
-    /// Shortest time between two ticks of a group. Default `1s`.
+    /// Minimum time between two maintenance runs of a group.
     #[serde(with = "humantime_serde")]
     pub(crate) tick_interval: Duration,
-    /// How long expired, fenced and departed members stay visible; at least two leases. Default `10m`.
+    /// How long terminated members stay visible; at least two leases.
     #[serde(with = "humantime_serde")]
     pub(crate) stale_member_retention: Duration,
-    /// How long a critical section of a killed instance blocks the group; at most half a lease. Default `5s`.
+    /// TTL of the group mutex, which bounds how long a crashed instance blocks a group; at most
+    /// half a lease.
     #[serde(with = "humantime_serde")]
     pub(crate) mutex_ttl: Duration,
-    /// How long to wait for a critical section of another instance; at most half a lease. Default `2s`.
+    /// How long to wait for a mutex held by another instance; at most half a lease.
     #[serde(with = "humantime_serde")]
     pub(crate) mutex_acquire_timeout: Duration,
-    /// How often the index is read for groups that other instances made or deleted. Default `10s`.
+    /// How often to poll the group index for changes made by other instances.
     #[serde(with = "humantime_serde")]
     pub(crate) index_refresh_interval: Duration,
-    /// Members of one group, 1 to 100000. Default 10000.
+    /// 1 to 100000.
     pub(crate) max_members_per_group: u32,
-    /// Requests that may wait for one group, 1 to 1000000; more are answered `COORDINATOR_OVERLOADED`.
-    /// Default 10000.
+    /// Queued requests per group, 1 to 1000000. Further requests fail with
+    /// `COORDINATOR_OVERLOADED`.
     pub(crate) mailbox_capacity: u32,
 }
 
@@ -261,11 +255,11 @@ impl Default for CoordinationConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct StreamsConfig {
-    /// Whether creating a group also creates its consumer group on every shard key. Default true.
+    /// Whether creating a group also creates its Redis consumer group on every shard.
     pub(crate) provisioning_enabled: bool,
-    /// Shards of a stream whose creator names no number, 1 to `max-shard-count`. Default 12.
+    /// Shard count for create requests that omit it, 1 to `max-shard-count`.
     pub(crate) default_shard_count: u32,
-    /// Largest number of shards a request may ask for, 1 to 100000. Default 10000.
+    /// 1 to 100000.
     pub(crate) max_shard_count: u32,
 }
 
@@ -275,14 +269,14 @@ impl Default for StreamsConfig {
     }
 }
 
-/// `[producer]`: what producers are told (protocol 7).
+/// `[producer]`: routing settings (protocol: "Producer routing").
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct ProducerConfig {
-    /// How long a producer may go on with a routing answer. Default `30s`.
+    /// How long a producer may use a routing response.
     #[serde(with = "humantime_serde")]
     pub(crate) routing_cache_ttl: Duration,
-    /// Extra wait for publishes in flight when shards are removed (protocol 6). Not built yet. Default `5s`.
+    /// Extra wait for in-flight publishes when shards are removed (protocol: "Resharding").
     #[serde(with = "humantime_serde")]
     pub(crate) publish_margin: Duration,
 }
@@ -293,23 +287,22 @@ impl Default for ProducerConfig {
     }
 }
 
-/// `[security]`: authentication and limits on callers (protocol 8).
+/// `[security]`: authentication and rate limits.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct SecurityConfig {
-    /// Who may call, each name once. Default: nobody is named, and `serve` makes up a password for `admin` at each start.
+    /// API users. If empty, `serve` generates a password for `admin` at every start.
     pub(crate) users: Vec<UserConfig>,
-    /// Signs bearer tokens, so that they survive a restart and are good at every instance that has the same; at least 32
-    /// bytes. Default: made up at start.
+    /// Signing key for bearer tokens, at least 32 bytes. Set it to keep tokens valid across
+    /// restarts and instances; by default it is generated at startup.
     pub(crate) token_secret: Option<Secret>,
-    /// How long a bearer token is good, 1s to a year. Default `7d`.
+    /// Bearer token lifetime, at least 1s.
     #[serde(with = "humantime_serde")]
     pub(crate) token_ttl: Duration,
-    /// Whether heartbeats and producer routing need a role. Default false.
+    /// Whether heartbeats and producer routing require authentication.
     pub(crate) authenticate_member_api: bool,
-    /// Limits per caller.
     pub(crate) rate_limit: RateLimitConfig,
-    /// Whether `/metrics` needs the role READ. Default false.
+    /// Whether `/metrics` requires read permission.
     pub(crate) metrics_require_auth: bool,
 }
 
@@ -334,8 +327,7 @@ pub(crate) struct UserConfig {
     pub(crate) username: String,
     /// Password, or its Argon2 hash as `rsc hash-password` prints it; not blank.
     pub(crate) password: Secret,
-    /// `ADMIN` (everything), `WRITE` (changes and reads), `READ`, `MONITOR` (reads), `MEMBER` (heartbeats and producer
-    /// routing, where they need a role); at least one.
+    /// At least one role.
     #[serde(deserialize_with = "roles")]
     pub(crate) roles: Vec<Role>,
 }
@@ -344,9 +336,10 @@ pub(crate) struct UserConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct RateLimitConfig {
-    /// Wrong passwords per minute and address (of IPv6 per /64); more are refused unseen. 0: no limit. Default 10.
+    /// Limit per IPv4 address or IPv6 /64; 0 disables it. Further attempts are rejected without
+    /// checking the password.
     pub(crate) failed_logins_per_minute: u32,
-    /// Mutations per minute and user (address, where nobody has to say who they are). 0: no limit. Default 600.
+    /// Limit per user, or per address for anonymous callers; 0 disables it.
     pub(crate) mutations_per_minute: u32,
 }
 
@@ -356,13 +349,12 @@ impl Default for RateLimitConfig {
     }
 }
 
-/// `[audit]`: the log of who changed what.
+/// `[audit]`: the audit log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct AuditConfig {
-    /// `log` or `redis`. Default `log`.
     pub(crate) sink: AuditSink,
-    /// Entries kept in Redis, about, 1 to 10000000. Default 10000.
+    /// Approximate maximum length of the Redis audit stream, 1 to 10000000.
     pub(crate) redis_max_entries: u32,
 }
 
@@ -382,22 +374,19 @@ pub(crate) enum AuditSink {
     Redis,
 }
 
-/// What is logged unless configured: `info`, without what the HTTP server says about itself and about requests
-/// that no HTTP parser can read.
+/// `info`, except for actix's lifecycle messages and its errors about malformed HTTP.
 pub(crate) const DEFAULT_LOG_FILTER: &str = "info,actix_http::h1::dispatcher=off,actix_server=warn";
 
 /// `[telemetry]`: logs, metrics, traces.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct TelemetryConfig {
-    /// `text` or `json`, on standard error. Default `text`.
     pub(crate) log_format: LogFormat,
-    /// Which log lines are written, as `level` or `target=level`, comma-separated. Default:
-    /// [`DEFAULT_LOG_FILTER`].
+    /// Comma-separated `level` or `target=level` directives.
     pub(crate) log_filter: String,
-    /// The OTLP collector (HTTP, protobuf) that traces go to, `http://host:4318`; without a path `/v1/traces` is meant. Default: none.
+    /// OTLP/HTTP collector URL, such as `http://host:4318`. The path defaults to `/v1/traces`.
     pub(crate) otlp_endpoint: Option<String>,
-    /// One set of metrics per member besides the ones per group. Default true.
+    /// Whether to export the `rsc_member_*` series.
     pub(crate) per_member_metrics: bool,
 }
 
@@ -416,7 +405,7 @@ impl Default for TelemetryConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
     /// One JSON object per line.
     Json,

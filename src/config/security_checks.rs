@@ -1,5 +1,4 @@
-//! What cannot be true about who may call and what is kept of it (protocol 8; protocol 12, sections `security`, `audit` and
-//! `server.tls`).
+//! Validates the `[security]`, `[audit]` and `[server.tls]` sections.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,20 +7,16 @@ use super::checks::{ValidationResult, Validator};
 use super::{AuditSink, StoreType};
 use crate::auth::passwords;
 
-/// Longest login name, bytes.
 const MAX_USERNAME_BYTES: usize = 128;
-/// Shortest secret of tokens, bytes: as many as their signatures have.
+/// The output size of HMAC-SHA-256.
 const MIN_TOKEN_SECRET_BYTES: usize = 32;
-/// Largest number of times a minute.
 const MAX_RATE_PER_MINUTE: u64 = 1_000_000;
 
-/// Refuses what cannot be run with.
 pub(super) fn check(check: &Validator<'_>) -> ValidationResult {
     let security = &check.config.security;
     users(check)?;
     if security.token_secret.as_ref().is_some_and(|secret| secret.expose().trim().is_empty()) {
-        return check
-            .reject("security.token-secret", "is blank; write such a one as openssl rand -hex 32 makes");
+        return check.reject("security.token-secret", "is blank; generate one with `openssl rand -hex 32`");
     }
     if let Some(secret) = &security.token_secret
         && secret.expose().len() < MIN_TOKEN_SECRET_BYTES
@@ -29,7 +24,7 @@ pub(super) fn check(check: &Validator<'_>) -> ValidationResult {
         return check.reject(
             "security.token-secret",
             format!(
-                "has {} bytes; at least {MIN_TOKEN_SECRET_BYTES} are needed, such as those of: openssl rand -hex 32",
+                "has {} bytes; at least {MIN_TOKEN_SECRET_BYTES} are needed; generate one with `openssl rand -hex 32`",
                 secret.expose().len()
             ),
         );
@@ -55,7 +50,7 @@ fn users(check: &Validator<'_>) -> ValidationResult {
             check.reject(key, format!("user {number} ({shown:?}) {what}"))
         };
         if name.trim().is_empty() {
-            return reject("has a blank username; give it a visible character");
+            return reject("has a blank username");
         }
         if name.len() > MAX_USERNAME_BYTES {
             return reject("has a username of more than 128 bytes; shorten it");
@@ -66,27 +61,27 @@ fn users(check: &Validator<'_>) -> ValidationResult {
             );
         }
         if !names.insert(name) {
-            return reject("is there twice; one user has one password and one list of roles");
+            return reject("is listed twice");
         }
         let password = user.password.expose();
         if password.trim().is_empty() {
-            return reject("has a blank password; everybody could guess it");
+            return reject("has a blank password");
         }
         if password.trim() != password {
-            return reject("has a password that begins or ends with a blank; remove it");
+            return reject("has a password with leading or trailing whitespace");
         }
         if password.starts_with('$') && !passwords::is_hash(password) {
             return reject(
-                "has a password that begins with $ like a hash of a kind that is not known; rsc hash-password makes one that is",
+                "has a password that starts with $ but is not an argon2 hash; use `rsc hash-password`",
             );
         }
         if passwords::is_hash(password)
             && let Err(problem) = passwords::check_hash(password)
         {
-            return reject(&format!("has a password that {problem}"));
+            return reject(&format!("has an unusable password hash: {problem}"));
         }
         if user.roles.is_empty() {
-            return reject("has no role and could do nothing; give it one, or remove it");
+            return reject("has no roles; add one or remove the user");
         }
     }
     Ok(())
@@ -114,5 +109,5 @@ fn tls(check: &Validator<'_>) -> ValidationResult {
         (None, Some(_)) => ("server.tls.key-file", "server.tls.certificate-file"),
         _ => return Ok(()),
     };
-    check.reject(present, format!("is of no use without {absent}; set both or none"))
+    check.reject(present, format!("requires {absent}; set both or neither"))
 }

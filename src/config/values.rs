@@ -1,4 +1,4 @@
-//! Types of single values: secrets, Redis URLs, addresses, byte sizes.
+//! Value types with custom parsing: secrets, Redis URLs, addresses, roles and byte sizes.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -10,16 +10,14 @@ use url::Url;
 
 use crate::auth::Role;
 
-/// What is shown in place of a secret.
+/// Placeholder for secrets in output.
 pub(crate) const MASK: &str = "***";
 
-/// A password or key: shown and serialised as `***`. (Hiding it from logs is the aim; it is not wiped from
-/// memory, where the layers it came from hold it too.)
+/// A password or key that prints and serializes as `***`. It is not wiped from memory.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct Secret(String);
 
 impl Secret {
-    /// The secret itself.
     pub(crate) fn expose(&self) -> &str {
         &self.0
     }
@@ -37,11 +35,9 @@ impl Serialize for Secret {
     }
 }
 
-/// How a Redis URL is written; part of every refusal of one.
-const REDIS_URL_HINT: &str = "write redis://[user:password@]host[:port][/database], or rediss:// for TLS";
+const REDIS_URL_HINT: &str = "expected redis://[user:password@]host[:port][/database], or rediss:// for TLS";
 
-/// The address of a Redis server, checked when read. Shown and serialised with its password masked; no
-/// message ever contains the text it was read from.
+/// A validated Redis URL. Its password is masked in output, and parse errors never echo the input.
 #[derive(Clone)]
 pub(crate) struct RedisUrl {
     url: Url,
@@ -55,7 +51,6 @@ impl RedisUrl {
         RedisUrl::parse("redis://127.0.0.1:6379").expect("the default URL is a Redis URL")
     }
 
-    /// Reads a URL; the error is the rest of a sentence about it.
     fn parse(text: &str) -> Result<Self, String> {
         let url = Url::parse(text).map_err(|_| format!("is not a URL; {REDIS_URL_HINT}"))?;
         if !matches!(url.scheme(), "redis" | "rediss") {
@@ -68,18 +63,18 @@ impl RedisUrl {
         if !path.is_empty() && path.parse::<u32>().is_err() {
             return Err(format!("has a path that is not a database number; {REDIS_URL_HINT}"));
         }
-        // The store adds TLS; what reads URLs here knows none.
+        // The `redis` crate is built without TLS, so it cannot parse `rediss://`.
         let plain = text.replacen("rediss://", "redis://", 1);
         match plain.as_str().into_connection_info() {
             Ok(connection) => Ok(RedisUrl { url, connection }),
-            // `detail` would repeat what was written; the code of a parse failure never does.
+            // Drop the source error: it may echo the password.
             Err(_) => Err(format!(
                 "names no reachable host, or its user or password is not UTF-8; {REDIS_URL_HINT}"
             )),
         }
     }
 
-    /// The whole URL, password in clear: never log it.
+    /// Returns the URL with its plaintext password. Never log it.
     pub(crate) fn expose(&self) -> &str {
         self.url.as_str()
     }
@@ -89,22 +84,18 @@ impl RedisUrl {
         self.connection.addr().to_string()
     }
 
-    /// Whether it asks for TLS.
     pub(crate) fn is_tls(&self) -> bool {
         self.url.scheme() == "rediss"
     }
 
-    /// User in the URL.
     pub(crate) fn username(&self) -> Option<&str> {
         self.connection.redis_settings().username()
     }
 
-    /// Password in the URL, in clear.
     pub(crate) fn password(&self) -> Option<&str> {
         self.connection.redis_settings().password()
     }
 
-    /// Database in the URL; `None` when it names none.
     pub(crate) fn database(&self) -> Option<u32> {
         self.url.path().trim_matches('/').parse().ok()
     }
@@ -144,18 +135,18 @@ impl<'de> Deserialize<'de> for RedisUrl {
     }
 }
 
-/// Reads an IP address with a port. Host names are not looked up: which address is meant must not depend
-/// on a resolver.
+/// Deserializes an IP address and port. Host names are rejected, so the result does not depend on
+/// DNS.
 pub(crate) fn listen_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(deserializer)?;
     text.trim().parse().map_err(|_| {
         D::Error::custom(format!(
-            "{text:?} is not an IP address with a port; write one such as 127.0.0.1:8080 or [::1]:8080"
+            "{text:?} is not an IP address with a port, such as 127.0.0.1:8080 or [::1]:8080"
         ))
     })
 }
 
-/// Reads the names of roles; the case does not matter.
+/// Deserializes role names, ignoring case.
 pub(crate) fn roles<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Role>, D::Error> {
     let names = Vec::<String>::deserialize(deserializer)?;
     let role = |name: &String| {
@@ -168,7 +159,7 @@ pub(crate) fn roles<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Ro
     names.iter().map(role).collect()
 }
 
-/// Byte sizes such as `1MiB`, `512KiB`, `1MB` or a plain number of bytes; written back without loss.
+/// Lossless serde support for sizes such as `1MiB`, `1MB` or `4096`.
 pub(crate) mod byte_size {
     use bytesize::ByteSize;
     use serde::de::{Error, Unexpected, Visitor};
@@ -219,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redis_urls_show_no_password() {
+    fn masks_url_password() {
         let url = RedisUrl::parse("redis://app:s%40crt@redis.local:6380/3").unwrap();
         assert_eq!(url.to_string(), "redis://app:***@redis.local:6380/3");
         assert_eq!(format!("{url:?}"), url.to_string());
@@ -230,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_redis_urls_are_not_repeated() {
+    fn url_errors_omit_input() {
         for (text, fragment) in [
             ("hunter2@nowhere", "not a URL"),
             ("http://:hunter2@h", "redis://"),
@@ -249,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_masked_wherever_they_are_printed() {
+    fn masks_secret() {
         let secret = Secret("hunter2".to_owned());
         assert_eq!(format!("{secret:?}"), MASK);
         assert_eq!(serde_json::to_string(&secret).unwrap(), "\"***\"");
@@ -263,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_sizes_keep_every_byte() {
+    fn byte_sizes_round_trip() {
         for (text, bytes) in [
             ("\"1MiB\"", 1_048_576),
             ("\"1 MiB\"", 1_048_576),

@@ -1,5 +1,6 @@
-//! The operators' console: a page, its style and its modules, built into the binary as they are written. What they
-//! show comes from the API (protocol 8), with the rights of whoever looks. `src/http/console.rs` serves them.
+//! Static assets of the web console, embedded in the binary without a build step.
+//!
+//! The console reads all data from the HTTP API with the logged-in user's permissions.
 
 use std::sync::LazyLock;
 
@@ -12,20 +13,19 @@ const SCRIPT: &str = "text/javascript";
 const STYLE: &str = "text/css";
 const IMAGE: &str = "image/svg+xml";
 
-/// The media types of what the page consists of, without their parameters.
+/// Media types of the assets, without parameters.
 pub(crate) const MEDIA_TYPES: &[&str] = &[SCRIPT, STYLE, IMAGE];
 
-/// Under which the page is shown: nothing from elsewhere, nothing that stands in a tag, nothing that a text can become.
+/// Forbids external resources, inline code and string-to-HTML conversion.
 pub(crate) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; \
      frame-ancestors 'none'; base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// One file.
+/// An embedded file.
 pub(crate) struct Asset {
     name: &'static str,
     media_type: &'static str,
-    /// What it says.
     pub(crate) text: &'static str,
-    /// Another one for every other text.
+    /// Quoted hash of `text`.
     pub(crate) etag: String,
 }
 
@@ -36,13 +36,13 @@ impl Asset {
         Asset { name, media_type, text, etag }
     }
 
-    /// As the header `Content-Type` has it.
+    /// Returns the `Content-Type` header value.
     pub(crate) fn content_type(&self) -> String {
         format!("{}; charset=utf-8", self.media_type)
     }
 }
 
-/// The page itself.
+/// The HTML entry point.
 pub(crate) static PAGE: LazyLock<Asset> =
     LazyLock::new(|| Asset::new("index.html", HTML, include_str!("assets/index.html")));
 
@@ -52,7 +52,6 @@ macro_rules! assets {
     };
 }
 
-/// What the page consists of.
 static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
     assets![
         "console.js" SCRIPT, "api.js" SCRIPT, "live.js" SCRIPT, "clock.js" SCRIPT, "dom.js" SCRIPT,
@@ -64,7 +63,7 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
     ]
 });
 
-/// One of them.
+/// Looks up an asset by file name.
 pub(crate) fn asset(name: &str) -> Option<&'static Asset> {
     ASSETS.iter().find(|asset| asset.name == name)
 }
@@ -74,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_is_served_and_every_import_leads_somewhere() {
+    fn embeds_all_files_and_resolves_all_imports() {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/src/console/assets");
         let mut found: Vec<_> = std::fs::read_dir(directory)
             .unwrap()
@@ -96,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_comes_from_outside_and_no_text_becomes_markup() {
+    fn assets_use_no_external_resources_or_html_injection() {
         for asset in ASSETS.iter().chain([&*PAGE]) {
             for banned in [
                 "innerHTML",

@@ -1,4 +1,4 @@
-//! Error answers: the JSON shape, statuses and headers of protocol 8.
+//! Error responses (protocol: "HTTP API").
 
 use std::fmt;
 
@@ -8,41 +8,38 @@ use actix_web::{HttpResponse, ResponseError};
 use rsc_actors::CoordinatorError;
 use rsc_protocol::{ErrorBody, ErrorCode, NameError};
 
-/// Why a request was not done. Becomes the error body of protocol 8; status and `Retry-After` follow from
-/// the code.
+/// An error returned to an API client. The code determines the status and the default
+/// `Retry-After`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ApiError {
     code: ErrorCode,
     message: String,
-    /// What may have been done all the same, and where to see it; a part of the message.
+    /// Set if the operation may have succeeded; tells the caller how to check. Also part of
+    /// `message`.
     in_doubt_hint: Option<String>,
     allow: Option<&'static str>,
     retry_after: Option<u64>,
 }
 
-/// What was answered, kept beside the answer for the log and the metrics.
+/// A response extension that exposes the error to logging, metrics and auditing.
 #[derive(Clone, Debug)]
 pub(super) struct ErrorInfo {
-    /// The code in the answer.
     pub(super) code: ErrorCode,
-    /// The message, also where the answer itself must not carry it.
+    /// The full message, even if the response body hides it.
     pub(super) message: String,
-    /// What was asked for may have been done all the same.
+    /// Whether the operation may have succeeded despite the error.
     pub(super) is_in_doubt: bool,
 }
 
 impl ApiError {
-    /// An error of the given code with a sentence for people.
     pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         ApiError { code, message: message.into(), in_doubt_hint: None, allow: None, retry_after: None }
     }
 
-    /// `INVALID_REQUEST`: the body, path or a header breaks the schema or a limit.
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         ApiError::new(ErrorCode::InvalidRequest, message)
     }
 
-    /// `NOT_FOUND`: no such route.
     pub(crate) fn no_route() -> Self {
         ApiError::new(
             ErrorCode::NotFound,
@@ -50,44 +47,39 @@ impl ApiError {
         )
     }
 
-    /// `METHOD_NOT_ALLOWED`: the route exists with the methods in `allow`, as the header of that name lists
-    /// them.
+    /// `allow` is the value of the `Allow` header.
     pub(crate) fn method_not_allowed(allow: &'static str) -> Self {
         ApiError {
             code: ErrorCode::MethodNotAllowed,
-            message: format!("this route takes {allow}"),
+            message: format!("method not allowed; this route accepts {allow}"),
             in_doubt_hint: None,
             allow: Some(allow),
             retry_after: None,
         }
     }
 
-    /// `UNAUTHORIZED`: nobody is known to have sent this.
     pub(crate) fn unauthorized(message: impl Into<String>) -> Self {
         ApiError::new(ErrorCode::Unauthorized, message)
     }
 
-    /// `RATE_LIMIT_EXCEEDED`, for so many seconds.
+    /// `seconds` is the value of the `Retry-After` header.
     pub(crate) fn rate_limited(message: impl Into<String>, seconds: u64) -> Self {
         ApiError { retry_after: Some(seconds.max(1)), ..ApiError::new(ErrorCode::RateLimitExceeded, message) }
     }
 
-    /// `INTERNAL_ERROR`: a fault of ours; the message is for the log.
+    /// The message is logged but not sent to the client.
     pub(crate) fn internal(message: impl Into<String>) -> Self {
         ApiError::new(ErrorCode::InternalError, message)
     }
 
-    /// The status it is answered with.
     pub(crate) fn status(&self) -> StatusCode {
         status_of(self.code)
     }
 
-    /// The sentence for people.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
 
-    /// What the log and the audit trail are told of it.
     pub(super) fn info(&self) -> ErrorInfo {
         ErrorInfo {
             code: self.code,
@@ -124,7 +116,7 @@ impl ResponseError for ApiError {
     }
 
     fn error_response(&self) -> HttpResponse {
-        // What went wrong inside is for the log. The request id is added on the way out (see `observe`).
+        // Hide internal details. The `observe` middleware adds the request ID.
         let message = match self.code {
             ErrorCode::InternalError => match &self.in_doubt_hint {
                 None => "internal error".to_owned(),
@@ -151,7 +143,6 @@ impl ResponseError for ApiError {
     }
 }
 
-/// The status that carries `code`.
 pub(super) fn status_of(code: ErrorCode) -> StatusCode {
     StatusCode::from_u16(code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
@@ -164,7 +155,7 @@ mod tests {
     use super::*;
 
     #[actix_web::test]
-    async fn every_code_has_its_status_and_tells_when_to_come_back() {
+    async fn maps_codes_to_status_and_retry_after() {
         for &code in ErrorCode::ALL {
             let response = ApiError::new(code, "why").error_response();
             assert_eq!(response.status().as_u16(), code.http_status(), "{code:?}");
@@ -183,7 +174,7 @@ mod tests {
     }
 
     #[actix_web::test]
-    async fn an_internal_error_keeps_its_cause_to_itself() {
+    async fn hides_cause_of_internal_error() {
         let response =
             ApiError::new(ErrorCode::InternalError, "thread 'x' at src/secret.rs").error_response();
         let info = response.extensions().get::<ErrorInfo>().cloned().unwrap();

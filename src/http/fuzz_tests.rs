@@ -1,5 +1,6 @@
-//! Requests that nobody would send: each is answered, none with a 500, and refusals are the JSON that clients understand. Runs for some
-//! seconds with random bytes; under `cargo bolero test` a fuzzer chooses them by what they reach.
+//! Fuzzes the API: no request may cause a 500, and every error must be a valid error body.
+//!
+//! Inputs are random under `cargo test` and coverage-guided under `cargo bolero test`.
 
 #[path = "../../tests/support/dice.rs"]
 mod dice;
@@ -28,9 +29,9 @@ use crate::server::bootstrap;
 use crate::services::audit::AuditLog;
 use dice::FuzzInput;
 
-/// How long each of the two runs where no fuzzer drives it.
+/// Duration of each test when no fuzzer drives it.
 const TEST_TIME: Duration = Duration::from_secs(10);
-/// Inputs after which everything begins anew: groups that were created stay, and are not what memory is watched for.
+/// The server is replaced periodically, so that accumulated groups do not look like a memory leak.
 const INPUTS_PER_SERVER: usize = 2_000;
 
 const METHODS: &[&str] = &["GET", "POST", "DELETE", "HEAD", "PUT", "OPTIONS", "PATCH", "BREW"];
@@ -96,7 +97,7 @@ const PATHS: &[&str] = &[
 const PARAMETERS: &[&str] =
     &["limit", "before", "stream", "group", "shard", "order", "from", "to", "lastEventId", "dryRun", "x"];
 
-/// Bodies that would do, to be spoilt.
+/// Valid bodies to mutate.
 fn bodies() -> Vec<Value> {
     let row = json!({"streamPrefix": "orders", "shardIndex": 0});
     vec![
@@ -115,7 +116,6 @@ fn bodies() -> Vec<Value> {
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<ServiceResponse<BoxBody>, actix_web::Error>>>>;
 
-/// A server with nothing in it.
 struct TestServer {
     coordinator: Coordinator,
     call: Box<dyn Fn(actix_http::Request) -> ResponseFuture>,
@@ -155,7 +155,7 @@ impl TestServer {
     }
 }
 
-/// A request that a client could put on the wire; `None`: its target is none.
+/// Generates a request, or `None` if the input does not yield valid HTTP.
 fn request(input: &mut FuzzInput<'_>) -> Option<actix_http::Request> {
     let mut path = String::new();
     for part in input.pick(PATHS).split_inclusive('@') {

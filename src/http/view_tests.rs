@@ -1,4 +1,4 @@
-//! What `/members` and `/assignments` make of states that are hard to reach over the network.
+//! Tests diagnostics for group states that are hard to reach through the API.
 
 use rsc_actors::GroupSnapshot;
 use rsc_core::member::{Grant, LeaseState, Revoking, UnconfirmedGrants};
@@ -19,7 +19,7 @@ fn group() -> Group {
     lifecycle::create(&key, 2, NOW, "token", None, &Settings::default()).group
 }
 
-/// A live member with this target that holds nothing.
+/// Adds a live member that has a target but owns nothing.
 fn join(group: &mut Group, id: &str, target: &[u32]) {
     let member = Member {
         member_name: None,
@@ -63,7 +63,7 @@ fn hold(shard_index: u32, until: Timestamp) -> Hold {
     }
 }
 
-/// As it is read right after its last write, by a coordinator that is in service.
+/// Returns a snapshot taken at the last write, outside any expiry grace period.
 fn snapshot(group: &Group) -> GroupSnapshot {
     GroupSnapshot {
         group: group.clone(),
@@ -83,7 +83,7 @@ fn first_member(group: &Group) -> Value {
 }
 
 #[test]
-fn a_shard_that_comes_back_to_who_drains_it_waits_for_its_next_heartbeat() {
+fn shard_reassigned_to_draining_member_waits_for_heartbeat() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
@@ -101,7 +101,7 @@ fn a_shard_that_comes_back_to_who_drains_it_waits_for_its_next_heartbeat() {
     let view = assignments(&group);
     assert_eq!(view["pendingShards"], json!([{"shardIndex": 1, "memberId": "a", "waitsFor": "HEARTBEAT"}]));
     assert_eq!(view["unownedShards"], json!([]));
-    // It is its target again, and still being drained.
+    // The shard is back in the member's target but still draining.
     assert_eq!(
         view["revokeProgress"],
         json!([{"memberId": "a", "shardIndex": 1, "state": "DRAINING", "inFlight": 3, "deadline": null, "until": null}])
@@ -109,7 +109,7 @@ fn a_shard_that_comes_back_to_who_drains_it_waits_for_its_next_heartbeat() {
 }
 
 #[test]
-fn what_was_owned_before_grants_were_recorded_is_assigned() {
+fn reported_shard_without_grant_counts_as_assigned() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     member(&mut group, "a").current.insert(1);
@@ -117,7 +117,7 @@ fn what_was_owned_before_grants_were_recorded_is_assigned() {
 }
 
 #[test]
-fn the_hold_that_lasts_longest_says_until_when() {
+fn longest_hold_sets_deadline() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     group.holds = vec![hold(0, NOW.plus(5)), hold(0, NOW.plus(9)), hold(0, NOW.plus(7)), hold(1, NOW)];
@@ -127,7 +127,7 @@ fn the_hold_that_lasts_longest_says_until_when() {
         view["pendingShards"],
         json!([
             {"shardIndex": 0, "memberId": "a", "waitsFor": "HOLD", "heldBy": "gone", "until": until},
-            // The hold on this one is over.
+            // This shard's hold has expired.
             {"shardIndex": 1, "memberId": "a", "waitsFor": "HEARTBEAT"},
         ])
     );
@@ -139,14 +139,14 @@ fn the_hold_that_lasts_longest_says_until_when() {
 }
 
 #[test]
-fn a_shard_that_another_holds_waits_for_its_deadline_and_the_hold_behind_it() {
+fn handoff_deadline_includes_lease_after_fencing() {
     let mut group = group();
     join(&mut group, "a", &[0]);
     join(&mut group, "b", &[1]);
     let a = member(&mut group, "a");
     a.current.extend([0, 1]);
     a.rebalance_deadline_at = Some(NOW.plus(60_000));
-    // A hold beside the holder: the holder is what is waited for first.
+    // A live owner takes precedence over a hold.
     group.holds = vec![hold(1, NOW.plus(9))];
     let view = assignments(&group);
     // Its last heartbeat may come right before it is fenced, and its lease is 1.5 s.
@@ -160,7 +160,7 @@ fn a_shard_that_another_holds_waits_for_its_deadline_and_the_hold_behind_it() {
     assert_eq!(view["reasons"][0]["until"], json!(until));
     assert_eq!(serde_json::to_value(&rows(&snapshot(&group))[1]).unwrap()["until"], json!(until));
 
-    // Its heartbeats have stopped: it is gone when its lease is over.
+    // Without heartbeats, the wait ends when the lease expires.
     group.updated_at = NOW.plus(751);
     let view = assignments(&group);
     let of = |row: &Value| (row["until"].clone(), row["silentSince"].clone());
@@ -171,21 +171,20 @@ fn a_shard_that_another_holds_waits_for_its_deadline_and_the_hold_behind_it() {
 }
 
 #[test]
-fn leases_count_from_the_reading_and_only_for_live_members() {
+fn remaining_lease_counts_from_read_time() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let left = |group: &Group, after| {
         let snapshot = GroupSnapshot { read_at: NOW.plus(after), ..snapshot(group) };
         serde_json::to_value(Members::of(&snapshot)).unwrap()["members"][0]["leaseRemainingMs"].clone()
     };
-    // Nobody has written since.
     assert_eq!([0, 1_000, 2_000].map(|after| left(&group, after)), [1_500, 500, 0]);
     member(&mut group, "a").state = MemberState::Fenced;
     assert_eq!(left(&group, 0), 0);
 }
 
 #[test]
-fn who_is_out_of_service_announces_no_end_before_it_is_back() {
+fn grace_period_delays_deadlines() {
     let mut group = group();
     join(&mut group, "a", &[0]);
     join(&mut group, "b", &[1]);
@@ -204,16 +203,16 @@ fn who_is_out_of_service_announces_no_end_before_it_is_back() {
         assert_eq!([&flat, &view["pendingShards"][0]["until"], &view["reasons"][0]["until"]], [&of_shard; 3]);
         (of_shard, view["reasons"][0]["message"].as_str().unwrap().contains("later than usual"))
     };
-    // Silent: its lease is over at 1.5 s, and nobody says so before the coordinator is back in service.
+    // No heartbeats: the lease ends at 1.5 s, but expiry waits for the grace period.
     assert_eq!(seen(1_600, 9_000), (json!(NOW.plus(9_000)), true));
     assert_eq!(seen(1_000, 1_200), (json!(NOW.plus(1_500)), false));
-    // It answers: it is fenced, and then its lease has to run out.
+    // With heartbeats: the member is fenced first, then its lease must expire.
     assert_eq!(seen(0, 9_000), (json!(NOW.plus(10_500)), true));
     assert_eq!(seen(0, 4_000), (json!(NOW.plus(6_500)), false));
 }
 
 #[test]
-fn who_has_fallen_silent_alone_is_named_though_the_group_is_stable() {
+fn reports_silent_member_in_stable_group() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     member(&mut group, "a").current.extend([0, 1]);
@@ -233,7 +232,7 @@ fn who_has_fallen_silent_alone_is_named_though_the_group_is_stable() {
 }
 
 #[test]
-fn shards_of_nobody_that_are_on_hold_wait_for_both() {
+fn held_shard_without_target_has_both_reasons() {
     let mut group = group();
     group.holds = vec![hold(0, NOW.plus(9))];
     let view = assignments(&group);
@@ -245,7 +244,7 @@ fn shards_of_nobody_that_are_on_hold_wait_for_both() {
     assert_eq!(reported, [("HOLD", &[0][..]), ("NO_MEMBER", &[0, 1][..])]);
 }
 
-/// What the group waits for: which kind, whom, which shards, and the words.
+/// Returns `(reason, member id, shards, message)` for each reason.
 fn reasons(group: &Group) -> Vec<(String, String, Vec<u64>, String)> {
     let view = assignments(group);
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -257,7 +256,7 @@ fn reasons(group: &Group) -> Vec<(String, String, Vec<u64>, String)> {
 }
 
 #[test]
-fn a_member_that_does_not_give_back_is_named_with_its_records_and_its_deadline() {
+fn draining_reason_includes_in_flight_count_and_deadline() {
     let mut group = group();
     join(&mut group, "a", &[0]);
     join(&mut group, "b", &[1]);
@@ -279,7 +278,7 @@ fn a_member_that_does_not_give_back_is_named_with_its_records_and_its_deadline()
 }
 
 #[test]
-fn nobody_is_said_to_read_what_was_removed() {
+fn removed_shard_is_not_described_as_handoff() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
@@ -292,7 +291,7 @@ fn nobody_is_said_to_read_what_was_removed() {
 }
 
 #[test]
-fn who_sends_heartbeats_and_never_reads_is_told_from_one_that_has_just_been_granted_something() {
+fn unconfirmed_grant_gets_hint_after_one_lease() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
@@ -314,7 +313,7 @@ fn who_sends_heartbeats_and_never_reads_is_told_from_one_that_has_just_been_gran
 }
 
 #[test]
-fn of_who_is_fenced_again_and_again_no_end_is_told_but_who_else_reads_its_shards() {
+fn repeated_fencing_replaces_other_reasons() {
     let mut group = group();
     join(&mut group, "a", &[0]);
     join(&mut group, "b", &[1]);
@@ -345,7 +344,7 @@ fn of_who_is_fenced_again_and_again_no_end_is_told_but_who_else_reads_its_shards
 }
 
 #[test]
-fn who_is_waited_for_and_silent_is_said_to_be() {
+fn reasons_mention_missing_heartbeats() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
@@ -361,7 +360,7 @@ fn who_is_waited_for_and_silent_is_said_to_be() {
 }
 
 #[test]
-fn holds_heartbeats_and_grants_that_are_waited_for_are_named() {
+fn reports_holds_and_pending_grants() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     group.holds = vec![hold(0, NOW.plus(9))];
@@ -386,7 +385,7 @@ fn holds_heartbeats_and_grants_that_are_waited_for_are_named() {
 }
 
 #[test]
-fn a_group_waits_for_nothing_when_everybody_reads_its_target_and_for_members_when_there_are_none() {
+fn reports_missing_members_and_delayed_grants() {
     let mut group = group();
     let reported = reasons(&group);
     assert_eq!(reported.len(), 1, "{reported:?}");
@@ -400,8 +399,8 @@ fn a_group_waits_for_nothing_when_everybody_reads_its_target_and_for_members_whe
 }
 
 #[test]
-fn a_group_with_members_that_is_not_stable_says_why() {
-    // Ways two members may stand to two shards: every seventh of all.
+fn every_reconciling_group_has_a_reason() {
+    // Sample every seventh ownership combination of two members and two shards.
     let (mut checked, mut unstable) = (0, 0);
     for bits in (0..1_u32 << 16).step_by(7) {
         let mut group = group();
@@ -424,7 +423,7 @@ fn a_group_with_members_that_is_not_stable_says_why() {
                 }
             }
         }
-        // No shard is two members' target.
+        // Skip overlapping targets, which are invalid.
         let of = |id: &str| group.target(id);
         if of("a").iter().any(|shard| of("b").contains(shard)) {
             continue;
@@ -439,7 +438,7 @@ fn a_group_with_members_that_is_not_stable_says_why() {
 }
 
 #[test]
-fn who_leaves_is_live_and_no_owner() {
+fn distinguishes_leaving_members_from_no_members() {
     let mut group = group();
     join(&mut group, "a", &[]);
     member(&mut group, "a").state = rsc_protocol::admin::MemberState::Leaving;
@@ -449,10 +448,10 @@ fn who_leaves_is_live_and_no_owner() {
 }
 
 #[test]
-fn what_is_in_flight_is_told_of_the_shards_of_each_reason() {
+fn counts_in_flight_messages_per_reason() {
     let mut group = group();
     join(&mut group, "a", &[]);
-    // The second one was removed.
+    // Shard 99 has been removed.
     for (shard, in_flight) in [(1, 3), (99, 4)] {
         let revoking = rsc_core::member::Revoking { state: rsc_protocol::RevokingState::Draining, in_flight };
         member(&mut group, "a").revoking.insert(shard, revoking);

@@ -1,4 +1,4 @@
-//! From configuration to the parts that do the work.
+//! Builds stores and coordinator settings from the configuration.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -16,18 +16,16 @@ use rsc_store::{
 use crate::config::{AuditSink, Config, RedisMode, StoreType};
 use crate::server::tls;
 
-/// What is kept, and where.
 pub(crate) struct Stores {
-    /// The groups.
     pub(crate) groups: Arc<dyn GroupStore>,
-    /// The audit trail; `None` when it goes to the log alone.
+    /// `None` when `audit.sink` is `log`.
     pub(crate) audit: Option<Arc<dyn AuditTrail>>,
 }
 
-/// The configured stores. Nothing is connected yet, and Redis may be away.
+/// Creates the configured stores without connecting to Redis.
 ///
 /// # Errors
-/// When the settings cannot work with any server; a checked configuration has none such.
+/// Fails if the store settings are invalid.
 pub(crate) fn stores(config: &Config, instance_id: &str) -> anyhow::Result<Stores> {
     let keys = Keys::new(config.store.key_prefix.as_str()).context("store.key-prefix")?;
     match config.store.store_type {
@@ -44,10 +42,10 @@ pub(crate) fn stores(config: &Config, instance_id: &str) -> anyhow::Result<Store
     }
 }
 
-/// Says what keeps the configured store from being made, files that the configuration names included.
+/// Validates the store settings and TLS files without connecting.
 ///
 /// # Errors
-/// When the settings cannot work with any server.
+/// Fails if a setting or a referenced file is invalid.
 pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     tls::Certificate::load(&config.server.tls)?;
     let keys = Keys::new(config.store.key_prefix.as_str()).context("store.key-prefix")?;
@@ -57,7 +55,6 @@ pub(crate) fn check(config: &Config) -> anyhow::Result<()> {
     }
 }
 
-/// How the store reaches Redis.
 pub(crate) fn redis_settings(config: &Config, keys: Keys, instance_id: &str) -> RedisSettings {
     let redis = &config.redis;
     let connection = ConnectionSettings {
@@ -93,7 +90,6 @@ pub(crate) fn redis_settings(config: &Config, keys: Keys, instance_id: &str) -> 
     }
 }
 
-/// What the coordinator works with.
 pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> CoordinatorSettings {
     let coordination = &config.coordination;
     CoordinatorSettings {
@@ -113,7 +109,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         mutex_acquire_timeout: coordination.mutex_acquire_timeout,
         index_refresh_interval: coordination.index_refresh_interval,
         mailbox_capacity: count(coordination.mailbox_capacity),
-        // The HTTP server has the other half.
+        // The HTTP workers use the other half.
         workers: (cores() / 2).max(1),
         provisioning_enabled: config.streams.provisioning_enabled,
         default_shard_count: config.streams.default_shard_count,
@@ -122,8 +118,8 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
     }
 }
 
-/// Threads of the HTTP server: as configured, else one for every two cores. The groups need the others, and fewer threads hand over more
-/// heartbeats at once.
+/// Returns the number of HTTP worker threads, by default half the cores. Group actors use the rest,
+/// and fewer workers produce larger heartbeat batches.
 pub(crate) fn http_workers(config: &Config) -> usize {
     config.server.workers.map_or_else(|| cores().div_ceil(2), usize::from)
 }
@@ -149,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_redis_url_and_its_own_keys_reach_the_store() {
+    fn maps_redis_settings() {
         let read = |toml: &str| redis_settings(&config(toml), Keys::default(), "i");
         let settings = read("[redis]\nurls = ['redis://anna:pw@[::1]:7000/3']\ncommand-timeout = '1s'");
         assert_eq!(settings.connection.urls, ["redis://anna:pw@[::1]:7000/3"]);
@@ -168,14 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn protocol_10_is_the_default_timing() {
+    fn default_timing_matches_core() {
         let settings = coordinator_settings(&Config::default(), "i");
         assert_eq!(settings.timing, rsc_core::Settings::default());
         assert_eq!((settings.default_shard_count, settings.max_shard_count), (12, 10_000));
     }
 
     #[test]
-    fn the_kind_of_store_is_the_configured_one() {
+    fn selects_configured_store() {
         let stores = |toml: &str| stores(&config(toml), "i").unwrap();
         assert_eq!((stores("").groups.kind(), stores("").audit.is_some()), ("redis", false));
         assert_eq!(stores("[store]\ntype = 'memory'").groups.kind(), "memory");

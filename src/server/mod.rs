@@ -1,4 +1,4 @@
-//! `rsc serve`: from the first line to the last (protocol 9 and 12).
+//! Startup and graceful shutdown of `rsc serve` (protocol: "Shutdown").
 
 pub(crate) mod bootstrap;
 pub(crate) mod tls;
@@ -29,25 +29,25 @@ use crate::services::events::EventHub;
 use crate::telemetry::group_metrics::GroupMetrics;
 use crate::telemetry::{log_writer, logging, metrics, panic};
 
-/// How long an idle connection stays open: many heartbeat intervals, so that members keep theirs.
+/// Spans many heartbeat intervals, so that members keep their connections.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
 /// How long a new connection may take to send the head of its first request.
 const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection that is being closed is read from, so that a client that is still sending a body
-/// that was refused can read the answer.
+/// How long to drain a closing connection, so that a client still sending a rejected body can read
+/// the response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection that takes nothing of what is sent to it is cut off after this.
+/// A connection whose peer stops reading is closed after this time.
 const SEND_TIMEOUT: Duration = Duration::from_secs(15);
-/// Connections that wait to be accepted.
 const BACKLOG: i32 = 2_048;
-/// What remains of the shutdown timeout for the groups at the least, once requests have been waited for.
+/// The part of the shutdown timeout that is reserved for stopping group actors.
 const RESERVED_FOR_GROUPS: Duration = Duration::from_secs(1);
 
-/// Runs the daemon until it is told to stop. The code is 0 when it stopped as asked, 1 when work had to be
-/// cut off; a second signal ends the process at once, with 1.
+/// Runs the server until SIGTERM or SIGINT.
+///
+/// The exit code is 0 after a graceful shutdown, and 1 after a timeout or a second signal.
 ///
 /// # Errors
-/// When it cannot start, or the server ends without having been asked to.
+/// Fails if the server cannot start or stops unexpectedly.
 pub(crate) fn run(config: Config) -> anyhow::Result<ExitCode> {
     panic::install_hook();
     let metrics = metrics::install()?;
@@ -55,12 +55,12 @@ pub(crate) fn run(config: Config) -> anyhow::Result<ExitCode> {
 }
 
 async fn serve(config: Config, metrics: PrometheusHandle) -> anyhow::Result<ExitCode> {
-    // First of all, so that a signal during the start is not lost.
+    // Install handlers first, so that a signal during startup is not lost.
     let mut stop = StopSignals::install()?;
     let mut running = RunningServer::start(&config, metrics).await?;
     let signal = tokio::select! {
         signal = stop.next() => signal,
-        ended = &mut running.serving => bail!("the HTTP server ended by itself: {ended:?}"),
+        ended = &mut running.serving => bail!("the HTTP server stopped unexpectedly: {ended:?}"),
     };
     running.coordinator.begin_termination();
     tracing::info!(signal, "terminating");
@@ -69,23 +69,23 @@ async fn serve(config: Config, metrics: PrometheusHandle) -> anyhow::Result<Exit
     Ok(if complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// A coordinator with its HTTP surface, at work.
+/// A running coordinator with its HTTP server and background tasks.
 pub(crate) struct RunningServer {
     pub(crate) coordinator: Coordinator,
-    /// Where it listens: the port that was bound, where port 0 was asked for.
+    /// The bound address, with the actual port.
     pub(crate) address: SocketAddr,
     server: ServerHandle,
     serving: JoinHandle<std::io::Result<()>>,
     upkeep: JoinHandle<()>,
-    /// Reads events while somebody listens.
     event_poller: JoinHandle<()>,
-    /// Keeps the certificate fresh, where there is one.
+    /// The certificate reload task, if TLS is configured.
     certificate: Option<JoinHandle<()>>,
 }
 
 impl RunningServer {
-    /// Starts everything and says on the log where it listens. The store may be away; one that is there and cannot be
-    /// used is refused. Must be called inside an actix system.
+    /// Starts the server. Must be called inside an actix system.
+    ///
+    /// An unreachable store is tolerated; a misconfigured one is an error.
     pub(crate) async fn start(config: &Config, metrics: PrometheusHandle) -> anyhow::Result<Self> {
         let instance_id = config.server.instance_id_or_random();
         let certificate = tls::Certificate::load(&config.server.tls)?;
@@ -95,7 +95,7 @@ impl RunningServer {
             Ok(()) => true,
             Err(error @ StoreError::Misconfigured(_)) => return Err(error.into()),
             Err(error) => {
-                tracing::warn!(%error, "requests are refused until redis can be used");
+                tracing::warn!(%error, "Redis is unavailable; requests will fail until it recovers");
                 false
             }
         };
@@ -142,26 +142,25 @@ impl RunningServer {
         Ok(running)
     }
 
-    /// Lets what has begun come to its end, once new work is refused (protocol 9): reads go on for the drain
-    /// delay, then requests and groups are waited for. `true` when all was over within the shutdown timeout.
+    /// Serves reads for the drain delay, then waits for requests and group actors to finish.
+    ///
+    /// The coordinator must already be terminating. Returns `false` if the shutdown timeout
+    /// expired.
     pub(crate) async fn stop(self, config: &ServerConfig) -> bool {
         let started = Instant::now();
         let deadline = started + config.shutdown_timeout;
         tokio::time::sleep(config.shutdown_drain_delay).await;
         let reserved = RESERVED_FOR_GROUPS.min(config.shutdown_timeout / 4);
         let for_requests = deadline.saturating_duration_since(Instant::now()).saturating_sub(reserved);
-        // Accepts nothing any more, closes idle connections, waits for the others.
+        // Stop accepting, close idle connections and wait for active ones.
         let requests = tokio::time::timeout(for_requests, self.server.stop(true)).await;
         if requests.is_err() {
-            tracing::warn!("requests still run at the end of server.shutdown-timeout; they are cut off");
+            tracing::warn!("shutdown timeout expired; aborting requests");
         }
         let for_groups = deadline.saturating_duration_since(Instant::now());
         let groups = self.coordinator.stopped(for_groups).await;
         if let Err(remaining) = groups {
-            tracing::warn!(
-                remaining,
-                "groups are still at work at the end of server.shutdown-timeout; they are cut off"
-            );
+            tracing::warn!(remaining, "shutdown timeout expired; aborting group actors");
         }
         self.upkeep.abort();
         self.event_poller.abort();
@@ -181,7 +180,7 @@ fn listen(
     certificate: Option<&Arc<tls::Certificate>>,
 ) -> anyhow::Result<(Server, SocketAddr)> {
     let requested = config.server.listen;
-    // Called once on each of its threads.
+    // Runs once on each worker thread.
     let application = move || {
         state.coordinator.register_request_thread();
         http::application(state.clone())
@@ -207,8 +206,8 @@ fn listen(
     Ok((server.run(), bound))
 }
 
-/// A socket that listens. Its connections inherit that who takes nothing of an answer for [`UNREAD_TIMEOUT`] is cut off: the
-/// server would keep such a connection, and what hangs on it, for ever.
+/// Binds a listener whose connections inherit [`SEND_TIMEOUT`]. actix has no write timeout, so it
+/// would keep a stalled connection forever.
 fn socket(address: SocketAddr) -> std::io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
@@ -218,7 +217,6 @@ fn socket(address: SocketAddr) -> std::io::Result<std::net::TcpListener> {
     Ok(socket.into())
 }
 
-/// Signals that mean "stop".
 struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
@@ -226,7 +224,7 @@ struct StopSignals {
 
 impl StopSignals {
     fn install() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("signals cannot be handled");
+        let listen = |kind| signal(kind).context("failed to install signal handlers");
         Ok(StopSignals {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,
@@ -241,15 +239,15 @@ impl StopSignals {
     }
 }
 
-/// Whoever asks twice does not want to wait. Mutexes that are held expire (protocol 9).
+/// Exits without cleanup. Held mutexes expire through their TTL.
 async fn exit_on_second_signal(mut stop: StopSignals) {
     let signal = stop.next().await;
-    tracing::warn!(signal, "ended by a second signal");
+    tracing::warn!(signal, "received second signal; exiting immediately");
     log_writer::flush();
     std::process::exit(1);
 }
 
-/// What the user may not do with the shards of the groups that there are: nothing is refused for it until somebody needs it.
+/// Warns about missing ACL permissions on the shards of existing groups.
 async fn warn_of_missing_permissions(coordinator: Coordinator) {
     let Ok(list) = coordinator.groups().await else { return };
     let groups = list
@@ -258,7 +256,7 @@ async fn warn_of_missing_permissions(coordinator: Coordinator) {
         .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
         .collect();
     if let Some(missing) = coordinator.check_access(&groups, false).await {
-        tracing::warn!(lacking = missing.message, "rights are missing");
+        tracing::warn!(lacking = missing.message, "Redis permissions are missing");
     }
 }
 
@@ -272,22 +270,19 @@ async fn run_upkeep(metrics: PrometheusHandle) {
     }
 }
 
-/// Says on the log who may call, when that is not what a configuration says.
 fn log_security_notices(config: &Config, generated: Option<&GeneratedCredentials>) {
     if config.insecure {
-        tracing::info!("--insecure: every process on this machine can do everything");
+        tracing::info!("authentication is disabled (--insecure); every local process has full access");
     }
     if let Some(GeneratedCredentials { user, password }) = generated {
         tracing::warn!(
             user,
             password,
-            "no user is configured (security.users); this password is made up for this start, and shown only here"
+            "no user is configured (security.users); generated a password that is valid until restart"
         );
     }
     let is_loopback = config.server.listen.ip().to_canonical().is_loopback();
     if !is_loopback && config.server.tls.certificate_file.is_none() {
-        tracing::warn!(
-            "passwords and tokens travel in clear: set server.tls, or let a proxy in front speak TLS"
-        );
+        tracing::warn!("credentials are sent unencrypted; configure server.tls or a TLS proxy");
     }
 }

@@ -1,4 +1,4 @@
-//! HTTPS: the certificate of `server.tls`, read again when its files change, so that it can be renewed without a restart.
+//! Loads the HTTPS certificate and reloads it when its files change.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -14,7 +14,6 @@ use rustls::sign::CertifiedKey;
 
 use crate::config::ServerTlsConfig;
 
-/// How often the files are looked at.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The configured certificate cannot be used.
@@ -22,7 +21,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 #[error("{0}")]
 pub(crate) struct CertificateError(String);
 
-/// The certificate that connections are served with.
+/// The server's current certificate.
 #[derive(Debug)]
 pub(crate) struct Certificate {
     certificate_file: PathBuf,
@@ -36,7 +35,7 @@ struct Loaded {
     read: Files,
 }
 
-/// What the files held; whoever changes it wants it to be used.
+/// The raw file contents, compared to detect changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Files {
     certificate: Vec<u8>,
@@ -44,10 +43,10 @@ struct Files {
 }
 
 impl Certificate {
-    /// Reads the files that the configuration names; `None` when it names none.
+    /// Loads the configured certificate, or returns `None` if TLS is not configured.
     ///
     /// # Errors
-    /// When a file cannot be read, or they are no certificate and its key.
+    /// Fails if a file is unreadable or invalid, or if the key does not match the certificate.
     pub(crate) fn load(config: &ServerTlsConfig) -> Result<Option<Arc<Self>>, CertificateError> {
         let (Some(certificate_file), Some(key_file)) = (&config.certificate_file, &config.key_file) else {
             return Ok(None);
@@ -62,10 +61,10 @@ impl Certificate {
         })))
     }
 
-    /// For the server: TLS 1.2 and 1.3, always with the newest certificate.
+    /// Builds a TLS 1.2 and 1.3 configuration that always uses the latest certificate.
     ///
     /// # Errors
-    /// When the TLS library was built without what it needs.
+    /// Fails if the crypto provider does not support those versions.
     pub(crate) fn server_config(self: &Arc<Self>) -> anyhow::Result<ServerConfig> {
         let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()?
@@ -74,7 +73,7 @@ impl Certificate {
         Ok(config)
     }
 
-    /// Looks at the files for ever. What cannot be used is told, and the former certificate stays.
+    /// Reloads the files periodically, keeping the previous certificate if they are invalid.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut last_error = None;
         loop {
@@ -86,15 +85,15 @@ impl Certificate {
                     last_error = None;
                     tracing::info!(
                         file = %self.certificate_file.display(),
-                        "the certificate has changed; new connections are served with the new one"
+                        "reloaded TLS certificate"
                     );
                 }
                 Ok(Ok(false)) => last_error = None,
                 Ok(Err(error)) => {
                     let error = format!("{error:#}");
-                    // Once for each thing that is wrong, not once for each look.
+                    // Log each distinct error once.
                     if last_error.as_ref() != Some(&error) {
-                        tracing::error!(error, "connections are still served with the former certificate");
+                        tracing::error!(error, "failed to reload TLS certificate; keeping the previous one");
                         last_error = Some(error);
                     }
                 }
@@ -103,7 +102,7 @@ impl Certificate {
         }
     }
 
-    /// Whether the files hold something new, which is used from now on.
+    /// Reloads the certificate and returns whether it changed.
     fn reload(&self) -> anyhow::Result<bool> {
         let files = Files::read(&self.certificate_file, &self.key_file)?;
         if self.current.read().unwrap_or_else(PoisonError::into_inner).read == files {
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_certificate_is_used_and_a_broken_one_is_not() {
+    fn reloads_only_valid_certificates() {
         let directory = tempfile::tempdir().unwrap();
         write(directory.path());
         let certificate = Certificate::load(&config(directory.path())).unwrap().unwrap();
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_refused_by_name() {
+    fn errors_name_the_setting() {
         let directory = tempfile::tempdir().unwrap();
         let config = config(directory.path());
         let load_error = || format!("{:#}", Certificate::load(&config).unwrap_err());

@@ -1,4 +1,4 @@
-//! The audit trail: every mutation, refused ones too, to the log and, where configured, to Redis (protocol 8).
+//! The audit log of mutations, including rejected ones (protocol: "HTTP API").
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,31 +7,31 @@ use rsc_protocol::audit::{AuditEntry, AuditResponse, AuditRow};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{AuditTrail, StoreError};
 
-/// Entries that one process remembers for readers where they are kept nowhere else.
+/// Number of entries kept in memory when `audit.sink` is `log`.
 const MAX_IN_MEMORY_ENTRIES: usize = 1_000;
 
-/// Where entries go.
+/// Writes audit entries to the process log and, if configured, to Redis.
 pub(crate) struct AuditLog {
-    /// `None`: to the log alone.
+    /// The Redis sink and its maximum length. `None` when `audit.sink` is `log`.
     trail: Option<(Arc<dyn AuditTrail>, u32)>,
     recent: Mutex<VecDeque<AuditRow>>,
 }
 
 impl AuditLog {
-    /// `trail`: where they are kept besides the log, and how many.
     pub(crate) fn new(trail: Option<(Arc<dyn AuditTrail>, u32)>) -> Self {
         metrics::counter!("rsc_audit_write_failures_total").absolute(0);
         AuditLog { trail, recent: Mutex::default() }
     }
 
-    /// Keeps an entry. It is on the log when this returns; a store that does not take it delays the caller for one command
-    /// timeout at most, and is told on the log together with the entry.
+    /// Logs and persists an entry.
+    ///
+    /// An unavailable store delays the caller by at most one command timeout.
     pub(crate) async fn record(&self, entry: AuditEntry) {
         let text = AuditLog::log(&entry);
         self.persist(entry, text).await;
     }
 
-    /// Writes an entry to the log; returns it as text.
+    /// Writes an entry to the process log and returns its JSON form.
     pub(crate) fn log(entry: &AuditEntry) -> String {
         let text = serde_json::to_string(entry).unwrap_or_default();
         tracing::info!(
@@ -49,7 +49,7 @@ impl AuditLog {
         text
     }
 
-    /// Keeps an entry that is on the log already.
+    /// Persists an entry that is already logged. A failure is logged together with the entry.
     pub(crate) async fn persist(&self, entry: AuditEntry, text: String) {
         let Some((trail, max_entries)) = &self.trail else {
             self.push_recent(entry);
@@ -61,7 +61,7 @@ impl AuditLog {
                 target: "rsc::audit",
                 %error,
                 entry = text,
-                "the audit trail in redis lacks this entry; it is on this log alone"
+                "failed to write audit entry to Redis"
             );
         }
     }
@@ -69,7 +69,7 @@ impl AuditLog {
     fn push_recent(&self, entry: AuditEntry) {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         let now = u64::try_from(entry.at.as_millis()).unwrap_or(0);
-        // As Redis numbers the records of a stream.
+        // Generate IDs the way `XADD *` does.
         let id = match recent.back().map(|row| row.id) {
             Some(last) if last.milliseconds >= now => last.next().unwrap_or(EntryId::MAX),
             _ => EntryId { milliseconds: now, sequence: 0 },
@@ -80,10 +80,10 @@ impl AuditLog {
         recent.push_back(AuditRow { id, entry: Some(entry), unreadable: None });
     }
 
-    /// At most `limit` entries below `before`, newest first.
+    /// Returns up to `limit` entries older than `before`, newest first.
     ///
     /// # Errors
-    /// When they are in a store that does not answer.
+    /// Fails if the Redis sink cannot be read.
     pub(crate) async fn read(
         &self,
         before: Option<EntryId>,

@@ -1,8 +1,8 @@
-//! News of all groups for whoever listens (`GET /monitoring/events`, protocol 8).
+//! Broadcasts group changes to subscribers of `GET /monitoring/events`.
 //!
-//! What happened to a group stands in its history, which is written with the commit itself, by whichever instance. One task of this
-//! process reads what was added, as long as somebody listens, and hands it to everybody; a listener that does not keep up is
-//! let go, and comes back with the id of the last event it has.
+//! Every commit appends to the group's history stream, whichever instance made it. While there are
+//! subscribers, one task polls all histories and broadcasts new entries. A subscriber that falls
+//! behind is disconnected and resumes from its last event ID through a [`Replay`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -16,43 +16,39 @@ use rsc_protocol::{GroupKey, Timestamp};
 use tokio::sync::{Notify, Semaphore, broadcast};
 use tokio::time::Instant;
 
-/// How often histories are read while somebody listens.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The same for each thousand groups.
+/// Added to [`POLL_INTERVAL`] to limit the load on Redis.
 const POLL_INTERVAL_PER_1000_GROUPS: Duration = Duration::from_millis(250);
-/// How often new groups are looked for.
+/// How often to check the index for created and deleted groups.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after the store did not answer.
 const ERROR_BACKOFF: Duration = Duration::from_secs(1);
-/// Events that a listener may be behind before it is let go. A power of 2, as the channel rounds it up to one.
+/// Events a subscriber may lag before it is disconnected. Must be a power of two, because the
+/// channel rounds up to one.
 const CHANNEL_CAPACITY: usize = 4_096;
-/// Events that are sent before it is looked whether they are heard.
+/// Events sent between two checks for channel capacity.
 const BURST_SIZE: usize = 1_024;
-/// How long a burst waits for those who listen.
+/// Maximum wait for channel capacity.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Entries of one history that are read at once.
+/// Maximum entries per history and read.
 const MAX_PAGE_SIZE: usize = 64;
-/// Entries of all histories that are read at once when somebody comes back, as far as there are not more groups than that.
+/// Target number of entries per replay read, over all histories.
 const REPLAY_BATCH_SIZE: usize = 1_024;
-/// Entries of one history that are read at once then, at least.
+/// Minimum entries per history and replay read.
 const MIN_PAGE_SIZE: usize = 4;
-/// How many of those who come back are read for at once: whoever comes back from far away must not keep Redis from its work.
+/// Keeps long replays from overloading Redis.
 const MAX_CONCURRENT_REPLAYS: usize = 2;
-/// How far entries of different groups may be apart although one was written after the other: clocks of a cluster's nodes.
+/// Allowance for clock skew between cluster nodes, which can reorder the IDs of different groups.
 const OVERLAP_MS: u64 = 2_000;
-/// Listeners at most.
 const MAX_SUBSCRIBERS: usize = 500;
 
-/// One change of one group.
+/// One history entry of one group.
 #[derive(Debug)]
 pub(crate) struct Event {
-    /// The group.
     pub(crate) group: GroupKey,
-    /// What its history says.
     pub(crate) entry: HistoryEntry,
 }
 
-/// Hands news to listeners.
+/// Polls group histories and fans the entries out to subscribers.
 pub(crate) struct EventHub {
     sender: broadcast::Sender<Arc<Event>>,
     subscribers: Arc<AtomicUsize>,
@@ -60,17 +56,17 @@ pub(crate) struct EventHub {
     replay_permits: Semaphore,
 }
 
-/// A place among the listeners; given back when it is dropped.
+/// A subscriber's receiver. Dropping it frees the subscriber slot.
 pub(crate) struct Subscription {
     pub(crate) receiver: broadcast::Receiver<Arc<Event>>,
-    /// It was told that it has missed something.
+    /// Set once the receiver has reported missed events.
     pub(crate) lagged: bool,
     subscribers: Arc<AtomicUsize>,
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        // Whose connection took nothing for too long was cut off before anybody could tell it.
+        // A stalled connection is closed before its receiver can report the lag.
         if self.lagged || self.receiver.len() > CHANNEL_CAPACITY {
             metrics::counter!("rsc_sse_clients_dropped_total").increment(1);
         }
@@ -93,7 +89,7 @@ impl Default for EventHub {
 }
 
 impl EventHub {
-    /// From now on; `None`: too many listen.
+    /// Subscribes to future events. Returns `None` if the subscriber limit is reached.
     pub(crate) fn subscribe(&self) -> Option<Subscription> {
         let before = self.subscribers.fetch_add(1, Ordering::Relaxed);
         if before >= MAX_SUBSCRIBERS {
@@ -110,8 +106,9 @@ impl EventHub {
         Some(subscription)
     }
 
-    /// Reads what was added, for ever; while nobody listens it waits, and asks nobody. What happens while the store cannot be read is told
-    /// afterwards: those who listen would not know that something is missing.
+    /// Runs the polling loop, which is idle while there are no subscribers.
+    ///
+    /// Cursors survive store errors, so events from an outage are delivered after it.
     pub(crate) async fn run(&self, coordinator: Coordinator) {
         loop {
             while self.subscribers.load(Ordering::Relaxed) == 0 {
@@ -120,7 +117,7 @@ impl EventHub {
             let mut poller = None;
             while self.subscribers.load(Ordering::Relaxed) > 0 {
                 let delay = self.poll(&coordinator, &mut poller).await.unwrap_or_else(|error| {
-                    tracing::debug!(reason = error.message, "events are read later");
+                    tracing::debug!(reason = error.message, "failed to poll group events");
                     ERROR_BACKOFF
                 });
                 tokio::time::sleep(delay).await;
@@ -128,7 +125,7 @@ impl EventHub {
         }
     }
 
-    /// Waits for listeners that keep up, who would otherwise be let go after a burst; not for long, as others never read.
+    /// Lets subscribers catch up during a burst. The wait is bounded because some may never read.
     async fn wait_for_capacity(&self) {
         let start = Instant::now();
         while self.sender.len() > CHANNEL_CAPACITY - BURST_SIZE && start.elapsed() < BACKPRESSURE_TIMEOUT {
@@ -136,7 +133,7 @@ impl EventHub {
         }
     }
 
-    /// Tells what is new, and returns when to look again.
+    /// Broadcasts new events and returns the delay until the next poll.
     async fn poll(
         &self,
         coordinator: &Coordinator,
@@ -162,7 +159,7 @@ impl EventHub {
                     self.wait_for_capacity().await;
                 }
                 poller.sent = poller.sent.wrapping_add(1);
-                // Nobody may listen any more.
+                // Fails only if the last subscriber has left.
                 let _receivers = self.sender.send(Arc::new(event));
             }
         }
@@ -171,16 +168,14 @@ impl EventHub {
     }
 }
 
-/// What the task that reads the news knows.
+/// State of the polling task.
 struct Poller {
-    /// Where it begins with groups of which it has read nothing.
+    /// Initial cursor for newly discovered groups.
     start: EntryId,
-    /// By entry of the index.
+    /// Groups by index entry.
     names: BTreeMap<String, GroupKey>,
-    /// When names were looked for.
     last_discovery: Option<Instant>,
     merge: HistoryMerge,
-    /// How many events were sent.
     sent: usize,
 }
 
@@ -197,8 +192,10 @@ impl Poller {
         })
     }
 
-    /// Brings the names up to date; returns the deletions. A name that has only left the index stays: the index can be lost, and is
-    /// built again.
+    /// Syncs the group list with the index and returns an event for each deleted group.
+    ///
+    /// A group that leaves the index without a tombstone is kept: the index may have been lost, and
+    /// will be rebuilt.
     async fn refresh_groups(&mut self, coordinator: &Coordinator) -> Result<Vec<Event>, CoordinatorError> {
         let mut names = self.names.clone();
         coordinator.refresh_group_names(&mut names).await?;
@@ -211,7 +208,7 @@ impl Poller {
                 None => drop(names.insert(entry.clone(), group.clone())),
             }
         }
-        // Its history went with it, and one that is created again begins a new one.
+        // Deleting a group also deletes its history, so the event is synthesized.
         let deletion = |(group, at): (GroupKey, Timestamp)| {
             let last = self.merge.remove(&group).unwrap_or(self.start);
             let at = EntryId { milliseconds: u64::try_from(at.as_millis()).unwrap_or(0), sequence: 0 };
@@ -226,20 +223,16 @@ impl Poller {
     }
 }
 
-/// The histories of groups as one, in the order of the ids. Each entry is read once, and of no history more than some entries
-/// are kept.
+/// Merges group histories in ID order, buffering one page per history.
 struct HistoryMerge {
     histories: BTreeMap<GroupKey, HistoryCursor>,
-    /// Entries of one history that are read at once.
+    /// Page size per history.
     limit: usize,
 }
 
-/// How far a history is read.
 struct HistoryCursor {
     after: EntryId,
-    /// What was read and not told yet.
     buffered: VecDeque<HistoryEntry>,
-    /// There may be more.
     may_have_more: bool,
 }
 
@@ -248,7 +241,7 @@ impl HistoryMerge {
         HistoryMerge { histories: BTreeMap::new(), limit }
     }
 
-    /// One more history, after an entry, unless it is known.
+    /// Starts following a history after the given ID, unless it is already followed.
     fn add(&mut self, group: &GroupKey, after: EntryId) {
         if !self.histories.contains_key(group) {
             self.histories.insert(
@@ -258,17 +251,18 @@ impl HistoryMerge {
         }
     }
 
-    /// Forgets a history; how far it was read.
+    /// Stops following a history and returns its cursor.
     fn remove(&mut self, group: &GroupKey) -> Option<EntryId> {
         self.histories.remove(group).map(|cursor| cursor.after)
     }
 
-    /// Every history may have grown.
+    /// Marks every history as possibly having new entries.
     fn reopen_all(&mut self) {
         self.histories.values_mut().for_each(|cursor| cursor.may_have_more = true);
     }
 
-    /// The next events, none left out between them; none when there are no more. After a failure it goes on where it was.
+    /// Returns the next events without gaps, or an empty list at the end. Safe to retry after an
+    /// error.
     async fn next(&mut self, coordinator: &Coordinator) -> Result<Vec<Event>, CoordinatorError> {
         loop {
             let is_due = |cursor: &HistoryCursor| cursor.may_have_more && cursor.buffered.is_empty();
@@ -296,7 +290,7 @@ impl HistoryMerge {
         }
     }
 
-    /// What comes next, as far as that is known: until a history has nothing left and may have more.
+    /// Pops events in ID order until some history must be read again to determine the next one.
     fn take(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         if self.histories.values().any(|cursor| cursor.may_have_more && cursor.buffered.is_empty()) {
@@ -322,15 +316,16 @@ impl HistoryMerge {
     }
 }
 
-/// What happened before somebody came back, read as it is taken.
+/// Reads the events that a reconnecting subscriber missed, batch by batch.
 pub(crate) struct Replay(HistoryMerge);
 
 impl Replay {
-    /// Of the groups that are asked for, after an event. Events of the last moments before are told again: those of other groups may have
-    /// been written by another node's clock.
+    /// Starts a replay of the groups that match `filter`.
+    ///
+    /// The replay begins [`OVERLAP_MS`] before `after`, so it may repeat events.
     ///
     /// # Errors
-    /// `REDIS_UNAVAILABLE`.
+    /// Fails if the group index cannot be read.
     pub(crate) async fn new(
         events: &EventHub,
         coordinator: &Coordinator,
@@ -348,10 +343,10 @@ impl Replay {
         Ok(Replay(merge))
     }
 
-    /// The next ones, oldest first; none when all were told.
+    /// Returns the next batch, oldest first, or an empty list at the end.
     ///
     /// # Errors
-    /// `REDIS_UNAVAILABLE`; what was told before is in order and complete.
+    /// Fails if a history cannot be read. Earlier batches remain complete and ordered.
     pub(crate) async fn next(
         &mut self,
         events: &EventHub,
@@ -367,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_told_before_something_older_that_is_not_read_yet() {
+    fn merge_waits_for_histories_that_may_have_older_entries() {
         let group = |name: &str| GroupKey::new("orders", name).unwrap();
         let id = |milliseconds| EntryId { milliseconds, sequence: 0 };
         let entries = |ids: &[u64]| -> Vec<HistoryEntry> {

@@ -1,7 +1,7 @@
-//! Lines on their way to standard error, which may be a pipe that nobody reads.
+//! A non-blocking log writer for standard error.
 //!
-//! Nothing of this process waits for its reader: a thread of its own writes, and alone is held up. So many lines as [`MOST_WAITING`] wait for it; what
-//! comes beyond that is dropped and counted. At the end the reader is waited for, as long as it takes anything ([`flush`]).
+//! Standard error may be a pipe that is never read, so only a dedicated thread writes to it. Lines
+//! beyond [`QUEUE_CAPACITY`] are dropped and counted. Call [`flush`] before exiting.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,27 +11,26 @@ use std::time::{Duration, Instant};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Lines that wait at most: some megabytes.
+/// In lines; amounts to a few megabytes.
 const QUEUE_CAPACITY: usize = 32_768;
-/// How long, at the end, a reader may take nothing.
+/// How long [`flush`] waits without progress.
 const FLUSH_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same, once it has taken nothing for so long.
+/// How long [`print_line`] waits after a flush has already timed out.
 const STALLED_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long a reader that takes something is waited for at the end.
+/// Total time limit of [`flush`].
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The one way to standard error.
 static QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
 struct LogQueue {
     submitted: AtomicU64,
-    /// Lines that standard error refused: it is closed, or its disk is full.
+    /// Lines whose write failed, for example on a closed pipe or a full disk.
     failed: AtomicU64,
     dropped: ErrorCounter,
     /// Lines that were written, or failed.
     done: Mutex<u64>,
     progress: Condvar,
-    /// Kept, and never dropped: with a full queue that would write to standard output.
+    /// Never dropped: with a full queue, its destructor prints to standard output.
     _worker: WorkerGuard,
 }
 
@@ -40,22 +39,22 @@ impl LogQueue {
         self.dropped.dropped_lines() as u64 + self.failed.load(Ordering::Relaxed)
     }
 
-    /// Lines that are not done, when so many are.
+    /// Returns the number of queued lines, given the current value of `done`.
     fn pending(&self, done: u64) -> u64 {
         let dropped = self.dropped.dropped_lines() as u64;
         self.submitted.load(Ordering::Acquire).saturating_sub(dropped.saturating_add(done))
     }
 }
 
-/// Hands lines over; made for each of them.
+/// A handle that enqueues log lines.
 #[derive(Clone)]
 pub(crate) struct LogWriter(NonBlocking);
 
 impl LogWriter {
-    /// The way to standard error, from now on; once in a process.
+    /// Starts the writer thread.
     ///
     /// # Errors
-    /// When there is one already.
+    /// Fails if called twice.
     pub(crate) fn start() -> anyhow::Result<Self> {
         let builder = NonBlockingBuilder::default()
             .buffered_lines_limit(QUEUE_CAPACITY)
@@ -70,7 +69,7 @@ impl LogWriter {
             progress: Condvar::new(),
             _worker: worker,
         };
-        QUEUE.set(queue).map_err(|_| anyhow::anyhow!("logging has been started already"))?;
+        QUEUE.set(queue).map_err(|_| anyhow::anyhow!("logging is already initialized"))?;
         Ok(LogWriter(lines))
     }
 }
@@ -96,7 +95,7 @@ impl Write for LogWriter {
     }
 }
 
-/// The end of the way, used by its thread alone.
+/// The blocking sink used by the writer thread.
 struct StderrSink;
 
 impl Write for StderrSink {
@@ -115,13 +114,12 @@ impl Write for StderrSink {
     }
 }
 
-/// Log lines that were lost so far: dropped because nobody read standard error, or refused by it.
+/// Returns the number of lines that were dropped or failed to be written.
 pub(crate) fn lost() -> u64 {
     QUEUE.get().map_or(0, LogQueue::lost)
 }
 
-/// Waits until every line is out. `false`: the reader took nothing for [`PATIENCE`], or was not done after [`MOST_PATIENCE`]. To be called before every
-/// end of the process.
+/// Waits for all queued lines to be written. Returns `false` on timeout.
 pub(crate) fn flush() -> bool {
     let Some(queue) = QUEUE.get() else { return true };
     let deadline = Instant::now() + FLUSH_TIMEOUT;
@@ -138,17 +136,17 @@ pub(crate) fn flush() -> bool {
     true
 }
 
-/// Writes to standard error what belongs to no log, behind all lines of the log. Does not wait for a reader that takes nothing.
+/// Prints a plain line to standard error after all queued log lines, without blocking indefinitely.
 pub(crate) fn print_line(text: &str) {
     let timeout = if flush() { FLUSH_IDLE_TIMEOUT } else { STALLED_WRITE_TIMEOUT };
     let (sender, written) = mpsc::channel();
     let text = format!("{text}\n");
     let thread_text = text.clone();
-    // It ends with the process, which does not wait for it.
-    let writing = std::thread::Builder::new().name("rsc-say".to_owned()).spawn(move || {
+    // The thread is detached, so a blocked write does not prevent exit.
+    let writing = std::thread::Builder::new().name("rsc-print".to_owned()).spawn(move || {
         let _ = sender.send(io::stderr().write_all(thread_text.as_bytes()));
     });
-    // When even this fails, the exit code remains.
+    // There is nowhere left to report a failure.
     let _ = match writing {
         Ok(_) => written.recv_timeout(timeout).unwrap_or(Ok(())),
         Err(_) => io::stderr().write_all(text.as_bytes()),
@@ -160,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_log_there_is_nothing_to_wait_for() {
+    fn flush_succeeds_before_start() {
         assert!(flush());
         assert_eq!(lost(), 0);
     }

@@ -1,4 +1,4 @@
-//! Log lines on standard error, and what is besides told of the process: its traces.
+//! Installs the `tracing` subscriber for logs and traces.
 
 use std::io::IsTerminal;
 
@@ -16,21 +16,22 @@ use crate::telemetry::log_writer::LogWriter;
 use crate::telemetry::traces;
 use crate::telemetry::traces::TraceExporter;
 
-/// The target of the audit trail's lines.
 const AUDIT_TARGET: &str = "rsc::audit";
 
-/// Starts writing log lines to standard error, in the configured format and through the configured filter.
+/// Starts logging to standard error.
 ///
 /// # Errors
-/// When the filter cannot be read (a checked configuration has none such) or logging has been started.
+/// Fails if the filter is invalid or logging is already initialized.
 pub(crate) fn init_logging(telemetry: &TelemetryConfig) -> anyhow::Result<()> {
     start(telemetry, None)
 }
 
-/// The same, and sends traces where that is configured, until what is returned is dropped. Not to be called where futures run.
+/// Starts logging and, if configured, exports traces until the returned value is dropped.
+///
+/// Must be called outside an async runtime.
 ///
 /// # Errors
-/// As [`init_logging`]; when the address of the collector cannot be used.
+/// Fails like [`init_logging`], or if the collector URL is invalid.
 pub(crate) fn init_logging_and_traces(telemetry: &TelemetryConfig) -> anyhow::Result<TraceExporter> {
     match &telemetry.otlp_endpoint {
         None => start(telemetry, None).map(|()| TraceExporter::disabled()),
@@ -43,11 +44,10 @@ pub(crate) fn init_logging_and_traces(telemetry: &TelemetryConfig) -> anyhow::Re
 
 fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Result<()> {
     let mut filter = EnvFilter::try_new(&telemetry.log_filter).context("telemetry.log-filter")?;
-    // The audit trail is on the log whatever else is; who wants it elsewhere names it.
+    // Audit entries are logged at any level unless the filter names their target.
     if !telemetry.log_filter.contains(AUDIT_TARGET) {
-        filter = filter.add_directive(
-            format!("{AUDIT_TARGET}=info").parse().context("the directive of the audit trail")?,
-        );
+        filter = filter
+            .add_directive(format!("{AUDIT_TARGET}=info").parse().context("invalid audit log directive")?);
     }
     let spans = tracer.map(|tracer| {
         tracing_opentelemetry::layer()
@@ -57,33 +57,34 @@ fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Resu
             .with_tracked_inactivity(false)
             .with_filter(Targets::new().with_target(traces::TARGET, Level::TRACE))
     });
-    // A standard error that cannot be written must not end the process: without this the failure is told there, too.
+    // Internal errors would be printed to standard error, which panics if it is closed.
     let lines = fmt::layer().with_writer(LogWriter::start()?).log_internal_errors(false);
     let lines = match telemetry.log_format {
         LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_filter(filter).boxed(),
     };
     let started = tracing_subscriber::registry().with(lines).with(spans).try_init();
-    started.map_err(|error| anyhow::anyhow!("logging cannot be started: {error}"))
+    started.map_err(|error| anyhow::anyhow!("failed to initialize logging: {error}"))
 }
 
-/// Says how many lines were lost, when it is more than `known`, and returns it.
+/// Warns about lines lost since the total was `reported`, and returns the new total.
 pub(crate) fn report_lost_lines(reported: u64) -> u64 {
     let lost = log_writer::lost();
     if lost > reported {
         tracing::warn!(
             lost = lost - reported,
-            "log lines were lost: standard error was not read, or could not be written"
+            "log lines were lost: standard error is blocked or not writable"
         );
     }
     lost
 }
 
-/// Reads a filter from the command line.
+/// Validates a log filter given on the command line.
 ///
 /// # Errors
-/// When it is none.
+/// Returns a message for clap if the filter is invalid.
 pub(crate) fn parse_filter(text: &str) -> Result<String, String> {
     let read = EnvFilter::try_new(text);
-    read.map(|_| text.to_owned()).map_err(|error| format!("{error}; write info, or rsc_client=debug,info"))
+    read.map(|_| text.to_owned())
+        .map_err(|error| format!("{error}; expected a filter such as info or rsc_client=debug,info"))
 }

@@ -1,8 +1,8 @@
-//! Panics: what they say, and where that goes.
+//! Panic logging.
 
 use std::any::Any;
 
-/// From now on every panic is one log line, in the format of all the others.
+/// Installs a hook that logs panics through `tracing`.
 pub(crate) fn install_hook() {
     std::panic::set_hook(Box::new(|panic| {
         let location = panic.location().map(ToString::to_string);
@@ -11,7 +11,7 @@ pub(crate) fn install_hook() {
     }));
 }
 
-/// What a caught panic said.
+/// Returns the message of a panic payload.
 pub(crate) fn message(payload: &(dyn Any + Send)) -> &str {
     text_of(payload)
 }
@@ -19,6 +19,6 @@ pub(crate) fn message(payload: &(dyn Any + Send)) -> &str {
 fn text_of(payload: &dyn Any) -> &str {
     match payload.downcast_ref::<&str>() {
         Some(text) => text,
-        None => payload.downcast_ref::<String>().map_or("a panic without a text", String::as_str),
+        None => payload.downcast_ref::<String>().map_or("non-string panic payload", String::as_str),
     }
 }

@@ -1,7 +1,7 @@
-//! Traces over OTLP (`telemetry.otlp-endpoint`): a request, the turn it waited for, and what that asked of Redis.
+//! Exports request, transaction and Redis spans over OTLP (`telemetry.otlp-endpoint`).
 //!
-//! Spans have the target [`TARGET`] and the level `TRACE`, so that they neither change the lines of the log nor cost
-//! anything while nobody collects them.
+//! Spans use the target [`TARGET`] at level `TRACE`, so they do not appear in log lines and are
+//! disabled when no exporter is configured.
 
 use std::time::Duration;
 
@@ -16,33 +16,30 @@ use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// The target of every span that is sent.
+/// The target of all exported spans.
 pub(crate) const TARGET: &str = rsc_actors::TRACE_TARGET;
-/// How long one batch may take to be delivered.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the end of the process waits for the last one.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What sends traces; dropped, it sends the last ones.
+/// Keeps the exporter running, and flushes it when dropped.
 pub(crate) struct TraceExporter(Option<SdkTracerProvider>);
 
 impl TraceExporter {
-    /// Nobody collects them.
     pub(crate) fn disabled() -> Self {
         TraceExporter(None)
     }
 
-    /// Sends to the collector at `endpoint`, from a thread of its own. Not to be called where futures run.
+    /// Starts exporting on a background thread. Must be called outside an async runtime.
     ///
     /// # Errors
-    /// When the address cannot be used. That nobody answers there is none: it is tried again, and said on the log.
+    /// Fails if `endpoint` is invalid. An unreachable collector is only logged.
     pub(crate) fn start(endpoint: &str) -> anyhow::Result<(Self, SdkTracer)> {
         rsc_client::install_crypto_provider();
         let client = reqwest::blocking::Client::builder()
             .timeout(EXPORT_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .build()
-            .context("telemetry.otlp-endpoint: no client for it can be built")?;
+            .context("telemetry.otlp-endpoint: failed to build the HTTP client")?;
         let exporter = SpanExporter::builder()
             .with_http()
             .with_http_client(client)
@@ -67,12 +64,12 @@ impl Drop for TraceExporter {
         if let Some(provider) = &self.0
             && let Err(error) = provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT)
         {
-            tracing::warn!(%error, "the last traces were not delivered (telemetry.otlp-endpoint)");
+            tracing::warn!(%error, "failed to flush traces");
         }
     }
 }
 
-/// Where traces go: an address without a path is that of a collector, as `OTEL_EXPORTER_OTLP_ENDPOINT` means it.
+/// Appends `/v1/traces` to a URL without a path, as for `OTEL_EXPORTER_OTLP_ENDPOINT`.
 fn traces_url(endpoint: &str) -> String {
     match url::Url::parse(endpoint) {
         Ok(url) if url.path() == "/" && url.query().is_none() => {
@@ -82,7 +79,7 @@ fn traces_url(endpoint: &str) -> String {
     }
 }
 
-/// The span of a request, a child of the caller's (`traceparent`) if there is one.
+/// Creates a request's span, continuing the trace in `traceparent` if present.
 pub(crate) fn request_span(method: &str, request_id: &str, headers: &HeaderMap) -> Span {
     let span = tracing::trace_span!(
         target: TARGET,
@@ -97,13 +94,13 @@ pub(crate) fn request_span(method: &str, request_id: &str, headers: &HeaderMap) 
     );
     if !span.is_disabled() {
         let parent = TraceContextPropagator::new().extract(&Headers(headers));
-        // Fails for a span that has begun; this one has not.
+        // Fails only if the span has already been entered.
         let _set = span.set_parent(parent);
     }
     span
 }
 
-/// What a request came to.
+/// Adds the route and the outcome to a request's span.
 pub(crate) fn record_response(
     span: &Span,
     method: &str,
@@ -114,7 +111,7 @@ pub(crate) fn record_response(
     if span.is_disabled() {
         return;
     }
-    // Recorded as a field it would come too late.
+    // Recording `otel.name` has no effect once the span has started.
     span.context().span().update_name(format!("{method} {route}"));
     span.record("http.route", route);
     span.record("http.response.status_code", status);
@@ -143,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_collector_is_told_by_its_address_alone() {
+    fn appends_default_traces_path() {
         for (endpoint, expected) in [
             ("http://h:4318", "http://h:4318/v1/traces"),
             ("https://h/", "https://h/v1/traces"),

@@ -1,4 +1,4 @@
-//! Compares what clients were told and did with what lasted.
+//! Checks the clients' observations against the write history in Redis.
 
 use std::collections::BTreeMap;
 
@@ -6,24 +6,25 @@ use super::lineage::{History, Loss, Term};
 use super::log::{Acknowledged, Observations, ReadInterval, Transition};
 use super::plan::LEASE;
 
-/// Redis tells time in whole milliseconds: that much is nobody's fault.
+/// Tolerance for the millisecond resolution of Redis timestamps.
 const TOLERATED_US: u64 = 1_000;
 
-/// Two clients on one shard.
+/// A period in which two clients read the same shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Overlap {
     pub(crate) first: ReadInterval,
-    /// Granted later.
+    /// The interval with the later grant.
     pub(crate) second: ReadInterval,
     pub(crate) overlap_us: u64,
-    /// Why it may be (protocol 5, *What remains*); `None`: it may not.
+    /// `None` if the overlap is a violation.
     pub(crate) exemption: Option<Exemption>,
 }
 
-/// What the protocol cannot prevent.
+/// A documented case in which the protocol cannot prevent an overlap (protocol: "Metadata
+/// correction").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Exemption {
-    /// Redis lost writes, and the shard was granted before the first sign of it.
+    /// The shard was granted after Redis lost writes and before the loss was detected.
     GrantedBeforeDetection,
     /// One of the two grants was written by a master that had been replaced.
     SplitBrain,
@@ -35,13 +36,12 @@ pub(crate) struct LostTransition {
     pub(crate) transition: Transition,
     pub(crate) ack: Acknowledged,
     pub(crate) loss: Loss,
-    /// How long after the successor's first write a correction round began; `None`: none did in time.
+    /// Time from the new master's first write to the start of a correction, if one started in time.
     pub(crate) detected_after_us: Option<u64>,
-    /// Nobody who knew of it has spoken to a coordinator since.
+    /// Every client that saw the transition exited before it could report it.
     pub(crate) undetectable: bool,
 }
 
-/// The outcome.
 #[derive(Debug)]
 pub(crate) struct Verdict {
     pub(crate) history: History,
@@ -49,15 +49,15 @@ pub(crate) struct Verdict {
     pub(crate) grants: usize,
     pub(crate) lost: Vec<LostTransition>,
     pub(crate) overlaps: Vec<Overlap>,
-    /// Everything that must not be.
     pub(crate) violations: Vec<String>,
 }
 
-/// A killed master may have answered and not shown its last write to the witness any more.
+/// A master killed within this time of a write may not have sent the write to `MONITOR`.
 const KILL_WINDOW_US: u64 = 1_000_000;
 
-/// Takes what was acknowledged by a master in the moment of its death, and was not seen being written, for lost: if it was not,
-/// the numbers of the writes that follow show a gap.
+/// Treats unobserved transitions that were acknowledged around a master kill as lost.
+///
+/// If such a write in fact survived, later revisions show a gap, which is reported.
 fn infer_unseen_writes(
     history: &mut History,
     observations: &Observations,
@@ -80,7 +80,7 @@ fn infer_unseen_writes(
     }
 }
 
-/// `wall_us`: how far the servers' clock is ahead of the monotonic one.
+/// Runs all checks. `wall_us` is the offset of the servers' clock from the monotonic clock.
 pub(crate) fn check(
     mut history: History,
     observations: &Observations,
@@ -92,7 +92,7 @@ pub(crate) fn check(
     let mut lost = Vec::new();
     for (transition, ack) in &observations.acknowledged {
         let Some(&written_us) = history.written_us.get(transition) else {
-            violations.push(format!("acknowledged, and never written: {transition:?} to {ack:?}"));
+            violations.push(format!("acknowledged but never written: {transition:?} to {ack:?}"));
             continue;
         };
         if ack.first_received_us + wall_us + TOLERATED_US < written_us {
@@ -106,31 +106,30 @@ pub(crate) fn check(
     }
     for lost in lost.iter().filter(|lost| lost.detected_after_us.is_none() && !lost.undetectable) {
         let LostTransition { transition, ack, loss, .. } = lost;
-        violations.push(format!(
-            "lost ({loss:?}), and no correction round noticed: {transition:?}, told to {ack:?}"
-        ));
+        violations.push(format!("undetected loss ({loss:?}) of {transition:?}, acknowledged to {ack:?}"));
     }
     let overlaps = overlaps(&history, observations, wall_us);
     for overlap in &overlaps {
         let Overlap { first, second, overlap_us, exemption } = overlap;
-        let description = format!("{overlap_us} µs at once: {first:?} and {second:?}");
+        let description = format!("{overlap_us} µs: {first:?} and {second:?}");
         if exemption.is_none() {
-            violations.push(format!("read by two without an excuse for {description}"));
+            violations.push(format!("unexpected overlap of {description}"));
         } else if *overlap_us > u64::try_from(LEASE.as_micros()).unwrap() {
-            violations.push(format!("read by two for longer than a lease: {description}"));
+            violations.push(format!("overlap longer than a lease: {description}"));
         }
     }
     violations.extend(fencing_token_regressions(observations));
     if history.unseen > 0 {
-        violations.push(format!("the witness has missed {} writes", history.unseen));
+        violations.push(format!("the monitor missed {} writes", history.unseen));
     }
     let acknowledged = observations.acknowledged.len();
     let grants = observations.acknowledged.values().map(|ack| ack.grants).sum();
     Verdict { history, acknowledged, grants, lost, overlaps, violations }
 }
 
-/// When a correction round has to have begun: a member reports every half second at the latest; the rest is for a slow machine
-/// and for a coordinator that comes back only now.
+/// The time within which a correction must start.
+///
+/// Members heartbeat every 500 ms; the rest allows for slow machines and coordinator restarts.
 fn detection_bound_us() -> u64 {
     u64::try_from((LEASE * 2).as_micros()).unwrap()
 }
@@ -204,7 +203,7 @@ fn exemption(
     }
     // The first term has no predecessor.
     let is_in_window = |term: &Term| {
-        // Without a sign within a lease nobody was there any more who could have given one.
+        // If no correction started within a lease, no client was left to report the loss.
         let lease_us = u64::try_from(LEASE.as_micros()).unwrap();
         let until_us = first_correction_us(history, term.first_write_us)
             .unwrap_or(u64::MAX)
@@ -215,7 +214,8 @@ fn exemption(
     history.terms.iter().skip(1).any(is_in_window).then_some(Exemption::GrantedBeforeDetection)
 }
 
-/// Fencing tokens of one shard increase from grant to grant, also when the last ones were lost (protocol 4: Redis time).
+/// Checks that a shard's fencing token increases with each grant, even after lost writes (protocol:
+/// "Heartbeats").
 fn fencing_token_regressions(observations: &Observations) -> Vec<String> {
     let mut by_shard: BTreeMap<u32, Vec<&ReadInterval>> = BTreeMap::new();
     for interval in &observations.intervals {
@@ -227,12 +227,12 @@ fn fencing_token_regressions(observations: &Observations) -> Vec<String> {
         for pair in intervals.windows(2) {
             let (before, after) = (&pair[0].grant, &pair[1].grant);
             let is_other = pair[0].reader != pair[1].reader;
-            // Of answers that were on their way at the same time either may have been decided first.
+            // Concurrent requests have no defined order.
             let is_later = after.sent_us > before.received_us;
             let goes_back = after.fencing_token < before.fencing_token
                 || (is_other && after.fencing_token == before.fencing_token);
             if is_later && goes_back {
-                violations.push(format!("a fencing token went back: {:?}, then {:?}", pair[0], pair[1]));
+                violations.push(format!("fencing token regressed: {:?}, then {:?}", pair[0], pair[1]));
             }
         }
     }
@@ -253,7 +253,8 @@ mod tests {
         Transition { version, token: format!("token {version}") }
     }
 
-    /// Versions 1 to 9 were written at 1 s to 9 s; 5 is lost: the second master was promoted after 5 s and wrote first at 6 s.
+    /// Versions 1 to 9, written at 1 s to 9 s. Version 5 is lost: the second master was promoted at
+    /// 5.5 s and first wrote at 6 s.
     fn history(corrections_us: &[u64]) -> History {
         let written = |version| (transition(version), version * 1_000_000);
         History {
@@ -304,36 +305,36 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_is_well() {
+    fn accepts_consecutive_readers() {
         let intervals = [interval("a", 1, 1_000_000, 2_000_000), interval("b", 2, 2_000_000, 3_000_000)];
         assert!(violations(history(&[]), &intervals).is_empty());
     }
 
     #[test]
-    fn two_at_once_need_a_loss_that_nobody_had_noticed_yet() {
+    fn allows_overlap_only_after_undetected_loss() {
         let a = interval("a", 1, 1_000_000, 8_000_000);
         let before_the_loss = [a.clone(), interval("b", 3, 3_000_000, 4_000_000)];
-        expect_one(&violations(history(&[6_500_000]), &before_the_loss), "without an excuse");
+        expect_one(&violations(history(&[6_500_000]), &before_the_loss), "unexpected overlap");
         let before_detection = [a.clone(), interval("b", 6, 6_300_000, 8_000_000)];
         assert!(violations(history(&[6_500_000]), &before_detection).is_empty());
         let after_detection = [a.clone(), interval("b", 7, 7_000_000, 8_000_000)];
-        expect_one(&violations(history(&[6_500_000]), &after_detection), "without an excuse");
+        expect_one(&violations(history(&[6_500_000]), &after_detection), "unexpected overlap");
         let for_too_long = [interval("a", 1, 1_000_000, 20_000_000), interval("b", 6, 6_300_000, 20_000_000)];
         expect_one(&violations(history(&[6_500_000]), &for_too_long), "longer than a lease");
         let nothing_was_lost = History {
             terms: vec![Term { since_us: 0, first_write_us: 0, lost: 0 }; 2],
             ..history(&[6_500_000])
         };
-        expect_one(&violations(nothing_was_lost, &before_detection), "without an excuse");
+        expect_one(&violations(nothing_was_lost, &before_detection), "unexpected overlap");
     }
 
     #[test]
-    fn a_loss_that_somebody_could_tell_has_to_be_noticed() {
+    fn reports_undetected_loss() {
         let ack = [interval("a", 5, 5_000_000, 6_000_000)];
         assert!(violations(history(&[6_500_000]), &ack).is_empty());
-        expect_one(&violations(history(&[]), &ack), "no correction round noticed");
-        expect_one(&violations(history(&[5_900_000, 15_000_000]), &ack), "no correction round noticed");
-        // Who has died before could not tell.
+        expect_one(&violations(history(&[]), &ack), "undetected loss");
+        expect_one(&violations(history(&[5_900_000, 15_000_000]), &ack), "undetected loss");
+        // A client that has already exited cannot report the loss.
         let mut observations = observations(&ack);
         observations.ended.insert(Arc::from("a"), 5_900_000);
         let verdict = check(history(&[]), &observations, 0, &[]);
@@ -341,19 +342,19 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_or_later_written_must_not_be_acknowledged() {
+    fn reports_acknowledgement_before_write() {
         let unknown = [interval("a", 12, 5_000_000, 6_000_000)];
         expect_one(&violations(history(&[]), &unknown), "never written");
-        // Unless the master died with it.
+        // Allowed if the master was killed at that moment.
         assert!(check(history(&[6_500_000]), &observations(&unknown), 0, &[5_000_100]).violations.is_empty());
         let early = [interval("a", 4, 3_900_000, 4_500_000)];
         expect_one(&violations(history(&[]), &early), "before it was written");
     }
 
     #[test]
-    fn fencing_tokens_increase() {
+    fn reports_fencing_token_regression() {
         let mut intervals = [interval("a", 1, 1_000_000, 2_000_000), interval("b", 2, 2_500_000, 3_000_000)];
         intervals[1].grant.fencing_token = 1;
-        expect_one(&violations(history(&[]), &intervals), "went back");
+        expect_one(&violations(history(&[]), &intervals), "regressed");
     }
 }

@@ -1,5 +1,5 @@
-//! Clients: the decisions of the client crate (protocol 11) in a shell that sends real heartbeats, writes down what it reads,
-//! and can be cut off, told to leave, or killed.
+//! Test clients that drive the real consumer state machine over HTTP and log which shards they
+//! read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,19 +17,18 @@ use super::log::{Grant, Log, ReadInterval, Transition};
 use super::plan::{CLIENTS, HEARTBEAT, LEASE};
 use super::support::{LoadBalancer, encode, group_path, monotonic_us};
 
-/// How long a client takes at most to finish what it has in flight on a shard.
+/// Maximum simulated time to finish a shard's in-flight work.
 const MAX_DRAIN_MS: u64 = 300;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Control {
     Run,
-    /// Hears and says nothing, and reads on as long as its lease lasts.
+    /// Drop all traffic. The client keeps reading until its lease expires.
     Partition,
     Leave,
     Kill,
 }
 
-/// What a run says about itself.
 #[derive(Clone, Debug, Default)]
 struct ClientStatus {
     /// Shards that it reads or drains.
@@ -44,7 +43,7 @@ struct ClientHandle {
     is_partitioned: bool,
 }
 
-/// Clients `m0` to `m9`: for each what runs under its name now, if anything.
+/// Clients `m0` to `m9`, each of which may be running or stopped.
 pub(crate) struct Clients {
     group: GroupKey,
     routes: LoadBalancer,
@@ -53,13 +52,12 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Nobody runs yet.
     pub(crate) fn new(group: &GroupKey, routes: &LoadBalancer, log: &Log) -> Self {
         let handles = Mutex::new((0..CLIENTS).map(|_| None).collect());
         Clients { group: group.clone(), routes: routes.clone(), log: log.clone(), handles }
     }
 
-    /// A new run; what runs under the name is killed first.
+    /// Starts a new incarnation, killing the current one first.
     pub(crate) fn start(&self, index: usize) {
         self.kill(index);
         let (controls, listen) = watch::channel(Control::Run);
@@ -72,19 +70,19 @@ impl Clients {
         self.handles.lock().unwrap()[index] = Some(run);
     }
 
-    /// It says nothing more. What it read counts until its lease is over: it may have lost only the network.
+    /// Kills a client. It counts as reading until its lease expires, like a partitioned client.
     pub(crate) fn kill(&self, index: usize) {
         self.control(index, Control::Kill);
         self.handles.lock().unwrap()[index] = None;
     }
 
-    /// It drains everything, says so, and is gone.
+    /// Makes a client release its shards and leave the group.
     pub(crate) fn leave(&self, index: usize) {
         self.control(index, Control::Leave);
         self.handles.lock().unwrap()[index] = None;
     }
 
-    /// It hears and says nothing until [`Clients::reconnect`].
+    /// Drops a client's traffic until [`Clients::reconnect`].
     pub(crate) fn partition(&self, index: usize) {
         self.control(index, Control::Partition);
         if let Some(run) = &mut self.handles.lock().unwrap()[index] {
@@ -92,7 +90,6 @@ impl Clients {
         }
     }
 
-    /// The end of [`Clients::cut_off`].
     pub(crate) fn reconnect(&self, index: usize) {
         self.control(index, Control::Run);
         if let Some(run) = &mut self.handles.lock().unwrap()[index] {
@@ -106,26 +103,26 @@ impl Clients {
         }
     }
 
-    /// Those who run and can be heard.
+    /// Returns the running clients that are not partitioned.
     pub(crate) fn connected(&self) -> Vec<usize> {
         let handles = self.handles.lock().unwrap();
         let is_connected = |index: &usize| handles[*index].as_ref().is_some_and(|run| !run.is_partitioned);
         (0..handles.len()).filter(is_connected).collect()
     }
 
-    /// Those who do not run.
+    /// Returns the clients that are not running.
     pub(crate) fn absent(&self) -> Vec<usize> {
         let handles = self.handles.lock().unwrap();
         (0..handles.len()).filter(|&index| handles[index].is_none()).collect()
     }
 
-    /// Whether each of so many shards is read by one of those who run and can be heard, and nobody drains.
+    /// Whether each shard has exactly one connected reader and no client is draining.
     pub(crate) fn cover(&self, shards: u32) -> bool {
         let mut read = Vec::new();
         for run in self.handles.lock().unwrap().iter().flatten().filter(|run| !run.is_partitioned) {
             assert!(
                 !run.task.is_finished(),
-                "a client was refused for good: {:?}",
+                "a client was permanently rejected: {:?}",
                 self.log.observations().responses
             );
             let status = run.status.lock().unwrap();
@@ -149,7 +146,7 @@ impl fmt::Debug for Clients {
     }
 }
 
-/// One run of a client.
+/// One incarnation of a client.
 struct ClientTask {
     group_path: String,
     member_id: String,
@@ -159,13 +156,13 @@ struct ClientTask {
     started_at: Instant,
     started_us: u64,
     consumer: ConsumerState,
-    /// Shards that are being drained, and when nothing of them is in flight any more.
+    /// The finish time of each draining shard.
     drains: BTreeMap<u32, Duration>,
-    /// The heartbeat on its way, and when it was sent.
+    /// The in-flight heartbeat.
     request: JoinSet<Event>,
     sent_us: u64,
     is_partitioned: bool,
-    /// What it reads or drains, since when, and by which grant.
+    /// The start time and grant of each shard being read or drained.
     active_reads: BTreeMap<u32, (u64, Grant)>,
     status: Arc<Mutex<ClientStatus>>,
 }
@@ -227,7 +224,7 @@ impl ClientTask {
                 Control::Partition => {
                     self.request = JoinSet::new();
                     self.is_partitioned = true;
-                    // What came in between was not heard.
+                    // Drop a response that arrived at the same time.
                     event = event.filter(|event| matches!(event, Event::Tick | Event::Drain { .. }));
                 }
                 Control::Leave => event = event.or(Some(Event::Leave)),
@@ -238,14 +235,14 @@ impl ClientTask {
         self.stop_all();
     }
 
-    /// Waits for what happens next; `None`: there are new orders.
+    /// Waits for the next event. Returns `None` if the control value changed.
     async fn next(&mut self, controls: &mut watch::Receiver<Control>) -> Option<Event> {
         let instant = |at: Duration| Timer::from_std(self.started_at + at);
         let wake = instant(self.consumer.next_wakeup().unwrap_or_default());
         let drained = self.drains.iter().map(|(shard, at)| (*at, *shard)).min();
         tokio::select! {
             biased;
-            // An error means that the test has failed and dropped the clients: the run ends with its runtime.
+            // An error means the sender was dropped; the task then ends with the runtime.
             Ok(()) = controls.changed() => None,
             () = sleep_until(wake) => Some(Event::Tick),
             Some(Ok(event)) = self.request.join_next() => Some(event),
@@ -259,7 +256,7 @@ impl ClientTask {
 
     fn handle(&mut self, event: Event) {
         let now = self.started_at.elapsed();
-        // What it reads it reads as long as the lease that it had lasted, however late this is looked at.
+        // Reading ends with the previous lease, even if this task is scheduled later.
         let lease_until_us = self.consumer.lease_until().map_or(0, |until| self.at_us(until));
         let reply = match &event {
             Event::Response(response) => Some((response.status, self.grant_of(response))),
@@ -300,7 +297,7 @@ impl ClientTask {
             for shard in &started {
                 let fencing_token = shard.fencing_token.unwrap_or_default();
                 let grant = Grant { fencing_token, ..grant.clone() };
-                // Who goes back to a shard that it was draining has never stopped.
+                // Resuming a draining shard continues the existing interval.
                 self.active_reads.entry(shard.shard_index).or_insert((now_us, grant));
             }
             if was_applied {
@@ -317,7 +314,7 @@ impl ClientTask {
         Grant { transition, fencing_token: 0, sent_us: self.sent_us, received_us: monotonic_us() }
     }
 
-    /// Sends a heartbeat to any coordinator; one that is still on its way has been given up.
+    /// Sends a heartbeat to a random coordinator, cancelling any in-flight request.
     fn send(&mut self, request: HeartbeatRequest) {
         self.request = JoinSet::new();
         self.sent_us = monotonic_us();
@@ -338,7 +335,7 @@ impl ClientTask {
                 Ok(reply) => {
                     log.count_response(reply.json()["errorCode"].as_str().unwrap_or("no error code"))
                 }
-                Err(_) => log.count_response("no answer"),
+                Err(_) => log.count_response("no response"),
             }
             Event::Failed { request_id: request.request_id, retry_after: None }
         });

@@ -1,4 +1,4 @@
-//! Strikes at random, and mends.
+//! Injects random faults and repairs them.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -16,10 +16,9 @@ use super::support::monotonic_us;
 use super::support::redis_topologies::RedisSentinel;
 use super::world::World;
 
-/// After any fault all has to be well within this time: some leases, a failover, and a slow machine.
+/// Recovery deadline after any fault. Allows for several leases, a failover and a slow machine.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
 
-/// What is done to whom.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
     DaemonKilled,
@@ -29,18 +28,18 @@ pub(crate) enum Fault {
     ReplicaKilled,
     ReplicaPaused,
     SentinelKilled,
-    /// Not for so long that the sentinels would replace it.
+    /// Too short to trigger a failover.
     MasterPausedBriefly,
     ClientKilled,
-    /// Killed, and started again at once.
+    /// Killed and restarted immediately.
     ClientRestarted,
     ClientPartitioned,
     ClientLeft,
     ClientStarted,
     MasterKilled,
-    /// The replicas get nothing more, clients come and go, and then the master is killed.
+    /// Replication stops, the membership changes, and then the master is killed.
     MasterKilledWritesLost,
-    /// Until it has been replaced; then it wakes, and takes itself for the master.
+    /// Paused until it is replaced. It resumes still believing that it is the master.
     MasterPaused,
     ManualFailover,
 }
@@ -60,7 +59,7 @@ const MINOR_FAULTS: [Fault; 12] = [
     Fault::ClientPartitioned,
 ];
 
-/// The first one comes in each run.
+/// Every run starts with the first entry.
 const FAILOVERS: [Fault; 7] = [
     Fault::MasterKilledWritesLost,
     Fault::MasterKilledWritesLost,
@@ -71,16 +70,16 @@ const FAILOVERS: [Fault; 7] = [
     Fault::ManualFailover,
 ];
 
-/// A fault and when it struck, by the monotonic clock in microseconds.
+/// An injected fault. Times are monotonic microseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Injection {
     pub(crate) fault: Fault,
     pub(crate) at_us: u64,
-    /// Before that nothing can be well again: a failover that was ordered begins later.
+    /// When the fault took effect. Later than `at_us` for a manual failover.
     pub(crate) effective_us: u64,
 }
 
-/// What was done.
+/// All faults injected during a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FaultLog {
     pub(crate) injections: Vec<Injection>,
@@ -88,7 +87,7 @@ pub(crate) struct FaultLog {
     pub(crate) kills: usize,
     /// Processes that got `SIGSTOP`.
     pub(crate) pauses: usize,
-    /// Clients that were killed; they are tasks.
+    /// Client tasks that were killed.
     pub(crate) client_kills: usize,
     /// When a master was killed, by the monotonic clock in microseconds.
     pub(crate) master_kills_us: Vec<u64>,
@@ -100,9 +99,9 @@ pub(crate) struct FaultInjector {
     roles: RoleMonitor,
     rng: StdRng,
     fault_log: Arc<Mutex<FaultLog>>,
-    /// Servers and sentinels that come back.
+    /// Tasks that restart or resume Redis servers and sentinels.
     redis_repairs: JoinSet<()>,
-    /// Coordinators and clients that do.
+    /// Tasks that restart or resume coordinators and clients.
     repairs: JoinSet<()>,
 }
 
@@ -119,8 +118,9 @@ impl FaultInjector {
         }
     }
 
-    /// Strikes until the plan is fulfilled, and mends everything. Fails when that takes longer than the plan allows, and when
-    /// something does not recover.
+    /// Injects faults until the plan's targets are met, then repairs everything.
+    ///
+    /// Panics if the time limit is exceeded or the group fails to recover.
     pub(crate) async fn run(mut self, plan: &Plan) -> (FaultLog, Recovery, RoleMonitor) {
         let started_at = Instant::now();
         self.recover(monotonic_us(), "the start").await;
@@ -167,7 +167,7 @@ impl FaultInjector {
             self.world.clients.start(index);
         }
         self.redis(RedisSentinel::wait_until_healthy).await;
-        self.recover(monotonic_us(), "everything").await;
+        self.recover(monotonic_us(), "the final repair").await;
     }
 
     async fn redis<T: Send + 'static>(&self, call: impl FnOnce(&RedisSentinel) -> T + Send + 'static) -> T {
@@ -189,7 +189,7 @@ impl FaultInjector {
         fault_log.pauses += pauses;
     }
 
-    /// Mostly the next one strikes when all is well, sometimes right into the middle.
+    /// Usually waits for recovery, but sometimes lets the next fault interrupt it.
     async fn pause_or_recover(&mut self) {
         if self.rng.random_bool(0.3) {
             sleep(self.ms(0..1_500)).await;
@@ -203,9 +203,7 @@ impl FaultInjector {
             let last: Vec<Injection> =
                 self.fault_log.lock().unwrap().injections.iter().rev().take(5).cloned().collect();
             let state = self.world.describe().await;
-            panic!(
-                "not well {RECOVERS_WITHIN:?} after {description}; before that, newest first, {last:?}; {state}"
-            );
+            panic!("not healthy {RECOVERS_WITHIN:?} after {description}; latest faults: {last:?}; {state}");
         }
     }
 
@@ -229,7 +227,7 @@ impl FaultInjector {
             }
             Fault::ClientKilled | Fault::ClientRestarted => self.kill_client(fault),
             Fault::ClientPartitioned => self.partition_client(),
-            _ => unreachable!("{fault:?} is not a small one"),
+            _ => unreachable!("{fault:?} is not a minor fault"),
         }
     }
 
@@ -250,7 +248,7 @@ impl FaultInjector {
         }
     }
 
-    /// For a moment, for longer than the mutex lasts, or for longer than a lease.
+    /// Pauses coordinators briefly, beyond the mutex TTL, or beyond a lease.
     fn pause_daemons(&mut self, max: usize, fault: Fault) {
         let victims = self.some_daemons(max);
         if victims.is_empty() {
@@ -342,7 +340,7 @@ impl FaultInjector {
         });
     }
 
-    /// Waits until servers and sentinels are all there: only then a failover can follow.
+    /// Waits until all servers and sentinels are up, which a failover requires.
     async fn wait_for_redis(&mut self) {
         while let Some(repaired) = self.redis_repairs.join_next().await {
             repaired.unwrap();
@@ -357,7 +355,7 @@ impl FaultInjector {
             self.ensure_absent_client().await;
         }
         if fault == Fault::MasterKilledWritesLost {
-            // Whoever comes now is written down by a master that nobody hears any more.
+            // The following joins are written to the master only.
             self.count(0, 2);
             self.redis(RedisSentinel::cut_replication).await;
             for index in self.world.clients.absent() {
@@ -387,7 +385,7 @@ impl FaultInjector {
             }
             _ => {}
         }
-        // Meanwhile others may be struck as well.
+        // Sometimes inject a second fault during the failover.
         match self.rng.random_range(0..10) {
             0 | 1 => self.kill_daemons(1, Fault::DaemonKilled),
             2 | 3 => self.kill_daemons(usize::MAX, Fault::AllDaemonsKilled),
@@ -415,7 +413,7 @@ impl FaultInjector {
         });
     }
 
-    /// Waits until clients have been told of two more transitions: the newcomer's, and what follows from it.
+    /// Waits until clients have seen two more transitions: the join and the resulting rebalance.
     async fn wait_for_acks(&self) {
         let acknowledged = || self.world.log.observations().acknowledged.len();
         let (before, started) = (acknowledged(), Instant::now());
@@ -424,7 +422,7 @@ impl FaultInjector {
         }
     }
 
-    /// So that somebody can come while nothing is replicated.
+    /// Ensures that a stopped client exists, to join while replication is down.
     async fn ensure_absent_client(&mut self) {
         if !self.world.clients.absent().is_empty() {
             return;

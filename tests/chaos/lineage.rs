@@ -1,61 +1,60 @@
-//! Which of the writes that masters acknowledged are part of the history that lasts, and which were lost.
+//! Reconstructs which writes survived the failovers and which were lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::log::Transition;
 use super::witness::Commit;
 
-/// A master's time. Instants are of the servers' clock, in microseconds since 1970.
+/// The period in which one server was master. Times are Unix microseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Term {
-    /// When it was still a replica.
+    /// When the server was last seen as a replica.
     pub(crate) since_us: u64,
-    /// Its first write.
     pub(crate) first_write_us: u64,
-    /// Writes of its predecessors that it does not have.
+    /// Number of writes from earlier terms that this master never received.
     pub(crate) lost: usize,
 }
 
-/// A correction round that was begun, or begun anew.
+/// The start or restart of a metadata correction.
 #[derive(Clone, Debug)]
 pub(crate) struct Correction {
     pub(crate) at_us: u64,
-    /// Another one was on.
+    /// Another correction was already running.
     pub(crate) is_restart: bool,
 }
 
 /// How a write was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// The master of this term never had it.
+    /// The master of this term never received the write.
     NotReplicated { term: usize },
-    /// It was written to a master after its successor had begun to write.
+    /// The write went to an old master after its successor had started writing.
     ByReplacedMaster,
 }
 
-/// All writes, sorted out.
+/// All observed writes, classified.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     pub(crate) writes: usize,
-    /// Only terms in which something was written, the first one included.
+    /// Terms with at least one write, including the initial term.
     pub(crate) terms: Vec<Term>,
     pub(crate) corrections: Vec<Correction>,
-    /// When a round ended, and how long it had lasted.
     pub(crate) correction_durations_us: Vec<u64>,
     pub(crate) lost_writes: usize,
-    /// Transitions that are in the history that lasts.
+    /// Transitions that survived.
     pub(crate) durable: BTreeSet<Transition>,
     pub(crate) lost: BTreeMap<Transition, Loss>,
     /// When each transition was written for the first time.
     pub(crate) written_us: BTreeMap<Transition, u64>,
-    /// Writes that the witness has not seen, told from the numbers.
+    /// Writes the monitor missed, inferred from gaps in the revisions.
     pub(crate) unseen: u64,
-    /// What cannot be.
+    /// Violations of the write ordering rules.
     pub(crate) contradictions: Vec<String>,
 }
 
 impl History {
-    /// `promotions`: server and instant (as in [`Term::since_us`]) of each term, the first one included, in order.
+    /// Builds the history. `promotions` lists the server and [`Term::since_us`] of every term, in
+    /// order.
     pub(crate) fn of(commits: Vec<Commit>, promotions: &[(usize, u64)]) -> Self {
         let mut history = History { writes: commits.len(), ..History::default() };
         let mut chain: Vec<Commit> = Vec::new();
@@ -69,7 +68,7 @@ impl History {
             let Some(term) = promotions.iter().rposition(is_of) else {
                 history
                     .contradictions
-                    .push(format!("server {} wrote and was no master: {commit:?}", commit.server));
+                    .push(format!("server {} wrote without being master: {commit:?}", commit.server));
                 continue;
             };
             if current.is_some_and(|current| term < current) {
@@ -100,12 +99,12 @@ impl History {
     fn lose(&mut self, commit: &Commit, loss: Loss) {
         self.lost_writes += 1;
         if let Some(change) = &commit.change {
-            // What was written again with the same transition counts by its first loss; see the end of `of`.
+            // Keep the first loss of a transition. `of` removes those that another write preserved.
             self.lost.entry(change.transition.clone()).or_insert(loss);
         }
     }
 
-    /// One write after the other (protocol 1 and 2).
+    /// Checks that `next` is a valid successor of `last` (protocol: "Redis layout").
     fn compare(&mut self, chain: &[Commit], last: &Commit, next: &Commit) {
         let expected = last.live_revision + 1;
         if next.live_revision < expected {
@@ -154,12 +153,12 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_that_lacks_writes_loses_them_and_a_replaced_master_writes_in_vain() {
+    fn classifies_unreplicated_and_split_brain_writes() {
         let commits = vec![
             commit(0, 10, 1, 1, "a"),
             commit(0, 20, 2, 2, "b"),
             commit(0, 30, 3, 3, "c"),
-            // It has only the first one.
+            // The new master received only the first write.
             commit(1, 40, 2, 2, "d"),
             commit(0, 45, 4, 4, "e"),
             commit(1, 50, 3, 3, "f"),
@@ -177,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_follow_is_named() {
+    fn reports_invalid_write_order() {
         let reused = vec![commit(0, 10, 1, 1, "a"), commit(0, 20, 2, 1, "b")];
         assert_eq!(History::of(reused, &[(0, 0)]).contradictions.len(), 1);
         let back = vec![commit(0, 10, 5, 5, "a"), commit(0, 20, 5, 6, "b")];

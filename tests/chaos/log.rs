@@ -1,18 +1,18 @@
-//! What the clients have done and been told: who read which shard from when to when, and by which grant.
+//! Collects the responses that clients received and the intervals in which they read each shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use rsc_protocol::Status;
 
-/// A version and its token: one transition of one history.
+/// A metadata version and its token, which together identify a state even after lost writes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Transition {
     pub(crate) version: u64,
     pub(crate) token: String,
 }
 
-/// The `OK` that let a client read a shard. Times are of the monotonic clock, in microseconds.
+/// The `OK` response that let a client start a shard. Times are monotonic microseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Grant {
     pub(crate) transition: Transition,
@@ -21,38 +21,37 @@ pub(crate) struct Grant {
     pub(crate) received_us: u64,
 }
 
-/// One stretch of time in which one run of a client read one shard.
+/// An interval in which one client incarnation read one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadInterval {
     pub(crate) shard: u32,
-    /// Member and run: a restarted client is another reader.
+    /// The member ID and incarnation.
     pub(crate) reader: Arc<str>,
     pub(crate) from_us: u64,
     pub(crate) until_us: u64,
     pub(crate) grant: Grant,
 }
 
-/// A transition that a client was told of with an `OK`.
+/// The clients that received a transition in an `OK` response.
 #[derive(Clone, Debug)]
 pub(crate) struct Acknowledged {
     pub(crate) first_received_us: u64,
     pub(crate) readers: BTreeSet<Arc<str>>,
-    /// Shards that such answers let somebody start.
+    /// Number of shards started by these responses.
     pub(crate) grants: usize,
 }
 
-/// All that was noted.
 #[derive(Default)]
 pub(crate) struct Observations {
     pub(crate) intervals: Vec<ReadInterval>,
     pub(crate) acknowledged: BTreeMap<Transition, Acknowledged>,
-    /// How often each answer came: the status of a heartbeat, the error code of a refusal, `no answer`.
+    /// Counts by heartbeat status, error code or `no response`.
     pub(crate) responses: BTreeMap<String, u64>,
-    /// Until when a run could still say something.
+    /// The exit time of each incarnation.
     pub(crate) ended: BTreeMap<Arc<str>, u64>,
 }
 
-/// Clones are the same log.
+/// A shared handle to the observations.
 #[derive(Clone, Default)]
 pub(crate) struct Log(Arc<Mutex<Observations>>);
 
@@ -71,7 +70,7 @@ impl Log {
         *self.observations().responses.entry(name.to_owned()).or_default() += 1;
     }
 
-    /// An answer with `status` was received and acted upon; it let the reader start so many shards.
+    /// Records an applied response that let the reader start `started` shards.
     pub(crate) fn record_ack(&self, reader: &Arc<str>, status: Status, grant: &Grant, started: usize) {
         if status != Status::Ok {
             return;

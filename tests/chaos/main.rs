@@ -1,8 +1,9 @@
-//! Chaos with real processes: two coordinators, a master with replicas and sentinels, ten clients that write down what they
-//! read, and somebody who kills and pauses whatever there is, at random. Afterwards what clients were told and did is compared
-//! with what lasted in Redis.
+//! Chaos test with two coordinators, a Redis Sentinel deployment and ten clients.
 //!
-//! The short run is a test like any other. The long one is `make chaos`; its report is `target/chaos-report.md`.
+//! Processes are killed and paused at random. Afterwards, the clients' observations are checked
+//! against the writes that survived in Redis.
+//!
+//! `make chaos` runs the long version and writes `target/chaos-report.md`.
 #![expect(
     clippy::unwrap_used,
     clippy::panic,
@@ -41,7 +42,7 @@ fn wall_us() -> u64 {
     u64::try_from(wall.as_micros()).unwrap() - monotonic_us()
 }
 
-/// Runs the plan, checks everything, and returns the report; fails when something was found that must not be.
+/// Runs the plan, prints the report, and panics on any violation.
 async fn run(plan: &Plan, report: Option<&Path>) {
     println!("chaos: CHAOS_SEED={} for {plan:?}", plan.seed);
     let (started_at, wall_at_start_us) = (Instant::now(), wall_us());
@@ -56,7 +57,7 @@ async fn run(plan: &Plan, report: Option<&Path>) {
     for index in world.clients.connected() {
         world.clients.kill(index);
     }
-    // What was written is seen a moment later.
+    // Let the monitor receive the last writes.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let (commits, promotions) =
         tokio::task::spawn_blocking(|| (monitor.finish(), roles.finish())).await.unwrap();
@@ -86,23 +87,26 @@ async fn run(plan: &Plan, report: Option<&Path>) {
         std::fs::write(path, &text).unwrap();
     }
     assert!(verdict.violations.is_empty(), "{} violations: see the report", verdict.violations.len());
-    assert!(world.fatal_log_lines.lock().unwrap().is_empty(), "coordinators complain: see the report");
+    assert!(
+        world.fatal_log_lines.lock().unwrap().is_empty(),
+        "coordinators logged fatal errors: see the report"
+    );
     assert!(verdict.acknowledged > 0 && verdict.grants > 0 && !observations.intervals.is_empty());
     if plan.wait_replicas == 0 {
-        // Else nothing was tried.
+        // A run without lost writes would not test recovery.
         assert!(!verdict.lost.is_empty(), "no acknowledged transition was lost");
-        assert!(!verdict.history.corrections.is_empty(), "no correction round has begun");
+        assert!(!verdict.history.corrections.is_empty(), "no metadata correction started");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_run_of_chaos_finds_nothing_that_must_not_be() {
+async fn short_run_has_no_violations() {
     run(&Plan::short(), None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes many minutes: make chaos"]
-async fn a_long_run_of_chaos_finds_nothing_that_must_not_be() {
+async fn long_run_has_no_violations() {
     let report = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/chaos-report.md");
     std::fs::create_dir_all(report.parent().unwrap()).unwrap();
     run(&Plan::long(), Some(&report)).await;

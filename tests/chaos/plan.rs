@@ -1,28 +1,26 @@
-//! How long, how much, and how fast.
+//! Targets and timing of a chaos run.
 
 use std::env;
 use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// What a run is to achieve.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// Decides who is struck with what and when; what comes of it is up to the machine.
+    /// Seeds the choice of faults. Process scheduling still varies between runs.
     pub(crate) seed: u64,
-    /// The run goes on until it has struck so often, and fails if that takes longer than `at_most`.
+    /// The run continues until it reaches both `kills` and `failovers`.
     pub(crate) kills: usize,
     pub(crate) failovers: usize,
     pub(crate) time_limit: Duration,
-    /// Replicas that must have what changes ownership before it is answered. With 0 each loss is one of acknowledged writes.
+    /// The `redis.wait-replicas` setting. With 0, a failover can lose acknowledged writes.
     pub(crate) wait_replicas: usize,
 }
 
-/// The members' lease; everything else follows from it.
 pub(crate) const LEASE: Duration = Duration::from_millis(3_000);
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(500);
 pub(crate) const MUTEX_TTL: Duration = Duration::from_millis(1_200);
-/// After so long without an answer a sentinel takes a server for dead.
+/// Sentinel's `down-after-milliseconds`.
 pub(crate) const DOWN_AFTER: Duration = Duration::from_millis(1_000);
 pub(crate) const CLIENTS: usize = 10;
 pub(crate) const SHARDS: u32 = 24;
@@ -35,8 +33,8 @@ impl Plan {
         Plan { seed: variable("CHAOS_SEED").unwrap_or_else(rand::random), ..plan }
     }
 
-    /// The long run; `CHAOS_SEED`, `CHAOS_KILLS`, `CHAOS_FAILOVERS`, `CHAOS_SECONDS` (how long it may take at most) and
-    /// `CHAOS_WAIT_REPLICAS` change it.
+    /// The long run, configured by `CHAOS_SEED`, `CHAOS_KILLS`, `CHAOS_FAILOVERS`, `CHAOS_SECONDS`
+    /// (the time limit) and `CHAOS_WAIT_REPLICAS`.
     pub(crate) fn long() -> Self {
         let plan = Plan::short();
         Plan {

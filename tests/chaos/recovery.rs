@@ -1,4 +1,4 @@
-//! How long it takes after each fault until all is well again.
+//! Measures the recovery time after each fault.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,18 +14,19 @@ use super::support::{group_path, monotonic_us};
 use super::world::World;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How long a coordinator's answer is waited for; dead and paused ones do not answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Looks again and again whether all is well: the group is `STABLE`, no correction round is on, each shard is read by one
-/// client that runs and can be heard, and nobody drains.
+/// Samples the group's health.
+///
+/// The group is healthy if it is `STABLE`, no correction is running, each shard has exactly one
+/// connected reader, and no client is draining.
 pub(crate) struct Recovery {
     samples: Arc<Mutex<Vec<Sample>>>,
     stopped: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
-/// Times are of the monotonic clock, in microseconds.
+/// Times are monotonic microseconds.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     started_us: u64,
@@ -54,21 +55,21 @@ impl Recovery {
         Recovery { samples, stopped, task }
     }
 
-    /// When all was well for the first time after this instant.
+    /// Returns the first time after `at_us` at which the group was healthy.
     pub(crate) fn after(&self, at_us: u64) -> Option<u64> {
         let samples = self.samples.lock().unwrap();
         let first = samples.partition_point(|sample| sample.started_us < at_us);
         samples[first..].iter().find(|sample| sample.is_healthy).map(|sample| sample.ended_us)
     }
 
-    /// Whether all was well right before this instant.
+    /// Whether the group was healthy just before `at_us`.
     pub(crate) fn was_healthy(&self, at_us: u64) -> bool {
         let samples = self.samples.lock().unwrap();
         let next = samples.partition_point(|sample| sample.ended_us < at_us);
         next > 0 && samples[next - 1].is_healthy
     }
 
-    /// For how long all was well, of how long in all.
+    /// Returns the fraction of time in which the group was healthy.
     pub(crate) fn healthy_ratio(&self) -> f64 {
         let samples = self.samples.lock().unwrap();
         let (mut healthy, mut all) = (0, 0);
@@ -82,11 +83,11 @@ impl Recovery {
         share
     }
 
-    /// Waits until all is well after this instant; `None` if it does not come to that within `at_most`.
+    /// Waits for a healthy sample after `at_us`. Returns `None` on timeout.
     pub(crate) async fn wait(&self, at_us: u64, time_limit: Duration) -> Option<u64> {
         let waiting = async {
             loop {
-                assert!(!self.task.is_finished(), "whoever looks after recovery has failed");
+                assert!(!self.task.is_finished(), "the health sampler failed");
                 if let Some(healthy_us) = self.after(at_us) {
                     return healthy_us;
                 }

@@ -1,4 +1,4 @@
-//! The outcome in words and figures.
+//! Formats the results of a chaos run.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,7 +12,6 @@ use super::plan::{CLIENTS, DOWN_AFTER, HEARTBEAT, LEASE, MUTEX_TTL, Plan, SHARDS
 use super::recovery::Recovery;
 use super::world::{DAEMONS, World};
 
-/// Everything that the report is made of.
 pub(crate) struct Outcome<'o> {
     pub(crate) plan: &'o Plan,
     pub(crate) elapsed: Duration,
@@ -37,8 +36,7 @@ pub(crate) fn write(outcome: &Outcome<'_>) -> String {
 
 fn head(text: &mut String, outcome: &Outcome<'_>) {
     let Outcome { plan, elapsed, fault_log, verdict, .. } = outcome;
-    let verdict =
-        if verdict.violations.is_empty() { "nothing that must not be" } else { "**VIOLATIONS**, see below" };
+    let verdict = if verdict.violations.is_empty() { "no violations" } else { "**VIOLATIONS**, see below" };
     let _ = write!(
         text,
         "# Chaos, seed {}\n\n\
@@ -118,11 +116,11 @@ fn safety(text: &mut String, outcome: &Outcome<'_>) {
     }
     let fatal_log_lines = world.fatal_log_lines.lock().unwrap();
     if !fatal_log_lines.is_empty() {
-        let _ = write!(text, "## Coordinators complain\n\n```\n{}\n```\n\n", fatal_log_lines.join("\n"));
+        let _ = write!(text, "## Fatal coordinator errors\n\n```\n{}\n```\n\n", fatal_log_lines.join("\n"));
     }
 }
 
-/// One row: of how many times the figures are.
+/// Writes a table row with the count and percentiles of `times`.
 fn row(text: &mut String, name: &str, mut times: Vec<u64>) {
     times.sort_unstable();
     if let (Some(min), Some(max)) = (times.first(), times.last()) {
@@ -164,7 +162,7 @@ fn recovery(text: &mut String, outcome: &Outcome<'_>) {
     for (fault, times) in alone {
         row(text, &format!("{fault:?}"), times);
     }
-    row(text, "**all, whatever else struck**", all);
+    row(text, "**all, including overlapping faults**", all);
     text.push('\n');
 }
 
@@ -176,8 +174,8 @@ fn responses(text: &mut String, outcome: &Outcome<'_>) {
         }
         text.push('\n');
     };
-    table(text, "Answers to heartbeats", &outcome.observations.responses);
-    table(text, "Warnings and errors of the coordinators", &outcome.world.warnings.lock().unwrap());
+    table(text, "Heartbeat responses", &outcome.observations.responses);
+    table(text, "Coordinator warnings and errors", &outcome.world.warnings.lock().unwrap());
 }
 
 #[expect(clippy::cast_precision_loss, reason = "microseconds of an hour fit")]

@@ -1,4 +1,4 @@
-//! Who became master when, as the servers themselves say: sentinels also act unasked.
+//! Detects promotions by polling `ROLE`, because sentinels can also fail over on their own.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,7 +10,7 @@ use redis::Value;
 use super::support::monotonic_us;
 use super::support::redis_topologies::RedisSentinel;
 
-/// Far shorter than it takes the sentinels to make a promotion known.
+/// Much shorter than the time sentinels need to announce a promotion.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A server that became master.
@@ -21,7 +21,6 @@ pub(crate) struct Promotion {
     pub(crate) since_us: u64,
 }
 
-/// Watches the servers' roles until it is asked what it has seen.
 pub(crate) struct RoleMonitor {
     stopped: Arc<AtomicBool>,
     promotions: Arc<Mutex<Vec<Promotion>>>,
@@ -41,12 +40,11 @@ impl RoleMonitor {
         RoleMonitor { stopped, promotions, threads }
     }
 
-    /// How many promotions there were so far.
     pub(crate) fn promotions(&self) -> usize {
         self.promotions.lock().unwrap().len()
     }
 
-    /// Ends, and returns them in their order.
+    /// Stops polling and returns the promotions in order.
     pub(crate) fn finish(mut self) -> Vec<Promotion> {
         self.stopped.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {

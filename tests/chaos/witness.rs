@@ -1,7 +1,7 @@
-//! Everything that is written to the group's record, by each server, in order: the truth that clients' reports are compared with.
+//! Captures every write to the group metadata on every server.
 //!
-//! `MONITOR` shows each command that a server carries out, those of scripts included (their source is `lua`) and, on a replica,
-//! those that come from the master. So the writes that were acknowledged and then lost are seen as well.
+//! `MONITOR` reports commands run by scripts with the source `lua`, which distinguishes them from
+//! replicated commands. It also shows writes that a failover later discards.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, ErrorKind, Write};
@@ -17,27 +17,25 @@ use serde_json::Value;
 
 use super::log::Transition;
 
-/// One write to the group's record.
+/// One write to the group metadata.
 #[derive(Clone, Debug)]
 pub(crate) struct Commit {
     pub(crate) server: usize,
     /// By the server's clock, in microseconds since 1970.
     pub(crate) at_us: u64,
     pub(crate) live_revision: u64,
-    /// `None`: only leases were renewed.
+    /// `None` for a lease-only write.
     pub(crate) change: Option<MetadataChange>,
 }
 
-/// What a structural write says.
 #[derive(Clone, Debug)]
 pub(crate) struct MetadataChange {
     pub(crate) revision: u64,
     pub(crate) transition: Transition,
-    /// When the correction round that is on began.
+    /// Start time of the running correction, if any.
     pub(crate) correction: Option<String>,
 }
 
-/// Watches some servers until it is asked what it has seen.
 pub(crate) struct WriteMonitor {
     stopped: Arc<AtomicBool>,
     commits: Arc<Mutex<Vec<Commit>>>,
@@ -45,7 +43,7 @@ pub(crate) struct WriteMonitor {
 }
 
 impl WriteMonitor {
-    /// Begins to watch the servers on these ports; returns once it sees all of them.
+    /// Starts monitoring the servers on `ports`. Returns once all are connected.
     pub(crate) fn start(ports: &[u16], group: &GroupKey) -> Self {
         let (stopped, commits) = (Arc::new(AtomicBool::new(false)), Arc::default());
         let key = Keys::default().metadata(group);
@@ -65,7 +63,7 @@ impl WriteMonitor {
         WriteMonitor { stopped, commits, threads }
     }
 
-    /// Ends, and returns what servers wrote by themselves (not what replicas repeated), in the order of time.
+    /// Stops monitoring and returns the writes in time order, excluding replicated copies.
     pub(crate) fn finish(mut self) -> Vec<Commit> {
         self.stopped.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
@@ -92,7 +90,7 @@ struct ServerMonitor {
 }
 
 impl ServerMonitor {
-    /// Servers are killed, and hang up on everybody when their role changes: it connects again and again.
+    /// Reconnects until stopped, because kills and role changes close the connection.
     fn run(&self, ready: &std::sync::mpsc::Sender<()>) {
         while !self.stopped.load(Ordering::SeqCst) {
             if self.watch(ready).is_err() {
@@ -111,14 +109,14 @@ impl ServerMonitor {
             match lines.read_until(b'\n', &mut line) {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
                 Ok(_) => {
-                    // Nobody waits for it any more but the first time.
+                    // Only the first notification has a receiver.
                     let _ = ready.send(());
                     if let Some(commit) = self.commit(&line) {
                         self.commits.lock().unwrap().push(commit);
                     }
                     line.clear();
                 }
-                // The beginning of a line that has been read stays in `line`.
+                // A partial line stays in `line` for the next read.
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
                 Err(error) => return Err(error),
             }
@@ -161,7 +159,7 @@ impl ServerMonitor {
     }
 }
 
-/// The words of a command as `MONITOR` shows it: each in quotes, with `\"`, `\\`, `\n`, `\xHH` and their like in it.
+/// Parses the quoted, backslash-escaped arguments of a `MONITOR` line.
 fn parse_arguments(command: &str) -> Vec<String> {
     let (mut arguments, mut argument, mut is_inside) = (Vec::new(), Vec::new(), false);
     let mut bytes = command.bytes();
@@ -193,7 +191,7 @@ fn parse_arguments(command: &str) -> Vec<String> {
 }
 
 #[test]
-fn words_are_read_as_monitor_writes_them() {
+fn parses_monitor_escapes() {
     let line = r#""HSET" "{a:b}" "aggregate" "{\"token\":\"x\\\\y\"}" "\xc3\xa4\n" """#;
     assert_eq!(parse_arguments(line), ["HSET", "{a:b}", "aggregate", r#"{"token":"x\\y"}"#, "ä\n", ""]);
 }

@@ -1,4 +1,4 @@
-//! Everything that runs: servers, sentinels, coordinators, clients.
+//! The system under test: Redis servers, sentinels, coordinators and clients.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,20 +14,20 @@ use super::support::redis_topologies::{RedisSentinel, SentinelSettings};
 use super::support::{Api, Daemon, LoadBalancer, group_path, monitoring_path};
 use super::witness::WriteMonitor;
 
-/// Coordinators.
+/// Number of coordinators.
 pub(crate) const DAEMONS: usize = 2;
 
-/// What no coordinator may ever log.
+/// Log messages that fail the test.
 const FATAL_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];
 
-/// A coordinator's place: whoever is killed is replaced.
+/// A coordinator that is replaced after it is killed.
 struct DaemonSlot {
     daemon: Daemon,
-    /// Killed, and not replaced yet; or paused.
+    /// Paused, or killed and not yet replaced.
     is_down: bool,
 }
 
-/// All of it. Everything ends with it.
+/// Owns all processes and stops them on drop.
 pub(crate) struct World {
     pub(crate) redis: Arc<RedisSentinel>,
     pub(crate) group: GroupKey,
@@ -36,14 +36,13 @@ pub(crate) struct World {
     routes: LoadBalancer,
     wait_replicas: usize,
     slots: Mutex<Vec<DaemonSlot>>,
-    /// Lines of coordinators' logs that should not be there.
     pub(crate) fatal_log_lines: Mutex<Vec<String>>,
-    /// How often each warning and error stood in coordinators' logs.
+    /// Counts of the coordinators' warnings and errors, by message.
     pub(crate) warnings: Mutex<BTreeMap<String, u64>>,
 }
 
 impl World {
-    /// Starts servers and coordinators, creates the group, starts clients, and waits until all shards are read.
+    /// Starts Redis and the coordinators, creates the group, and starts the clients.
     pub(crate) async fn start(plan: &Plan) -> (Arc<Self>, WriteMonitor) {
         let settings = SentinelSettings {
             down_after_ms: u64::try_from(DOWN_AFTER.as_millis()).unwrap(),
@@ -80,18 +79,18 @@ impl World {
         (Arc::new(world), monitor)
     }
 
-    /// One of the coordinators, dead or alive.
+    /// Returns a random coordinator, which may be down.
     pub(crate) fn api(&self) -> Api {
         self.routes.pick()
     }
 
-    /// Coordinators that live and are not paused.
+    /// Returns the coordinators that are running and not paused.
     pub(crate) fn serving(&self) -> Vec<usize> {
         let slots = self.slots.lock().unwrap();
         (0..slots.len()).filter(|&index| !slots[index].is_down).collect()
     }
 
-    /// `kill -9`. Clients go on asking at its address.
+    /// Sends `SIGKILL`. Clients keep trying the old address.
     pub(crate) fn kill_daemon(&self, index: usize) {
         let mut slots = self.slots.lock().unwrap();
         slots[index].is_down = true;
@@ -99,7 +98,7 @@ impl World {
         self.read_log(&slots[index].daemon);
     }
 
-    /// A successor of a killed one, on another port.
+    /// Replaces a killed coordinator with one on a new port.
     pub(crate) async fn replace_daemon(&self, index: usize) {
         let daemon = start_daemon(&self.redis, self.wait_replicas).await;
         let mut slots = self.slots.lock().unwrap();
@@ -122,7 +121,7 @@ impl World {
         slots[index].is_down = false;
     }
 
-    /// What the group and the clients look like, for people.
+    /// Describes the group and clients for a failure message.
     pub(crate) async fn describe(&self) -> String {
         let api = self.api();
         let path = format!("{}/members", monitoring_path(&self.group));
@@ -137,7 +136,7 @@ impl World {
         format!("the clients {:?}; the group {}", self.clients, state.join("; its members "))
     }
 
-    /// The sum of a metric over the coordinators that run.
+    /// Sums a metric over all coordinators.
     pub(crate) async fn metric(&self, name: &str) -> f64 {
         let apis: Vec<Api> = self.slots.lock().unwrap().iter().map(|slot| slot.daemon.api()).collect();
         let mut sum = 0.0;
@@ -147,7 +146,7 @@ impl World {
         sum
     }
 
-    /// Reads the logs of those that still run.
+    /// Scans the logs of the running coordinators.
     pub(crate) fn read_logs(&self) {
         self.slots.lock().unwrap().iter().for_each(|slot| self.read_log(&slot.daemon));
     }
@@ -158,7 +157,7 @@ impl World {
             if FATAL_MESSAGES.iter().any(|fatal| line.contains(fatal)) {
                 self.fatal_log_lines.lock().unwrap().push(line.to_owned());
             }
-            // `2026-11-30T09:00:00.000000Z  WARN rsc_actors::section: what it is about field=value …`
+            // Format: `TIMESTAMP LEVEL target: message field=value …`
             let words: Vec<&str> = line.split_whitespace().collect();
             if let [_, level @ ("WARN" | "ERROR"), _, message @ ..] = &words[..] {
                 let message: Vec<&str> =
@@ -178,7 +177,7 @@ async fn start_daemon(redis: &Arc<RedisSentinel>, wait_replicas: usize) -> Daemo
         .set("redis", "urls", &redis.sentinel_urls().join(","))
         .set("redis", "sentinel-master", redis.name())
         .set("redis", "wait-replicas", &wait_replicas.to_string())
-        // A ninth of the lease: so each request is answered within a third of it while Redis hangs.
+        // Ensures a response within a third of the lease while Redis hangs.
         .set("redis", "command-timeout", &ms(LEASE / 9))
         .set("coordination", "heartbeat-interval", &ms(HEARTBEAT))
         .set("coordination", "mutex-ttl", &ms(MUTEX_TTL))

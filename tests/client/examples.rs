@@ -1,4 +1,4 @@
-//! The client library's examples, each as a program of its own on a real daemon and a real Redis.
+//! Runs the client library's examples.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use crate::support::{ChildGuard, Daemon, RedisServer, Stream, wait_until, wait_u
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// Builds the examples where cargo has not done it already (`cargo test --tests` does not), and says where they are.
+/// Builds the examples, which `cargo test --tests` skips, and returns their paths.
 fn build_examples(names: [&str; 2]) -> [PathBuf; 2] {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from(env!("CARGO")));
     let mut command = Command::new(cargo);
@@ -16,7 +16,7 @@ fn build_examples(names: [&str; 2]) -> [PathBuf; 2] {
     if !cfg!(debug_assertions) {
         command.arg("--release");
     }
-    // What was set for this test alone would make cargo build other things anew.
+    // Inheriting these variables would make cargo rebuild dependencies.
     for (name, _) in std::env::vars_os() {
         if name
             .to_str()
@@ -39,7 +39,7 @@ fn build_examples(names: [&str; 2]) -> [PathBuf; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_examples_do_what_they_say() {
+async fn examples_publish_and_consume() {
     let [consume, produce] =
         tokio::task::spawn_blocking(|| build_examples(["consume", "produce"])).await.unwrap();
     let redis = RedisServer::start();
@@ -54,7 +54,7 @@ async fn the_examples_do_what_they_say() {
     let published = start(&produce).wait().await;
     let stdout = String::from_utf8(published.stdout).unwrap();
     assert!(published.status.success(), "{stdout}");
-    assert!(stdout.contains("10 of a batch"), "{stdout}");
+    assert!(stdout.contains("10 published in a batch"), "{stdout}");
     assert_eq!(
         stdout.lines().filter(|line| line.starts_with("customer-") && line.contains(" orders:")).count(),
         100
@@ -78,7 +78,7 @@ async fn the_examples_do_what_they_say() {
     let output = consumer.wait().await;
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{stdout}");
-    // Its two members may have passed shards on to each other.
+    // Shards may have moved between the consumer's two members.
     let count = |event: &str| stdout.lines().filter(|line| line.starts_with(event)).count();
     assert!(count("+ orders:") >= 4 && count("! orders:") == 0, "{stdout}");
     assert_eq!(count("+ orders:"), count("- orders:"), "{stdout}");

@@ -1,4 +1,4 @@
-//! What the client library tells through the `metrics` facade: every name that its documentation lists, and no other.
+//! The client library emits the metrics that it documents, and no others.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rsc_client::consumer::{BoxError, DecodeError, Message};
 use rsc_client::producer::{self, Producer};
 
-/// The names in the tables of these pages that begin with `prefix`.
+/// Returns the code spans in `pages` that start with `prefix`.
 fn documented(pages: &[&str], prefix: &str) -> BTreeSet<String> {
     let names = pages.iter().flat_map(|page| page.split('`')).filter(|word| word.starts_with(prefix));
     names.map(str::to_owned).collect()
@@ -23,7 +23,7 @@ fn value(handle: &PrometheusHandle, name: &str, labels: &[&str]) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_signal_that_is_documented_is_told() {
+async fn emitted_metrics_match_documentation() {
     let handle = PrometheusBuilder::new().install_recorder().unwrap();
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
@@ -61,8 +61,10 @@ async fn every_signal_that_is_documented_is_told() {
         })
         .await
         .unwrap();
-    wait_until("two records are dead", async || value(&handle, "rsc_client_dead_letters_total", &[]) == 2.0)
-        .await;
+    wait_until("two messages are dead-lettered", async || {
+        value(&handle, "rsc_client_dead_letters_total", &[]) == 2.0
+    })
+    .await;
     for (name, labels, min) in [
         ("rsc_client_records_read_total", &[][..], 10.0),
         ("rsc_client_records_handled_total", &["done"], 8.0),
@@ -75,14 +77,13 @@ async fn every_signal_that_is_documented_is_told() {
         ("rsc_client_lease_remaining_seconds", &["a-m0"], 1.0),
         ("rsc_client_producer_routing_valid_seconds", &[], 1.0),
     ] {
-        wait_until(&format!("{name} {labels:?} is told"), async || value(&handle, name, labels) >= min).await;
+        wait_until(&format!("{name} {labels:?} is emitted"), async || value(&handle, name, labels) >= min)
+            .await;
     }
-    // Every series says whose it is: a process may have consumers of several groups.
     let text = handle.render();
     for line in text.lines().filter(|line| line.starts_with("rsc_client_")) {
         assert!(line.contains("stream=\"orders\"") && line.contains("group=\"g\""), "{line}");
     }
-    // Every name is a documented one. (Of what has not happened here nothing is told.)
     let pages = [
         include_str!("../../crates/client/src/consumer/mod.rs"),
         include_str!("../../crates/client/src/producer/mod.rs"),
@@ -94,7 +95,7 @@ async fn every_signal_that_is_documented_is_told() {
         kinds.filter(|name| name.starts_with("rsc_client_")).map(str::to_owned).collect();
     assert!(reported.is_subset(&known), "{:?}", reported.difference(&known).collect::<Vec<_>>());
     let silent: Vec<&String> = known.difference(&reported).collect();
-    // What only tells of something going wrong.
+    // This test does not trigger these failures.
     let error_metrics = [
         "rsc_client_acks_refused_total",
         "rsc_client_heartbeat_failures_total",

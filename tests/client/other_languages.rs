@@ -1,5 +1,4 @@
-//! The consumer of docs/other-languages.md, in Python, as it stands there. The one in Go does the same step by step; not every machine that runs
-//! the tests has Go.
+//! Runs the Python consumer from docs/other-languages.md. The Go version is not run.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -36,7 +35,7 @@ impl Fixture {
         ChildGuard::new(child.unwrap())
     }
 
-    /// Keys and ids of what these have handled, in their order.
+    /// Returns the stream key and ID of each message that these members handled.
     fn handled(&self, members: &[&str]) -> Vec<String> {
         let logs = members.iter().map(|member| fs::read_to_string(self.log(member)).unwrap_or_default());
         let text: String = logs.collect();
@@ -45,13 +44,13 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn the_consumer_in_python_takes_over_shares_and_leaves() {
+async fn python_consumer_claims_rebalances_and_leaves() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
     let fixture = Fixture { redis, daemon, directory: tempfile::tempdir().unwrap() };
     add_messages(&fixture.redis, 4, 0..40).await;
-    // Somebody has read this one and is gone.
+    // Leave one message pending, as a crashed consumer would.
     let read = ["XREADGROUP", "GROUP", "g", "gone", "COUNT", "1", "STREAMS", "orders:0", ">"];
     fixture.redis.command::<redis::Value>(&read).await;
 
@@ -73,7 +72,7 @@ async fn the_consumer_in_python_takes_over_shares_and_leaves() {
     first.signal(Signal::TERM);
     let ended = first.wait().await;
     assert!(ended.status.success(), "{ended:?}");
-    // It has left: the other need not wait for its lease.
+    // The first consumer left cleanly, so the second does not wait for its lease.
     add_messages(&fixture.redis, 4, 80..120).await;
     wait_until("the second has handled the rest", async || fixture.handled(&["b"]).len() == 60).await;
     second.signal(Signal::TERM);

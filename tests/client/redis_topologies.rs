@@ -1,23 +1,22 @@
-//! The Redis topologies that other tests stand on: they do what they say.
+//! Tests for the Redis Cluster and Sentinel fixtures.
 
 use crate::support::redis_topologies::{
     Announced, ClusterSettings, RedisCluster, RedisSentinel, SentinelSettings,
 };
 use redis::RedisResult;
 
-/// The code of an error: `MOVED`, `ASK` …
 fn code<T: std::fmt::Debug>(reply: RedisResult<T>) -> String {
     reply.unwrap_err().code().unwrap().to_owned()
 }
 
-/// What the client makes of a redirection: `host:port`.
+/// Returns the `host:port` of a redirection.
 fn redirected_to<T: std::fmt::Debug>(reply: RedisResult<T>) -> String {
     let error = reply.unwrap_err();
     error.redirect_node().unwrap().0.to_owned()
 }
 
 #[test]
-fn a_cluster_redirects_and_survives_the_death_of_a_master() {
+fn cluster_redirects_and_fails_over() {
     let cluster = RedisCluster::start();
     assert_eq!((cluster.urls().len(), cluster.masters().len()), (6, 3));
     for node in cluster.indices() {
@@ -39,18 +38,18 @@ fn a_cluster_redirects_and_survives_the_death_of_a_master() {
     cluster.wait_until_healthy();
     assert_eq!((cluster.master_of("orders"), cluster.replica_of(replica)), (replica, master));
 
-    // A hung one is replaced as well, and goes back into the second row when it wakes.
+    // A hung master is also replaced, and becomes a replica when it resumes.
     cluster.pause(replica);
     assert_eq!(cluster.wait_for_failover(slot, replica), master);
     cluster.resume(replica);
     cluster.wait_until_healthy();
-    // And by order.
+    // Manual failover.
     cluster.take_over(replica);
     assert_eq!(cluster.master_of("orders"), replica);
 }
 
 #[test]
-fn a_slot_can_be_held_on_its_way() {
+fn slot_migration_runs_in_steps() {
     let cluster = RedisCluster::start();
     let (slot, from) = (cluster.slot_of("{orders}"), cluster.master_of("{orders}"));
     let to = cluster.masters().into_iter().find(|&master| master != from).unwrap();
@@ -78,7 +77,7 @@ fn a_slot_can_be_held_on_its_way() {
     assert_eq!((cluster.master_of("{orders}"), get(to, "{orders}b").unwrap()), (to, "{orders}b".to_owned()));
 }
 
-/// Every address that a node names to clients is one of `mappings`, and a client cannot get there.
+/// Asserts that clients need `mappings` to reach the nodes, while the cluster itself works.
 fn expect_unreachable_but_whole(cluster: &RedisCluster, reach: impl Fn(&str) -> RedisResult<()>) {
     let mappings = cluster.mappings();
     assert_eq!(mappings.len(), 6);
@@ -91,7 +90,7 @@ fn expect_unreachable_but_whole(cluster: &RedisCluster, reach: impl Fn(&str) -> 
     cluster.node(master).write_replicated(&["SET", "orders", "12"], 1);
     let named = redirected_to(cluster.try_command::<String>(other, &["GET", "orders"]));
     assert_eq!(mappings[&named], format!("127.0.0.1:{}", cluster.node(master).port()));
-    // Among themselves they can.
+    // The nodes can still reach each other.
     cluster.kill(master);
     cluster.wait_for_failover(slot, master);
     assert_eq!(cluster.command_for::<String>("orders", &["GET", "orders"]), "12");
@@ -105,7 +104,7 @@ fn ping(address: &str, password: &str) -> RedisResult<()> {
 }
 
 #[test]
-fn nodes_may_announce_ports_that_only_they_can_reach() {
+fn cluster_announces_unreachable_ports() {
     let settings = ClusterSettings {
         announced: Announced::Ports,
         password: Some("secret".into()),
@@ -121,7 +120,7 @@ fn nodes_may_announce_ports_that_only_they_can_reach() {
 }
 
 #[test]
-fn nodes_may_announce_names_that_nobody_resolves() {
+fn cluster_announces_unresolvable_names() {
     let settings = ClusterSettings { announced: Announced::HostNames, ..Default::default() };
     expect_unreachable_but_whole(&RedisCluster::start_with(settings), |address| ping(address, ""));
 }
@@ -144,7 +143,7 @@ fn sentinels_replace_a_dead_and_a_hung_master() {
     let third = redis.wait_for_promotion(second);
     assert_ne!(third, second);
     redis.resume(second);
-    // It takes itself for a master until it is told.
+    // The old master keeps its role until a sentinel reconfigures it.
     redis.wait_until_healthy();
     assert_eq!(code(redis.server(second).try_query::<()>(&["SET", "orders", "13"])), "READONLY");
 }
@@ -165,7 +164,7 @@ fn two_of_three_sentinels_are_enough() {
 }
 
 #[test]
-fn asynchronous_replication_loses_what_was_acknowledged() {
+fn failover_can_lose_acknowledged_writes() {
     let redis = RedisSentinel::start_with(SentinelSettings { replicas: 1, ..Default::default() });
     redis.server(0).write_replicated(&["SET", "orders", "12"], 1);
     redis.cut_replication();
@@ -177,11 +176,11 @@ fn asynchronous_replication_loses_what_was_acknowledged() {
 }
 
 #[test]
-fn everything_ends_with_its_value() {
+fn drop_kills_all_processes() {
     let redis = RedisSentinel::start_with(SentinelSettings { replicas: 1, ..Default::default() });
     let mut pids: Vec<u32> = redis.servers().map(|index| redis.server(index).pid()).collect();
     pids.extend(redis.sentinels().map(|index| redis.sentinel(index).pid()));
-    // A paused one as well.
+    // Include a paused process.
     redis.pause(1);
     let alive = |pid: &u32| std::path::Path::new(&format!("/proc/{pid}")).exists();
     assert!(pids.iter().all(alive));

@@ -1,5 +1,6 @@
-//! The client library on every version of Redis and Valkey that there is: what a server has is used, what it has not is done without, and
-//! the documented rights are enough. More servers than the one on the `PATH` are named by `RSC_TEST_REDIS_SERVERS`.
+//! Optional commands and ACL permissions across Redis and Valkey versions.
+//!
+//! Set `RSC_TEST_REDIS_SERVERS` to test more servers than the one on `PATH`.
 
 use std::time::Duration;
 
@@ -12,11 +13,9 @@ use rsc_client::producer::Producer;
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
-/// A server of one version with a stream of one shard, whose coordinator has a Redis of its own: what is asked of the server is the
-/// client's.
+/// A one-shard stream. The coordinator uses a separate Redis, so all commands are the client's.
 struct Fixture {
     redis: RedisServer,
-    /// The coordinator's.
     _coordinator_redis: RedisServer,
     daemon: Daemon,
     log: EventLog,
@@ -45,28 +44,28 @@ impl Fixture {
         self.redis.command(&["XLEN", "orders:0"]).await
     }
 
-    /// Where a user with these rights is.
+    /// Creates an ACL user and returns its URL.
     async fn user(&self, permissions: &str) -> String {
         let expected: Vec<&str> = permissions.split_whitespace().collect();
         self.redis.command::<()>(&[&["ACL", "SETUSER", "app", "on", ">pw"], &expected[..]].concat()).await;
         format!("redis://app:pw@127.0.0.1:{}", self.redis.port())
     }
 
-    /// What was refused for want of a right.
+    /// Returns the entries of `ACL LOG`.
     async fn denied(&self) -> Vec<String> {
         let rows: Vec<Vec<redis::Value>> = self.redis.command(&["ACL", "LOG"]).await;
         rows.iter().map(|row| format!("{row:?}")).collect()
     }
 }
 
-/// The rights in the documentation, without the name of the user.
+/// Extracts the permissions from the `ACL SETUSER` example in a guide.
 fn documented(text: &str) -> String {
     let line = text.lines().find_map(|line| line.strip_prefix("ACL SETUSER ")).unwrap();
     line.split_once(">secret ").unwrap().1.to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_records_are_deleted_where_the_server_can() {
+async fn uses_xackdel_if_supported() {
     for fixture in Fixture::each().await {
         let (redis, log) = (&fixture.redis, &fixture.log);
         let can = redis.has_command("XACKDEL").await;
@@ -84,7 +83,7 @@ async fn acknowledged_records_are_deleted_where_the_server_can() {
             .start(recording_handler(log))
             .await;
         assert_eq!(asked.is_ok(), can, "{:?}", asked.err());
-        // And with XACK where that was asked for.
+        // `AckMode::Xack` never deletes.
         if let Ok(consumer) = asked {
             consumer.stop().await;
         }
@@ -102,7 +101,7 @@ async fn acknowledged_records_are_deleted_where_the_server_can() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_not_delete_acknowledges_all_the_same() {
+async fn falls_back_to_xack_without_xackdel_permission() {
     for fixture in Fixture::each().await {
         let (redis, log) = (&fixture.redis, &fixture.log);
         if !redis.has_command("XACKDEL").await {
@@ -124,7 +123,7 @@ async fn who_may_not_delete_acknowledges_all_the_same() {
         let denied = fixture.denied().await;
         assert!(denied.len() == 1 && denied[0].contains("xackdel"), "it is tried once: {denied:?}");
         consumer.stop().await;
-        // Who has asked for it gets nothing else.
+        // `AckMode::XackDel` does not fall back.
         let strict = consumer_builder(&fixture.daemon, redis, log, "b")
             .redis(&url)
             .ack_mode(AckMode::XackDel)
@@ -152,7 +151,7 @@ fn failing(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn failed_records_are_released_where_the_server_can() {
+async fn uses_xnack_if_supported() {
     for fixture in Fixture::each().await {
         let (redis, log) = (&fixture.redis, &fixture.log);
         let builder = |url: String| {
@@ -170,14 +169,14 @@ async fn failed_records_are_released_where_the_server_can() {
         let consumer = builder(redis.url()).await.unwrap();
         add_message(redis, 0, 1).await;
         log.wait_for_messages(1).await;
-        wait_until("it is nobody's", async || {
+        wait_until("the message has no consumer", async || {
             pending_entries(redis, 0).await.first().is_some_and(|(_, name, _)| name.is_empty())
         })
         .await;
         log.wait_for_messages(2).await;
         wait_until_acked(redis, 1).await;
         consumer.stop().await;
-        // Without the right it stays pending, and comes again.
+        // Without the permission, the message stays pending and is still redelivered.
         let consumer = builder(fixture.user("~* +@all -xnack").await).await.unwrap();
         add_message(redis, 0, 2).await;
         log.wait_for_messages(4).await;
@@ -188,7 +187,7 @@ async fn failed_records_are_released_where_the_server_can() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_that_was_deleted_while_it_was_pending_is_forgotten() {
+async fn skips_deleted_pending_message() {
     for fixture in Fixture::each().await {
         let (redis, log) = (&fixture.redis, &fixture.log);
         let first = add_message(redis, 0, 1).await;
@@ -205,9 +204,8 @@ async fn a_record_that_was_deleted_while_it_was_pending_is_forgotten() {
     }
 }
 
-/// Everything that a consumer does, as a user with nothing but the documented rights: Redis refuses nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_documented_rights_are_enough() {
+async fn documented_permissions_are_sufficient() {
     for fixture in Fixture::each().await {
         let (redis, log) = (&fixture.redis, &fixture.log);
         let mut permissions = documented(include_str!("../../docs/consuming.md"));
@@ -217,7 +215,7 @@ async fn the_documented_rights_are_enough() {
             }
         }
         let url = fixture.user(&permissions).await;
-        // What a dead process left: one record that is still there, one that was deleted, and its name.
+        // Simulate a crashed consumer with two pending messages, one of them deleted.
         let gone = add_message(redis, 0, 100).await;
         add_message(redis, 0, 0).await;
         let read = ["XREADGROUP", "GROUP", "g", "dead", "COUNT", "2", "STREAMS", "orders:0", ">"];
@@ -240,12 +238,12 @@ async fn the_documented_rights_are_enough() {
         for number in 1..10 {
             add_message(redis, 0, number).await;
         }
-        wait_until("what always fails is dead", async || {
+        wait_until("the failing message is dead-lettered", async || {
             redis.command::<u64>(&["XLEN", "orders-dead"]).await == 1
         })
         .await;
         wait_until_acked(redis, 1).await;
-        wait_until("unused names are forgotten", async || {
+        wait_until("idle names are removed", async || {
             let names: Vec<std::collections::HashMap<String, redis::Value>> =
                 redis.command(&["XINFO", "CONSUMERS", "orders:0", "g"]).await;
             names.len() == 1
@@ -255,7 +253,7 @@ async fn the_documented_rights_are_enough() {
         wait_for_heartbeats(&consumer, 1).await;
         consumer.stop().await;
         assert_eq!(fixture.denied().await, [""; 0]);
-        // The same of producers.
+        // Repeat for the producer.
         let permissions = documented(include_str!("../../docs/producing.md"));
         for (more, capacity) in [("", None), (" +eval +exists +xlen", Some(1_000))] {
             let url = fixture.user(&format!("reset on >pw {permissions}{more}")).await;
@@ -273,7 +271,7 @@ async fn the_documented_rights_are_enough() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_right_is_told_with_where_clients_find_the_list() {
+async fn permission_errors_link_to_client_guides() {
     for fixture in Fixture::each().await {
         let (redis, log) = (&fixture.redis, &fixture.log);
         let url = fixture.user("~* +@all -xinfo -xadd").await;

@@ -1,4 +1,4 @@
-//! The library's consumer and the signals of its process; alone in a binary, because a signal is everybody's.
+//! `Consumer::run_until_signal`. The test signals its own process.
 
 use crate::support::{
     Daemon, EventLog, RedisServer, Stream, add_messages, consumer_builder, pending_entries,
@@ -7,7 +7,7 @@ use crate::support::{
 use rustix::process::{Signal, getpid, kill_process};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consumer_that_is_tied_to_signals_gives_everything_back_at_sigterm() {
+async fn releases_shards_on_sigterm() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
@@ -17,7 +17,7 @@ async fn a_consumer_that_is_tied_to_signals_gives_everything_back_at_sigterm() {
     let ended = tokio::spawn(async move { running.run_until_signal().await });
     add_messages(&redis, 2, 0..10).await;
     log.wait_for_messages(10).await;
-    // Until the signal is listened for it would end this process.
+    // The signal would kill this process before the handler is installed.
     wait_until("signals are caught", async || caught().is_some_and(|signals| signals & (1 << 14) != 0)).await;
     kill_process(getpid(), Signal::TERM).unwrap();
     let stopped = ended.await.unwrap().unwrap();
@@ -27,7 +27,7 @@ async fn a_consumer_that_is_tied_to_signals_gives_everything_back_at_sigterm() {
     assert_eq!(stream.api.get(path).await.success()["members"][0]["state"], "EXPIRED");
 }
 
-/// The signals that this process handles, a bit each from the lowest, as `/proc` tells.
+/// Returns the bit mask of the signals that this process handles.
 fn caught() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;

@@ -1,11 +1,11 @@
-//! The console in a real browser (Debian's Chromium, driven by `playwright-core`): what it shows of a real daemon. The cases are
-//! in `cases/`; whatever fails there fails here.
+//! Browser tests of the console. Each starts a coordinator and runs a Playwright script from
+//! `cases/` in Chromium.
 #![allow(
     clippy::expect_used,
     clippy::panic,
     clippy::print_stderr,
     clippy::unwrap_used,
-    reason = "the helpers of a test fail like the test"
+    reason = "test helpers may panic"
 )]
 
 #[path = "../support/mod.rs"]
@@ -21,20 +21,18 @@ use support::{Daemon, Proxy, RedisServer};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
-/// How long a case may take as a whole, on a slow machine.
 const CASE_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// One user who may read and one who may write.
 const USERS: &str = "[security]\nusers = [\n\
      { username = 'eye', password = 'pw-eye', roles = ['READ'] },\n\
      { username = 'ops', password = 'pw-ops', roles = ['WRITE'] },\n]\n";
 
-/// Runs a case; what it asks for is done by `answer`.
+/// Runs a browser script, passing its `ASK` requests to `handle_request`.
 async fn run(case: &str, url: &str, mut handle_request: impl AsyncFnMut(&str)) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/console");
     assert!(
         directory.join("node_modules/playwright-core").is_dir() && Path::new("/usr/bin/chromium").exists(),
-        "the tests of the console need node, chromium and `npm ci` in tests/console: see scripts/need-test-tools"
+        "console tests need node, chromium and `npm ci` in tests/console: see scripts/need-test-tools"
     );
     let mut child = Command::new("node")
         .args(["run.mjs", case, url])
@@ -43,7 +41,7 @@ async fn run(case: &str, url: &str, mut handle_request: impl AsyncFnMut(&str)) {
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .expect("node can be started: see scripts/need-test-tools");
+        .expect("failed to start node: see scripts/need-test-tools");
     let mut replies = child.stdin.take().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let run_case = async {
@@ -58,42 +56,42 @@ async fn run(case: &str, url: &str, mut handle_request: impl AsyncFnMut(&str)) {
         }
         child.wait().await.unwrap()
     };
-    let status = tokio::time::timeout(CASE_TIMEOUT, run_case).await.expect("the case comes to an end");
-    assert!(status.success(), "{case}: {status}; what it found is above");
+    let status = tokio::time::timeout(CASE_TIMEOUT, run_case).await.expect("browser script timed out");
+    assert!(status.success(), "{case}: {status}; see the output above");
 }
 
 async fn run_without_requests(case: &str, url: &str) {
-    run(case, url, async |request| panic!("{case} asks for {request}")).await;
+    run(case, url, async |request| panic!("unexpected request from {case}: {request}")).await;
 }
 
 #[tokio::test]
-async fn a_rebalance_is_watched_from_its_start_to_its_end() {
+async fn follows_rebalance_without_reload() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     run_without_requests("rebalance", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn who_may_only_read_sees_no_action_and_who_may_write_does() {
+async fn shows_actions_only_to_writers() {
     let daemon = Daemon::memory().secure(USERS).long_lease().start();
     run_without_requests("roles", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn markup_in_names_stays_text() {
+async fn escapes_markup_in_names() {
     let daemon = Daemon::memory().long_lease().start();
     run_without_requests("markup", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn every_action_says_what_it_does_and_refusals_are_shown_as_they_are() {
+async fn scales_rolls_back_evicts_and_deletes() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     run_without_requests("actions", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn who_holds_a_removed_shard_is_named_and_long_names_break_nothing() {
+async fn shows_owner_of_removed_shard() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     run("handover", &daemon.url(), async |request| {
@@ -104,7 +102,7 @@ async fn who_holds_a_removed_shard_is_named_and_long_names_break_nothing() {
 }
 
 #[tokio::test]
-async fn a_consumer_that_sends_heartbeats_and_reads_nothing_is_named_with_what_to_do() {
+async fn reports_idle_consumer() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(10_000, 20_000).short_routing_ttl().start();
     run("idle", &daemon.url(), async |request| {
@@ -115,7 +113,7 @@ async fn a_consumer_that_sends_heartbeats_and_reads_nothing_is_named_with_what_t
 }
 
 #[tokio::test]
-async fn a_group_that_nobody_reads_is_named_on_the_pages_of_the_others() {
+async fn reports_migration_blocked_by_other_group() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     run("unread", &daemon.url(), async |request| {
@@ -126,27 +124,27 @@ async fn a_group_that_nobody_reads_is_named_on_the_pages_of_the_others() {
 }
 
 #[tokio::test]
-async fn nobody_who_presses_a_button_is_told_of_http() {
+async fn shows_api_and_proxy_errors() {
     let daemon = Daemon::memory().long_lease().start();
     run_without_requests("words", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn everything_can_be_done_with_the_keyboard() {
+async fn supports_keyboard_navigation() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     run_without_requests("keyboard", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn on_a_phone_no_page_scrolls_sideways() {
+async fn fits_phone_screen() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     run_without_requests("phone", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn it_says_when_it_is_not_live_and_is_live_again_after_a_restart() {
+async fn reports_outages_and_reconnects() {
     let redis = RedisServer::start();
     let start = || Daemon::redis(&redis).long_lease().start();
     let mut daemon = Some(start());
@@ -165,27 +163,27 @@ async fn it_says_when_it_is_not_live_and_is_live_again_after_a_restart() {
 }
 
 #[tokio::test]
-async fn all_groups_are_there_at_once_and_no_message_outlives_its_cause() {
+async fn overview_loads_immediately_and_clears_errors() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     run_without_requests("overview", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn a_group_in_which_nothing_happens_agrees_with_itself() {
+async fn stable_group_shows_consistent_values() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     run_without_requests("calm", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn what_is_unknown_is_not_0() {
+async fn distinguishes_unknown_from_zero() {
     let daemon = Daemon::memory().long_lease().start();
     run_without_requests("unknown", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn groups_that_need_a_person_come_first_and_a_lost_one_can_be_deleted() {
+async fn lists_unhealthy_groups_first() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let keys = Keys::default();
@@ -201,7 +199,7 @@ async fn groups_that_need_a_person_come_first_and_a_lost_one_can_be_deleted() {
 }
 
 #[tokio::test]
-async fn a_redis_that_takes_no_writes_is_named_on_the_page_of_a_group() {
+async fn reports_redis_out_of_memory() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     run("full", &daemon.url(), async |request| {
@@ -212,26 +210,27 @@ async fn a_redis_that_takes_no_writes_is_named_on_the_page_of_a_group() {
 }
 
 #[tokio::test]
-async fn a_consumer_that_refuses_to_drain_is_named_with_its_shards_and_the_time_it_has() {
+async fn follows_stuck_drain_until_fencing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(8_000, 20_000).start();
     run_without_requests("stubborn", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn a_fenced_consumer_that_goes_on_reading_is_shown_although_the_group_is_stable() {
+async fn warns_about_zombie_in_stable_group() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(4_000, 20_000).start();
     run_without_requests("zombie", &daemon.url()).await;
 }
 
 #[tokio::test]
-async fn ten_thousand_shards_and_a_thousand_members_stay_usable() {
+async fn stays_responsive_with_large_group() {
     let daemon = Daemon::memory().long_lease().start();
     run_without_requests("many", &daemon.url()).await;
 }
 
-/// The pictures of `docs/console.md`: `cargo nextest run --test console --run-ignored only -E 'test(pictures)'`.
+/// Regenerates the screenshots in `docs/images`:
+/// `cargo nextest run --test console --run-ignored only -E 'test(pictures)'`.
 #[tokio::test]
 #[ignore = "not a test: it writes docs/images"]
 async fn pictures_for_the_documentation() {
@@ -255,7 +254,7 @@ async fn pictures_for_the_documentation() {
     .await;
 }
 
-/// Records of the pictures' streams. `goes_on`: producers and consumers that never stop.
+/// Starts continuous traffic, or adds a one-off backlog to the shards that will be removed.
 async fn generate_traffic(redis: &RedisServer, continuous: bool) {
     let mut connection = redis.connection().await;
     let add = |shard: usize, number: usize| {

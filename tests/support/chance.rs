@@ -1,10 +1,11 @@
-//! Random choices that can be made again.
+//! Seeds for randomized tests.
 
-/// The seed of a test's random choices: `TEST_SEED`, or a new one. A failing test shows it. Timing is the machine's,
-/// so that the same seed makes the same choices and not the same run.
+/// Returns `TEST_SEED` or a random seed, and prints it.
+///
+/// The seed reproduces a test's random choices, but not its timing.
 pub(crate) fn seed() -> u64 {
     let given = std::env::var("TEST_SEED").ok();
     let seed = given.map_or_else(rand::random, |text| text.parse().unwrap());
-    eprintln!("random choices of this run: TEST_SEED={seed}");
+    eprintln!("TEST_SEED={seed}");
     seed
 }

@@ -1,4 +1,4 @@
-//! Subcommands of the real binary that run beside a test.
+//! Child processes that do not outlive the test.
 
 use std::process::{Child, ChildStdin, Output};
 
@@ -6,11 +6,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::wait::wait_until;
 
-/// A child that ends with the test.
+/// A child process that is killed on drop.
 pub(crate) struct ChildGuard(Option<Child>);
 
 impl ChildGuard {
-    /// From now on it ends with this.
+    /// Takes ownership of `child`.
     pub(crate) fn new(child: Child) -> Self {
         ChildGuard(Some(child))
     }
@@ -19,7 +19,7 @@ impl ChildGuard {
         self.0.as_mut().unwrap()
     }
 
-    /// Its standard input, once.
+    /// Takes the child's standard input.
     pub(crate) fn stdin(&mut self) -> ChildStdin {
         self.child().stdin.take().unwrap()
     }
@@ -29,7 +29,7 @@ impl ChildGuard {
         kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
     }
 
-    /// Whether the process handles the signal of this number, as `/proc` tells.
+    /// Checks `/proc` for an installed handler of the given signal number.
     pub(crate) fn handles_signal(&mut self, number: u32) -> bool {
         let path = format!("/proc/{}/status", self.child().id());
         let status = std::fs::read_to_string(path).unwrap_or_default();
@@ -38,7 +38,7 @@ impl ChildGuard {
         caught.is_some_and(|caught| caught & (1 << (number - 1)) != 0)
     }
 
-    /// The process's id.
+    /// Returns the process id.
     pub(crate) fn id(&mut self) -> u32 {
         self.child().id()
     }
@@ -47,13 +47,13 @@ impl ChildGuard {
         self.child().try_wait().unwrap().is_some()
     }
 
-    /// Waits for its end, while the test's other tasks go on. What it says must fit into a pipe.
+    /// Waits for the child to exit. Its output must fit in the pipe buffer.
     pub(crate) async fn wait(mut self) -> Output {
-        wait_until("it has ended", async || self.has_exited()).await;
+        wait_until("the process exits", async || self.has_exited()).await;
         self.output()
     }
 
-    /// Reads what it says to its end.
+    /// Blocks until the child exits, collecting its output.
     pub(crate) fn output(mut self) -> Output {
         self.0.take().unwrap().wait_with_output().unwrap()
     }

@@ -1,4 +1,4 @@
-//! The operators' commands: the real binary with a home directory of its own.
+//! Runs the `rsc` subcommands that call the HTTP API.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::daemon::Daemon;
 use super::tool::CommandOutput;
 
-/// Runs `rsc` as one operator.
+/// An `rsc` command-line environment with a temporary home directory.
 pub(crate) struct Cli {
     home: TempDir,
     coordinators: Vec<String>,
@@ -16,29 +16,29 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Asks this daemon.
+    /// Targets `daemon`.
     pub(crate) fn for_daemon(daemon: &Daemon) -> Self {
         Cli::for_urls(&[&daemon.url()])
     }
 
-    /// Asks these, in this order.
+    /// Targets these coordinators, in order.
     pub(crate) fn for_urls(urls: &[&str]) -> Self {
         let coordinators = urls.iter().map(|&url| url.to_owned()).collect();
         Cli { home: tempfile::tempdir().unwrap(), coordinators, environment: Vec::new() }
     }
 
-    /// One more variable of the environment.
+    /// Sets an environment variable.
     pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Where tokens are kept.
+    /// Returns the directory in which login tokens are stored.
     pub(crate) fn sessions_dir(&self) -> PathBuf {
         self.home.path().join("config/rsc/sessions")
     }
 
-    /// The command, not started yet, without standard input.
+    /// Builds a command in this environment, with empty standard input.
     pub(crate) fn command(&self, program: &[&str], arguments: &[&str]) -> Command {
         let mut command = Command::new(program[0]);
         command.args(&program[1..]).args(arguments);
@@ -53,19 +53,19 @@ impl Cli {
         command
     }
 
-    /// Runs `rsc` with these arguments to its end; the test's other tasks go on meanwhile.
+    /// Runs `rsc` to completion.
     pub(crate) async fn run(&self, arguments: &[&str]) -> CommandOutput {
         self.run_with_stdin(arguments, "").await
     }
 
-    /// The same with this on standard input.
+    /// Runs `rsc` to completion with `input` on standard input.
     pub(crate) async fn run_with_stdin(&self, arguments: &[&str], input: &str) -> CommandOutput {
         let mut command = self.command(&[env!("CARGO_BIN_EXE_rsc")], arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let input = input.to_owned();
         let output = tokio::task::spawn_blocking(move || {
             let mut child = command.spawn().unwrap();
-            // Whoever does not read it has closed it.
+            // The command may exit without reading its input.
             let _ = std::io::Write::write_all(&mut child.stdin.take().unwrap(), input.as_bytes());
             child.wait_with_output().unwrap()
         });

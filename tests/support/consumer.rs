@@ -1,5 +1,6 @@
-//! A consumer that lives by itself: heartbeats in real time, a lease of its own (protocol 11), several
-//! coordinators to choose from, and a journal of what it read when.
+//! A consumer that heartbeats in the background and journals which shards it reads.
+//!
+//! It implements protocol: "Client requirements" independently of the client library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -23,54 +24,53 @@ use super::records::ShardReader;
 use super::replay::VersionTokens;
 use super::wait::wait_until;
 
-/// The coordinators that consumers may talk to; each heartbeat goes to one of them at random. Clones are the
-/// same.
+/// Picks a random coordinator for each request. Clones share state.
 #[derive(Clone)]
 pub(crate) struct LoadBalancer(Arc<Mutex<(Vec<Api>, StdRng)>>);
 
 impl LoadBalancer {
-    /// These coordinators.
+    /// Creates a balancer with a random seed.
     pub(crate) fn new(apis: &[&Api]) -> Self {
         LoadBalancer::seeded(apis, rand::random())
     }
 
-    /// The same, and this seed decides which one is picked.
+    /// Creates a balancer with reproducible choices.
     pub(crate) fn seeded(apis: &[&Api], seed: u64) -> Self {
         let balancer = LoadBalancer(Arc::new(Mutex::new((Vec::new(), StdRng::seed_from_u64(seed)))));
         balancer.set_backends(apis);
         balancer
     }
 
-    /// These from now on.
+    /// Replaces the set of coordinators.
     pub(crate) fn set_backends(&self, apis: &[&Api]) {
         self.0.lock().unwrap().0 = apis.iter().map(|&api| api.clone()).collect();
     }
 
-    /// One of them, at random.
+    /// Returns a random coordinator.
     pub(crate) fn pick(&self) -> Api {
         let (apis, rng) = &mut *self.0.lock().unwrap();
         apis.choose(rng).unwrap().clone()
     }
 }
 
-/// What consumers of one test have in common.
+/// Starts consumers of one group that share settings and a journal.
 #[derive(Clone)]
 pub(crate) struct ConsumerFactory {
     pub(crate) group: GroupKey,
     pub(crate) balancer: LoadBalancer,
     pub(crate) journal: OwnershipJournal,
-    /// Between the answer to one heartbeat and the next one.
+    /// Delay between a response and the next heartbeat.
     pub(crate) interval: Duration,
-    /// How long an answer is waited for.
+    /// Timeout of each heartbeat.
     pub(crate) request_timeout: Duration,
-    /// What they read between heartbeats; `None`: they only say that they do.
+    /// Reads messages between heartbeats. Without it, consumers only report ownership.
     pub(crate) reader: Option<ShardReader>,
-    /// Where they compare what they are told; `None` where Redis may lose what they were told.
+    /// Checks the versions in responses. Leave unset if the test makes Redis lose writes.
     pub(crate) versions: Option<VersionTokens>,
 }
 
 impl ConsumerFactory {
-    /// Consumers that send a heartbeat every 100 ms.
+    /// Creates a factory for consumers that heartbeat every 100 ms.
     pub(crate) fn new(group: &GroupKey, balancer: &LoadBalancer) -> Self {
         ConsumerFactory {
             group: group.clone(),
@@ -83,12 +83,12 @@ impl ConsumerFactory {
         }
     }
 
-    /// The same, and they read records.
+    /// Creates a factory for consumers that also read messages.
     pub(crate) fn with_reader(group: &GroupKey, balancer: &LoadBalancer, reader: &ShardReader) -> Self {
         ConsumerFactory { reader: Some(reader.clone()), ..ConsumerFactory::new(group, balancer) }
     }
 
-    /// A consumer starts.
+    /// Starts a consumer with the given member id.
     pub(crate) fn start(&self, id: &str) -> Consumer {
         let (commands, receiver) = watch::channel(Command::Run);
         let stats = Arc::new(Mutex::new(ConsumerStats::default()));
@@ -106,7 +106,7 @@ impl ConsumerFactory {
         Consumer { id: id.to_owned(), commands, stats, task: tokio::spawn(consumer.run(receiver)) }
     }
 
-    /// Starts consumers `m0`, `m1` …
+    /// Starts consumers named `m0`, `m1` and so on.
     pub(crate) fn start_many(&self, count: usize) -> Vec<Consumer> {
         (0..count).map(|index| self.start(&format!("m{index}"))).collect()
     }
@@ -119,22 +119,22 @@ enum Command {
     Crash,
 }
 
-/// What a test may look at while the consumer lives.
+/// The state and counters of a consumer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConsumerStats {
-    /// Shards it reads or drains now.
+    /// Shards that the consumer is reading or draining.
     pub(crate) reading: BTreeSet<u32>,
-    /// How often each answer came: the status of a heartbeat, the error code of a refusal, `none`.
+    /// Counts by heartbeat status, error code, `none` (no response) or `lease expired`.
     pub(crate) responses: BTreeMap<String, u64>,
-    /// The longest time that an answer, whichever, took.
+    /// The highest heartbeat latency.
     pub(crate) slowest: Duration,
-    /// When last no answer came, or a refusal, in [`monotonic_us`].
+    /// Time of the last failed heartbeat, from [`monotonic_us`].
     pub(crate) last_failure_us: u64,
-    /// Whether it drains nothing and its last answer was `OK`.
+    /// Whether the last status was `OK` and no shard is draining.
     pub(crate) settled: bool,
 }
 
-/// A consumer that runs until it is told to leave or to crash.
+/// A handle to a running consumer.
 pub(crate) struct Consumer {
     id: String,
     commands: watch::Sender<Command>,
@@ -143,43 +143,44 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    /// Its member id.
+    /// Returns the member id.
     pub(crate) fn id(&self) -> &str {
         &self.id
     }
 
-    /// What it has seen so far.
+    /// Returns the current state and counters.
     pub(crate) fn stats(&self) -> ConsumerStats {
         self.stats.lock().unwrap().clone()
     }
 
-    /// How often this answer came.
+    /// Returns one counter of [`ConsumerStats::responses`].
     pub(crate) fn response_count(&self, name: &str) -> u64 {
         self.stats.lock().unwrap().responses.get(name).copied().unwrap_or(0)
     }
 
-    /// It stops reading, says so, and ends.
+    /// Stops reading and leaves the group.
     pub(crate) async fn leave(self) -> ConsumerStats {
         self.stop(Command::Leave).await
     }
 
-    /// It says nothing more. It goes on reading until its lease is over, as one does who has lost the network.
+    /// Stops heartbeating. The journal counts its shards as read until the lease expires, as in a
+    /// network partition.
     pub(crate) async fn crash(self) -> ConsumerStats {
         self.stop(Command::Crash).await
     }
 
     async fn stop(self, command: Command) -> ConsumerStats {
-        // When the task has ended by itself it has failed, and says so below.
+        // Sending fails only if the task panicked, which the join reports.
         let _ = self.commands.send(command);
         self.task.await.unwrap();
         self.stats.lock().unwrap().clone()
     }
 }
 
-/// Waits until the group is `STABLE` with exactly these members, nobody drains, and each of its `shards`
-/// shards is read by one of them.
+/// Waits until the group is `STABLE` with exactly these consumers, and each of its `shards` shards
+/// has one reader.
 pub(crate) async fn settle(api: &Api, group: &GroupKey, consumers: &[Consumer], shards: usize) {
-    wait_until("everybody has settled", async || {
+    wait_until("the consumers have settled", async || {
         let response = api.get(&group_path(group)).await;
         if response.status != StatusCode::OK {
             return false;
@@ -198,16 +199,15 @@ pub(crate) async fn settle(api: &Api, group: &GroupKey, consumers: &[Consumer], 
     assert_eq!(assignments["invariantViolations"], json!([]), "{assignments}");
 }
 
-/// The consumer's own side.
 struct ConsumerTask {
     factory: ConsumerFactory,
     session_id: String,
     member: Member,
-    /// Until when it may read, in [`monotonic_us`].
+    /// Local lease deadline, from [`monotonic_us`].
     lease_until_us: u64,
-    /// What it reads, and since when.
+    /// Start time of each shard being read.
     reading: BTreeMap<u32, u64>,
-    /// Shards whose pending entries of former owners it has taken over.
+    /// Shards whose pending entries have been claimed from previous owners.
     claimed: BTreeSet<u32>,
     stats: Arc<Mutex<ConsumerStats>>,
 }
@@ -223,7 +223,7 @@ impl ConsumerTask {
                     .await
                 {
                     Err(_) => Command::Run,
-                    // The test has failed and dropped the consumer.
+                    // The handle was dropped.
                     Ok(Err(_)) => return,
                     Ok(Ok(command)) => *command,
                 };
@@ -237,7 +237,7 @@ impl ConsumerTask {
 
     async fn heartbeat(&mut self) {
         self.expire_lease();
-        // A drain takes some heartbeats; it is over before it is reported.
+        // Drains take a random number of heartbeats and must end before they are reported.
         if rand::random_bool(0.5) {
             self.member.finish_drains();
             self.update_journal();
@@ -245,7 +245,7 @@ impl ConsumerTask {
         let request = self.member.request();
         let sent_us = monotonic_us();
         let Some(response) = self.send(&request).await else { return };
-        // What comes after the lease has run out is not acted upon.
+        // Ignore a response that arrives after the lease expired.
         if self.expire_lease() {
             return;
         }
@@ -258,7 +258,7 @@ impl ConsumerTask {
         self.stats.lock().unwrap().settled = settled;
     }
 
-    /// Reads once whatever there is in the shards that it owns and does not drain, as long as its lease lasts.
+    /// Reads one batch from each owned shard while the lease is valid.
     async fn read_messages(&mut self) {
         let Some(reader) = self.factory.reader.clone() else { return };
         self.claimed.retain(|shard| self.member.owned.contains(shard));
@@ -288,7 +288,7 @@ impl ConsumerTask {
         }
     }
 
-    /// Sends a heartbeat and counts what comes.
+    /// Sends a heartbeat and updates the counters.
     async fn send(&mut self, request: &HeartbeatRequest) -> Option<HeartbeatResponse> {
         let api = self.factory.balancer.pick();
         let path =
@@ -321,7 +321,7 @@ impl ConsumerTask {
         response
     }
 
-    /// When the lease is over: stop reading and join anew. Returns whether it was.
+    /// Drops all shards and prepares to rejoin if the lease has expired. Returns whether it has.
     fn expire_lease(&mut self) -> bool {
         let has_joined = self.member.epoch != 0;
         if !has_joined || monotonic_us() < self.lease_until_us {
@@ -332,12 +332,12 @@ impl ConsumerTask {
         self.member.draining.clear();
         self.member.epoch = 0;
         let mut stats = self.stats.lock().unwrap();
-        *stats.responses.entry("lease over".to_owned()).or_default() += 1;
+        *stats.responses.entry("lease expired".to_owned()).or_default() += 1;
         stats.settled = false;
         true
     }
 
-    /// Notes what it reads from now on and what it no longer reads.
+    /// Opens and closes read intervals to match the member's current shards.
     fn update_journal(&mut self) {
         let now = monotonic_us();
         let draining = self.member.draining.iter().filter(|(_, state)| **state != RevokingState::Revoked);

@@ -1,4 +1,4 @@
-//! The real binary as a process of its own.
+//! Runs `rsc serve` as a child process.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -12,28 +12,28 @@ use super::clock::ShiftedClock;
 use super::redis_server::RedisServer;
 use super::wait::{wait_until, wait_until_blocking};
 
-/// How to start a daemon: arguments and environment of `rsc serve`.
+/// The arguments and environment of a [`Daemon`].
 pub(crate) struct DaemonBuilder {
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
-    /// A configuration file; with one, `--insecure` is left out.
+    /// Contents of the configuration file. Without one, the daemon runs with `--insecure`.
     file: Option<String>,
 }
 
 impl DaemonBuilder {
-    /// Whoever calls has to say who they are: the daemon gets this configuration file and no `--insecure`.
+    /// Enables authentication and uses `file` as the contents of the configuration file.
     pub(crate) fn secure(mut self, file: &str) -> Self {
         self.file = Some(file.to_owned());
         self
     }
 
-    /// One more argument.
+    /// Appends a command-line argument.
     pub(crate) fn argument(mut self, argument: &str) -> Self {
         self.arguments.push(argument.to_owned());
         self
     }
 
-    /// One configuration key through the environment: `("coordination", "member-lease-ttl", "3s")`.
+    /// Sets a configuration key, for example `("coordination", "member-lease-ttl", "3s")`.
     pub(crate) fn set(mut self, section: &str, key: &str, value: &str) -> Self {
         let name = format!("RSC_{section}__{key}").to_uppercase().replace('-', "_");
         self.environment.push((name, value.to_owned()));
@@ -54,7 +54,7 @@ impl DaemonBuilder {
             .set("redis", "command-timeout", "300ms")
     }
 
-    /// Quick timing around this member lease, which is what a test waits for; both in milliseconds.
+    /// Like [`Self::fast`], with the other timeouts scaled to the given lease.
     pub(crate) fn lease(self, lease_ms: u64, rebalance_timeout_ms: u64) -> Self {
         let ms = |ms: u64| format!("{ms}ms");
         self.fast()
@@ -67,18 +67,18 @@ impl DaemonBuilder {
             .set("redis", "command-timeout", &ms(lease_ms * 3 / 10))
     }
 
-    /// Its wall clock is this one.
+    /// Runs the daemon on a shifted wall clock.
     pub(crate) fn clock(mut self, clock: &ShiftedClock) -> Self {
         self.environment.extend(clock.environment());
         self
     }
 
-    /// Producers' caches that end quickly: 500 ms, and 300 ms for what is on its way.
+    /// Sets a routing cache TTL of 500 ms and a publish margin of 300 ms.
     pub(crate) fn short_routing_ttl(self) -> Self {
         self.set("producer", "routing-cache-ttl", "500ms").set("producer", "publish-margin", "300ms")
     }
 
-    /// For tests in which nobody is to expire and nothing to time out, however slow the machine is.
+    /// Uses timeouts long enough that no member expires, even on a slow machine.
     pub(crate) fn long_lease(self) -> Self {
         self.lease(60_000, 60_000)
     }
@@ -115,7 +115,7 @@ impl DaemonBuilder {
     }
 }
 
-/// A running daemon. It is killed when this is dropped; when the test is failing, its log is shown.
+/// A running coordinator. Dropping it kills the process, and prints its log if the test failed.
 pub(crate) struct Daemon {
     child: Child,
     log: PathBuf,
@@ -124,103 +124,104 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// A daemon with nothing but `arguments`.
+    /// Configures a daemon with the given `rsc serve` arguments.
     pub(crate) fn builder(arguments: &[&str]) -> DaemonBuilder {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
         DaemonBuilder { arguments, environment: Vec::new(), file: None }
     }
 
-    /// A daemon that keeps everything in memory.
+    /// Configures a daemon with the in-memory store.
     pub(crate) fn memory() -> DaemonBuilder {
         Daemon::builder(&["--store", "memory"])
     }
 
-    /// A daemon on this Redis.
+    /// Configures a daemon that stores metadata in `redis`.
     pub(crate) fn redis(redis: &RedisServer) -> DaemonBuilder {
         Daemon::builder(&["--redis-url", &redis.url()])
     }
 
-    /// `address:port` it listens on.
+    /// Returns the listen address as `host:port`.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
-    /// The port it listens on.
+    /// Returns the listen port.
     pub(crate) fn port(&self) -> u16 {
         self.address.rsplit_once(':').unwrap().1.parse().unwrap()
     }
 
-    /// Where clients find it.
+    /// Returns the base URL.
     pub(crate) fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// A client of it.
+    /// Creates an HTTP client for this daemon.
     pub(crate) fn api(&self) -> Api {
         Api::new(&self.address)
     }
 
-    /// Everything it has logged so far.
+    /// Returns the log so far.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits until it has logged `text`; returns everything it has logged. A line is written a moment after what it tells: answers do
-    /// not wait for the log.
+    /// Waits until the log contains `text` and returns the log.
+    ///
+    /// Logging is asynchronous, so a line can appear after the response that it describes.
     pub(crate) async fn wait_for_log(&self, text: &str) -> String {
         wait_until(&format!("{text:?} is logged"), async || self.log().contains(text)).await;
         self.log()
     }
 
-    /// The process id.
+    /// Returns the process id.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// A field of the ready line, without quotes; `None` before there is one.
+    /// Returns a field of the `listening` log line, or `None` if it has not been logged yet.
     pub(crate) fn ready_field(&mut self, field: &str) -> Option<String> {
         let log = self.log();
         let Some(line) = log.split_inclusive('\n').find(|line| line.contains(": listening ")) else {
             let ended = self.child.try_wait().unwrap();
-            assert!(ended.is_none(), "the daemon ended with {ended:?} before it listened:\n{log}");
+            assert!(ended.is_none(), "the daemon exited with {ended:?} during startup:\n{log}");
             return None;
         };
         let value = line.strip_suffix('\n')?.split_once(&format!(" {field}="))?.1.split(' ').next()?;
         Some(value.trim_matches('"').to_owned())
     }
 
-    /// SIGTERM: stop in an orderly way.
+    /// Sends SIGTERM.
     pub(crate) fn terminate(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// SIGINT.
+    /// Sends SIGINT.
     pub(crate) fn interrupt(&self) {
         self.signal(Signal::INT);
     }
 
-    /// SIGSTOP: the process stands still until [`Daemon::resume`].
+    /// Sends SIGSTOP.
     pub(crate) fn pause(&self) {
         self.signal(Signal::STOP);
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub(crate) fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
-    /// `kill -9`, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Waits until the process has ended by itself.
+    /// Blocks until the process exits.
     pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
-        wait_until_blocking("the daemon ends", || self.child.try_wait().unwrap())
+        wait_until_blocking("the daemon exits", || self.child.try_wait().unwrap())
     }
 
-    /// Whether the process has ended.
+    /// Returns whether the process has exited.
     pub(crate) fn has_exited(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }

@@ -1,8 +1,8 @@
-//! Turns the bytes of a fuzzer into choices: the same bytes, the same choices, and few bytes lead far.
+//! Decodes fuzzer input into structured values, deterministically and using few bytes per value.
 
 use serde_json::{Map, Value, json};
 
-/// Numbers at which something may turn over.
+/// Numbers near which integer types overflow.
 const BOUNDARY_NUMBERS: [u64; 14] = [
     0,
     1,
@@ -20,7 +20,7 @@ const BOUNDARY_NUMBERS: [u64; 14] = [
     u64::MAX,
 ];
 
-/// Texts that something may trip over.
+/// Strings that are likely to expose parsing or escaping bugs.
 const TRICKY_STRINGS: [&str; 16] = [
     "",
     " ",
@@ -40,11 +40,11 @@ const TRICKY_STRINGS: [&str; 16] = [
     "9999-12-31T23:59:59.999Z",
 ];
 
-/// The bytes that are left.
+/// The unconsumed bytes of a fuzzer input.
 pub(crate) struct FuzzInput<'b>(pub(crate) &'b [u8]);
 
 impl<'b> FuzzInput<'b> {
-    /// Whether nothing is left: every choice is the first one from now on.
+    /// Returns whether the input is exhausted.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -55,7 +55,7 @@ impl<'b> FuzzInput<'b> {
         *first
     }
 
-    /// Below `count`, which is not 0 and at most 256.
+    /// Returns a number below `count`, which must be in `1..=256`.
     pub(crate) fn below(&mut self, count: usize) -> usize {
         usize::from(self.byte()) % count
     }
@@ -64,7 +64,7 @@ impl<'b> FuzzInput<'b> {
         from[self.below(from.len())]
     }
 
-    /// Up to `most` of the bytes that are left.
+    /// Takes up to `max_len` bytes.
     pub(crate) fn bytes(&mut self, max_len: usize) -> &'b [u8] {
         let count = (usize::from(self.byte()) * 4).min(max_len).min(self.0.len());
         let (taken, rest) = self.0.split_at(count);
@@ -91,7 +91,7 @@ impl<'b> FuzzInput<'b> {
         }
     }
 
-    /// Any JSON.
+    /// Generates a JSON value nested at most `depth` levels deep.
     pub(crate) fn value(&mut self, depth: usize) -> Value {
         match self.below(if depth == 0 { 8 } else { 10 }) {
             0 => Value::Null,
@@ -108,7 +108,7 @@ impl<'b> FuzzInput<'b> {
         }
     }
 
-    /// Changes something somewhere in `value`.
+    /// Makes one change somewhere in `value`.
     pub(crate) fn mutate(&mut self, value: &mut Value) {
         let descend = self.below(8) > 1;
         match value {
@@ -126,7 +126,7 @@ impl<'b> FuzzInput<'b> {
                 let at = self.below(fields.len().min(256));
                 let Some(name) = fields.keys().nth(at).cloned() else { return };
                 let Some(child) = fields.remove(&name) else { return };
-                // Removed, under another name, or under another one's.
+                // Drop the field, rename it, or overwrite a sibling with it.
                 match self.below(3) {
                     0 => {}
                     1 => drop(fields.insert(self.text(), child)),

@@ -1,4 +1,4 @@
-//! Coordinators that get killed and are replaced, each behind an [`AmbushProxy`] of its own.
+//! Coordinators that are killed by [`StepFaults`] and then restarted.
 
 use std::time::Duration;
 
@@ -13,27 +13,25 @@ use super::daemon::{Daemon, DaemonBuilder};
 use super::redis_server::RedisServer;
 use super::wait::wait_until;
 
-/// How long an answer is waited for: its coordinator may be dead.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Coordinators on one Redis. Whoever dies is replaced by [`Fleet::tend`].
+/// Coordinators that share one Redis server, each behind its own proxy.
 pub(crate) struct Fleet {
     configure: fn(DaemonBuilder) -> DaemonBuilder,
     instances: Vec<(AmbushProxy, Daemon)>,
     balancer: LoadBalancer,
-    /// Replaced so far.
     pub(crate) restarts: usize,
 }
 
 async fn start(configure: fn(DaemonBuilder) -> DaemonBuilder, url: String) -> Daemon {
-    // Not on this thread: consumers and proxies go on meanwhile.
+    // Startup blocks, and the consumers on this runtime must keep running.
     tokio::task::spawn_blocking(move || configure(Daemon::builder(&["--redis-url", &url])).start())
         .await
         .unwrap()
 }
 
 impl Fleet {
-    /// Starts so many coordinators, which the ambush lies in wait for; `routes` lead to them, also to their successors.
+    /// Starts `count` coordinators and keeps `balancer` pointing at them across restarts.
     pub(crate) async fn start(
         redis: &RedisServer,
         count: usize,
@@ -58,12 +56,11 @@ impl Fleet {
         self.balancer.set_backends(&apis.iter().collect::<Vec<_>>());
     }
 
-    /// One that lives, as far as is known.
+    /// Returns a client for a random coordinator.
     pub(crate) fn api(&self) -> Api {
         self.balancer.pick()
     }
 
-    /// Replaces whoever has died.
     pub(crate) async fn restart_crashed(&mut self) {
         for index in 0..self.instances.len() {
             let (proxy, daemon) = &mut self.instances[index];
@@ -79,10 +76,10 @@ impl Fleet {
         }
     }
 
-    /// Asks again and again, whoever is there, until the answer is 202; meanwhile whoever dies is replaced.
+    /// Retries a POST until it returns 202, restarting crashed coordinators in between.
     pub(crate) async fn post_until_accepted(&mut self, path: &str, body: &Value) -> Value {
         let mut accepted = None;
-        wait_until(&format!("POST {path} is answered 202"), async || {
+        wait_until(&format!("POST {path} returns 202"), async || {
             self.restart_crashed().await;
             let api = self.api();
             let response =
@@ -98,14 +95,13 @@ impl Fleet {
         accepted.unwrap_or_default()
     }
 
-    /// Changes a stream's count.
     pub(crate) async fn scale(&mut self, prefix: &str, body: &Value) -> Value {
         self.post_until_accepted(&format!("/coord/v1/streams/{}/scale", encode(prefix)), body).await
     }
 
-    /// Waits until as many have died and been replaced since the start.
+    /// Waits until the total number of restarts is `times`.
     pub(crate) async fn wait_for_restarts(&mut self, times: usize) {
-        wait_until(&format!("{times} have been replaced"), async || {
+        wait_until(&format!("{times} coordinators have restarted"), async || {
             self.restart_crashed().await;
             self.restarts >= times
         })
@@ -113,7 +109,7 @@ impl Fleet {
         assert_eq!(self.restarts, times);
     }
 
-    /// Replaces whoever dies until the condition holds.
+    /// Restarts crashed coordinators until `condition` holds.
     pub(crate) async fn supervise_until(
         &mut self,
         description: &str,

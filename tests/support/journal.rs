@@ -1,25 +1,25 @@
-//! Who read which shard from when to when, and whether two did at once.
+//! Checks that no two consumers read a shard at the same time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// A moment of the system's monotonic clock in microseconds: the same for every process on this machine.
+/// Returns the system's monotonic time in microseconds, which is comparable across processes.
 pub(crate) fn monotonic_us() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     u64::try_from(now.tv_sec).unwrap() * 1_000_000 + u64::try_from(now.tv_nsec).unwrap() / 1_000
 }
 
-/// One stretch of time in which one run of a consumer read one shard.
+/// A period during which one consumer read one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadInterval {
     pub(crate) shard: u32,
-    /// Member and run: a restarted consumer is another reader.
+    /// Member id and incarnation. A restarted consumer is a different reader.
     pub(crate) reader: String,
     pub(crate) from_us: u64,
     pub(crate) until_us: u64,
 }
 
-/// Two readers of one shard at the same time.
+/// Two consumers reading the same shard at the same time.
 #[derive(Clone, Debug)]
 pub(crate) struct Overlap {
     pub(crate) first: ReadInterval,
@@ -27,7 +27,7 @@ pub(crate) struct Overlap {
     pub(crate) overlap_us: u64,
 }
 
-/// Everything that was read in a test. Clones are the same journal.
+/// The read intervals of one group. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct OwnershipJournal(Arc<Mutex<Vec<ReadInterval>>>);
 
@@ -36,19 +36,19 @@ impl OwnershipJournal {
         self.0.lock().unwrap()
     }
 
-    /// Notes that a stretch of reading has come to its end.
+    /// Records a completed interval.
     pub(crate) fn record(&self, interval: ReadInterval) {
         if interval.until_us > interval.from_us {
             self.intervals().push(interval);
         }
     }
 
-    /// How many stretches were noted.
+    /// Returns the number of recorded intervals.
     pub(crate) fn len(&self) -> usize {
         self.intervals().len()
     }
 
-    /// Every pair that overlaps by more than `tolerated_us`.
+    /// Returns all overlaps longer than `tolerated_us`.
     pub(crate) fn overlaps(&self, tolerated_us: u64) -> Vec<Overlap> {
         let mut by_shard: BTreeMap<u32, Vec<ReadInterval>> = BTreeMap::new();
         for interval in self.intervals().iter() {
@@ -72,10 +72,9 @@ impl OwnershipJournal {
         found
     }
 
-    /// Fails when a shard was read by two at once. Redis tells time in whole milliseconds: that much is
-    /// nobody's fault.
+    /// Asserts that no overlap exceeds 1 ms, the resolution of the coordinator's deadlines.
     pub(crate) fn expect_no_overlap(&self) {
         let found = self.overlaps(1_000);
-        assert!(found.is_empty(), "{} shards were read by two at once: {found:#?}", found.len());
+        assert!(found.is_empty(), "{} overlapping reads: {found:#?}", found.len());
     }
 }

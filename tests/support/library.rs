@@ -1,4 +1,4 @@
-//! Consumers of the client library, in the test's own process, and what they tell.
+//! Helpers for running the client library's consumer in the test process.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -10,33 +10,16 @@ use super::daemon::Daemon;
 use super::redis_server::RedisServer;
 use super::wait::wait_until;
 
-/// What a consumer did.
+/// A callback or handler invocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ConsumerEvent {
-    Assigned {
-        member: String,
-        shard: u32,
-        fencing: u64,
-    },
-    Revoked {
-        member: String,
-        shard: u32,
-    },
-    Lost {
-        member: String,
-        shard: u32,
-    },
-    /// A handler was given a record.
-    Delivered {
-        member: String,
-        stream: String,
-        id: String,
-        number: u64,
-        deliveries: u64,
-    },
+    Assigned { member: String, shard: u32, fencing: u64 },
+    Revoked { member: String, shard: u32 },
+    Lost { member: String, shard: u32 },
+    Delivered { member: String, stream: String, id: String, number: u64, deliveries: u64 },
 }
 
-/// Everything that consumers did, in order.
+/// Consumer events in order of occurrence. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct EventLog(Arc<Mutex<Vec<ConsumerEvent>>>);
 
@@ -49,7 +32,6 @@ impl EventLog {
         self.0.lock().unwrap().clone()
     }
 
-    /// Writes down that a handler was given this.
     pub(crate) fn record_delivery(&self, message: &Message) {
         self.push(ConsumerEvent::Delivered {
             member: message.member_id().to_owned(),
@@ -60,7 +42,7 @@ impl EventLog {
         });
     }
 
-    /// The numbers of the records that handlers were given, in order.
+    /// Returns the `number` field of each delivered message, in order.
     pub(crate) fn numbers(&self) -> Vec<u64> {
         let number = |event: ConsumerEvent| match event {
             ConsumerEvent::Delivered { number, .. } => Some(number),
@@ -80,16 +62,12 @@ impl EventLog {
         self.all().into_iter().filter_map(shard).collect()
     }
 
-    /// Waits until handlers were given so many records.
     pub(crate) async fn wait_for_messages(&self, count: usize) {
-        wait_until(&format!("{count} records were given to handlers"), async || {
-            self.numbers().len() >= count
-        })
-        .await;
+        wait_until(&format!("{count} messages are delivered"), async || self.numbers().len() >= count).await;
     }
 }
 
-/// A consumer of group `g` of `orders` with quick timing that writes down what it is told.
+/// Configures a consumer of `orders:g` that retries quickly and records its callbacks in `log`.
 pub(crate) fn consumer_builder(
     daemon: &Daemon,
     redis: &RedisServer,
@@ -99,7 +77,7 @@ pub(crate) fn consumer_builder(
     consumer_builder_at(daemon.url(), redis, log, id)
 }
 
-/// The same with its coordinator at this address.
+/// Like [`consumer_builder`], with an explicit coordinator URL.
 pub(crate) fn consumer_builder_at(
     coordinator: String,
     redis: &RedisServer,
@@ -135,7 +113,7 @@ pub(crate) fn consumer_builder_at(
         }))
 }
 
-/// A handler that writes down what it is given.
+/// Returns a handler that records each message in `log`.
 pub(crate) fn recording_handler(
     log: &EventLog,
 ) -> impl Fn(Message) -> std::future::Ready<Result<(), BoxError>> + Send + Sync + 'static {
@@ -146,12 +124,12 @@ pub(crate) fn recording_handler(
     }
 }
 
-/// Waits until the coordinator has recorded so many more heartbeats of the consumer's first member.
+/// Waits for `count` more successful heartbeats of the consumer's first member.
 pub(crate) async fn wait_for_heartbeats(consumer: &Consumer, count: usize) {
     let age = || async { consumer.health().await.members[0].since_heartbeat.unwrap_or(Duration::MAX) };
     for _ in 0..count {
         let mut oldest = age().await;
-        wait_until("a heartbeat is recorded", async || {
+        wait_until("a heartbeat succeeds", async || {
             let age = age().await;
             let is_new = age < oldest;
             oldest = oldest.max(age);
@@ -161,7 +139,7 @@ pub(crate) async fn wait_for_heartbeats(consumer: &Consumer, count: usize) {
     }
 }
 
-/// Waits until each of the consumer's members has one of so many shards: until then shards move between them.
+/// Waits until each of the consumer's members owns exactly one of the `shards` shards.
 pub(crate) async fn wait_for_one_shard_each(consumer: &Consumer, shards: usize) {
     wait_until("each member has a shard", async || {
         let owned = consumer.health().await.shards;
@@ -172,12 +150,12 @@ pub(crate) async fn wait_for_one_shard_each(consumer: &Consumer, shards: usize) 
     .await;
 }
 
-/// Adds a record with this number.
+/// Appends a message with the given `number` field and returns its id.
 pub(crate) async fn add_message(redis: &RedisServer, shard: u32, number: u64) -> String {
     redis.command(&["XADD", &format!("orders:{shard}"), "*", "number", &number.to_string()]).await
 }
 
-/// Adds records with these numbers, one after the other over all shards.
+/// Appends one message per number, round-robin across the shards.
 pub(crate) async fn add_messages(redis: &RedisServer, shards: u32, numbers: std::ops::Range<u64>) {
     let mut connection = redis.connection().await;
     let all: Vec<u64> = numbers.collect();
@@ -191,7 +169,7 @@ pub(crate) async fn add_messages(redis: &RedisServer, shards: u32, numbers: std:
     }
 }
 
-/// Waits until nothing is pending in these shards.
+/// Waits until none of the first `shards` shards has pending entries.
 pub(crate) async fn wait_until_acked(redis: &RedisServer, shards: u32) {
     wait_until("everything is acknowledged", async || {
         for shard in 0..shards {
@@ -204,7 +182,7 @@ pub(crate) async fn wait_until_acked(redis: &RedisServer, shards: u32) {
     .await;
 }
 
-/// What is pending in a shard: id, consumer and delivery count.
+/// Returns the id, consumer and delivery count of each pending entry.
 pub(crate) async fn pending_entries(redis: &RedisServer, shard: u32) -> Vec<(String, String, u64)> {
     let rows: Vec<(String, String, u64, u64)> =
         redis.command(&["XPENDING", &format!("orders:{shard}"), "g", "-", "+", "1000"]).await;

@@ -1,5 +1,4 @@
-//! Looks at a group's record and history in Redis again and again while others work on it, and checks what must hold of
-//! every state and between any two.
+//! Polls a group's metadata and history in Redis, checking invariants on every sample.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +13,8 @@ use tokio::task::JoinHandle;
 use super::redis_server::RedisServer;
 use super::replay::{Entries, Replay, ReplayedMember, VersionTokens, entry};
 
-/// What a client can observe of a record (protocol 1: each change of it moves `metadataVersion`).
+/// The client-visible state. Any change to it must increase `metadataVersion` (protocol:
+/// "Terminology").
 #[derive(Clone, Debug, PartialEq)]
 struct Observable {
     assignment_epoch: u64,
@@ -24,12 +24,12 @@ struct Observable {
     members: BTreeMap<String, ReplayedMember>,
 }
 
-/// One look, all of it at the same instant.
+/// An atomic read of the metadata and the history.
 struct Sample {
     snapshot: Value,
     /// `revision`, `liveRevision`, `writeId`.
     store_version: (u64, u64, String),
-    /// What has been appended to the history since the look before.
+    /// History entries appended since the previous sample.
     entries: Entries,
 }
 
@@ -55,13 +55,13 @@ impl Sample {
         for (id, member) in self.observable().members {
             for shard in member.shards {
                 if let Some(other) = owners.insert(shard, id.clone()) {
-                    panic!("shard {shard} is held by {other} and {id}: {}", self.snapshot);
+                    panic!("shard {shard} is owned by {other} and {id}: {}", self.snapshot);
                 }
             }
         }
     }
 
-    /// Each write has moved the numbers of protocol 2 by one, and none has gone back.
+    /// Asserts that the counters advanced consistently (protocol: "Redis layout").
     fn expect_follows(&self, before: &Sample) {
         let ((revision, live, id), (last_revision, last_live, last_id)) =
             (&self.store_version, &before.store_version);
@@ -83,21 +83,21 @@ impl Sample {
         assert!(revisions <= writes, "{:?} came after {:?}", self.store_version, before.store_version);
         let versions = self.version().checked_sub(before.version());
         let versions = versions.unwrap_or_else(|| panic!("{} after {}", self.version(), before.version()));
-        assert!(versions <= revisions, "{versions} versions in {revisions} structural writes");
+        assert!(versions <= revisions, "{versions} versions in {revisions} revisions");
         if versions == 0 {
             assert_eq!(self.observable(), before.observable(), "at version {}", self.version());
         }
     }
 }
 
-/// What an observer has seen.
+/// The result of an [`Observer`] run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observed {
-    /// Records read.
+    /// Number of samples taken.
     pub(crate) reads: usize,
-    /// Versions that came up meanwhile.
+    /// Number of history entries appended.
     pub(crate) changes: usize,
-    /// What the history said meanwhile.
+    /// The replay of those entries.
     pub(crate) replay: Replay,
 }
 
@@ -109,7 +109,7 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    /// Begins to watch.
+    /// Starts polling in the background.
     pub(crate) async fn start(redis: &RedisServer, group: &GroupKey) -> Self {
         let (stop, stopped) = watch::channel(false);
         let versions = VersionTokens::default();
@@ -118,14 +118,14 @@ impl Observer {
         Observer { stop, versions, task }
     }
 
-    /// The versions it has seen, to be compared with those that members are told.
+    /// Returns the observed versions, for comparison with those in heartbeat responses.
     pub(crate) fn versions(&self) -> VersionTokens {
         self.versions.clone()
     }
 
-    /// Ends; fails when something was wrong in between.
+    /// Stops polling. Panics if an invariant was violated.
     pub(crate) async fn stop(self) -> Observed {
-        // When the task has ended by itself it has failed, and says so below.
+        // Sending fails only if the task panicked, which the join reports.
         let _ = self.stop.send(true);
         self.task.await.unwrap()
     }
@@ -144,7 +144,7 @@ async fn observe(
     let mut newest = String::new();
     let mut is_last = false;
     while !is_last {
-        // What is stored when it is told to stop belongs to it.
+        // Take one more sample after the stop request.
         is_last = *stopped.borrow();
         let from = if newest.is_empty() { "-".to_owned() } else { format!("({newest}") };
         let mut pipeline = redis::pipe();
@@ -176,6 +176,10 @@ async fn observe(
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let stored = observed.replay.version;
-    assert!(versions.highest() <= stored, "{} was told, {stored} is recorded", versions.highest());
+    assert!(
+        versions.highest() <= stored,
+        "version {} was sent to a member, but only {stored} is stored",
+        versions.highest()
+    );
     observed
 }

@@ -1,4 +1,4 @@
-//! `tests/old_client.py` as a process: a client that was written before anything was added to the protocol.
+//! Runs `legacy_client.py`, which uses none of the optional protocol fields. Needs `python3`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::journal::{OwnershipJournal, ReadInterval};
 use super::wait::wait_until_blocking;
 
-/// A running old client. It is killed when this is dropped.
+/// A running legacy client, killed on drop.
 pub(crate) struct LegacyClient {
     child: Child,
     member_id: String,
@@ -21,7 +21,8 @@ pub(crate) struct LegacyClient {
     _directory: TempDir,
 }
 
-/// A line of its log: from `at` on it reads `reading`, until the next line or `until`.
+/// A log line: the client reads `reading` from `at` until the next line or `until`, whichever comes
+/// first.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct LogLine {
     at: f64,
@@ -31,7 +32,7 @@ pub(crate) struct LogLine {
 }
 
 impl LegacyClient {
-    /// Starts one that would go on for a minute, with a lease of its own.
+    /// Starts a client that leaves after one minute.
     pub(crate) fn start(url: &str, group: &GroupKey, member_id: &str, lease_seconds: f64) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
@@ -44,35 +45,34 @@ impl LegacyClient {
             .arg(&log)
             .stdin(Stdio::null())
             .spawn()
-            .unwrap_or_else(|error| panic!("python3 cannot be started: {error}"));
+            .unwrap_or_else(|error| panic!("failed to run python3: {error}"));
         LegacyClient { child, member_id: member_id.to_owned(), log, _directory: directory }
     }
 
-    /// Everything it has noted so far; a line that is still being written is left out.
+    /// Returns the complete log lines so far.
     pub(crate) fn lines(&self) -> Vec<LogLine> {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
         whole.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    /// What it reads now, as far as it has noted; nothing unless its last answer was `OK`.
+    /// Returns the shards being read if the last status was `OK`, otherwise an empty set.
     pub(crate) fn settled_shards(&self) -> BTreeSet<u32> {
         self.lines().pop().filter(|line| line.event == "OK").map(|line| line.reading).unwrap_or_default()
     }
 
-    /// `kill -9`.
     pub(crate) fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Asks it to leave and waits until it has.
+    /// Sends SIGTERM and waits for the client to leave the group.
     pub(crate) fn leave(&mut self) -> ExitStatus {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
-        wait_until_blocking("the old client has left", || self.child.try_wait().unwrap())
+        wait_until_blocking("the legacy client exits", || self.child.try_wait().unwrap())
     }
 
-    /// Enters into the journal what it has read when. It must have ended.
+    /// Adds the client's read intervals to `journal`. The client must have exited.
     pub(crate) fn record_in(&self, journal: &OwnershipJournal) {
         let us = |ms: f64| (ms * 1_000.0) as u64;
         let reader = format!("{}#{}", self.member_id, self.child.id());

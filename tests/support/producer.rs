@@ -1,4 +1,6 @@
-//! A producer as protocol 11 wants it: routing from a cache with a lease, `XADD NOMKSTREAM`, and one retry.
+//! A producer with a routing cache, `XADD NOMKSTREAM` and one retry.
+//!
+//! It implements protocol: "Client requirements" independently of the client library.
 
 use std::time::{Duration, Instant};
 
@@ -17,12 +19,11 @@ use super::consumer::LoadBalancer;
 use super::records::{MessageLedger, MessageRef};
 use super::redis_server::RedisServer;
 
-/// How long an answer about routing is waited for; a slow machine takes its time.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a running producer tries to publish one record before it gives it up.
+/// How long a background producer retries one message.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// What a machine may take from handing a command over until it has the answer, so that the publish margin of the
-/// tests (300 ms) is kept. A producer that is stalled for longer breaks what the protocol asks of it.
+/// How long after the routing lease an `XADD` may complete. It is below the tests' publish margin
+/// of 300 ms; the protocol makes no guarantee for later writes.
 const MAX_IN_FLIGHT: Duration = Duration::from_millis(250);
 
 /// Longer than any test.
@@ -31,35 +32,35 @@ const FOREVER: Duration = Duration::from_secs(3_600);
 /// When the cache is refreshed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refresh {
-    /// When half of its lease is over.
+    /// Halfway through the routing lease.
     Early,
-    /// Not before its lease is over: it is as stale as it may be.
+    /// When the lease expires, so the cache is as stale as the protocol allows.
     Late,
-    /// Only when a key is gone: a client that breaks the protocol, and believes its first answer for ever.
+    /// Only when a shard key is missing. This violates the protocol.
     Never,
 }
 
-/// Why a record was not published.
+/// The reason a message was not published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PublishError {
     /// No valid routing.
     NoRouting,
     /// The stream has no shards.
     NoShards,
-    /// The shard's key is gone, twice.
+    /// The shard key was still missing after a routing refresh.
     ShardDeleted,
 }
 
-/// What a producer has come to.
+/// Counters of a producer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProducerStats {
-    /// Records that Redis has taken.
+    /// Messages that Redis accepted.
     pub(crate) acknowledged: usize,
-    /// `XADD` that `NOMKSTREAM` refused.
+    /// `XADD` calls rejected because of `NOMKSTREAM`.
     pub(crate) rejected: usize,
-    /// Records not published, whatever the reason.
+    /// Messages that could not be published.
     pub(crate) failed: usize,
-    /// Records left out of the ledger because this process was stalled while it sent them.
+    /// Messages omitted from the ledger because they exceeded the publish margin.
     pub(crate) stalled: usize,
 }
 
@@ -69,7 +70,7 @@ struct Cached {
     until: Instant,
 }
 
-/// One producer, a record at a time or [running](Producer::run).
+/// A producer that records its messages in a [`MessageLedger`].
 pub(crate) struct Producer {
     group: GroupKey,
     balancer: LoadBalancer,
@@ -81,7 +82,7 @@ pub(crate) struct Producer {
 }
 
 impl Producer {
-    /// A producer that has just started; it asks for the routing of this group.
+    /// Creates a producer with an empty routing cache.
     pub(crate) async fn new(
         redis: &RedisServer,
         group: &GroupKey,
@@ -100,18 +101,18 @@ impl Producer {
         }
     }
 
-    /// How many shards it routes to; `None` without valid routing.
+    /// Returns the cached shard count, or `None` if the routing has expired.
     pub(crate) fn shard_count(&self) -> Option<u32> {
         self.cached.as_ref().filter(|cached| Instant::now() < cached.until).map(|it| it.routing.shard_count)
     }
 
-    /// How long its routing is valid still; zero without any.
+    /// Returns the remaining validity of the cached routing.
     pub(crate) fn lease_remaining(&self) -> Duration {
         let until = self.cached.as_ref().map(|cached| cached.until);
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
-    /// Publishes one record.
+    /// Publishes one message.
     pub(crate) async fn publish(&mut self, partition_key: &str) -> Result<MessageRef, PublishError> {
         let result = self.try_publish(partition_key).await;
         match &result {
@@ -156,7 +157,7 @@ impl Producer {
         Err(PublishError::ShardDeleted)
     }
 
-    /// Asks for routing; without an answer the cache stays as long as it is valid.
+    /// Fetches the routing. On failure, the cached routing stays in use until it expires.
     async fn refresh_routing(&mut self) {
         let api = self.balancer.pick();
         let path = format!("{}/producer-routing", group_path(&self.group));
@@ -187,8 +188,9 @@ impl Producer {
         }
     }
 
-    /// Publishes one record after the other from now on, each with another key, until [`Running::stop`]. What could not
-    /// be published is tried again, as an application does; only what was given up counts as unpublished.
+    /// Publishes messages with distinct keys in the background until stopped.
+    ///
+    /// A message counts as failed only after its retries have timed out.
     pub(crate) fn run(mut self, interval: Duration) -> ProducerHandle {
         let (stop, stopped) = watch::channel(false);
         let task = tokio::spawn(async move {
@@ -213,14 +215,14 @@ impl Producer {
     }
 }
 
-/// A producer that publishes by itself.
+/// A handle to a background producer.
 pub(crate) struct ProducerHandle {
     stop: watch::Sender<bool>,
     task: JoinHandle<ProducerStats>,
 }
 
 impl ProducerHandle {
-    /// Ends it.
+    /// Stops the producer and returns its counters.
     pub(crate) async fn stop(self) -> ProducerStats {
         let _ = self.stop.send(true);
         self.task.await.unwrap()

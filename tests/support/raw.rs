@@ -1,4 +1,4 @@
-//! HTTP byte by byte, for what a well-behaved client cannot send.
+//! Raw HTTP/1.1, for requests that a regular client cannot send.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -9,13 +9,13 @@ use rsc_protocol::{GroupKey, HeartbeatRequest};
 use super::api::{encode, group_path};
 use super::wait::DEADLINE;
 
-/// A connection that sends exactly what it is given.
+/// A TCP connection to an HTTP server.
 pub(crate) struct RawConnection {
     stream: TcpStream,
     buffer: Vec<u8>,
 }
 
-/// Sends a heartbeat and hangs up without waiting for the answer: whatever it is, nobody hears it.
+/// Sends a heartbeat and closes the connection without reading the response.
 pub(crate) async fn heartbeat_and_disconnect(address: &str, group: &GroupKey, request: &HeartbeatRequest) {
     let path = format!("{}/members/{}/heartbeat", group_path(group), encode(&request.member_id));
     let body = serde_json::to_string(request).unwrap();
@@ -26,7 +26,7 @@ pub(crate) async fn heartbeat_and_disconnect(address: &str, group: &GroupKey, re
     RawConnection::open(address).await.send(format!("{head}{body}").as_bytes()).await;
 }
 
-/// An answer as it came.
+/// A response read from a [`RawConnection`].
 #[derive(Debug)]
 pub(crate) struct RawResponse {
     pub(crate) status: u16,
@@ -36,13 +36,13 @@ pub(crate) struct RawResponse {
 }
 
 impl RawResponse {
-    /// A header's value; empty when it is absent.
+    /// Returns a header value, or an empty string if it is absent.
     pub(crate) fn header(&self, name: &str) -> &str {
         let mut headers = self.head.lines().skip(1).filter_map(|line| line.split_once(':'));
         headers.find(|(found, _)| *found == name).map_or("", |(_, value)| value.trim())
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
@@ -54,22 +54,22 @@ impl RawConnection {
         RawConnection { stream: TcpStream::connect(address).await.unwrap(), buffer: Vec::new() }
     }
 
-    /// Sends bytes as they are.
+    /// Sends `bytes` unchanged.
     pub(crate) async fn send(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).await.unwrap();
     }
 
-    /// Sends bytes; `false` when the other side does not take them any more.
+    /// Sends `bytes`. Returns `false` if the server has closed the connection.
     pub(crate) async fn try_send(&mut self, bytes: &[u8]) -> bool {
         self.stream.write_all(bytes).await.is_ok()
     }
 
-    /// Says that nothing more will be sent; answers can still be read.
+    /// Shuts down the write half of the connection.
     pub(crate) async fn finish_sending(&mut self) {
         self.stream.shutdown().await.unwrap();
     }
 
-    /// Sends a request line and body with the headers that are needed, and reads the answer.
+    /// Sends a request with minimal headers and reads the response.
     pub(crate) async fn request(&mut self, method: &str, target: &str, body: &str) -> RawResponse {
         let mut request = format!("{method} {target} HTTP/1.1\r\nhost: test\r\n");
         if !body.is_empty() {
@@ -79,7 +79,7 @@ impl RawConnection {
         self.read_response(method == "HEAD").await
     }
 
-    /// Reads one answer; `head_only` when it is one to HEAD.
+    /// Reads one response. Set `head_only` if the request was HEAD.
     pub(crate) async fn read_response(&mut self, head_only: bool) -> RawResponse {
         loop {
             let head = loop {
@@ -89,7 +89,7 @@ impl RawConnection {
                 }
                 assert!(
                     self.read().await > 0,
-                    "the connection ended: {}",
+                    "connection closed: {}",
                     String::from_utf8_lossy(&self.buffer)
                 );
             };
@@ -102,19 +102,19 @@ impl RawConnection {
             let length: usize = response.header("content-length").parse().unwrap_or(0);
             let length = if head_only { 0 } else { length };
             while self.buffer.len() < length {
-                assert!(self.read().await > 0, "the connection ended within {response:?}");
+                assert!(self.read().await > 0, "connection closed in the body of {response:?}");
             }
             response.body = self.buffer.drain(..length).collect();
             return response;
         }
     }
 
-    /// Waits until the other side closes; fails when it sends something instead.
+    /// Asserts that the server closes the connection without sending more data.
     pub(crate) async fn expect_closed(&mut self) {
         assert_eq!(self.read().await, 0, "{}", String::from_utf8_lossy(&self.buffer));
     }
 
-    /// Reads, and forgets what it reads, until the other side closes.
+    /// Discards data until the server closes the connection.
     pub(crate) async fn discard_until_closed(&mut self) {
         while self.read().await > 0 {
             self.buffer.clear();

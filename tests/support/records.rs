@@ -1,4 +1,4 @@
-//! Records: who was told that one is written, and who has read it.
+//! Checks that every group reads every published message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,10 +12,10 @@ use rsc_protocol::keys::shard_key;
 use super::redis_server::RedisServer;
 use super::wait::{DEADLINE, wait_until};
 
-/// How many records one read takes at most.
+/// Maximum number of messages per read.
 const BATCH: usize = 500;
 
-/// Stream key and id.
+/// A message's stream key and entry id.
 pub(crate) type MessageRef = (String, String);
 
 #[derive(Default)]
@@ -24,7 +24,7 @@ struct Messages {
     read: BTreeMap<String, BTreeSet<MessageRef>>,
 }
 
-/// Every record that Redis acknowledged to a producer, and every one that a group has read. Clones are the same ledger.
+/// Tracks published messages and the groups that have read them. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct MessageLedger(Arc<Mutex<Messages>>);
 
@@ -33,12 +33,12 @@ impl MessageLedger {
         self.0.lock().unwrap()
     }
 
-    /// Redis has taken this record.
+    /// Records a message that Redis accepted.
     pub(crate) fn record_published(&self, message: MessageRef) {
         self.messages().published.insert(message);
     }
 
-    /// How many Redis has taken.
+    /// Returns the number of published messages.
     pub(crate) fn len(&self) -> usize {
         self.messages().published.len()
     }
@@ -47,12 +47,12 @@ impl MessageLedger {
         self.messages().read.entry(group.consumer_group().to_owned()).or_default().insert(message);
     }
 
-    /// Whether the group has read this record.
+    /// Returns whether `group` has read `message`.
     pub(crate) fn has_read(&self, group: &GroupKey, message: &MessageRef) -> bool {
         self.messages().read.get(group.consumer_group()).is_some_and(|read| read.contains(message))
     }
 
-    /// What was acknowledged and not read by the group.
+    /// Returns the published messages that `group` has not read.
     pub(crate) fn unread(&self, group: &GroupKey) -> Vec<MessageRef> {
         let messages = self.messages();
         let read = messages.read.get(group.consumer_group());
@@ -60,17 +60,18 @@ impl MessageLedger {
         messages.published.iter().filter(is_unread).cloned().collect()
     }
 
-    /// Waits until each group has read every record that was acknowledged.
+    /// Waits until each group has read every published message.
     pub(crate) async fn expect_all_read(&self, groups: &[GroupKey]) {
         for group in groups {
             let mut polls = 0_u32;
-            wait_until("every record is read", async || {
+            wait_until("every message is read", async || {
                 polls += 1;
                 let unread = self.unread(group);
-                // The polls come every 10 ms: say what is missing shortly before the wait is given up.
+                // Fail before `wait_until` times out, so that the failure lists the missing
+                // messages.
                 assert!(
                     unread.is_empty() || u128::from(polls) * 20 < DEADLINE.as_millis(),
-                    "{} of {} records are not read by {group}: {unread:?}",
+                    "{} of {} messages were not read by {group}: {unread:?}",
                     unread.len(),
                     self.len()
                 );
@@ -81,7 +82,7 @@ impl MessageLedger {
     }
 }
 
-/// Where consumers read from, and where they note it. Clones are the same.
+/// Reads messages for test consumers and records them in a ledger. Clones share state.
 #[derive(Clone)]
 pub(crate) struct ShardReader {
     redis: MultiplexedConnection,
@@ -90,23 +91,24 @@ pub(crate) struct ShardReader {
 }
 
 impl ShardReader {
-    /// Consumers of this Redis; what they read is noted in the ledger.
+    /// Connects to `redis`.
     pub(crate) async fn new(redis: &RedisServer, ledger: &MessageLedger) -> Self {
         ShardReader { redis: redis.connection().await, ledger: ledger.clone(), keeps_pending: Arc::default() }
     }
 
-    /// From now on consumers read without acknowledging, as one does who hangs in a handler; or again as usual.
+    /// Sets whether messages are left unacknowledged, as if the handler were stuck.
     pub(crate) fn keep_pending(&self, keeps_pending: bool) {
         self.keeps_pending.store(keeps_pending, Ordering::SeqCst);
     }
 
-    /// Whether they do so now.
+    /// Returns whether messages are left unacknowledged.
     pub(crate) fn keeps_pending(&self) -> bool {
         self.keeps_pending.load(Ordering::SeqCst)
     }
 
-    /// Reads and acknowledges once what there is; `takes_over`: first what others had read and not acknowledged. Returns
-    /// whether the group exists on the shard.
+    /// Reads and acknowledges one batch, after claiming pending entries if `claim_pending` is set.
+    ///
+    /// Returns `false` if the consumer group does not exist on the shard.
     pub(crate) async fn read(
         &self,
         group: &GroupKey,

@@ -1,4 +1,4 @@
-//! A group's history read as what it says: every transition once, in order, and what they come to is the record.
+//! Replays a group's history and checks that it reproduces the stored metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -9,26 +9,28 @@ use serde_json::Value;
 
 use super::redis_server::RedisServer;
 
-/// A live member as far as the history tells.
+/// An active member, as reconstructed from the history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplayedMember {
     pub(crate) is_leaving: bool,
     pub(crate) shards: BTreeSet<u64>,
 }
 
-/// What the entries so far come to. Fails on an entry that does not fit: one that was lost, written twice, or decided
-/// on a state that was no longer the stored one. Not for groups in which a correction round takes shards away.
+/// Group state reconstructed from history entries.
+///
+/// Replaying panics on an entry that is missing, duplicated or based on stale state. Shards revoked
+/// by a metadata correction are not supported.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Replay {
     pub(crate) version: u64,
     pub(crate) group_epoch: u64,
     pub(crate) members: BTreeMap<String, ReplayedMember>,
-    /// How often each transition came: `GRANTED`, `MEMBER_GONE LEASE_EXPIRED` …
+    /// Counts by transition type and cause, such as `GRANTED` or `MEMBER_GONE LEASE_EXPIRED`.
     pub(crate) counts: BTreeMap<String, usize>,
 }
 
 impl Replay {
-    /// Begins in the middle, with a state that was read.
+    /// Starts from a stored snapshot.
     pub(crate) fn from_snapshot(snapshot: &Value) -> Self {
         let number = |field: &str| snapshot[field].as_u64().unwrap();
         Replay {
@@ -39,7 +41,7 @@ impl Replay {
         }
     }
 
-    /// Reads the whole history, which must not have been trimmed yet, and demands that it comes to the record.
+    /// Replays the full, untrimmed history and asserts that it matches the stored snapshot.
     pub(crate) async fn from_history(redis: &RedisServer, group: &GroupKey) -> Self {
         let keys = Keys::default();
         let (metadata, history) = (keys.metadata(group), keys.history(group));
@@ -56,12 +58,12 @@ impl Replay {
         replay
     }
 
-    /// How often a transition came.
+    /// Returns how often `transition` occurred.
     pub(crate) fn count(&self, transition: &str) -> usize {
         self.counts.get(transition).copied().unwrap_or(0)
     }
 
-    /// Whoever went otherwise than by leaving, and how.
+    /// Counts the members that were removed without leaving voluntarily, by cause.
     pub(crate) fn forced_removals(&self) -> BTreeMap<&str, usize> {
         let removed = self.counts.iter().filter(|(name, _)| {
             (name.starts_with("MEMBER_GONE") && *name != "MEMBER_GONE LEFT") || *name == "MEMBER_SUPERSEDED"
@@ -69,11 +71,11 @@ impl Replay {
         removed.map(|(name, count)| (name.as_str(), *count)).collect()
     }
 
-    /// The next entry.
+    /// Applies the next history entry.
     pub(crate) fn apply(&mut self, entry: &Value) {
         let number = |field: &str| entry[field].as_u64().unwrap();
         let transitions = entry["transitions"].as_array().unwrap();
-        // Alone these move no version.
+        // These transitions do not increase the version by themselves.
         let keeps_version = |row: &Value| {
             matches!(
                 row["type"].as_str(),
@@ -101,12 +103,12 @@ impl Replay {
         match kind {
             "MEMBER_JOINED" | "MEMBER_REJOINED" => {
                 let before = self.members.insert(text("memberId").to_owned(), ReplayedMember::default());
-                before.is_none().then_some(()).ok_or("it was a live member already")
+                before.is_none().then_some(()).ok_or("member is already active")
             }
             "MEMBER_LEAVING" => {
                 let member = self.member(transition)?;
                 let was_leaving = std::mem::replace(&mut member.is_leaving, true);
-                (!was_leaving).then_some(()).ok_or("it was leaving already")
+                (!was_leaving).then_some(()).ok_or("member is already leaving")
             }
             "MEMBER_RESTARTED" => {
                 *self.member(transition)? = ReplayedMember::default();
@@ -114,22 +116,22 @@ impl Replay {
             }
             "MEMBER_SUPERSEDED" => {
                 let before = std::mem::take(self.member(transition)?);
-                (before.shards == shards(text("held"))).then_some(()).ok_or("it held something else")
+                (before.shards == shards(text("held"))).then_some(()).ok_or("member owned different shards")
             }
             "MEMBER_GONE" => {
-                let before = self.members.remove(text("memberId")).ok_or("no live member")?;
-                (before.shards == shards(text("held"))).then_some(()).ok_or("it held something else")
+                let before = self.members.remove(text("memberId")).ok_or("member is not active")?;
+                (before.shards == shards(text("held"))).then_some(()).ok_or("member owned different shards")
             }
             "RELEASED" => {
                 let member = self.member(transition)?;
                 let all_held = shards(text("shards")).iter().all(|shard| member.shards.remove(shard));
-                all_held.then_some(()).ok_or("it did not hold all of them")
+                all_held.then_some(()).ok_or("member did not own all released shards")
             }
             "GRANTED" => {
                 let granted = shards(text("shards"));
                 let others = self.members.iter().filter(|(id, _)| *id != text("memberId"));
                 if others.flat_map(|(_, other)| &other.shards).any(|held| granted.contains(held)) {
-                    return Err("somebody else holds one of them");
+                    return Err("another member owns a granted shard");
                 }
                 self.member(transition)?.shards.extend(granted);
                 Ok(())
@@ -139,21 +141,21 @@ impl Replay {
     }
 
     fn member(&mut self, transition: &Value) -> Result<&mut ReplayedMember, &'static str> {
-        self.members.get_mut(transition["memberId"].as_str().unwrap()).ok_or("no live member")
+        self.members.get_mut(transition["memberId"].as_str().unwrap()).ok_or("member is not active")
     }
 
-    /// Demands that this is what the record says.
+    /// Asserts that the replayed state matches `snapshot`.
     pub(crate) fn expect_matches(&self, snapshot: &Value) {
         let stored = Replay::from_snapshot(snapshot);
         assert_eq!(
             (self.version, self.group_epoch, &self.members),
             (stored.version, stored.group_epoch, &stored.members),
-            "what the history comes to, and the record"
+            "the history does not match the snapshot"
         );
     }
 }
 
-/// Entries as `XRANGE` gives them.
+/// An `XRANGE` reply.
 pub(crate) type Entries = Vec<(String, BTreeMap<String, String>)>;
 
 /// The JSON of an entry.
@@ -176,7 +178,7 @@ fn active_members(snapshot: &Value) -> BTreeMap<String, ReplayedMember> {
     members
 }
 
-/// `0-2,5`.
+/// Parses a list of ranges such as `0-2,5`.
 fn shards(ranges: &str) -> BTreeSet<u64> {
     let number = |text: &str| text.parse::<u64>().unwrap();
     let runs = ranges.split(',').filter(|run| !run.is_empty());
@@ -187,19 +189,19 @@ fn shards(ranges: &str) -> BTreeSet<u64> {
     .collect()
 }
 
-/// Which token each version was told with, whoever told it: two tokens for one version are two histories. Clones are
-/// the same.
+/// The token seen with each metadata version. Two tokens for one version mean that the history has
+/// diverged. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct VersionTokens(Arc<Mutex<BTreeMap<u64, String>>>);
 
 impl VersionTokens {
-    /// Somebody was told, or has read, this version.
+    /// Records a version, asserting that its token has not changed.
     pub(crate) fn record(&self, version: u64, token: &str) {
         let first = self.0.lock().unwrap().entry(version).or_insert_with(|| token.to_owned()).clone();
-        assert_eq!(first, token, "version {version} was told with two tokens");
+        assert_eq!(first, token, "version {version} has two tokens");
     }
 
-    /// The highest one, 0 if there is none.
+    /// Returns the highest recorded version, or 0.
     pub(crate) fn highest(&self) -> u64 {
         self.0.lock().unwrap().keys().next_back().copied().unwrap_or(0)
     }

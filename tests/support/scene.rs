@@ -1,4 +1,4 @@
-//! A stream with groups `a` and `b`, one coordinator, and consumers that read, for tests that change the shard count.
+//! The default setup of the resharding tests.
 
 use super::consumer::{Consumer, ConsumerFactory, LoadBalancer, settle};
 use super::daemon::{Daemon, DaemonBuilder};
@@ -7,7 +7,7 @@ use super::records::{MessageLedger, ShardReader};
 use super::redis_server::RedisServer;
 use super::stream::Stream;
 
-/// All there is; the coordinator is killed when this is dropped.
+/// A stream with groups `a` and `b`, one coordinator, and consumers that read messages.
 pub(crate) struct StreamFixture {
     pub(crate) redis: RedisServer,
     pub(crate) daemon: Daemon,
@@ -15,12 +15,12 @@ pub(crate) struct StreamFixture {
     pub(crate) balancer: LoadBalancer,
     pub(crate) ledger: MessageLedger,
     pub(crate) reader: ShardReader,
-    /// For each group its consumers.
+    /// The factory and running consumers of each group.
     pub(crate) factories: Vec<(ConsumerFactory, Vec<Consumer>)>,
 }
 
 impl StreamFixture {
-    /// So many shards, and consumers in each group, which have settled.
+    /// Starts `members` consumers per group and waits until they have settled.
     pub(crate) async fn new(
         shards: u32,
         members: usize,
@@ -41,12 +41,11 @@ impl StreamFixture {
         StreamFixture { redis, daemon, stream, balancer, ledger, reader, factories }
     }
 
-    /// A producer that has just started.
     pub(crate) async fn producer(&self, refresh: Refresh) -> Producer {
         Producer::new(&self.redis, self.stream.group(), &self.balancer, &self.ledger, refresh).await
     }
 
-    /// A new life for every consumer: it takes over what the former one has left pending.
+    /// Restarts every consumer, which makes it claim the pending entries of its shards.
     pub(crate) async fn restart_consumers(&mut self) {
         for (factory, consumers) in &mut self.factories {
             for consumer in std::mem::take(consumers) {
@@ -57,14 +56,14 @@ impl StreamFixture {
         }
     }
 
-    /// Waits until each shard of the count is read by one consumer of each group.
+    /// Waits until each shard has one reader in each group.
     pub(crate) async fn settle(&self, shards: u32) {
         for (factory, consumers) in &self.factories {
             settle(&self.stream.api, &factory.group, consumers, shards as usize).await;
         }
     }
 
-    /// Demands that the migration is over and the count is this; compares what was written with what is read.
+    /// Asserts the final shard count, that every message was read, and that no reads overlapped.
     pub(crate) async fn expect_settled_at(&self, shards: u32) {
         self.stream.expect_settled_at(shards).await;
         self.settle(shards).await;

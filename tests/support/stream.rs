@@ -1,4 +1,4 @@
-//! A stream whose shard count a test changes, in all of its groups.
+//! Drives the resharding API for one stream.
 
 use std::collections::BTreeSet;
 
@@ -19,12 +19,12 @@ pub(crate) fn scale_body(target: i64) -> Value {
     json!({"targetShardCount": target, "requestedBy": "test", "reason": "load has changed"})
 }
 
-/// One stream, and the coordinator that is asked about it.
+/// A stream and the coordinator through which the test manages it.
 #[derive(Clone)]
 pub(crate) struct Stream {
     pub(crate) api: Api,
     pub(crate) prefix: String,
-    /// In ascending order.
+    /// The stream's groups, sorted by name.
     pub(crate) groups: Vec<GroupKey>,
 }
 
@@ -38,22 +38,22 @@ impl Stream {
         Stream { api: api.clone(), prefix: prefix.to_owned(), groups }
     }
 
-    /// Asks another coordinator from now on.
+    /// Sends future requests to another coordinator.
     pub(crate) fn connect_to(&mut self, api: &Api) {
         self.api = api.clone();
     }
 
-    /// The first of its groups.
+    /// Returns the first group.
     pub(crate) fn group(&self) -> &GroupKey {
         &self.groups[0]
     }
 
-    /// `POST …/scale` with this body.
+    /// Sends a scale request without checking the response.
     pub(crate) async fn try_scale(&self, body: &Value) -> Response {
         self.api.post(&format!("/coord/v1/streams/{}/scale", encode(&self.prefix)), body).await
     }
 
-    /// Changes the count, and demands that the change is under way; `more` goes into the request's body.
+    /// Starts a migration to `target` shards, adding the fields of `extra` to the request.
     pub(crate) async fn scale_with(&self, target: i64, extra: &Value) -> ScaleResponse {
         let mut body = scale_body(target);
         for (field, value) in extra.as_object().unwrap() {
@@ -62,8 +62,8 @@ impl Stream {
         self.retry_until_accepted(async || self.try_scale(&body).await).await.parse()
     }
 
-    /// Asks until it is accepted. With leases of a second a machine that stands still for a moment costs a coordinator the
-    /// stream's lock: it says so, and that it goes on by itself; who asks again is told how it is.
+    /// Retries on 503. With short test timeouts, a brief stall can cost the coordinator its stream
+    /// mutex.
     async fn retry_until_accepted(&self, send: impl AsyncFn() -> Response) -> Response {
         for _ in 0..20 {
             let response = send().await;
@@ -78,15 +78,15 @@ impl Stream {
             }
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
-        panic!("{} is locked again and again", self.prefix);
+        panic!("stream {} stayed unavailable", self.prefix);
     }
 
-    /// Changes the count, and returns the migration's id.
+    /// Starts a migration to `target` shards and returns its id.
     pub(crate) async fn scale(&self, target: i64) -> String {
         self.scale_with(target, &json!({})).await.resharding_id
     }
 
-    /// What a change would do.
+    /// Requests a dry run of a migration.
     pub(crate) async fn plan(&self, target: i64) -> ScalePlan {
         let mut body = scale_body(target);
         body["dryRun"] = json!(true);
@@ -95,25 +95,25 @@ impl Stream {
         response.parse()
     }
 
-    /// `POST …/rollback`.
+    /// Sends a rollback request without checking the response.
     pub(crate) async fn try_roll_back(&self, id: &str) -> Response {
         let path = format!("{}/migrations/{}/rollback", group_path(self.group()), encode(id));
         self.api.post(&path, &json!({"requestedBy": "test", "reason": "thought better of it"})).await
     }
 
-    /// Takes a migration back, and demands that the count before is in force.
+    /// Starts rolling back a migration.
     pub(crate) async fn roll_back(&self, id: &str) -> MigrationResponse {
         self.retry_until_accepted(async || self.try_roll_back(id).await).await.parse()
     }
 
-    /// Every migration as this group records it.
+    /// Lists the migrations of `group`.
     pub(crate) async fn migrations_of(&self, group: &GroupKey) -> MigrationsResponse {
         let response = self.api.get(&format!("{}/migrations", monitoring_path(group))).await;
         response.success();
         response.parse()
     }
 
-    /// One migration as each group records it; groups that do not are left out.
+    /// Fetches a migration from every group that has it.
     pub(crate) async fn migration(&self, id: &str) -> Vec<MigrationResponse> {
         let mut rows = Vec::new();
         for group in &self.groups {
@@ -126,12 +126,12 @@ impl Stream {
         rows
     }
 
-    /// Waits until every group records the migration in this state.
+    /// Waits until the migration is in `state` in every group.
     pub(crate) async fn wait_for(&self, id: &str, state: MigrationState) {
         self.wait_until(&format!("{id} is {state:?}"), id, |row| row.state == state).await;
     }
 
-    /// Waits until `condition` holds of the migration in every group.
+    /// Waits until the migration satisfies `condition` in every group.
     pub(crate) async fn wait_until(
         &self,
         description: &str,
@@ -146,7 +146,7 @@ impl Stream {
         wait_until(description, reached).await;
     }
 
-    /// What every group's record says about the count and the running migration.
+    /// Returns each group's shard count and active migration id.
     pub(crate) async fn counts(&self) -> Vec<(u32, Option<String>)> {
         let mut counts = Vec::new();
         for group in &self.groups {
@@ -156,14 +156,14 @@ impl Stream {
         counts
     }
 
-    /// Demands that every group has this count and no migration runs.
+    /// Asserts that every group has `count` shards and no active migration.
     pub(crate) async fn expect_settled_at(&self, count: u32) {
         for (group, (view, running)) in self.groups.iter().zip(self.counts().await) {
             assert_eq!((view, running), (count, None), "{group}");
         }
     }
 
-    /// Waits until every group has this count and no migration runs.
+    /// Waits until every group has `count` shards and no active migration.
     pub(crate) async fn settle_at(&self, count: u32) {
         wait_until("the stream has settled", async || {
             self.counts().await.iter().all(|view| *view == (count, None))
@@ -182,7 +182,7 @@ impl Stream {
         shard_key(&self.prefix, shard)
     }
 
-    /// Demands that a second change is refused and names the running one.
+    /// Asserts that scaling to `target` is rejected because the migration `id` is active.
     pub(crate) async fn expect_blocked_by(&self, target: i64, id: &str) {
         let message =
             self.try_scale(&scale_body(target)).await.expect_error(ErrorCode::ActiveMigrationExists);

@@ -1,4 +1,4 @@
-//! The operator's tools: the real binary, run to its end.
+//! Runs the `rsc` subcommands that connect directly to Redis, such as `doctor` and `backup`.
 
 use std::process::{Command, Output, Stdio};
 
@@ -6,14 +6,14 @@ use serde_json::Value;
 
 use super::redis_server::RedisServer;
 
-/// How to run a tool on one Redis.
+/// The Redis URLs and configuration for a maintenance command.
 #[derive(Clone)]
 pub(crate) struct Tool {
     urls: Vec<String>,
     environment: Vec<(String, String)>,
 }
 
-/// What came of a run.
+/// The result of a finished command.
 #[derive(Clone, Debug)]
 pub(crate) struct CommandOutput {
     pub(crate) code: i32,
@@ -22,12 +22,12 @@ pub(crate) struct CommandOutput {
 }
 
 impl CommandOutput {
-    /// The document on standard output.
+    /// Parses standard output as JSON.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// Demands that all went well.
+    /// Asserts exit code 0.
     pub(crate) fn expect_success(self) -> Self {
         assert_eq!(self.code, 0, "{self:?}");
         self
@@ -35,29 +35,29 @@ impl CommandOutput {
 }
 
 impl Tool {
-    /// Tools on this Redis.
+    /// Targets `redis`.
     pub(crate) fn on(redis: &RedisServer) -> Self {
         Tool::at(&redis.url())
     }
 
-    /// Tools on whatever is there.
+    /// Targets the server at `url`.
     pub(crate) fn at(url: &str) -> Self {
         Tool::at_all(&[url.to_owned()])
     }
 
-    /// Tools on a deployment that several URLs lead to.
+    /// Targets a cluster or Sentinel deployment.
     pub(crate) fn at_all(urls: &[String]) -> Self {
         Tool { urls: urls.to_vec(), environment: Vec::new() }
     }
 
-    /// One configuration key through the environment: `("coordination", "member-lease-ttl", "3s")`.
+    /// Sets a configuration key, for example `("coordination", "member-lease-ttl", "3s")`.
     pub(crate) fn set(mut self, section: &str, key: &str, value: &str) -> Self {
         let name = format!("RSC_{section}__{key}").to_uppercase().replace('-', "_");
         self.environment.push((name, value.to_owned()));
         self
     }
 
-    /// Runs `rsc` with these arguments. Whatever else the test does goes on meanwhile.
+    /// Runs `rsc` to completion.
     pub(crate) async fn run(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("RSC_")) {
@@ -93,7 +93,7 @@ impl Tool {
     }
 }
 
-/// One finding of the doctor.
+/// One finding of `rsc doctor`.
 #[derive(Clone, Debug)]
 pub(crate) struct Finding {
     pub(crate) id: String,
@@ -103,7 +103,7 @@ pub(crate) struct Finding {
     pub(crate) hint: Option<String>,
 }
 
-/// Everything that the doctor found.
+/// The output of `rsc doctor`.
 #[derive(Clone, Debug)]
 pub(crate) struct DoctorReport {
     pub(crate) findings: Vec<Finding>,
@@ -111,14 +111,16 @@ pub(crate) struct DoctorReport {
 }
 
 impl DoctorReport {
-    /// The level of the one finding with this id; `None` where there is none.
+    /// Returns the level of the finding `id`, which must occur at most once.
     pub(crate) fn level(&self, id: &str) -> Option<&str> {
         let found: Vec<&Finding> = self.findings.iter().filter(|finding| finding.id == id).collect();
         assert!(found.len() < 2, "{id}: {found:#?}");
         found.first().map(|finding| finding.level.as_str())
     }
 
-    /// Demands one finding with this id and level, whose subject or message contains `part`; what is wrong has a remedy.
+    /// Returns the only finding with this id and level whose subject or message contains `part`.
+    ///
+    /// Also asserts that it has a hint if and only if it is a warning or an error.
     pub(crate) fn expect(&self, id: &str, level: &str, part: &str) -> &Finding {
         let matches = |finding: &&Finding| {
             finding.id == id
@@ -134,7 +136,7 @@ impl DoctorReport {
         finding
     }
 
-    /// The ids of what is a warning or an error, in their order.
+    /// Returns the ids of all warnings and errors, in order.
     pub(crate) fn problems(&self) -> Vec<&str> {
         let is_problem = |finding: &&Finding| ["warning", "error"].contains(&finding.level.as_str());
         self.findings.iter().filter(is_problem).map(|finding| finding.id.as_str()).collect()

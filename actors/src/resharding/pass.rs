@@ -1,4 +1,5 @@
-//! One pass over a stream under its mutex: ask what comes next, do it, ask again, until there is nothing to do now.
+//! Runs one reconciliation pass: asks the planner for the next steps and executes them until none
+//! is ready. The caller holds the stream mutex.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,25 +20,22 @@ use crate::shared::Services;
 use crate::streams;
 use crate::submit::submit;
 
-/// Rounds of one pass; a pass that has not come to its end by then gives the mutex back and is followed by another.
+/// Limits how long a pass holds the stream mutex. The next pass continues the work.
 const MAX_ITERATIONS: usize = 64;
-/// Keys deleted at a time.
 const MAX_CONCURRENT_DELETIONS: usize = 16;
 
-/// Where a pass has come to.
+/// The state of the stream at the end of a pass.
 pub(crate) struct PassResult {
-    /// The stream's groups as they were read last.
     pub(crate) groups: Vec<Group>,
-    /// What comes next.
     pub(crate) next: Plan,
-    /// Redis time of that.
+    /// The Redis time at which `next` was planned.
     pub(crate) now: Timestamp,
 }
 
-/// Does everything that can be done for the stream now.
+/// Executes every migration step that is ready.
 ///
 /// # Errors
-/// The first refusal; what was recorded before stands, and whoever comes next goes on from there.
+/// Stops at the first error. Committed steps remain, and the next pass resumes after them.
 pub(crate) async fn reconcile(
     services: &Arc<Services>,
     prefix: &str,
@@ -72,7 +70,7 @@ async fn run_steps(
         if next.actions.is_empty() || iterations > MAX_ITERATIONS {
             return Ok(PassResult { groups, next, now });
         }
-        // What was read under the mutex must still be ours to act upon.
+        // The plan is valid only if the mutex was held throughout.
         streams::renew(services, prefix, token).await?;
         for todo in next.actions {
             match todo {
@@ -80,10 +78,12 @@ async fn run_steps(
                     shard_states.extend(check_shard_states(services, prefix, &shards, &groups).await?)
                 }
                 Action::Delete(shards) => {
-                    // Within the mutex as it is renewed after a look at the clocks that the shards' servers go by.
+                    // Read each shard server's clock before renewing the mutex. A deletion that
+                    // runs within one TTL of that time then runs while the mutex is held.
                     let times = services.store.shard_times(prefix, &shards).await;
-                    let failed =
-                        |error| CoordinatorError::store_logged(&error, "ask for the time of shards", prefix);
+                    let failed = |error| {
+                        CoordinatorError::store_logged(&error, "read the time of shard servers", prefix)
+                    };
                     let deadlines = times.map_err(failed)?;
                     let ttl = millis(services.settings.mutex_ttl);
                     let deadlines =
@@ -109,17 +109,16 @@ fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// A new migration's id.
 pub(crate) fn new_migration_id() -> String {
     format!("reshard-{}", uuid::Uuid::new_v4())
 }
 
 pub(crate) async fn redis_time(services: &Services, prefix: &str) -> Result<Timestamp, CoordinatorError> {
-    let failed = |error| CoordinatorError::store_logged(&error, "ask for redis time", prefix);
+    let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", prefix);
     services.store.ping().await.map_err(failed)
 }
 
-/// Records one step in one group.
+/// Commits one migration step through the group's actor.
 pub(crate) async fn commit_step(
     services: &Arc<Services>,
     group: &GroupKey,
@@ -134,12 +133,12 @@ pub(crate) async fn commit_step(
     }
     if let Err(error) = &result {
         let code = error.code.as_str();
-        tracing::debug!(%group, resharding_id, step = name, code, reason = error.message, "migration step refused");
+        tracing::debug!(%group, resharding_id, step = name, code, reason = error.message, "migration step failed");
     }
     result
 }
 
-/// Creates what is missing of the group's streams; where nothing is provisioned, looks whether somebody else has.
+/// Provisions the shards or, if provisioning is disabled, checks that they exist.
 pub(crate) async fn ensure_streams(
     services: &Services,
     group: &GroupKey,
@@ -149,7 +148,7 @@ pub(crate) async fn ensure_streams(
         return provision(services, group, shards).await;
     }
     let (prefix, name) = (group.stream_prefix(), group.consumer_group().to_owned());
-    let failed = |error| CoordinatorError::store_logged(&error, "look into a stream's shards", prefix);
+    let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
     let drain_checks =
         services.store.check_drained(prefix, shards, std::slice::from_ref(&name)).await.map_err(failed)?;
     let is_missing = |check: &DrainStatus| match check {
@@ -162,7 +161,7 @@ pub(crate) async fn ensure_streams(
         None => Ok(()),
         Some((shard, _)) => {
             let message = format!(
-                "streams.provisioning-enabled is false and consumer group {name} does not exist on stream {prefix}:{shard}: create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM), the migration goes on by itself"
+                "streams.provisioning-enabled is false and consumer group {name} does not exist on stream {prefix}:{shard}; create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM) and the migration will continue"
             );
             Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message))
         }
@@ -173,14 +172,14 @@ fn coordinated(groups: &[Group]) -> Vec<String> {
     groups.iter().map(|group| group.key.consumer_group().to_owned()).collect()
 }
 
-/// What every Redis consumer group has left in these shards.
+/// Checks whether every Redis consumer group has finished reading `shards`.
 pub(crate) async fn check_drained(
     services: &Services,
     prefix: &str,
     shards: &ShardSet,
     groups: &[Group],
 ) -> Result<BTreeMap<u32, DrainStatus>, CoordinatorError> {
-    let failed = |error| CoordinatorError::store_logged(&error, "look into a stream's shards", prefix);
+    let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
     let found = services.store.check_drained(prefix, shards, &coordinated(groups)).await.map_err(failed)?;
     services.resharding.stalls.track(prefix, groups, &found);
     Ok(found)
@@ -196,7 +195,7 @@ async fn check_shard_states(
     Ok(drain_checks.iter().map(|(shard, check)| (*shard, shard_state(check))).collect())
 }
 
-/// A proof as the state machine needs it.
+/// Converts a drain check into planner input.
 pub(crate) fn shard_state(check: &DrainStatus) -> DrainCheck {
     match check {
         DrainStatus::Empty { key_exists, .. } => {
@@ -213,7 +212,8 @@ fn missing_groups(waits: &[DrainBlocker]) -> Vec<String> {
     missing_groups.map(|wait| wait.consumer_group.clone()).collect()
 }
 
-/// Deletes the keys of removed shards, each if it is empty in the same breath, and not after its last instant.
+/// Deletes removed shards. Each deletion atomically checks that the shard is drained and that its
+/// deadline has not passed.
 async fn delete(
     services: &Services,
     prefix: &str,
@@ -234,17 +234,14 @@ async fn delete(
         meter::shard_deleted(matches!(outcome, ShardDeletion::Deleted));
         let found = match outcome {
             ShardDeletion::Deleted => {
-                tracing::info!(
-                    prefix,
-                    shard,
-                    "removed shard deleted: it was proven empty in the same breath"
-                );
+                tracing::info!(prefix, shard, "deleted drained shard");
                 DrainCheck { is_empty: true, ..DrainCheck::default() }
             }
             ShardDeletion::Absent => DrainCheck { is_empty: true, ..DrainCheck::default() },
             ShardDeletion::TooLate => {
-                let message =
-                    format!("deleting removed shards of stream {prefix} took too long: it goes on by itself");
+                let message = format!(
+                    "timed out deleting removed shards of stream {prefix}; the deletion will be retried"
+                );
                 return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message));
             }
             ShardDeletion::NotEmpty { blockers: waits } => {

@@ -1,4 +1,4 @@
-//! What a change of the shard count would do (protocol 6, `dryRun`).
+//! Dry runs of scale requests.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::requests::{check_no_correction, check_resumable, group_names, running
 use crate::refusal::CoordinatorError;
 use crate::shared::Services;
 
-/// What the change would do, and why it would be refused: by the same checks.
+/// Describes the effect of a scale request, and lists the preconditions that would reject it.
 pub(super) async fn plan(
     services: &Services,
     prefix: &str,
@@ -31,7 +31,7 @@ pub(super) async fn plan(
         Some(running) => running.from_shard_count,
         None => groups.first().map_or(0, |group| group.shard_count),
     };
-    // What a migration on its way back still drains is read until it is empty: it is neither new nor gone yet.
+    // Include shards that a rollback is still draining: consumers read them until they are empty.
     let mut read = ShardSet::from(0..from);
     if continued.is_none() {
         read.extend(groups.iter().flat_map(|group| group.read_set().to_set().iter().collect::<Vec<_>>()));
@@ -39,7 +39,6 @@ pub(super) async fn plan(
     let wanted = ShardSet::from(0..target);
     let refs = |shards: ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
     let to_drain = read.minus(&wanted);
-    // Without anything to be drained nobody is asked.
     let found = match to_drain.is_empty() {
         true => BTreeMap::new(),
         false => check_drained(services, prefix, &to_drain, groups).await?,

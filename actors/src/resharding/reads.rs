@@ -1,4 +1,4 @@
-//! What migrations look like from outside, and what each removed shard waits for (protocol 8).
+//! Reports the status of migrations and the drain progress of removed shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +17,12 @@ use crate::refusal::CoordinatorError;
 use crate::shared::Services;
 use crate::{reads, streams};
 
-/// How long what was found in shards is shown again without another look.
 const CACHE_TTL: Duration = Duration::from_secs(1);
-/// Streams whose last look is remembered.
 const MAX_CACHED_STREAMS: u64 = 1_000;
 
 type DrainChecks = Arc<BTreeMap<u32, DrainStatus>>;
 
-/// What was last found in removed shards, by stream: who watches a screen must not keep Redis busy.
+/// Caches drain checks per stream, so that dashboards do not overload Redis.
 pub(crate) struct DrainCheckCache(Cache<String, DrainChecks>);
 
 impl Default for DrainCheckCache {
@@ -46,7 +44,7 @@ impl DrainCheckCache {
     }
 }
 
-/// Every migration of a group, oldest first.
+/// Lists a group's migrations, oldest first.
 pub(crate) async fn migrations(
     services: &Arc<Services>,
     key: &GroupKey,
@@ -62,7 +60,6 @@ pub(crate) async fn migrations(
     Ok(MigrationsResponse { active_resharding_id: group.active_resharding_id.clone(), migrations: rows })
 }
 
-/// One migration of a group.
 pub(crate) async fn migration(
     services: &Arc<Services>,
     key: &GroupKey,
@@ -81,7 +78,7 @@ pub(crate) async fn migration(
     Ok(row)
 }
 
-/// Adds what the migration waits for, by the same decision that drives it.
+/// Adds progress details to `row`, using the same planner that drives the migration.
 async fn explain(
     services: &Services,
     group: &Group,
@@ -113,13 +110,13 @@ async fn explain(
     };
     let next = plan_next(&view);
     row.waits_for = describe_next_step(&next);
-    // What is to be done next has been tried, and something was in the way.
+    // A step that is ready but not done may have failed in the last pass.
     let last_blocker = services.resharding.last_blocker(prefix);
     if !next.actions.is_empty() && !last_blocker.is_empty() {
-        row.waits_for = format!("{}; when it was last tried: {last_blocker}", row.waits_for);
+        row.waits_for = format!("{}; last attempt: {last_blocker}", row.waits_for);
     }
     let holders = group.owners();
-    // What is proven empty is no more assigned, and may still be held by a member that does not give it back.
+    // A drained shard is no longer assigned, but its owner may not have released it yet.
     let is_listed = |shard: &u32| migration.draining().contains(*shard) || holders.contains_key(shard);
     row.drain = removed
         .iter()
@@ -129,7 +126,7 @@ async fn explain(
             Some(drain_row(group, &groups, shard, owner, found.get(&shard)?, migration.draining_since))
         })
         .collect();
-    // A reader may have a long record in hand.
+    // Allow for a consumer that is processing one slow message.
     let timing = &services.settings.timing;
     let threshold = Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
     for shard in row.drain.iter_mut().filter(|shard| shard.since.is_some()) {
@@ -140,7 +137,7 @@ async fn explain(
     }
     let added = ShardSet::from(migration.from_shard_count..migration.to_shard_count);
     let can_roll_back = !migration.state.is_rollback() && row.can_be_rolled_back;
-    // Where everybody reads nothing can be in the way: Redis is not asked.
+    // Only a group without members can block a rollback, so skip the check if there is none.
     if can_roll_back && !added.is_empty() && !groups.iter().all(has_active_members) {
         let found = services.resharding.drain_checks.get_or_fetch(services, prefix, &added, &groups).await?;
         row.way_back_held_up_by = unconsumed_groups(&groups, &found);
@@ -152,7 +149,7 @@ fn has_active_members(group: &Group) -> bool {
     group.live_members().next().is_some()
 }
 
-/// Consumer groups that have something left in shards, as these were found, and that no member reads for.
+/// Returns the consumer groups that have a backlog in the checked shards but no active members.
 pub(super) fn unconsumed_groups(groups: &[Group], found: &BTreeMap<u32, DrainStatus>) -> Vec<UnreadGroup> {
     let mut unconsumed_groups: BTreeMap<&str, UnreadGroup> = BTreeMap::new();
     for (shard, check) in found {
@@ -206,7 +203,7 @@ fn drain_row(
     }
 }
 
-/// What one Redis consumer group has left, as it is shown.
+/// Converts a consumer group's backlog to its API representation.
 pub(crate) fn drain_wait(groups: &[Group], wait: &DrainBlocker) -> DrainWait {
     DrainWait {
         consumer_group: wait.consumer_group.clone(),

@@ -1,4 +1,4 @@
-//! What operators ask for: change the count, or take a change back (protocol 6, 8).
+//! Handles scale and rollback requests.
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ use crate::refusal::CoordinatorError;
 use crate::shared::Services;
 use crate::streams;
 
-/// What a scale request came to.
+/// The result of a scale request.
 #[derive(Debug)]
 pub enum ScaleOutcome {
-    /// Done, or under way by itself.
+    /// The migration finished or continues in the background.
     Done(ScaleResponse),
-    /// It was only asked what would happen.
+    /// The request was a dry run.
     Planned(ScalePlan),
 }
 
@@ -58,8 +58,7 @@ async fn detached<T: Send + 'static>(
     doubt::answered(services.lease(), &pass, answer, in_doubt.as_deref()).await
 }
 
-/// Changes the shard count of a stream, in all of its groups. `only_group`: asked for through one group, which must be
-/// the only one.
+/// Implements [`Coordinator::scale`](crate::Coordinator::scale).
 pub(crate) async fn scale(
     services: &Arc<Services>,
     prefix: &str,
@@ -100,8 +99,10 @@ pub(crate) async fn scale(
             Err(error) => {
                 let (code, why, requested_by) = (error.code.as_str(), error.text(), &request.requested_by);
                 match error.in_doubt {
-                    None => tracing::info!(prefix, target, requested_by, code, why, "not scaled"),
-                    Some(_) => tracing::warn!(prefix, target, requested_by, code, why, "not scaled yet"),
+                    None => tracing::info!(prefix, target, requested_by, code, why, "scaling failed"),
+                    Some(_) => {
+                        tracing::warn!(prefix, target, requested_by, code, why, "outcome of scaling unknown")
+                    }
                 }
             }
         }
@@ -121,13 +122,13 @@ fn check_groups(
         }
         if groups.len() > 1 {
             let message = format!(
-                "stream {prefix} has {} groups, which have one shard count: scale the stream with POST /coord/v1/streams/{prefix}/scale",
+                "stream {prefix} has {} groups that share its shard count; scale the stream instead",
                 groups.len()
             );
             return Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message));
         }
     } else if groups.is_empty() {
-        let message = format!("no group exists on stream {prefix}: create it first, or check its name");
+        let message = format!("no group exists on stream {prefix}; create it first, or check its name");
         return Err(CoordinatorError::new(ErrorCode::StreamNotFound, message));
     }
     Ok(())
@@ -180,13 +181,13 @@ async fn scale_locked(
     Ok(response)
 }
 
-/// The migration that is under way in any group of the stream.
+/// Returns the newest migration that is active in any of `groups`.
 pub(super) fn running_migration(groups: &[Group]) -> Option<&Migration> {
     let running = groups.iter().filter_map(Group::active_migration);
     running.max_by_key(|migration| (migration.created_at, migration.resharding_id.as_str()))
 }
 
-/// Refuses a request that is another than the running migration came from.
+/// Checks that `request` repeats the request that started the running migration.
 pub(super) fn check_resumable(
     prefix: &str,
     running: &Migration,
@@ -206,7 +207,6 @@ fn migration_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
     CoordinatorError::new(ErrorCode::ActiveMigrationExists, running.in_the_way(prefix))
 }
 
-/// The same target, and another `retire` than the migration began with.
 fn retire_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
     let (id, to) = (&running.resharding_id, running.to_shard_count);
     let retire = match running.retire {
@@ -216,14 +216,13 @@ fn retire_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
     let to = pluralize(to, "shard");
     let rollback_hint = if running.can_roll_back() { ", or roll it back first" } else { "" };
     let message = format!(
-        "migration {id} of stream {prefix} to {to} is running with retire {retire}, which cannot be changed on the way: ask \
-         without retire to carry it on{rollback_hint}"
+        "migration {id} of stream {prefix} to {to} is running with retire {retire}, which cannot be changed; omit retire to resume it{rollback_hint}"
     );
     CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
 }
 
 fn group_not_ready(group: &Group, pass: &pass::PassResult) -> CoordinatorError {
-    let message = format!("group {} has not come so far yet: {}", group.key, pass.next.waits_for);
+    let message = format!("group {} has not completed this step yet: {}", group.key, pass.next.waits_for);
     CoordinatorError::new(ErrorCode::MutexUnavailable, message)
 }
 
@@ -232,7 +231,7 @@ pub(super) fn check_no_correction(groups: &[Group]) -> Result<(), CoordinatorErr
         None => Ok(()),
         Some(group) => {
             let message = format!(
-                "redis has lost writes of group {}, its members are being brought back: try again later",
+                "the metadata of group {} is being corrected after Redis lost writes; try again later",
                 group.key
             );
             Err(CoordinatorError::new(ErrorCode::MetadataSyncInProgress, message))
@@ -240,7 +239,7 @@ pub(super) fn check_no_correction(groups: &[Group]) -> Result<(), CoordinatorErr
     }
 }
 
-/// Records the migration in every group, or in none.
+/// Adds a new migration to every group and returns its ID. Undoes it if any group fails.
 async fn prepare(
     services: &Arc<Services>,
     prefix: &str,
@@ -255,7 +254,7 @@ async fn prepare(
         resharding_id: id.clone(),
         from_shard_count: groups.first().map_or(0, |group| group.shard_count),
         to_shard_count: target,
-        // The newest of a stream wins: it is later than any before it, whatever the clock does.
+        // The newest migration wins, so keep timestamps increasing even if the clock goes back.
         created_at: newest.map_or(now, |newest| now.max(newest.plus(1))),
         requested_by: request.requested_by.clone(),
         reason: request.reason.clone(),
@@ -274,8 +273,9 @@ async fn prepare(
     Ok(id)
 }
 
-/// One group refused, or could not be asked: what was recorded in others is taken back. The refusing one is asked too:
-/// its answer may have been lost. Returns whether nothing of it is left.
+/// Rolls back a partially prepared migration. Returns `true` if that succeeded in every group.
+///
+/// This includes the group that failed, because its write may have been applied.
 async fn undo_prepare(
     services: &Arc<Services>,
     groups: &[Group],
@@ -286,7 +286,7 @@ async fn undo_prepare(
     let mut is_undone = true;
     let note = RollbackNote {
         requested_by: "coordinator".to_owned(),
-        reason: format!("one group refused it: {}", error.message),
+        reason: format!("failed to prepare one group: {}", error.message),
         requested_at: now,
     };
     for group in groups {
@@ -297,7 +297,7 @@ async fn undo_prepare(
             Err(error) if error.code == ErrorCode::MigrationNotFound => {}
             Err(error) => {
                 let (group, reason) = (&group.key, &error.message);
-                tracing::warn!(%group, resharding_id = id, reason, "a migration that another group refused could not be taken back here; it goes on by itself");
+                tracing::warn!(%group, resharding_id = id, reason, "failed to undo partially prepared migration; it will continue");
                 is_undone = false;
             }
         }
@@ -320,7 +320,7 @@ pub(super) fn group_names(groups: &[Group]) -> Vec<String> {
     groups.iter().map(|group| group.key.consumer_group().to_owned()).collect()
 }
 
-/// The answer to a change that changes nothing.
+/// Builds the response for a stream that already has the requested count.
 fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
     let row = |group: &Group| MigrationResponse {
         resharding_id: NOOP.to_owned(),
@@ -353,7 +353,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
     }
 }
 
-/// Takes a migration back, in all groups of the stream.
+/// Implements [`Coordinator::roll_back`](crate::Coordinator::roll_back).
 pub(crate) async fn roll_back(
     services: &Arc<Services>,
     group: &GroupKey,
@@ -377,8 +377,8 @@ pub(crate) async fn roll_back(
             Err(error) => {
                 let (code, why, requested_by) = (error.code.as_str(), error.text(), &request.requested_by);
                 match error.in_doubt {
-                    None => tracing::info!(%group, resharding_id = id, requested_by, code, why, "not rolled back"),
-                    Some(_) => tracing::warn!(%group, resharding_id = id, requested_by, code, why, "not rolled back yet"),
+                    None => tracing::info!(%group, resharding_id = id, requested_by, code, why, "rollback failed"),
+                    Some(_) => tracing::warn!(%group, resharding_id = id, requested_by, code, why, "outcome of rollback unknown"),
                 }
             }
         }
@@ -412,7 +412,7 @@ async fn roll_back_locked(
             reason: request.reason.clone(),
             requested_at: redis_time(services, prefix).await?,
         };
-        // Every record is asked before any is changed: none may have gone too far.
+        // Check every group before changing any.
         if let Some((_, migration)) = migrations().find(|(_, migration)| migration.is_irreversible()) {
             return Err(rollback_not_allowed(migration));
         }
@@ -423,7 +423,7 @@ async fn roll_back_locked(
         }
         let step = MigrationStep::Rollback { note: Box::new(note), published: whole, catch_up: false };
         let rollback = doubt::rollback(id, group);
-        // Its words for a doubt are about one step; this is what was asked for.
+        // Describe the uncertainty in terms of the rollback rather than one internal step.
         let doubtful = |error: CoordinatorError| CoordinatorError {
             in_doubt: error.in_doubt.map(|_| rollback),
             ..error
@@ -454,7 +454,7 @@ async fn roll_back_locked(
 fn rollback_not_allowed(migration: &Migration) -> CoordinatorError {
     let id = &migration.resharding_id;
     let why = if migration.repairs {
-        "it brings the stream's groups, whose records differ, to one count".to_owned()
+        "it repairs diverging shard counts among the stream's groups".to_owned()
     } else {
         let stage = match migration.deleting && migration.state != MigrationState::Deprecated {
             true => "keys of its removed shards are being deleted",
@@ -469,35 +469,34 @@ fn rollback_not_allowed(migration: &Migration) -> CoordinatorError {
 }
 
 fn migration_not_found(group: &GroupKey, id: &str) -> CoordinatorError {
-    let message =
-        format!("group {group} has no migration {id}: GET …/migrations lists those that are remembered");
+    let message = format!("group {group} has no migration {id}; list its migrations to find the ID");
     CoordinatorError::new(ErrorCode::MigrationNotFound, message)
 }
 
-/// What comes next for a stream, in a sentence.
+/// Describes the next step of a migration, or what it is waiting for.
 pub(crate) fn describe_next_step(next: &stream::Plan) -> String {
     match next.actions.first() {
         None => next.waits_for.clone(),
         Some(stream::Action::Step { group, step, .. }) => {
             let what = match step {
-                MigrationStep::Prepare { .. } => "record the migration",
-                MigrationStep::Provisioned => "record that the streams exist",
-                MigrationStep::Activate => "tell producers the new count",
-                MigrationStep::BeginDrain => "begin to drain the removed shards",
+                MigrationStep::Prepare { .. } => "prepare the migration",
+                MigrationStep::Provisioned => "mark the streams as provisioned",
+                MigrationStep::Activate => "route producers to the new shard count",
+                MigrationStep::BeginDrain => "start draining the removed shards",
                 MigrationStep::Retire(_) => "stop assigning the removed shards that are empty",
-                MigrationStep::Reopen(_) => "assign removed shards again that have new records",
-                MigrationStep::BeginDelete => "begin to delete the removed shards' keys",
+                MigrationStep::Reopen(_) => "reassign removed shards that have new messages",
+                MigrationStep::BeginDelete => "start deleting the removed shards' keys",
                 MigrationStep::Finish => "finish the migration",
-                MigrationStep::Rollback { .. } => "record the rollback",
-                MigrationStep::RestoreCount => "tell producers the former count",
+                MigrationStep::Rollback { .. } => "start the rollback",
+                MigrationStep::RestoreCount => "route producers to the previous shard count",
             };
             format!("next step, in group {group}: {what}")
         }
         Some(stream::Action::Provision { group, .. }) => {
-            format!("next step: create what is missing of the streams of group {group}")
+            format!("next step: create the missing streams of group {group}")
         }
         Some(stream::Action::CheckDrained(_)) => {
-            "next step: look whether the removed shards are empty".to_owned()
+            "next step: check whether the removed shards are empty".to_owned()
         }
         Some(stream::Action::Delete(_)) => "next step: delete the removed shards' keys".to_owned(),
     }

@@ -1,4 +1,4 @@
-//! Since when the readers of removed shards get no further: what every look at these finds anyway, remembered from one to the next.
+//! Detects stalled drains of removed shards by comparing consecutive drain checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,29 +9,27 @@ use rsc_core::Group;
 use rsc_protocol::Timestamp;
 use rsc_store::{DrainBlocker, DrainStatus};
 
-/// Streams that are remembered.
 const MAX_STREAMS: u64 = 1_000;
-/// After so long without a look nothing is known any more.
 const IDLE_TTL: Duration = Duration::from_secs(3_600);
 
-/// What was seen in removed shards, by stream.
+/// Drain progress by stream prefix.
 pub(crate) struct StallTracker(Cache<String, Arc<Mutex<StreamProgress>>>);
 
-/// A consumer group, and who holds a shard for it, as far as that is known.
+/// A consumer group and the member that owns the shard, if known.
 type Reader = (String, Option<String>);
 
-/// What was seen in the removed shards of one stream.
 #[derive(Default)]
 struct StreamProgress {
-    /// The migration that removes them.
+    /// The ID of the migration being tracked.
     migration: Option<String>,
-    /// What is left, by shard and consumer group.
+    /// Keyed by shard and consumer group.
     backlogs: BTreeMap<(u32, String), Backlog>,
-    /// When something last moved in any of a reader's shards: it works on them one after the other.
+    /// Tracked per reader rather than per shard, because a reader may drain its shards one at a
+    /// time.
     last_progress: BTreeMap<Reader, LastProgress>,
 }
 
-/// What one consumer group had left in one shard.
+/// One consumer group's unfinished messages in one shard.
 #[derive(PartialEq)]
 struct Backlog {
     reader: Reader,
@@ -42,7 +40,7 @@ struct Backlog {
 
 struct LastProgress {
     at: Instant,
-    /// The same by the store's clock, once somebody has asked.
+    /// `at` in store time, computed on first use.
     since: Option<Timestamp>,
 }
 
@@ -53,7 +51,7 @@ impl Default for StallTracker {
 }
 
 impl StallTracker {
-    /// Remembers what was found in shards of a stream.
+    /// Updates a stream's progress from new drain checks.
     pub(super) fn track(&self, prefix: &str, groups: &[Group], found: &BTreeMap<u32, DrainStatus>) {
         let has_backlog = found.values().any(|check| matches!(check, DrainStatus::NotEmpty { .. }));
         let migration = groups.iter().find_map(|group| group.active_resharding_id.as_deref());
@@ -67,7 +65,8 @@ impl StallTracker {
         );
     }
 
-    /// Since when the reader of a shard has got no further in any removed shard, if that is as long as `least`. `now`: the store's time.
+    /// Returns when the shard's reader last made progress on any removed shard, if that was at
+    /// least `threshold` ago. `now` and the result are in store time.
     pub(super) fn stalled_since(
         &self,
         prefix: &str,
@@ -83,7 +82,7 @@ impl StallTracker {
 }
 
 impl StreamProgress {
-    /// Between two migrations nobody has looked: what the former one saw says nothing.
+    /// Resets the progress if `migration` differs from the tracked one.
     fn for_migration(&mut self, migration: Option<&str>) -> &mut Self {
         if self.migration.as_deref() != migration {
             *self = StreamProgress { migration: migration.map(str::to_owned), ..StreamProgress::default() };
@@ -121,7 +120,7 @@ impl StreamProgress {
         for (_, row) in
             self.backlogs.iter().filter(|(key, _)| was_checked(key) && !backlogs.contains_key(*key))
         {
-            // It has read the last of it.
+            // The reader finished this shard.
             self.last_progress.insert(row.reader.clone(), LastProgress { at, since: None });
         }
         self.backlogs.retain(|key, _| !was_checked(key));
@@ -141,7 +140,7 @@ impl StreamProgress {
         let last_progress = self.last_progress.get_mut(reader)?;
         let ago = at.saturating_duration_since(last_progress.at);
         let ago_ms = i64::try_from(ago.as_millis()).unwrap_or(i64::MAX);
-        // The same whenever it is asked.
+        // Cache the conversion so that repeated queries return the same timestamp.
         (ago >= threshold).then(|| *last_progress.since.get_or_insert_with(|| now.plus(-ago_ms)))
     }
 }
@@ -154,7 +153,7 @@ mod tests {
 
     const THRESHOLD: Duration = Duration::from_secs(45);
 
-    /// Two shards of `slow`, one of `other`, with so many pending records each.
+    /// Tracks pending counts for two shards owned by `slow` and one owned by `other`.
     fn observe(progress: &mut StreamProgress, pending: [u64; 3], at: Instant) {
         let holders = BTreeMap::from([("g", BTreeMap::from([(2, "slow"), (3, "slow"), (4, "other")]))]);
         let found = (2..).zip(pending).map(|(shard, pending)| {
@@ -175,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_moves_in_one_shard_stands_still_in_none() {
+    fn progress_in_one_shard_covers_all_shards_of_reader() {
         let (started, now) = (Instant::now(), Timestamp::default().plus(1_000_000));
         let at = |seconds| started + Duration::from_secs(seconds);
         let since = |progress: &mut StreamProgress, seconds: u32| {
@@ -188,16 +187,12 @@ mod tests {
         observe(&mut progress, [4, 2, 1], at(0));
         observe(&mut progress, [4, 1, 1], at(40));
         assert_eq!(since(&mut progress, 44), [None; 3]);
-        assert_eq!(since(&mut progress, 50), [None, None, Some(0)], "each reader for itself");
-        // The last record of a shard counts, too.
+        assert_eq!(since(&mut progress, 50), [None, None, Some(0)], "readers are tracked separately");
+        // Finishing a shard counts as progress.
         observe(&mut progress, [4, 0, 1], at(80));
         assert_eq!(since(&mut progress, 124), [None, None, Some(0)]);
         observe(&mut progress, [4, 0, 1], at(130));
-        assert_eq!(
-            since(&mut progress, 130),
-            [Some(80), None, Some(0)],
-            "since the last that moved anywhere"
-        );
+        assert_eq!(since(&mut progress, 130), [Some(80), None, Some(0)], "measured from the last progress");
         observe(&mut progress, [3, 0, 1], at(131));
         assert_eq!(since(&mut progress, 131), [None, None, Some(0)]);
         observe(progress.for_migration(Some("after a rollback")), [3, 0, 1], at(200));

@@ -1,4 +1,4 @@
-//! From a group's record and what the store found to what is shown. Pure.
+//! Builds API responses from group metadata and store replies. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use rsc_store::{BlockReason, DrainBlocker, ShardView, StreamView};
 use super::Pending;
 use crate::resharding::drain_wait;
 
-/// Every shard that the record names: what consumers read, and what its migrations have removed.
+/// Returns the shards that consumers read, plus those removed by retained migrations.
 pub(super) fn known_shards(group: &Group) -> ShardSet {
     let mut shards = group.read_set().to_set();
     for migration in group.migrations.values() {
@@ -24,26 +24,26 @@ pub(super) fn known_shards(group: &Group) -> ShardSet {
     shards
 }
 
-/// Every shard that somebody reads or is to read.
+/// Returns the shards that are assignable or still owned.
 pub(super) fn consumed_shards(group: &Group) -> ShardSet {
     let mut shards = group.read_set().to_set();
     shards.extend(group.owners().into_keys());
     shards
 }
 
-/// A missing group has nothing to read in an empty stream; that is no news about a shard nobody reads.
+/// A missing consumer group has no backlog if the stream is empty.
 fn has_backlog(wait: &DrainBlocker) -> bool {
     wait.reason != BlockReason::GroupMissing || wait.undelivered > 0
 }
 
-/// Whether any shard that producers are not told of has something unread.
+/// Returns whether any shard outside the producer routing has a backlog.
 pub(super) fn any_backlog(views: &BTreeMap<u32, ShardView>) -> bool {
     let shard_has_backlog =
         |view: &ShardView| matches!(view, ShardView::Stream(view) if view.backlog.iter().any(has_backlog));
     views.values().any(shard_has_backlog)
 }
 
-/// The answer of `/offsets`. `groups`: those that are coordinated on the stream, as far as it is known.
+/// Builds the `/offsets` response. `groups` are the stream's coordinated groups, if known.
 pub(super) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, ShardView>) -> OffsetsResponse {
     let (read_set, holders) = (group.read_set(), group.owners());
     let row = |(&shard_index, view): (&u32, &ShardView)| {
@@ -111,7 +111,7 @@ fn fill(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
     row.last_generated_id = Some(view.last_generated_id);
     row.entries_added = view.entries_added;
     row.memory_bytes = view.memory_bytes;
-    // Only of the group that was asked about the undelivered records are counted.
+    // The store counts undelivered messages only for the requested group.
     let own = view.groups.iter().find_map(|own| own.undelivered.map(|undelivered| (own, undelivered)));
     if let Some((own, undelivered)) = own {
         row.cursor = Some(own.cursor);
@@ -133,7 +133,7 @@ fn fill(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
     row.unread = unread.map(|wait| drain_wait(groups, wait)).collect();
 }
 
-/// The answer of `/consumption`.
+/// Builds the `/consumption` response.
 pub(super) fn consumption(group: &Group, pending: &Pending) -> ConsumptionResponse {
     let mut totals = ConsumptionTotals::default();
     let mut members = Vec::new();
@@ -206,7 +206,7 @@ fn sums(rows: &[ShardConsumption]) -> ConsumptionTotals {
 }
 
 fn sum_of(one: ConsumptionTotals, other: ConsumptionTotals) -> ConsumptionTotals {
-    // What is unknown adds nothing, and nothing but unknowns is unknown.
+    // The sum is unknown only if both values are.
     let sum = |one: Option<u64>, other: Option<u64>| match (one, other) {
         (Some(one), Some(other)) => Some(one.saturating_add(other)),
         (one, other) => one.or(other),

@@ -1,4 +1,4 @@
-//! What this crate builds on in actix 0.13: if one of these changes, the design has to.
+//! Pins the actix 0.13 behaviour that the design depends on.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -23,7 +23,7 @@ struct Panic;
 #[rtype(result = "()")]
 struct StartWork(oneshot::Receiver<()>);
 
-/// Records in which order things reach it.
+/// Reports the order in which it handles events.
 struct Recorder {
     seen: mpsc::UnboundedSender<String>,
     ended: Arc<AtomicUsize>,
@@ -76,13 +76,13 @@ fn recorder(arbiter: &Arbiter) -> (actix::Addr<Recorder>, mpsc::UnboundedReceive
 }
 
 #[test]
-fn a_spawned_future_leaves_the_actor_free_and_ends_in_the_actor() {
+fn spawned_future_does_not_block_messages() {
     in_system(async {
         let (actor, mut events, _) = recorder(&Arbiter::new());
         let (done, work) = oneshot::channel();
         actor.do_send(StartWork(work));
         actor.do_send(Note(1));
-        assert_eq!(events.recv().await.unwrap(), "note 1", "while the work is under way");
+        assert_eq!(events.recv().await.unwrap(), "note 1", "handled while the future is pending");
         done.send(()).unwrap();
         assert_eq!(events.recv().await.unwrap(), "work done");
         assert_eq!(events.recv().await.unwrap(), "stopped");
@@ -90,7 +90,7 @@ fn a_spawned_future_leaves_the_actor_free_and_ends_in_the_actor() {
 }
 
 #[test]
-fn a_flooded_mailbox_goes_ahead_of_completions() {
+fn mailbox_is_drained_before_futures() {
     in_system(async {
         let arbiter = Arbiter::new();
         let (actor, mut events, _) = recorder(&arbiter);
@@ -98,7 +98,7 @@ fn a_flooded_mailbox_goes_ahead_of_completions() {
         actor.do_send(StartWork(work));
         actor.do_send(Note(0));
         assert_eq!(events.recv().await.unwrap(), "note 0");
-        // The arbiter is kept busy while the completion becomes ready first and the notes come after it.
+        // Block the arbiter, complete the future, and only then send the messages.
         let (release, held) = std::sync::mpsc::channel::<()>();
         let (blocked, is_blocked) = oneshot::channel();
         arbiter.spawn_fn(move || {
@@ -114,12 +114,12 @@ fn a_flooded_mailbox_goes_ahead_of_completions() {
         for number in 1..=100 {
             assert_eq!(events.recv().await.unwrap(), format!("note {number}"));
         }
-        assert_eq!(events.recv().await.unwrap(), "work done", "this is why commands are kept outside");
+        assert_eq!(events.recv().await.unwrap(), "work done", "the reason requests use the inbox");
     });
 }
 
 #[test]
-fn do_send_ignores_the_capacity_that_try_send_respects() {
+fn do_send_ignores_mailbox_capacity() {
     in_system(async {
         let arbiter = Arbiter::new();
         let (actor, mut events, _) = recorder(&arbiter);
@@ -144,7 +144,7 @@ fn do_send_ignores_the_capacity_that_try_send_respects() {
 }
 
 #[test]
-fn a_panic_ends_the_actor_silently_drops_it_and_leaves_the_arbiter_alive() {
+fn panic_drops_actor_but_not_arbiter() {
     in_system(async {
         let arbiter = Arbiter::new();
         let (actor, mut events, ended) = recorder(&arbiter);
@@ -161,7 +161,7 @@ fn a_panic_ends_the_actor_silently_drops_it_and_leaves_the_arbiter_alive() {
 }
 
 #[test]
-fn a_system_that_stops_does_not_wait_for_arbiters() {
+fn system_stop_does_not_wait_for_arbiters() {
     let finished = Arc::new(AtomicBool::new(false));
     let seen = finished.clone();
     in_system(async move {
@@ -174,5 +174,5 @@ fn a_system_that_stops_does_not_wait_for_arbiters() {
         });
         is_started.await.unwrap();
     });
-    assert!(!finished.load(Ordering::SeqCst), "this is why every actor is counted at the gate");
+    assert!(!finished.load(Ordering::SeqCst), "the reason shutdown tracks every actor");
 }

@@ -1,4 +1,4 @@
-//! Turns that only renew leases take one round trip, and lose nothing by it.
+//! Lease renewal in a single round trip.
 
 use rsc_protocol::Status;
 
@@ -8,7 +8,7 @@ use super::redis_server::RedisServer;
 use super::{code, create, in_system, long_lease, orders, start, stored_group};
 use crate::Coordinator;
 
-/// A group of four shards, and a member that reads them all.
+/// Creates a group of four shards and a member that owns them all.
 async fn settled_member(coordinator: &Coordinator) -> Member {
     create(coordinator, &orders(), 4).await;
     let mut member = Member::new("m1");
@@ -20,7 +20,7 @@ async fn settled_member(coordinator: &Coordinator) -> Member {
 }
 
 #[test]
-fn a_heartbeat_that_changes_nothing_takes_one_call_and_is_recorded() {
+fn renews_lease_in_one_store_call() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::with_fast_path(server.store());
@@ -47,7 +47,7 @@ fn a_heartbeat_that_changes_nothing_takes_one_call_and_is_recorded() {
 }
 
 #[test]
-fn what_another_instance_has_decided_is_heard_in_the_next_answer() {
+fn response_reflects_peer_commit() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::with_fast_path(server.store());
@@ -61,7 +61,7 @@ fn what_another_instance_has_decided_is_heard_in_the_next_answer() {
 }
 
 #[test]
-fn a_renewal_whose_answer_is_lost_is_recorded_all_the_same() {
+fn persists_renewal_after_unknown_outcome() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::with_fast_path(server.store());
@@ -81,9 +81,8 @@ fn a_renewal_whose_answer_is_lost_is_recorded_all_the_same() {
     });
 }
 
-/// A Redis that is too far away for it costs one attempt in a while, and no heartbeat.
 #[test]
-fn after_an_attempt_in_vain_there_is_none_for_a_while() {
+fn backs_off_after_being_declined() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::with_fast_path(server.store());
@@ -99,13 +98,13 @@ fn after_an_attempt_in_vain_there_is_none_for_a_while() {
             member.heartbeat_ok(&coordinator, &orders()).await;
         }
         assert_eq!(store.calls("commit_at_once"), attempts + 1);
-        assert_eq!(ttl("PTTL", &[]), -1, "the critical section has taken the TTL off");
+        assert_eq!(ttl("PTTL", &[]), -1, "the locked path removes the TTL");
     });
 }
 
-/// The actor has a thread of its own, and all the time it needs to start with the first one alone.
+/// The pauses give the actor's thread time to start early if wake-ups were not coalesced.
 #[test]
-fn what_a_thread_brings_at_the_same_time_is_one_turn_also_if_the_first_caller_goes_away() {
+fn coalesces_requests_even_if_first_caller_disconnects() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::with_fast_path(server.store());
@@ -114,7 +113,8 @@ fn what_a_thread_brings_at_the_same_time_is_one_turn_also_if_the_first_caller_go
         let mut member = settled_member(&coordinator).await;
         let pause = || std::thread::sleep(std::time::Duration::from_millis(20));
         let mut sizes = Vec::new();
-        // An actor that has just ended a turn looks into its inbox by itself.
+        // Retry, because an actor that just finished a transaction checks its inbox without a
+        // wake-up.
         while sizes.last() != Some(&Some(4)) {
             assert!(sizes.len() < 10, "{sizes:?}");
             for _ in 0..3 {
@@ -128,7 +128,7 @@ fn what_a_thread_brings_at_the_same_time_is_one_turn_also_if_the_first_caller_go
 }
 
 #[test]
-fn leases_that_another_instance_renews_in_a_small_group_are_taken_in_without_loading_it() {
+fn applies_peer_renewals_without_full_reload() {
     in_system(async {
         super::metrics::install_recorder();
         let server = RedisServer::start();
@@ -145,6 +145,6 @@ fn leases_that_another_instance_renews_in_a_small_group_are_taken_in_without_loa
             || server.run::<Vec<String>>(redis::cmd("HKEYS").arg(&key)).concat().contains("write:");
         assert!(has_changelog());
         Member::new("m2").heartbeat_ok(&start(long_lease("c"), &server.store()), &orders()).await;
-        assert!(!has_changelog(), "who works alone cleans up with the next change");
+        assert!(!has_changelog(), "a sole writer removes the changelog");
     });
 }

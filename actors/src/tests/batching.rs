@@ -1,4 +1,4 @@
-//! One turn decides on everything that waits.
+//! Batching of queued requests into transactions.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::{
 };
 
 #[test]
-fn a_hundred_heartbeats_at_once_take_a_handful_of_turns() {
+fn batches_concurrent_heartbeats() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -34,15 +34,15 @@ fn a_hundred_heartbeats_at_once_take_a_handful_of_turns() {
         }
         let group = stored_group(&coordinator, &orders()).await;
         assert_eq!(group.live_members().count(), 100);
-        assert!(members.iter().all(|member| member.owned.len() == 1), "each has its shard");
+        assert!(members.iter().all(|member| member.owned.len() == 1), "one shard per member");
         wait_until_idle(&coordinator, &orders()).await;
         let status = coordinator.actor(&orders()).await.unwrap();
-        assert!(status.turns <= 40, "{} turns for 400 heartbeats", status.turns);
+        assert!(status.turns <= 40, "{} transactions for 400 heartbeats", status.turns);
     });
 }
 
 #[test]
-fn of_two_heartbeats_of_one_member_in_a_batch_the_older_gets_retry() {
+fn older_heartbeat_in_same_batch_gets_retry() {
     in_system(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
@@ -80,7 +80,7 @@ fn of_two_heartbeats_of_one_member_in_a_batch_the_older_gets_retry() {
 }
 
 #[test]
-fn a_full_queue_refuses_and_the_next_request_after_it_is_served() {
+fn full_inbox_rejects_then_recovers() {
     in_system(async {
         let store = FaultyStore::new(long_mutex_store());
         let mut settings = long_lease("a");
@@ -107,7 +107,7 @@ fn a_full_queue_refuses_and_the_next_request_after_it_is_served() {
 }
 
 #[test]
-fn a_caller_that_goes_away_disturbs_nothing() {
+fn commits_after_caller_disconnects() {
     in_system(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
@@ -120,11 +120,11 @@ fn a_caller_that_goes_away_disturbs_nothing() {
                 let (coordinator, group, mut member) = (coordinator.clone(), orders(), Member::new(&id));
                 tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &group).await })
             };
-            eventually("the turn waits for the store", || async { store.calls(call) > before }).await;
+            eventually("the transaction is blocked", || async { store.calls(call) > before }).await;
             heartbeat.abort();
             assert!(heartbeat.await.unwrap_err().is_cancelled());
             store.unblock(call);
-            eventually("the join is recorded all the same", || async {
+            eventually("the join is committed", || async {
                 stored_group(&coordinator, &orders()).await.members.contains_key(&id)
             })
             .await;
@@ -135,7 +135,7 @@ fn a_caller_that_goes_away_disturbs_nothing() {
 }
 
 #[test]
-fn a_batch_is_limited() {
+fn limits_batch_size() {
     in_system(async {
         let store = FaultyStore::new(long_mutex_store());
         let mut settings = long_lease("a");
@@ -159,11 +159,12 @@ fn a_batch_is_limited() {
         }
         wait_until_idle(&coordinator, &orders()).await;
         let status = coordinator.actor(&orders()).await.unwrap();
-        assert_eq!(status.last_batch_size, Some(500), "a thousand before them");
+        assert_eq!(status.last_batch_size, Some(500), "the previous batch took 1,000");
     });
 }
 
-/// Holds a turn up in *enter* until another heartbeat waits, and for `longer`; the sizes of the turns that then come.
+/// Blocks lock acquisition until a second heartbeat has been queued for `longer`. Returns the
+/// number of transactions and the size of the last batch.
 async fn run_with_late_arrival(lease: Duration, longer: Duration) -> (u64, Option<usize>) {
     let store = FaultyStore::new(long_mutex_store());
     let mut settings = long_lease("a");
@@ -191,16 +192,16 @@ async fn run_with_late_arrival(lease: Duration, longer: Duration) -> (u64, Optio
 }
 
 #[test]
-fn who_comes_while_the_mutex_is_taken_joins_the_turn() {
+fn request_arriving_during_lock_joins_batch() {
     in_system(async {
         let txns = run_with_late_arrival(Duration::from_secs(86_400), Duration::ZERO).await;
         assert_eq!(txns, (1, Some(2)));
     });
 }
 
-/// Its lease would be counted from a time long before it was sent.
+/// Otherwise its lease would start well before the request was sent.
 #[test]
-fn who_comes_long_after_redis_was_asked_for_the_time_has_a_turn_of_its_own() {
+fn request_does_not_join_batch_after_slow_lock() {
     in_system(async {
         let txns = run_with_late_arrival(Duration::from_secs(20), Duration::from_millis(21)).await;
         assert_eq!(txns, (2, Some(1)));

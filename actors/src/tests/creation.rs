@@ -1,4 +1,4 @@
-//! Creating streams and groups (protocol 3, 6, 8).
+//! Creating streams and groups.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ fn consumer_groups(server: &RedisServer, shards: u32) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Nothing of a group is left but perhaps a tombstone.
+/// Asserts that the group left no keys behind, except possibly a tombstone.
 fn assert_no_trace(server: &RedisServer, group: &rsc_protocol::GroupKey) {
     let keys = Keys::default();
     for name in [keys.metadata(group), keys.mutex(group), keys.history(group)] {
@@ -45,7 +45,7 @@ fn assert_no_trace(server: &RedisServer, group: &rsc_protocol::GroupKey) {
 }
 
 #[test]
-fn a_stream_comes_with_its_groups_and_their_consumer_groups_on_every_shard() {
+fn provisions_every_group_on_every_shard() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -69,7 +69,7 @@ fn a_stream_comes_with_its_groups_and_their_consumer_groups_on_every_shard() {
 }
 
 #[test]
-fn a_stream_without_further_wishes_has_the_default_count_and_one_group_of_its_name() {
+fn applies_default_count_and_group_name() {
     in_system(async {
         let coordinator = start(long_lease("a"), &memory_store());
         let mut request = stream_request(None, &[]);
@@ -80,7 +80,7 @@ fn a_stream_without_further_wishes_has_the_default_count_and_one_group_of_its_na
 }
 
 #[test]
-fn a_later_group_takes_the_streams_count() {
+fn new_group_inherits_shard_count() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -92,7 +92,7 @@ fn a_later_group_takes_the_streams_count() {
         let again = coordinator.create_group(&key("orders", "audit"), group_request(Some(3))).await;
         assert_eq!(code(again), "GROUP_ALREADY_EXISTS");
         assert_eq!(consumer_groups(&server, 3), vec![vec!["audit", "billing"]; 3]);
-        // An index that has forgotten the first group does not change the count.
+        // The count is inherited even if the index is lost.
         let keys = Keys::default();
         let _: i64 = server.run(redis::cmd("DEL").arg(keys.groups()));
         let third = coordinator.create_group(&key("orders", "third"), group_request(None)).await.unwrap();
@@ -101,7 +101,7 @@ fn a_later_group_takes_the_streams_count() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_and_leaves_nothing() {
+fn rejects_invalid_requests_before_writing() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
@@ -142,7 +142,7 @@ fn what_cannot_be_is_refused_and_leaves_nothing() {
 }
 
 #[test]
-fn another_group_of_the_prefix_that_is_in_motion_or_unreadable_stands_in_the_way() {
+fn rejects_creation_while_sibling_is_busy_or_unhealthy() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -174,7 +174,7 @@ fn another_group_of_the_prefix_that_is_in_motion_or_unreadable_stands_in_the_way
 }
 
 #[test]
-fn of_parallel_creations_of_one_group_exactly_one_succeeds() {
+fn only_one_concurrent_creation_succeeds() {
     in_system(async {
         let server = RedisServer::start();
         let instances = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
@@ -196,7 +196,7 @@ fn of_parallel_creations_of_one_group_exactly_one_succeeds() {
 }
 
 #[test]
-fn parallel_creations_of_different_groups_of_one_prefix_agree_on_the_count() {
+fn concurrent_creations_agree_on_shard_count() {
     in_system(async {
         let server = RedisServer::start();
         let instances = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
@@ -212,7 +212,7 @@ fn parallel_creations_of_different_groups_of_one_prefix_agree_on_the_count() {
 }
 
 #[test]
-fn a_creation_that_cannot_be_provisioned_is_undone_wholly() {
+fn rolls_back_when_provisioning_fails() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -233,7 +233,7 @@ fn a_creation_that_cannot_be_provisioned_is_undone_wholly() {
 }
 
 #[test]
-fn an_undone_creation_does_not_forget_what_the_deleted_group_had_reached() {
+fn rollback_preserves_tombstone() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -255,7 +255,7 @@ fn an_undone_creation_does_not_forget_what_the_deleted_group_had_reached() {
 }
 
 #[test]
-fn a_creation_with_lost_answers_is_complete_or_leaves_nothing() {
+fn completes_or_rolls_back_after_store_faults() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store_with(Duration::from_secs(3_600)));
@@ -291,7 +291,7 @@ fn a_creation_with_lost_answers_is_complete_or_leaves_nothing() {
         for (call, fault, expected) in fails {
             store.fail_next(call, fault);
             if call == "provision" {
-                // It is tried twice.
+                // Provisioning is retried once.
                 store.fail_next(call, fault);
             }
             let rejected = coordinator.create_group(&orders(), group_request(Some(2))).await;
@@ -299,7 +299,7 @@ fn a_creation_with_lost_answers_is_complete_or_leaves_nothing() {
             assert!(store.all_faults_fired());
             assert_no_trace(&server, &orders());
         }
-        // The streams exist and only that could not be recorded: the group is completed by itself.
+        // Only the final commit fails, so the actor completes the creation.
         store.fail_next("commit", Fault::NotSent);
         let rejected = coordinator.create_group(&orders(), group_request(Some(2))).await;
         assert_eq!(code(rejected), "REDIS_UNAVAILABLE");
@@ -312,7 +312,7 @@ fn a_creation_with_lost_answers_is_complete_or_leaves_nothing() {
 }
 
 #[test]
-fn provisioning_that_outlasts_the_mutex_keeps_it() {
+fn renews_mutexes_during_slow_provisioning() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -324,13 +324,13 @@ fn provisioning_that_outlasts_the_mutex_keeps_it() {
                 async move { creator.create_group(&orders(), group_request(Some(2))).await },
             )
         };
-        // Renewed each third of the TTL: four times is longer than it.
+        // Four renewals, a third of the TTL apart, outlast the TTL.
         eventually("the mutexes were renewed", || async {
             store.calls("renew") >= 4 && store.calls("renew_stream") >= 5
         })
         .await;
         let response = Member::new("m1").heartbeat(&other, &orders()).await.unwrap();
-        assert_eq!(response.status, Status::Retry, "nobody is admitted before the streams exist");
+        assert_eq!(response.status, Status::Retry, "members cannot join before the streams exist");
         assert_eq!(code(other.routing(&orders()).await), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
         let parallel = other.create_group(&key("orders", "audit"), group_request(None)).await;
         assert_eq!(code(parallel), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
@@ -341,7 +341,7 @@ fn provisioning_that_outlasts_the_mutex_keeps_it() {
 }
 
 #[test]
-fn a_creation_whose_coordinator_was_killed_is_completed_by_another() {
+fn peer_completes_interrupted_creation() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -373,7 +373,7 @@ fn a_creation_whose_coordinator_was_killed_is_completed_by_another() {
 }
 
 #[test]
-fn a_creation_goes_on_when_its_caller_goes_away() {
+fn continues_after_caller_disconnects() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -396,7 +396,7 @@ fn a_creation_goes_on_when_its_caller_goes_away() {
 }
 
 #[test]
-fn streams_are_left_alone_where_provisioning_is_off() {
+fn creates_no_streams_if_provisioning_is_disabled() {
     in_system(async {
         let server = RedisServer::start();
         let mut settings = long_lease("a");

@@ -1,4 +1,4 @@
-//! Deleting a group (protocol 3).
+//! Deleting and recreating groups.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use super::{
 };
 
 #[test]
-fn a_group_with_live_members_needs_force_and_comes_back_above_itself() {
+fn active_group_needs_force_and_is_recreated_with_higher_versions() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -42,9 +42,9 @@ fn a_group_with_live_members_needs_force_and_comes_back_above_itself() {
     });
 }
 
-/// Redis lost everything, and this instance has never served the group: only its members tell that there was one.
+/// After total data loss, a heartbeat is a new instance's only evidence that the group existed.
 #[test]
-fn a_group_in_place_of_one_that_was_lost_without_a_trace_waits_for_its_readers() {
+fn recreated_group_waits_for_orphaned_leases() {
     in_system(async {
         let lost = start(long_lease("a"), &memory_store());
         create(&lost, &orders(), 4).await;
@@ -63,7 +63,7 @@ fn a_group_in_place_of_one_that_was_lost_without_a_trace_waits_for_its_readers()
             assert_eq!(response.assignment.assigned_shards, [], "others may be reading");
             assert_eq!(response.assignment.pending_shards.len(), 4);
         }
-        eventually("their leases are over", async || {
+        eventually("the orphaned leases expire", async || {
             next.heartbeat_ok(&coordinator, &orders()).await.assignment.assigned_shards.len() == 4
         })
         .await;
@@ -71,9 +71,8 @@ fn a_group_in_place_of_one_that_was_lost_without_a_trace_waits_for_its_readers()
     });
 }
 
-/// Who only wants to join has read nothing.
 #[test]
-fn a_group_that_somebody_wanted_to_join_before_it_was_there_grants_at_once() {
+fn join_before_creation_does_not_delay_grants() {
     in_system(async {
         let coordinator = start(long_lease("a"), &memory_store());
         let mut member = Member::new("early");
@@ -86,7 +85,7 @@ fn a_group_that_somebody_wanted_to_join_before_it_was_there_grants_at_once() {
 }
 
 #[test]
-fn who_asks_and_why_must_be_said() {
+fn requires_requester_and_reason() {
     in_system(async {
         let coordinator = start(long_lease("a"), &memory_store());
         create(&coordinator, &orders(), 4).await;
@@ -102,12 +101,12 @@ fn who_asks_and_why_must_be_said() {
 }
 
 #[test]
-fn members_whose_lease_is_over_do_not_stand_in_the_way() {
+fn expired_members_do_not_block_deletion() {
     in_system(async {
         let store = memory_store();
         let mut settings = settings("a");
         settings.timing.member_lease_ttl_ms = 1_000;
-        // One tick, and then none for an hour: deleting does its own maintenance.
+        // Allow only one tick, so that the deletion must run maintenance itself.
         settings.tick_interval = Duration::from_secs(3_600);
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 4).await;
@@ -123,8 +122,8 @@ fn members_whose_lease_is_over_do_not_stand_in_the_way() {
         eventually("the lease is over", || async { last_heartbeat.elapsed() > Duration::from_millis(1_020) })
             .await;
         let group = stored_group(&coordinator, &orders()).await;
-        assert!(group.members["m1"].is_live(), "nobody has looked");
-        // In service, unless the machine stood still meanwhile: then a lease later.
+        assert!(group.members["m1"].is_live(), "maintenance has not run");
+        // Retry in case a pause of the test machine started a grace period.
         eventually("it can be deleted", || async {
             coordinator.delete_group(&orders(), delete_request(false)).await.is_ok()
         })
@@ -133,7 +132,7 @@ fn members_whose_lease_is_over_do_not_stand_in_the_way() {
 }
 
 #[test]
-fn what_waits_behind_a_deletion_is_answered_as_for_a_deleted_group() {
+fn requests_queued_behind_deletion_find_no_group() {
     in_system(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
@@ -170,7 +169,7 @@ fn what_waits_behind_a_deletion_is_answered_as_for_a_deleted_group() {
 }
 
 #[test]
-fn a_deletion_whose_answer_is_lost_happens_once_and_says_so() {
+fn deletes_once_after_unknown_outcome() {
     in_system(async {
         let server = RedisServer::start();
         for fault in [Fault::ReplyLost, Fault::RequestLost] {
@@ -194,7 +193,7 @@ fn a_deletion_whose_answer_is_lost_happens_once_and_says_so() {
 }
 
 #[test]
-fn a_group_deleted_by_another_instance_is_let_go() {
+fn actor_stops_after_peer_deletes_group() {
     in_system(async {
         let server = RedisServer::start();
         let (one, other) = (start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store()));
@@ -205,7 +204,7 @@ fn a_group_deleted_by_another_instance_is_let_go() {
         let response = member.heartbeat(&one, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
         eventually("the actor lets go", || async { one.services().registry.groups().is_empty() }).await;
-        // Deleted and created again between two requests is another group to the member.
+        // A group recreated between two heartbeats does not know the member.
         create(&one, &orders(), 4).await;
         member.heartbeat_ok(&one, &orders()).await;
         other.delete_group(&orders(), delete_request(true)).await.unwrap();
@@ -217,7 +216,7 @@ fn a_group_deleted_by_another_instance_is_let_go() {
 }
 
 #[test]
-fn what_is_asked_after_a_deletion_was_answered_is_about_what_comes_then() {
+fn group_can_be_recreated_immediately() {
     in_system(async {
         let coordinator = start(long_lease("a"), &memory_store());
         for _ in 0..200 {
@@ -229,7 +228,7 @@ fn what_is_asked_after_a_deletion_was_answered_is_about_what_comes_then() {
 }
 
 #[test]
-fn a_missing_record_can_be_deleted_by_an_instance_that_only_knows_the_index() {
+fn deletes_missing_group_known_only_from_index() {
     in_system(async {
         let server = RedisServer::start();
         let one = start(long_lease("a"), &server.store());
@@ -245,9 +244,10 @@ fn a_missing_record_can_be_deleted_by_an_instance_that_only_knows_the_index() {
     });
 }
 
-/// Nobody's memory of the old group may look like one of the new: a member without instance id would be taken for the new one's.
+/// With reused epochs, an old member without an instance ID could pass for a member of the new
+/// group.
 #[test]
-fn a_group_whose_record_was_lost_comes_back_above_itself_whoever_deletes_it() {
+fn versions_increase_after_peer_deletes_missing_group() {
     in_system(async {
         for is_history_lost in [false, true] {
             let server = RedisServer::start();
@@ -275,7 +275,7 @@ fn a_group_whose_record_was_lost_comes_back_above_itself_whoever_deletes_it() {
                 assert_eq!(
                     recreated.metadata_version,
                     before.metadata_version + 1,
-                    "no higher than it must be"
+                    "the history gives an exact bound"
                 );
             }
             for member in &mut members {

@@ -1,4 +1,4 @@
-//! What operators are told whose request has no certain end: never that nothing was done where it may have been.
+//! Admin operations that may have been applied must be reported as in doubt.
 
 use std::time::{Duration, Instant};
 
@@ -15,13 +15,13 @@ use super::{
 };
 use crate::CoordinatorError;
 
-/// The refusal, which must leave it open whether it was done; what it says.
+/// Asserts an in-doubt error that contains all `fragments`, and returns its text.
 fn assert_in_doubt<T: std::fmt::Debug>(result: Result<T, CoordinatorError>, fragments: &[&str]) -> String {
     let error = result.expect_err("refused");
     assert!(error.in_doubt.is_some(), "{error:?}");
     let text = error.text();
     assert!(fragments.iter().all(|word| text.contains(word)), "{text}");
-    assert!(!text.contains("try again"), "one looks first: {text}");
+    assert!(!text.contains("try again"), "must not suggest a blind retry: {text}");
     text
 }
 
@@ -43,14 +43,14 @@ fn scale_request(target: i64) -> ScaleRequest {
 }
 
 #[test]
-fn a_deletion_whose_answer_is_lost_and_cannot_be_looked_up_may_have_happened() {
+fn unverifiable_deletion_is_in_doubt() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         for fault in [Fault::ReplyLost, Fault::RequestLost] {
             create(&coordinator, &orders(), 1).await;
-            // The deletion's own enter goes well, the look afterwards does not.
+            // The first load succeeds; the reload after the deletion fails.
             store.fail_next("enter", Fault::Pass);
             store.fail_next("enter", Fault::NotSent);
             store.fail_next("delete", fault);
@@ -63,7 +63,7 @@ fn a_deletion_whose_answer_is_lost_and_cannot_be_looked_up_may_have_happened() {
                 assert_definite(coordinator.group(&orders()).await);
             }
         }
-        // What never left has certainly not happened.
+        // A request that was never sent definitely failed.
         store.fail_next("delete", Fault::NotSent);
         let error = assert_definite(coordinator.delete_group(&orders(), delete_request(true)).await);
         assert!(error.text().contains("try again"), "{error:?}");
@@ -71,7 +71,7 @@ fn a_deletion_whose_answer_is_lost_and_cannot_be_looked_up_may_have_happened() {
 }
 
 #[test]
-fn an_eviction_whose_answer_is_lost_may_have_happened() {
+fn unverifiable_eviction_is_in_doubt() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -84,19 +84,19 @@ fn an_eviction_whose_answer_is_lost_may_have_happened() {
         store.fail_next("commit", Fault::ReplyLost);
         let response = coordinator.evict(&orders(), "m1", request()).await;
         assert_in_doubt(response, &["member m1 may have been evicted", "/members"]);
-        coordinator.evict(&orders(), "m1", request()).await.expect("to ask again does no harm");
+        coordinator.evict(&orders(), "m1", request()).await.expect("eviction is idempotent");
     });
 }
 
 #[test]
-fn a_creation_that_may_be_there_or_is_completed_by_itself_is_not_called_refused() {
+fn creation_that_may_complete_is_in_doubt() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         let fragments =
             ["group", "billing", "may have been created", "/coord/v1/streams/orders/groups/billing"];
-        // The answer is lost, and the look at the key fails.
+        // The reply is lost and the follow-up read fails.
         store.fail_next("read", Fault::Pass);
         store.fail_next("read", Fault::NotSent);
         store.fail_next("create", Fault::ReplyLost);
@@ -104,22 +104,20 @@ fn a_creation_that_may_be_there_or_is_completed_by_itself_is_not_called_refused(
         let is_there = || async { !stored_group(&coordinator, &orders()).await.provisioning_pending };
         eventually("it is completed", is_there).await;
         coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
-        // Its streams could not be created, and it could not be undone.
-        // It is tried twice.
+        // Both provisioning attempts fail, and so does the rollback.
         store.fail_next("provision", Fault::NotSent);
         store.fail_next("provision", Fault::NotSent);
         store.fail_next("delete", Fault::NotSent);
         assert_in_doubt(coordinator.create_group(&orders(), group_request(Some(2))).await, &fragments);
         eventually("it is completed", is_there).await;
         coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
-        // The same, and a look settles that it was undone.
-        // It is tried twice.
+        // As above, but a read confirms that the rollback succeeded.
         store.fail_next("provision", Fault::NotSent);
         store.fail_next("provision", Fault::NotSent);
         store.fail_next("delete", Fault::ReplyLost);
         assert_definite(coordinator.create_group(&orders(), group_request(Some(2))).await);
         assert_definite(coordinator.group(&orders()).await);
-        // Two at once, of which one could not be completed.
+        // One of two groups cannot be activated.
         store.fail_next("commit", Fault::Pass);
         store.fail_next("commit", Fault::NotSent);
         let response = coordinator.create_stream("orders", stream_request(Some(2), &["a", "b"])).await;
@@ -130,13 +128,13 @@ fn a_creation_that_may_be_there_or_is_completed_by_itself_is_not_called_refused(
 }
 
 #[test]
-fn a_migration_that_is_recorded_goes_on_though_the_request_failed() {
+fn prepared_migration_survives_failed_request() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(settings("a"), &store);
         create(&coordinator, &orders(), 1).await;
-        // It is tried twice.
+        // Provisioning is retried once.
         store.fail_next("provision", Fault::NotSent);
         store.fail_next("provision", Fault::NotSent);
         let text = assert_in_doubt(
@@ -147,22 +145,21 @@ fn a_migration_that_is_recorded_goes_on_though_the_request_failed() {
             ],
         );
         let group = stored_group(&coordinator, &orders()).await;
-        let id = group.active_resharding_id.expect("it is recorded");
+        let id = group.active_resharding_id.expect("the migration is stored");
         assert!(text.contains(&id), "{text}");
-        // It is not lost by the answer: somebody has to be at work on it.
-        coordinator.scale("orders", None, scale_request(2)).await.expect("asking again carries it on");
+        coordinator.scale("orders", None, scale_request(2)).await.expect("repeating the request resumes it");
         assert_eq!(stored_group(&coordinator, &orders()).await.shard_count, 2);
     });
 }
 
 #[test]
-fn a_preparation_that_was_taken_back_has_certainly_not_happened() {
+fn undone_migration_is_not_in_doubt() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 1).await;
-        // Decided in two enters: the one for the step, and the look after its commit was lost.
+        // The first load succeeds; the reload after the lost reply fails.
         store.fail_next("enter", Fault::Pass);
         store.fail_next("enter", Fault::NotSent);
         store.fail_next("commit", Fault::ReplyLost);
@@ -174,7 +171,7 @@ fn a_preparation_that_was_taken_back_has_certainly_not_happened() {
 }
 
 #[test]
-fn nobody_waits_longer_than_a_third_of_a_lease_for_a_silent_store() {
+fn times_out_within_a_third_of_a_lease() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -182,7 +179,7 @@ fn nobody_waits_longer_than_a_third_of_a_lease_for_a_silent_store() {
         settings.timing.member_lease_ttl_ms = 9_000;
         let coordinator = start(settings, &store);
         create(&coordinator, &key("other", "g"), 1).await;
-        // What is read under the stream's mutex is no good any more when that has run out.
+        // Blocking the index read outlasts the stream mutex, so that creation is abandoned.
         for (call, is_created) in [
             ("index", false),
             ("lock_stream", true),
@@ -195,13 +192,13 @@ fn nobody_waits_longer_than_a_third_of_a_lease_for_a_silent_store() {
             let started = Instant::now();
             let response = coordinator.create_group(&orders(), group_request(Some(1))).await;
             assert!(started.elapsed() < Duration::from_secs(3), "{call}: {:?}", started.elapsed());
-            let error = response.expect_err("nobody has answered");
+            let error = response.expect_err("the request times out");
             assert_eq!((error.code, error.in_doubt.is_some()), (ErrorCode::RedisUnavailable, true));
             store.unblock(call);
             if !is_created {
                 continue;
             }
-            eventually("it is created after all", async || {
+            eventually("the creation completes", async || {
                 coordinator.group(&orders()).await.is_ok_and(|group| !group.provisioning_pending)
             })
             .await;
@@ -225,9 +222,8 @@ fn nobody_waits_longer_than_a_third_of_a_lease_for_a_silent_store() {
     });
 }
 
-/// Long work on a store that answers is no silence.
 #[test]
-fn work_that_gets_on_is_waited_for() {
+fn progress_resets_timeout() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -243,10 +239,10 @@ fn work_that_gets_on_is_waited_for() {
             })
         };
         for count in 1..=groups.len() {
-            eventually("the next one's turn comes", async || store.calls("provision") == count).await;
+            eventually("the next group is provisioned", async || store.calls("provision") == count).await;
             tokio::time::sleep(Duration::from_millis(800)).await;
             store.block("provision");
         }
-        creation.await.unwrap().expect("no step took as long as nobody waits");
+        creation.await.unwrap().expect("no single step exceeds the timeout");
     });
 }

@@ -1,4 +1,4 @@
-//! A store that counts, fails and waits on demand, in front of a real one.
+//! A store wrapper that counts, fails and blocks calls.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
@@ -16,20 +16,19 @@ use rsc_store::{
 };
 use tokio::sync::watch;
 
-/// What happens to one call.
+/// The fault to inject into one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// None: the call goes well, and the next fault is for a later one.
+    /// The call succeeds. Used to aim the next fault at a later call.
     Pass,
-    /// The call reaches the store and its answer is lost; what notices that can be held as `lost`.
+    /// The call is executed but its reply is lost. For writes, `block("lost")` delays the error.
     ReplyLost,
-    /// The call is lost on its way; nobody knows that.
+    /// The call is not executed, but the caller cannot know that.
     RequestLost,
-    /// The call is certainly not made.
+    /// The call is not executed, and the caller knows it.
     NotSent,
 }
 
-/// The wrapper.
 pub(crate) struct FaultyStore {
     inner: Arc<dyn GroupStore>,
     calls: Mutex<BTreeMap<&'static str, usize>>,
@@ -40,16 +39,15 @@ pub(crate) struct FaultyStore {
 }
 
 fn injected_error() -> StoreError {
-    StoreError::Unavailable("a fault of the test".to_owned())
+    StoreError::Unavailable("injected fault".to_owned())
 }
 
 impl FaultyStore {
-    /// Every turn takes a critical section: what a test does to `enter` and `commit` happens to heartbeats, too.
+    /// Wraps `inner` with the fast path disabled, so that every heartbeat locks and commits.
     pub(crate) fn new(inner: Arc<dyn GroupStore>) -> Arc<Self> {
         Arc::new(Self::with(inner, false))
     }
 
-    /// Turns that renew leases take none, as with the store itself.
     pub(crate) fn with_fast_path(inner: Arc<dyn GroupStore>) -> Arc<Self> {
         Arc::new(Self::with(inner, true))
     }
@@ -65,43 +63,39 @@ impl FaultyStore {
         }
     }
 
-    /// Calls of one kind so far.
+    /// Returns how many calls named `call` have started.
     pub(crate) fn calls(&self, call: &str) -> usize {
         self.calls.lock().unwrap().get(call).copied().unwrap_or(0)
     }
 
-    /// All calls so far.
     pub(crate) fn all_calls(&self) -> usize {
         self.calls.lock().unwrap().values().sum()
     }
 
-    /// Puts a fault on one of the next calls of this kind.
+    /// Queues a fault. Each call named `call` consumes one.
     pub(crate) fn fail_next(&self, call: &'static str, fault: Fault) {
         self.faults.lock().unwrap().entry(call).or_default().push_back(fault);
     }
 
-    /// Whether every fault has happened.
     pub(crate) fn all_faults_fired(&self) -> bool {
         self.faults.lock().unwrap().values().all(VecDeque::is_empty)
     }
 
-    /// Takes all faults away.
     pub(crate) fn clear_faults(&self) {
         self.faults.lock().unwrap().clear();
     }
 
-    /// Cuts this instance off from the store, or joins it again.
+    /// While disconnected, every call fails with [`Fault::NotSent`].
     pub(crate) fn set_disconnected(&self, disconnected: bool) {
         self.disconnected.store(disconnected, Ordering::SeqCst);
     }
 
-    /// Makes every call of this kind wait before it is made. Those that wait already go on: unlike between `let_go` and `hold`, no later one
-    /// slips through with them.
+    /// Blocks future calls named `call`. Calling this again releases only the calls already
+    /// blocked.
     pub(crate) fn block(&self, call: &'static str) {
         self.gates.lock().unwrap().insert(call, watch::channel(true).0);
     }
 
-    /// Lets the calls go on.
     pub(crate) fn unblock(&self, call: &'static str) {
         if let Some(gate) = self.gates.lock().unwrap().remove(call) {
             let _no_waiters = gate.send(false);
@@ -110,7 +104,7 @@ impl FaultyStore {
 
     async fn pass_gate(&self, call: &'static str) {
         let gate = self.gates.lock().unwrap().get(call).map(watch::Sender::subscribe);
-        // Only now: a test that sees the count knows at which gate the call stands.
+        // Count after subscribing, so that a test that sees the count knows the call is blocked.
         *self.calls.lock().unwrap().entry(call).or_default() += 1;
         if let Some(mut gate) = gate {
             let _unblocked = gate.wait_for(|held| !held).await;
@@ -213,7 +207,7 @@ impl GroupStore for FaultyStore {
             outcome
         };
         let outcome = self.write("commit_replicated", commit).await;
-        // As the store does: of what is not answered nobody has heard that replicas have it.
+        // Like the real store, report a shortfall if there was no reply.
         let has_reply = !matches!(outcome, WriteOutcome::Unknown(_) | WriteOutcome::NotApplied(_));
         (outcome, if has_reply { reported } else { Some(ReplicaShortfall { required: 1, confirmed: 0 }) })
     }

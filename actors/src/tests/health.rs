@@ -1,4 +1,4 @@
-//! Records that are missing, unreadable or somebody else's (protocol 2, 3).
+//! Missing, corrupt and colliding metadata.
 
 use rsc_protocol::Status;
 use rsc_protocol::keys::Keys;
@@ -11,13 +11,13 @@ use super::{
 };
 
 #[test]
-fn a_deleted_key_fails_closed_and_a_restored_one_goes_on_with_nobody_expired() {
+fn missing_key_fails_closed_and_restore_expires_no_members() {
     in_system(async {
         metrics::install_recorder();
         let restored = metrics::counter("rsc_out_of_service_total cause=key_came_back");
         let server = RedisServer::start();
         let mut settings = settings("a");
-        // Everything between the key's return and the last line happens within one lease.
+        // Long enough for the test to finish within the grace period after the restore.
         settings.timing.member_lease_ttl_ms = 3_000;
         let lease = std::time::Duration::from_millis(3_000);
         let coordinator = start(settings, &server.store());
@@ -53,7 +53,7 @@ fn a_deleted_key_fails_closed_and_a_restored_one_goes_on_with_nobody_expired() {
         let other = Member::new("m3").heartbeat(&coordinator, &orders()).await.unwrap();
         assert_eq!(other.status, Status::Ok);
         let group = stored_group(&coordinator, &orders()).await;
-        assert!(group.members["m1"].is_live(), "out of service: nobody is expired");
+        assert!(group.members["m1"].is_live(), "expiry is suspended");
         assert!(metrics::counter("rsc_out_of_service_total cause=key_came_back") > restored);
         member.heartbeat_ok(&coordinator, &orders()).await;
         let status = coordinator.actor(&orders()).await.unwrap();
@@ -62,7 +62,7 @@ fn a_deleted_key_fails_closed_and_a_restored_one_goes_on_with_nobody_expired() {
 }
 
 #[test]
-fn everything_gone_at_once_is_missing_for_whoever_knew_the_group() {
+fn flushed_group_is_missing_for_instance_that_served_it() {
     in_system(async {
         let server = RedisServer::start();
         let (serving, fresh) =
@@ -75,19 +75,22 @@ fn everything_gone_at_once_is_missing_for_whoever_knew_the_group() {
         assert_eq!(code(member.clone().heartbeat(&serving, &orders()).await), "GROUP_METADATA_MISSING");
         let created = serving.create_group(&orders(), group_request(None)).await;
         assert_eq!(code(created), "GROUP_METADATA_MISSING");
-        // The operator's way out.
+        // The operator recovers by deleting and recreating the group.
         let deleted = serving.delete_group(&orders(), delete_request(false)).await.unwrap();
         assert!(!deleted.healthy);
-        assert_eq!(deleted.metadata_version, member.version, "what was last seen of it");
+        assert_eq!(deleted.metadata_version, member.version, "the last cached version");
         create(&serving, &orders(), 4).await;
-        assert!(stored_group(&serving, &orders()).await.metadata_version > member.version, "it starts above");
+        assert!(
+            stored_group(&serving, &orders()).await.metadata_version > member.version,
+            "versions increase"
+        );
         let response = member.heartbeat(&fresh, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
     });
 }
 
 #[test]
-fn an_emptied_redis_does_not_make_the_overview_green() {
+fn flushed_group_is_listed_as_unhealthy() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -102,7 +105,7 @@ fn an_emptied_redis_does_not_make_the_overview_green() {
 }
 
 #[test]
-fn an_unreadable_record_is_shown_and_refused_and_never_written_over() {
+fn corrupt_metadata_is_reported_and_never_overwritten() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -118,7 +121,7 @@ fn an_unreadable_record_is_shown_and_refused_and_never_written_over() {
             [("aggregate", "{"), ("schemaVersion", "2"), ("revision", "77"), ("layoutVersion", "9")]
         {
             set(field, value);
-            set("writeId", "somebody");
+            set("writeId", "external");
             let before: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
             let rejected = member.heartbeat(&coordinator, &orders()).await.unwrap_err();
             assert_eq!(rejected.code.as_str(), "GROUP_METADATA_CORRUPT", "{field}");
@@ -131,7 +134,8 @@ fn an_unreadable_record_is_shown_and_refused_and_never_written_over() {
             assert!(!list.groups[0].healthy, "{field}");
             assert_eq!(server.run::<Vec<u8>>(redis::cmd("DUMP").arg(&metadata)), before, "{field}");
             server.restore_metadata(&orders(), &dump);
-            // From the second time on the restored record is older than this coordinator's last commit.
+            // After the first iteration, the restore is a rollback and starts a metadata
+            // correction.
             let response = member.heartbeat(&coordinator, &orders()).await.unwrap();
             assert!(matches!(response.status, Status::Ok | Status::RevokePending), "{field}: {response:?}");
             let healthy = coordinator.actor(&orders()).await.unwrap();
@@ -141,7 +145,7 @@ fn an_unreadable_record_is_shown_and_refused_and_never_written_over() {
 }
 
 #[test]
-fn a_key_of_another_type_is_corrupt_until_it_is_deleted_by_force() {
+fn wrong_key_type_requires_forced_deletion() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -161,7 +165,7 @@ fn a_key_of_another_type_is_corrupt_until_it_is_deleted_by_force() {
 }
 
 #[test]
-fn a_pair_with_the_same_key_is_like_a_group_never_created() {
+fn colliding_name_is_not_found() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -176,7 +180,7 @@ fn a_pair_with_the_same_key_is_like_a_group_never_created() {
         let deleted = coordinator.delete_group(&shadow, delete_request(true)).await;
         assert_eq!(code(deleted), "GROUP_NOT_FOUND");
         Member::new("m1").heartbeat_ok(&coordinator, &owner).await;
-        // Once the owner is deleted the other may have the key, above what the owner had reached.
+        // After the owner is deleted, the other name can use the key, with higher versions.
         let reached = stored_group(&coordinator, &owner).await;
         coordinator.delete_group(&owner, delete_request(true)).await.unwrap();
         create(&coordinator, &shadow, 4).await;
@@ -187,7 +191,7 @@ fn a_pair_with_the_same_key_is_like_a_group_never_created() {
 }
 
 #[test]
-fn a_ttl_on_the_key_is_removed_by_a_turn_that_has_nothing_else_to_write() {
+fn removes_ttl_from_metadata_key() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -196,7 +200,7 @@ fn a_ttl_on_the_key_is_removed_by_a_turn_that_has_nothing_else_to_write() {
         let ttl = || server.run::<i64>(redis::cmd("PTTL").arg(&metadata));
         let _: i64 = server.run(redis::cmd("EXPIRE").arg(&metadata).arg(1_000));
         assert!(ttl() > 0);
-        let mut unknown_member = Member::new("nobody");
+        let mut unknown_member = Member::new("unknown");
         unknown_member.epoch = 9;
         let response = unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
@@ -235,7 +239,7 @@ fn reads_never_take_the_mutex_and_never_write() {
 }
 
 #[test]
-fn an_invariant_that_does_not_hold_is_counted_and_stops_nothing() {
+fn invariant_violation_is_counted_but_not_fatal() {
     in_system(async {
         metrics::install_recorder();
         let violations = || metrics::counter("rsc_invariant_violation_total invariant=one-holder");

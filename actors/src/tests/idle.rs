@@ -1,4 +1,4 @@
-//! An idle group costs Redis nothing; a tick comes when something is due and not before.
+//! An idle group makes no store calls until a deadline is due.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use super::{
     wait_until_idle,
 };
 
-/// Waits for the supervisor's first look at the index, which is not the group's doing.
+/// Waits for the supervisor's first index read, so that it is not counted against the group.
 async fn wait_for_index_refresh(store: &FaultyStore) {
     eventually("the index was read", || async { store.calls("index") == 1 }).await;
 }
 
-/// Lets time pass in small steps; long against the tick interval of 50 ms.
+/// Sleeps for eight tick intervals.
 async fn sleep_many_ticks() {
     for _ in 0..20 {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -22,16 +22,16 @@ async fn sleep_many_ticks() {
 }
 
 #[test]
-fn a_group_without_members_makes_no_store_calls() {
+fn empty_group_makes_no_store_calls() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let mut settings = settings("a");
-        // In service after 200 ms: that a tick does not come must not be owed to the start.
+        // Keep the startup grace period short, so that it cannot be what suppresses ticks.
         settings.timing.member_lease_ttl_ms = 200;
         let coordinator = start(settings, &store);
         wait_for_index_refresh(&store).await;
         create(&coordinator, &orders(), 4).await;
-        let mut unknown_member = Member::new("stranger");
+        let mut unknown_member = Member::new("unknown");
         unknown_member.epoch = 7;
         unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
         wait_until_idle(&coordinator, &orders()).await;
@@ -42,7 +42,7 @@ fn a_group_without_members_makes_no_store_calls() {
 }
 
 #[test]
-fn a_group_whose_members_are_alive_waits_for_the_earliest_lease_end() {
+fn does_not_tick_before_first_lease_expiry() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
@@ -57,7 +57,7 @@ fn a_group_whose_members_are_alive_waits_for_the_earliest_lease_end() {
 }
 
 #[test]
-fn the_tick_expires_a_silent_member_and_then_the_group_is_idle() {
+fn tick_expires_member_then_goes_idle() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let mut settings = settings("a");
@@ -82,12 +82,12 @@ fn the_tick_expires_a_silent_member_and_then_the_group_is_idle() {
 }
 
 #[test]
-fn names_that_nobody_created_leave_nothing_behind() {
+fn unknown_groups_start_no_actors() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
         for n in 0..200 {
-            let group = super::key("nobody", &format!("g{n}"));
+            let group = super::key("unknown", &format!("g{n}"));
             let response = Member::new("m1").heartbeat(&coordinator, &group).await.unwrap();
             assert_eq!(response.status, rsc_protocol::Status::UnknownMemberId);
             assert_eq!(response.metadata_version, 0);

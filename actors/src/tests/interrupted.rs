@@ -1,4 +1,4 @@
-//! Work that is cut short, comes late, or meets what happened meanwhile.
+//! Operations that are interrupted, delayed or overtaken by concurrent changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ async fn is_listed(coordinator: &Coordinator) -> bool {
 }
 
 #[test]
-fn a_deletion_that_finds_lost_writes_is_refused_and_they_are_recorded_without_further_requests() {
+fn deletion_after_lost_writes_fails_and_starts_correction() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -36,11 +36,11 @@ fn a_deletion_that_finds_lost_writes_is_refused_and_they_are_recorded_without_fu
         let mut member = Member::new("m1");
         member.heartbeat_ok(&coordinator, &orders()).await;
         server.restore_metadata(&orders(), &old);
-        // Nobody is in what Redis has: without the rule it is deleted, below what m1 has seen.
+        // The restored group is empty. Deleting it would leave a tombstone below m1's version.
         let rejected = coordinator.delete_group(&orders(), delete_request(false)).await.unwrap_err();
         assert_eq!(rejected.code.as_str(), "METADATA_SYNC_IN_PROGRESS");
         assert!(rejected.message.contains("lost writes"), "{}", rejected.message);
-        eventually("the round is recorded", async || {
+        eventually("the correction starts", async || {
             stored_group(&coordinator, &orders()).await.metadata_correction.is_some()
         })
         .await;
@@ -48,7 +48,7 @@ fn a_deletion_that_finds_lost_writes_is_refused_and_they_are_recorded_without_fu
 }
 
 #[test]
-fn a_write_that_comes_late_renews_the_mutex_first() {
+fn slow_write_renews_mutex_first() {
     in_system(async {
         let (memory, store) = faulty_memory_store();
         let mut settings = long_lease("a");
@@ -69,7 +69,7 @@ fn a_write_that_comes_late_renews_the_mutex_first() {
         member.heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!((calls("renew"), calls("commit")), (renewals + 1, commits + 1));
 
-        // Lost meanwhile: nothing is sent under it, and the batch is applied anew.
+        // If the mutex was lost, the commit is not sent and the batch is retried.
         steal.store(true, std::sync::atomic::Ordering::SeqCst);
         member.heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!((calls("renew"), calls("commit")), (renewals + 3, commits + 2));
@@ -89,7 +89,7 @@ fn a_write_that_comes_late_renews_the_mutex_first() {
 }
 
 #[test]
-fn a_deletion_whose_answer_is_lost_leaves_the_group_alone_that_was_created_since() {
+fn deletion_retry_spares_recreated_group() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -111,13 +111,13 @@ fn a_deletion_whose_answer_is_lost_leaves_the_group_alone_that_was_created_since
         assert_eq!(deletion.await.unwrap().unwrap(), before.response());
         let after = stored_group(&one, &orders()).await;
         assert!(after.created_at > before.created_at && after.members.contains_key("m2"));
-        assert!(is_listed(&one).await, "nor is it taken out of the index");
+        assert!(is_listed(&one).await, "the new group stays in the index");
         member.heartbeat_ok(&one, &orders()).await;
     });
 }
 
 #[test]
-fn a_claim_whose_outcome_nobody_could_look_up_is_completed_by_the_groups_actor() {
+fn actor_completes_unverifiable_reservation() {
     in_system(async {
         let busy = "COORDINATOR_STATE_MUTEX_UNAVAILABLE";
         for (faults, expected) in [
@@ -146,7 +146,7 @@ fn a_claim_whose_outcome_nobody_could_look_up_is_completed_by_the_groups_actor()
 }
 
 #[test]
-fn a_claim_that_was_never_made_leaves_no_group_that_went_missing() {
+fn failed_reservation_leaves_no_missing_group() {
     in_system(async {
         let (_, store) = faulty_memory_store();
         let coordinator = start(long_lease("a"), &store);
@@ -163,7 +163,7 @@ fn a_claim_that_was_never_made_leaves_no_group_that_went_missing() {
 }
 
 #[test]
-fn a_claim_that_could_not_be_undone_is_completed() {
+fn actor_completes_reservation_after_failed_rollback() {
     in_system(async {
         let (_, store) = faulty_memory_store();
         let coordinator = start(long_lease("a"), &store);
@@ -179,7 +179,7 @@ fn a_claim_that_could_not_be_undone_is_completed() {
 }
 
 #[test]
-fn another_pairs_tombstone_does_not_say_that_a_missing_group_was_deleted() {
+fn ignores_tombstone_of_colliding_name() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
@@ -194,7 +194,7 @@ fn another_pairs_tombstone_does_not_say_that_a_missing_group_was_deleted() {
 }
 
 #[test]
-fn a_group_is_unhealthy_when_its_mutex_stays_with_somebody_and_not_when_it_was_busy_once() {
+fn repeated_lock_timeouts_mark_group_unhealthy() {
     in_system(async {
         let server = RedisServer::start();
         let mut settings = long_lease("a");
@@ -210,7 +210,7 @@ fn a_group_is_unhealthy_when_its_mutex_stays_with_somebody_and_not_when_it_was_b
             assert_eq!(coordinator.actor(&orders()).await.unwrap().state, expected);
         }
         let _: i64 = server.run(redis::cmd("DEL").arg(&mutex));
-        // The acquire timeout of the last turn does not bound this one.
+        // Retry, because the short acquire timeout can expire on a slow machine.
         eventually("it works again", async || {
             member.heartbeat(&coordinator, &orders()).await.unwrap();
             coordinator.actor(&orders()).await.unwrap().state == "IDLE"

@@ -1,4 +1,4 @@
-//! A mutex whose holder got no answer: nobody works under it, and only the instance that took it can know that.
+//! Recovery of a mutex that stays locked because a request or reply was lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,14 @@ fn faulty_memory_store() -> Arc<MemoryStore> {
 }
 
 #[test]
-fn it_is_taken_back_after_any_number_of_attempts_that_failed_since() {
+fn recovers_group_mutex_after_long_outage() {
     in_system(async {
         let store = FaultyStore::new(faulty_memory_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
         let mut member = Member::new("m1");
         member.heartbeat_ok(&coordinator, &orders()).await;
-        // As a Redis that takes the mutex, goes down, and has it still when it is back.
+        // Redis grants the mutex, goes down before replying, and still has the key when it returns.
         store.fail_next("enter", Fault::ReplyLost);
         assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
         store.set_disconnected(true);
@@ -36,15 +36,15 @@ fn it_is_taken_back_after_any_number_of_attempts_that_failed_since() {
 }
 
 #[test]
-fn it_is_given_back_to_other_instances_although_nobody_asks_this_one() {
+fn releases_group_mutex_without_further_requests() {
     in_system(async {
         for (call, fault) in [("enter", Fault::ReplyLost), ("release", Fault::RequestLost)] {
             let memory = faulty_memory_store();
             let store = FaultyStore::new(memory.clone());
             let (one, other) = (start(long_lease("a"), &store), start(long_lease("b"), &memory));
             create(&one, &orders(), 4).await;
-            // Decided on without a write, in a group without members: no tick would ever be due.
-            let mut unknown_member = Member::new("stranger");
+            // This heartbeat writes nothing and the group is empty, so no regular tick will be due.
+            let mut unknown_member = Member::new("unknown");
             unknown_member.epoch = 7;
             store.fail_next(call, fault);
             let _result = unknown_member.heartbeat(&one, &orders()).await;
@@ -55,7 +55,7 @@ fn it_is_given_back_to_other_instances_although_nobody_asks_this_one() {
 }
 
 #[test]
-fn a_streams_is_given_back_too() {
+fn releases_stream_mutex() {
     in_system(async {
         for (call, fault) in [("lock_stream", Fault::ReplyLost), ("unlock_stream", Fault::RequestLost)] {
             let store = FaultyStore::new(faulty_memory_store());

@@ -1,4 +1,4 @@
-//! Reads counters back: one recorder for the whole test process, so a test asks whether a number grew.
+//! A process-wide counter recorder. Tests may share it, so they should compare before and after.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,13 +32,13 @@ impl Recorder for Counters {
     }
 }
 
-/// Begins to record, if that has not begun.
+/// Installs the recorder. Idempotent.
 pub(crate) fn install_recorder() {
     static RECORDING: OnceLock<()> = OnceLock::new();
     RECORDING.get_or_init(|| metrics::set_global_recorder(Counters).ok().unwrap());
 }
 
-/// A counter with its labels (`name label=value`); other tests may count into it too.
+/// Returns a counter's value. `name` has the form `name label=value`.
 pub(crate) fn counter(name: &str) -> u64 {
     COUNTERS.lock().unwrap().get(name).map_or(0, |counter| counter.load(Ordering::SeqCst))
 }

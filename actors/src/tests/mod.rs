@@ -1,5 +1,6 @@
-//! The crate's tests: real `redis-server` children where the store matters, the memory store for questions of
-//! scheduling alone.
+//! In-process coordinator tests. They live inside the crate because they use private hooks.
+//!
+//! Tests use a real `redis-server` where storage matters, and the memory store otherwise.
 
 mod actix_facts;
 mod at_once;
@@ -39,13 +40,13 @@ use rsc_store::{GroupStore, MemoryStore};
 use crate::inbox::Work;
 use crate::{Coordinator, CoordinatorError, CoordinatorSettings};
 
-/// The longest a test waits for something that should happen at once.
+/// Generous, so that tests pass on a loaded machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(100);
 
 type DecisionHook = Box<dyn Fn(&[Command]) + Send + Sync>;
 type TxnHook = Box<dyn Fn(&Work) + Send + Sync>;
 
-/// What a test makes happen inside.
+/// Callbacks that let tests inject panics and delays into the actors.
 #[derive(Default)]
 pub(crate) struct Hooks {
     before_decision: Mutex<Option<DecisionHook>>,
@@ -87,7 +88,7 @@ pub(crate) fn in_system<T>(test: impl Future<Output = T>) -> T {
     let result = system.block_on(async { tokio::time::timeout(Duration::from_secs(120), test).await });
     actix::System::current().stop();
     system.run().unwrap();
-    result.expect("the test did not end")
+    result.expect("the test timed out")
 }
 
 /// Settings with short times: a lease of two seconds.
@@ -108,7 +109,7 @@ pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
     }
 }
 
-/// The same with a lease that no test waits for.
+/// Settings with a lease that outlasts any test.
 pub(crate) fn long_lease(instance_id: &str) -> CoordinatorSettings {
     let mut settings = settings(instance_id);
     settings.timing.member_lease_ttl_ms = 600_000;
@@ -120,7 +121,7 @@ pub(crate) fn memory_store() -> Arc<MemoryStore> {
     Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(1)))
 }
 
-/// The same with a mutex that outlasts whatever a test holds up, however slow the machine is.
+/// A memory store whose mutexes outlast any test.
 pub(crate) fn long_mutex_store() -> Arc<MemoryStore> {
     Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(600)))
 }
@@ -154,35 +155,35 @@ pub(crate) fn delete_request(force: bool) -> DeleteGroupRequest {
     DeleteGroupRequest { requested_by: "test".into(), reason: "a test".into(), force }
 }
 
-/// A new group of `shards` shards, which no actor looks at before somebody asks for it.
+/// Creates a group whose actor runs no transaction until it receives a request.
 pub(crate) async fn create(coordinator: &Coordinator, group: &GroupKey, shards: u32) {
-    // The first pass over the index gives every group that it finds a turn.
+    // The first index refresh requests a tick for every group it finds, so let it finish.
     let hooks = &coordinator.services().hooks;
     eventually("the index was read", || async { hooks.index_read.load(Ordering::SeqCst) }).await;
     coordinator.create_group(group, group_request(Some(i64::from(shards)))).await.unwrap();
 }
 
 pub(crate) fn code<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> &'static str {
-    result.expect_err("refused").code.as_str()
+    result.expect_err("expected an error").code.as_str()
 }
 
 /// Waits until `condition` holds.
 pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition().await {
-        assert!(Instant::now() < deadline, "waited in vain for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// The record, with every invariant checked.
+/// Reads the group's metadata and checks its invariants.
 pub(crate) async fn stored_group(coordinator: &Coordinator, group: &GroupKey) -> Group {
     let group = coordinator.group(group).await.unwrap();
-    assert_eq!(group.validate(), [], "invariants of the stored record");
+    assert_eq!(group.validate(), [], "invariant violations");
     group
 }
 
-/// Waits until the group's actor in this process has ended its turn and nothing waits.
+/// Waits until the actor has no running transaction and an empty inbox.
 pub(crate) async fn wait_until_idle(coordinator: &Coordinator, group: &GroupKey) {
     eventually("the actor is idle", || async {
         let status = coordinator.actor(group).await.unwrap();

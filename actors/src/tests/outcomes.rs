@@ -1,4 +1,4 @@
-//! The four outcomes of a commit (protocol 2), with faults in front of a real Redis.
+//! The four commit outcomes: applied, conflict, unknown and not applied.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::redis_server::RedisServer;
 use super::{code, create, eventually, in_system, long_lease, orders, start, stored_group};
 use crate::Coordinator;
 
-/// Version, group epoch, revision; and of each member its id, epoch and shards.
+/// Metadata version, group epoch and revision, plus each member's ID, epoch and shards.
 type Fingerprint = ([u64; 3], Vec<(String, u64, Vec<u32>)>);
 
-/// What does not depend on the moment or on chance: for comparing what two ways lead to.
+/// Extracts the deterministic parts of a group, for comparing runs.
 fn fingerprint(group: &Group) -> Fingerprint {
     let members = group
         .members
@@ -25,7 +25,7 @@ fn fingerprint(group: &Group) -> Fingerprint {
 }
 
 async fn with_one_member(server: &RedisServer) -> (std::sync::Arc<FaultyStore>, Coordinator, Member) {
-    // Whatever keeps a mutex by mistake keeps it longer than a test lasts.
+    // A long TTL makes a leaked mutex fail the test instead of expiring.
     let store = FaultyStore::new(server.store_with(Duration::from_secs(3_600)));
     let coordinator = start(long_lease("a"), &store);
     create(&coordinator, &orders(), 4).await;
@@ -36,7 +36,7 @@ async fn with_one_member(server: &RedisServer) -> (std::sync::Arc<FaultyStore>, 
 }
 
 #[test]
-fn a_join_whose_answer_is_lost_is_applied_exactly_once() {
+fn applies_join_once_after_unknown_outcome() {
     in_system(async {
         let server = RedisServer::start();
         let mut expected = None;
@@ -51,7 +51,7 @@ fn a_join_whose_answer_is_lost_is_applied_exactly_once() {
             assert!(store.all_faults_fired());
             let group = stored_group(&coordinator, &orders()).await;
             assert_eq!(response.metadata_version, group.metadata_version, "{fault:?}");
-            assert_eq!(response.member_epoch, 2 + 1, "{fault:?}: group epoch 1 at birth, 2 for m1, 3 for m2");
+            assert_eq!(response.member_epoch, 2 + 1, "{fault:?}: epoch 1 at creation, 2 for m1, 3 for m2");
             assert_eq!(
                 &fingerprint(&group),
                 expected.get_or_insert_with(|| fingerprint(&group)),
@@ -62,7 +62,7 @@ fn a_join_whose_answer_is_lost_is_applied_exactly_once() {
             assert_eq!(made, needed, "{fault:?}");
             let status = coordinator.actor(&orders()).await.unwrap();
             assert_eq!(status.unknown_outcomes, u64::from(fault.is_some()));
-            // The actor goes on with what is really stored.
+            // The actor's cache matches the store.
             joining.heartbeat_ok(&coordinator, &orders()).await;
             coordinator.delete_group(&orders(), super::delete_request(true)).await.unwrap();
             let _: () = server.run(redis::cmd("FLUSHALL").arg("SYNC"));
@@ -71,14 +71,14 @@ fn a_join_whose_answer_is_lost_is_applied_exactly_once() {
 }
 
 #[test]
-fn a_release_whose_answer_is_lost_is_applied_exactly_once() {
+fn applies_release_once_after_unknown_outcome() {
     in_system(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
         let mut m2 = Member::new("m2");
         m2.heartbeat_ok(&coordinator, &orders()).await;
         m1.heartbeat_ok(&coordinator, &orders()).await;
-        assert_eq!(m1.revoked.len(), 2, "m1 is told to drain two of its four shards");
+        assert_eq!(m1.revoked.len(), 2, "two of m1's four shards are revoked");
         store.fail_next("commit", Fault::ReplyLost);
         m1.heartbeat_ok(&coordinator, &orders()).await;
         assert!(store.all_faults_fired());
@@ -90,15 +90,15 @@ fn a_release_whose_answer_is_lost_is_applied_exactly_once() {
 }
 
 #[test]
-fn an_older_report_is_not_applied_over_the_newer_one_of_the_same_lost_batch() {
+fn retry_does_not_replay_older_heartbeat() {
     in_system(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
         let peer = start(long_lease("b"), &server.store());
         let mut m2 = Member::new("m2");
         m2.heartbeat_ok(&coordinator, &orders()).await;
-        // Without sequence numbers only the order of arrival tells m1's two reports apart: it reads all four
-        // shards, and then it has given two of them back.
+        // Without sequence numbers, only arrival order distinguishes m1's reports: first it owns
+        // four shards, then it has released two.
         let mut still_reading = m1.request();
         m1.heartbeat_ok(&coordinator, &orders()).await;
         let mut released = m1.request();
@@ -120,8 +120,8 @@ fn an_older_report_is_not_applied_over_the_newer_one_of_the_same_lost_batch() {
         let newer = send("m1", released);
         eventually("both wait", || async { depth().await == 2 }).await;
 
-        // m2's own turn goes well; the answer to the commit of the two is lost, and noticed only after the
-        // neighbour has given the freed shards to m2.
+        // m2's commit succeeds. The reply to m1's commit is lost, and the actor notices only after
+        // the peer has granted the released shards to m2.
         store.fail_next("commit", Fault::Pass);
         store.fail_next("commit", Fault::ReplyLost);
         store.block("lost");
@@ -140,7 +140,7 @@ fn an_older_report_is_not_applied_over_the_newer_one_of_the_same_lost_batch() {
 }
 
 #[test]
-fn what_was_certainly_not_written_is_a_retryable_refusal_and_the_memory_stays() {
+fn unsent_commit_is_retryable() {
     in_system(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
@@ -155,7 +155,7 @@ fn what_was_certainly_not_written_is_a_retryable_refusal_and_the_memory_stays() 
 }
 
 #[test]
-fn a_server_that_refuses_to_write_is_a_retryable_refusal() {
+fn rejected_write_is_retryable() {
     in_system(async {
         let server = RedisServer::start();
         let (_, coordinator, mut m1) = with_one_member(&server).await;
@@ -170,12 +170,12 @@ fn a_server_that_refuses_to_write_is_a_retryable_refusal() {
 }
 
 #[test]
-fn a_lost_answer_that_cannot_be_looked_up_is_no_success() {
+fn unverifiable_commit_fails() {
     in_system(async {
         let server = RedisServer::start();
         let (store, coordinator, _) = with_one_member(&server).await;
         store.fail_next("commit", Fault::ReplyLost);
-        // Entering goes well for the turn itself, and fails when the outcome is looked up.
+        // The first load succeeds; the reload after the lost reply fails.
         store.block("commit");
         let mut joining = Member::new("m2");
         let request = joining.request();
@@ -189,7 +189,7 @@ fn a_lost_answer_that_cannot_be_looked_up_is_no_success() {
         store.fail_next("enter", Fault::NotSent);
         store.unblock("commit");
         assert_eq!(code(heartbeat.await.unwrap()), "REDIS_UNAVAILABLE");
-        // The write had happened; the same join again gets the answer that was lost.
+        // The commit was applied, so repeating the join returns the same result.
         let version = stored_group(&coordinator, &orders()).await.metadata_version;
         let response = coordinator.heartbeat(&orders(), "m2", again).await.unwrap();
         assert_eq!(response.status, Status::Ok);
@@ -198,7 +198,7 @@ fn a_lost_answer_that_cannot_be_looked_up_is_no_success() {
 }
 
 #[test]
-fn a_lost_answer_that_cannot_be_looked_up_because_the_mutex_is_busy_is_no_retry() {
+fn lock_timeout_after_unknown_outcome_is_an_error() {
     in_system(async {
         let server = RedisServer::start();
         let (store, coordinator, _) = with_one_member(&server).await;
@@ -215,13 +215,13 @@ fn a_lost_answer_that_cannot_be_looked_up_because_the_mutex_is_busy_is_no_retry(
         assert_eq!(
             code(heartbeat.await.unwrap()),
             "REDIS_UNAVAILABLE",
-            "RETRY would say that nothing was applied"
+            "RETRY would imply that nothing was applied"
         );
     });
 }
 
 #[test]
-fn an_enter_whose_answer_is_lost_does_not_lock_the_group_out() {
+fn lost_lock_reply_does_not_block_group() {
     in_system(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
@@ -232,7 +232,7 @@ fn an_enter_whose_answer_is_lost_does_not_lock_the_group_out() {
 }
 
 #[test]
-fn a_mutex_held_by_another_instance_is_retry_for_heartbeats_and_503_for_the_rest() {
+fn lock_timeout_is_retry_for_heartbeats_and_error_for_admin() {
     in_system(async {
         let server = RedisServer::start();
         let (_, coordinator, mut m1) = with_one_member(&server).await;
@@ -246,27 +246,27 @@ fn a_mutex_held_by_another_instance_is_retry_for_heartbeats_and_503_for_the_rest
         assert_eq!(code(deleted), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
         let response = heartbeat.await.unwrap().unwrap();
         assert_eq!(response.status, Status::Retry);
-        assert_eq!(response.member_epoch, m1.epoch, "RETRY repeats what the member said");
+        assert_eq!(response.member_epoch, m1.epoch, "RETRY echoes the request's epoch");
         let _: i64 = server.run(redis::cmd("DEL").arg(&mutex));
         m1.heartbeat_ok(&coordinator, &orders()).await;
     });
 }
 
 #[test]
-fn a_state_that_moves_before_every_commit_is_a_conflict_after_some_attempts() {
+fn limits_conflict_retries() {
     in_system(async {
         let server = RedisServer::start();
         let (_, coordinator, mut m1) = with_one_member(&server).await;
         let metadata = rsc_protocol::keys::Keys::default().metadata(&orders());
         let conflicts = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
-        // Somebody without manners writes between enter and commit, as often as `disturb` says.
+        // Write between load and commit, ignoring the mutex, `conflicts` times.
         let (mine, port) = (conflicts.clone(), server.port());
         coordinator.services().hooks.set_before_decision(move |_| {
             use std::sync::atomic::Ordering::SeqCst;
             if mine.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
                 let client = redis::Client::open(format!("redis://127.0.0.1:{port}")).unwrap();
                 let mut connection = client.get_connection().unwrap();
-                // As a neighbour's lease-only commit does.
+                // Imitate a peer's lease renewal.
                 let id = uuid::Uuid::new_v4().to_string();
                 let mut write = redis::pipe();
                 write.cmd("HINCRBY").arg(&metadata).arg("liveRevision").arg(1);

@@ -1,4 +1,4 @@
-//! A panic harms nobody but the command that caused it.
+//! Panic isolation and actor restarts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ fn heartbeat(
     tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &orders()).await })
 }
 
-/// Four heartbeats wait behind a turn that is under way.
+/// Queues four heartbeats behind a running transaction.
 async fn four_in_one_batch(
     coordinator: &Coordinator,
     store: &FaultyStore,
@@ -44,7 +44,7 @@ async fn four_in_one_batch(
 }
 
 #[test]
-fn a_panic_in_the_state_machine_is_a_500_for_its_command_alone() {
+fn engine_panic_fails_only_the_offending_command() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
@@ -55,17 +55,17 @@ fn a_panic_in_the_state_machine_is_a_500_for_its_command_alone() {
         let heartbeats = four_in_one_batch(&coordinator, &store).await;
         let responses: Vec<_> = join_all(heartbeats).await.into_iter().map(Result::unwrap).collect();
         for at in [0, 1, 3, 4] {
-            assert_eq!(responses[at].as_ref().unwrap().status, Status::Ok, "answer {at}");
+            assert_eq!(responses[at].as_ref().unwrap().status, Status::Ok, "response {at}");
         }
         assert_eq!(code(responses[2].clone()), "INTERNAL_ERROR");
         let group = stored_group(&coordinator, &orders()).await;
         assert_eq!(group.members.keys().collect::<Vec<_>>(), ["first", "one", "three", "two"]);
-        assert_eq!(coordinator.actor(&orders()).await.unwrap().restarts, 0, "the actor itself is fine");
+        assert_eq!(coordinator.actor(&orders()).await.unwrap().restarts, 0, "the actor did not crash");
     });
 }
 
 #[test]
-fn an_actor_that_crashes_is_replaced_and_everybody_is_answered() {
+fn crashed_actor_fails_its_batch_and_restarts() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
@@ -82,7 +82,7 @@ fn an_actor_that_crashes_is_replaced_and_everybody_is_answered() {
         let responses: Vec<_> = join_all(heartbeats).await.into_iter().map(Result::unwrap).collect();
         assert_eq!(responses[0].as_ref().unwrap().status, Status::Ok);
         for response in &responses[1..] {
-            assert_eq!(code(response.clone()), "INTERNAL_ERROR", "its turn crashed");
+            assert_eq!(code(response.clone()), "INTERNAL_ERROR", "part of the crashed batch");
         }
         for id in ["one", "poison", "two", "three"] {
             assert_eq!(heartbeat(&coordinator, id).await.unwrap().unwrap().status, Status::Ok);
@@ -94,7 +94,7 @@ fn an_actor_that_crashes_is_replaced_and_everybody_is_answered() {
 }
 
 #[test]
-fn what_waits_behind_a_crash_is_served_by_the_fresh_actor() {
+fn restarted_actor_serves_queued_requests() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
@@ -105,13 +105,13 @@ fn what_waits_behind_a_crash_is_served_by_the_fresh_actor() {
         let has_begun = started.clone();
         coordinator.services().hooks.set_before_txn(move |_| {
             if !started.swap(true, Ordering::SeqCst) {
-                // The actor's thread stands here until the others wait.
+                // Block the actor's thread until the other requests are queued.
                 let _released = held.lock().unwrap().recv();
                 panic!("on purpose");
             }
         });
         let lost = heartbeat(&coordinator, "lost");
-        eventually("its turn begins", || async { has_begun.load(Ordering::SeqCst) }).await;
+        eventually("the transaction starts", || async { has_begun.load(Ordering::SeqCst) }).await;
         let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
         let waiting: Vec<_> = ["one", "two"].map(|id| heartbeat(&coordinator, id)).into_iter().collect();
         eventually("two wait", || async { depth().await == 2 }).await;

@@ -1,4 +1,4 @@
-//! `redis.wait-replicas` when the answer is lost: the commit is there, and nobody has heard whether replicas have it.
+//! `redis.wait-replicas` when a commit's reply is lost, so its replication is unconfirmed.
 
 use rsc_protocol::Status;
 
@@ -12,18 +12,18 @@ fn replicated_settings(instance_id: &str) -> CoordinatorSettings {
     CoordinatorSettings { waits_for_replicas: true, ..long_lease(instance_id) }
 }
 
-/// Assigned and pending shards of the next answer.
+/// Sends a heartbeat and returns the numbers of assigned and pending shards.
 async fn heartbeat(member: &mut Member, coordinator: &Coordinator) -> (usize, usize) {
     let response = member.heartbeat(coordinator, &orders()).await.unwrap();
     assert_eq!(response.status, Status::Ok);
     (response.assignment.assigned_shards.len(), response.assignment.pending_shards.len())
 }
 
-/// Gives the server a replica that has everything.
+/// Starts a replica of `server` and waits for its initial sync.
 async fn with_replica(server: &RedisServer) -> RedisServer {
     let replica = RedisServer::start();
     let _: String = replica.run(redis::cmd("REPLICAOF").arg("127.0.0.1").arg(server.port()));
-    eventually("the replica is there", async || {
+    eventually("the replica is online", async || {
         let info: String = server.run(redis::cmd("INFO").arg("replication"));
         info.contains("state=online")
     })
@@ -32,7 +32,7 @@ async fn with_replica(server: &RedisServer) -> RedisServer {
 }
 
 #[test]
-fn an_answer_that_is_lost_doubles_nothing_and_starts_nobody() {
+fn withholds_grants_after_unknown_outcome() {
     in_system(async {
         for fault in [Fault::ReplyLost, Fault::RequestLost] {
             let server = RedisServer::start();
@@ -41,10 +41,10 @@ fn an_answer_that_is_lost_doubles_nothing_and_starts_nobody() {
             create(&coordinator, &orders(), 4).await;
             let mut member = Member::new("m1");
             store.fail_next("commit_replicated", fault);
-            assert_eq!(heartbeat(&mut member, &coordinator).await, (0, 4), "{fault:?}: nothing is started");
+            assert_eq!(heartbeat(&mut member, &coordinator).await, (0, 4), "{fault:?}: grants are withheld");
             assert!(store.all_faults_fired(), "{fault:?}");
             let after = stored_group(&coordinator, &orders()).await;
-            assert_eq!(after.metadata_version, 2, "{fault:?}: the creation, and one who joins");
+            assert_eq!(after.metadata_version, 2, "{fault:?}: one creation and one join");
             assert_eq!(
                 server.versions(&orders()),
                 (1..=after.metadata_version).collect::<Vec<_>>(),
@@ -52,7 +52,7 @@ fn an_answer_that_is_lost_doubles_nothing_and_starts_nobody() {
             );
             assert_eq!(coordinator.actor(&orders()).await.unwrap().unknown_outcomes, 1, "{fault:?}");
 
-            // The next turn waits behind it, and tells that nobody has it.
+            // The next transaction waits for replicas and reports the shortfall.
             assert_eq!(heartbeat(&mut member, &coordinator).await, (0, 4), "{fault:?}");
             assert_eq!(coordinator.unreplicated_groups(), 1, "{fault:?}");
             let later = stored_group(&coordinator, &orders()).await;
@@ -63,15 +63,17 @@ fn an_answer_that_is_lost_doubles_nothing_and_starts_nobody() {
             );
 
             let _replica = with_replica(&server).await;
-            eventually("the member may start", async || heartbeat(&mut member, &coordinator).await == (4, 0))
-                .await;
+            eventually("the shards are granted", async || {
+                heartbeat(&mut member, &coordinator).await == (4, 0)
+            })
+            .await;
             assert_eq!(coordinator.unreplicated_groups(), 0, "{fault:?}");
         }
     });
 }
 
 #[test]
-fn nor_does_another_instance_start_what_no_replica_is_known_to_have() {
+fn peer_also_withholds_unreplicated_grants() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.replicated_store());
@@ -85,13 +87,13 @@ fn nor_does_another_instance_start_what_no_replica_is_known_to_have() {
             let one = one.clone();
             tokio::task::spawn_local(async move { (heartbeat(&mut first, &one).await, first) })
         };
-        eventually("it is written, and its answer lost", async || store.calls("lost") == 1).await;
-        // Before the one that has written it can look: another member comes to the other instance, which has to load it.
+        eventually("the commit's reply is lost", async || store.calls("lost") == 1).await;
+        // Before the first instance reloads, a second member joins through the peer.
         let (assigned, pending) = heartbeat(&mut second, &other).await;
         assert_eq!((assigned, pending > 0), (0, true));
         store.unblock("lost");
         let (reported, mut first) = joining.await.unwrap();
-        assert_eq!(reported.0, 0, "nothing is started");
+        assert_eq!(reported.0, 0, "grants are withheld");
         for _ in 0..3 {
             for (member, coordinator) in [(&mut first, &other), (&mut second, &one)] {
                 assert_eq!(heartbeat(member, coordinator).await.0, 0);

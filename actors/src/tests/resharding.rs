@@ -1,4 +1,4 @@
-//! Who drives a migration: whoever is there (protocol 6).
+//! Starting, resuming and rolling back migrations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{Coordinator, CoordinatorError, CoordinatorSettings, ScaleOutcome};
 
-/// Caches that are over at once, and a look at the index several times a second.
+/// Settings with short routing cache TTLs and frequent index refreshes.
 fn fast_settings(instance_id: &str) -> CoordinatorSettings {
     let mut settings = settings(instance_id);
     settings.timing.routing_cache_ttl_ms = 100;
@@ -39,7 +39,7 @@ fn scale_to(count: i64) -> ScaleRequest {
 async fn scale(coordinator: &Coordinator, count: i64) -> Result<String, CoordinatorError> {
     match coordinator.scale("orders", None, scale_to(count)).await? {
         ScaleOutcome::Done(response) => Ok(response.resharding_id),
-        ScaleOutcome::Planned(plan) => panic!("nobody asked for a plan: {plan:?}"),
+        ScaleOutcome::Planned(plan) => panic!("unexpected dry run: {plan:?}"),
     }
 }
 
@@ -71,7 +71,7 @@ async fn wait_for_migration(
 }
 
 #[test]
-fn another_instance_that_nobody_speaks_to_carries_a_migration_on() {
+fn idle_peer_finishes_migration() {
     in_system(async {
         let store = memory_store();
         let one = start(fast_settings("one"), &store);
@@ -89,16 +89,15 @@ fn another_instance_that_nobody_speaks_to_carries_a_migration_on() {
         for group in &groups {
             assert!(
                 stored_group(&two, group).await.active_resharding_id.is_some(),
-                "not over before the caches are"
+                "the migration waits for routing caches to expire"
             );
         }
         wait_for_migration(&two, &groups, &id, 3, MigrationState::Deprecated).await;
     });
 }
 
-/// The gap that this closes: an instance which loaded a group when it was empty did not learn of its members.
 #[test]
-fn members_expire_at_an_instance_that_never_heard_of_them() {
+fn idle_peer_expires_members_that_joined_elsewhere() {
     in_system(async {
         let store = memory_store();
         let mut timing = fast_settings("one");
@@ -114,7 +113,7 @@ fn members_expire_at_an_instance_that_never_heard_of_them() {
         Member::new("m1").heartbeat_ok(&one, &orders()).await;
         one.begin_termination();
         one.stopped(Duration::from_secs(10)).await.unwrap();
-        // Not through an instance: a read that shows something overdue wakes the actor.
+        // Read the store directly: a read through the coordinator would request a tick.
         eventually("the silent member has expired", || async {
             let ReadResult::Metadata { fields, .. } = store.read(&orders()).await.unwrap() else {
                 return false;
@@ -127,14 +126,14 @@ fn members_expire_at_an_instance_that_never_heard_of_them() {
 }
 
 #[test]
-fn a_migration_is_recorded_in_every_group_or_in_none() {
+fn correction_in_one_group_blocks_migration_in_all() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(fast_settings("one"), &store);
         let groups = two_groups(&coordinator, 4).await;
         wait_until_idle(&coordinator, &groups[0]).await;
         wait_until_idle(&coordinator, &groups[1]).await;
-        // A member of the second group speaks from a future that redis has lost.
+        // A version ahead of the stored one starts a metadata correction in the second group.
         let mut member = Member::new("m1");
         member.heartbeat_ok(&coordinator, &groups[1]).await;
         member.version += 5;
@@ -143,17 +142,13 @@ fn a_migration_is_recorded_in_every_group_or_in_none() {
         assert_eq!(code(scale(&coordinator, 6).await), "METADATA_SYNC_IN_PROGRESS");
         for group in &groups {
             let found = stored_group(&coordinator, group).await;
-            assert_eq!(
-                (found.shard_count, found.migrations.len()),
-                (4, 0),
-                "{group}: asked before any is changed"
-            );
+            assert_eq!((found.shard_count, found.migrations.len()), (4, 0), "{group} must be unchanged");
         }
     });
 }
 
 #[test]
-fn what_one_group_could_not_record_is_taken_back_in_the_other() {
+fn undoes_partially_prepared_migration() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(fast_settings("one"), &store);
@@ -165,7 +160,7 @@ fn what_one_group_could_not_record_is_taken_back_in_the_other() {
         store.fail_next("commit", Fault::NotSent);
         assert_eq!(code(scale(&coordinator, 6).await), "REDIS_UNAVAILABLE");
         assert!(store.all_faults_fired());
-        eventually("nothing is under way", || async {
+        eventually("no migration is active", || async {
             let mut found = Vec::new();
             for group in &groups {
                 found.push(stored_group(&coordinator, group).await);
@@ -181,7 +176,7 @@ fn what_one_group_could_not_record_is_taken_back_in_the_other() {
 }
 
 #[test]
-fn a_stream_goes_to_zero_and_comes_back_and_a_change_can_be_taken_back() {
+fn scales_to_zero_rolls_back_and_scales_out() {
     in_system(async {
         let store: Arc<MemoryStore> = memory_store();
         let coordinator = start(fast_settings("one"), &store);
@@ -190,12 +185,12 @@ fn a_stream_goes_to_zero_and_comes_back_and_a_change_can_be_taken_back() {
         member.heartbeat_ok(&coordinator, &groups[0]).await;
         member.heartbeat_ok(&coordinator, &groups[0]).await;
         let id = scale(&coordinator, 0).await.unwrap();
-        assert_eq!(scale(&coordinator, 0).await.unwrap(), id, "the same one is carried on");
+        assert_eq!(scale(&coordinator, 0).await.unwrap(), id, "the same migration is resumed");
         assert_eq!(code(scale(&coordinator, 2).await), "ACTIVE_MIGRATION_EXISTS");
         let deleting = ScaleRequest { retire: Some(Retire::Delete), ..scale_to(0) };
         let rejected = coordinator.scale("orders", None, deleting).await.unwrap_err();
         assert!(rejected.message.contains("is running with retire KEEP"), "{}", rejected.message);
-        eventually("the member has given everything back", async || {
+        eventually("the member has released all shards", async || {
             member.heartbeat_ok(&coordinator, &groups[0]).await;
             member.owned.is_empty()
         })
@@ -209,7 +204,7 @@ fn a_stream_goes_to_zero_and_comes_back_and_a_change_can_be_taken_back() {
         assert_eq!(row.state, MigrationState::RollingBack);
         wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::RolledBack).await;
         let again = coordinator.roll_back(&groups[0], &id, rollback.clone()).await.unwrap();
-        assert_eq!(again.state, MigrationState::RolledBack, "the answer may have been lost");
+        assert_eq!(again.state, MigrationState::RolledBack, "rollback is idempotent");
         assert_eq!(
             code(coordinator.roll_back(&groups[0], "reshard-x", rollback).await),
             "MIGRATION_NOT_FOUND"

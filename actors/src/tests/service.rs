@@ -1,5 +1,4 @@
-//! Out of service (protocol 4.1 rule 1): a stall, an outage, a rollback or a jump of time costs nobody its
-//! place. The rule itself has its unit tests beside it; here it meets the actor.
+//! The expiry grace period in a running actor. `group::grace` has unit tests for the rules.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +24,7 @@ fn with_lease(lease_ms: u64) -> CoordinatorSettings {
     settings
 }
 
-/// Two members in a group of an instance that is in service; `m1` and `m2` have just been heard.
+/// Creates a group and keeps `m1` and `m2` alive until the startup grace period ends.
 async fn two_members(coordinator: &Coordinator) -> (Member, Member) {
     create(coordinator, &orders(), 4).await;
     let (mut m1, mut m2) = (Member::new("m1"), Member::new("m2"));
@@ -50,7 +49,7 @@ async fn assert_in_grace_period(coordinator: &Coordinator) {
 }
 
 #[test]
-fn silent_members_of_an_instance_in_service_do_expire() {
+fn expires_members_outside_grace_period() {
     in_system(async {
         let coordinator = start(with_lease(1_000), &memory_store());
         let (mut m1, _) = two_members(&coordinator).await;
@@ -64,7 +63,7 @@ fn silent_members_of_an_instance_in_service_do_expire() {
 }
 
 #[test]
-fn a_stall_of_the_process_expires_nobody() {
+fn process_pause_suspends_expiry() {
     in_system(async {
         metrics::install_recorder();
         let lease = Duration::from_millis(400);
@@ -76,7 +75,7 @@ fn a_stall_of_the_process_expires_nobody() {
             arbiter.spawn_fn(move || std::thread::sleep(lease + Duration::from_millis(50)));
         }
         until(Instant::now() + lease).await;
-        // Waits for the stalled thread; the first turn after it decides over both members' leases.
+        // This runs after the pause, when both leases have run out.
         m1.heartbeat_ok(&coordinator, &orders()).await;
         assert_in_grace_period(&coordinator).await;
         assert!(metrics::counter("rsc_out_of_service_total cause=stalled") > stalled);
@@ -84,7 +83,7 @@ fn a_stall_of_the_process_expires_nobody() {
 }
 
 #[test]
-fn an_outage_of_redis_expires_nobody() {
+fn redis_outage_suspends_expiry() {
     in_system(async {
         let lease = Duration::from_millis(600);
         let server = RedisServer::start();
@@ -102,7 +101,7 @@ fn an_outage_of_redis_expires_nobody() {
 }
 
 #[test]
-fn a_rollback_of_redis_expires_nobody_and_is_counted() {
+fn redis_rollback_suspends_expiry() {
     in_system(async {
         metrics::install_recorder();
         let lease = Duration::from_millis(1_000);
@@ -120,19 +119,19 @@ fn a_rollback_of_redis_expires_nobody_and_is_counted() {
             taken.elapsed() > lease + Duration::from_millis(50)
         })
         .await;
-        // The lost commits are lease renewals only: without the rule the next turn throws both out.
+        // Only lease renewals are lost. Without a grace period both members would expire.
         server.restore_metadata(&orders(), &old);
         let response = m1.heartbeat(&coordinator, &orders()).await.unwrap();
-        assert_eq!(response.status, Status::RevokePending, "on Redis's version, and the round is on");
+        assert_eq!(response.status, Status::RevokePending, "a correction is in progress");
         assert_in_grace_period(&coordinator).await;
         assert!(metrics::counter("rsc_metadata_version_regression_total") > regressions);
         assert!(
             stored_group(&coordinator, &orders()).await.metadata_correction.is_some(),
-            "the round is recorded"
+            "the correction is stored"
         );
         let rejected = coordinator.delete_group(&orders(), delete_request(true)).await;
         assert_eq!(code(rejected), "METADATA_SYNC_IN_PROGRESS");
-        eventually("the round ends", async || {
+        eventually("the correction ends", async || {
             let one = m1.heartbeat(&coordinator, &orders()).await.unwrap().status;
             let other = m2.heartbeat(&coordinator, &orders()).await.unwrap().status;
             one == Status::Ok && other == Status::Ok
@@ -145,7 +144,7 @@ fn a_rollback_of_redis_expires_nobody_and_is_counted() {
 }
 
 #[test]
-fn members_from_a_lost_future_are_brought_back_by_a_coordinator_that_saw_nothing() {
+fn new_instance_corrects_members_ahead_of_redis() {
     in_system(async {
         let server = RedisServer::start();
         let one = start(with_lease(500), &server.store());
@@ -158,7 +157,7 @@ fn members_from_a_lost_future_are_brought_back_by_a_coordinator_that_saw_nothing
             m1.heartbeat(&one, &orders()).await.unwrap();
             m2.heartbeat(&one, &orders()).await.unwrap();
         }
-        // Redis forgets m3's join; a coordinator that has just started knows nothing of it either.
+        // Redis loses m3's join, and the new instance never saw it.
         server.restore_metadata(&orders(), &old);
         let other = start(with_lease(500), &server.store());
         let response = m1.heartbeat(&other, &orders()).await.unwrap();
@@ -177,7 +176,7 @@ fn members_from_a_lost_future_are_brought_back_by_a_coordinator_that_saw_nothing
 }
 
 #[test]
-fn another_instances_commits_are_no_rollback() {
+fn peer_commits_do_not_suspend_expiry() {
     in_system(async {
         let server = RedisServer::start();
         let (one, other) =
@@ -194,7 +193,7 @@ fn another_instances_commits_are_no_rollback() {
 }
 
 #[test]
-fn a_jump_of_redis_time_expires_nobody_and_grants_nothing_for_a_lease() {
+fn clock_jump_suspends_expiry_and_grants() {
     in_system(async {
         let clock = ManualClock::at(Timestamp::from_millis(1_700_000_000_000));
         let store = Arc::new(MemoryStore::with_clock(
@@ -209,18 +208,18 @@ fn a_jump_of_redis_time_expires_nobody_and_grants_nothing_for_a_lease() {
             m2.heartbeat_ok(&coordinator, &orders()).await;
         }
         assert_eq!((m1.owned.len(), m2.owned.len()), (2, 2));
-        // Less than a tenth of a lease is no jump.
+        // A step below a tenth of a lease is tolerated.
         clock.advance(90);
         m1.heartbeat_ok(&coordinator, &orders()).await;
         assert!(coordinator.actor(&orders()).await.unwrap().in_service);
-        // Both leases end by the new time.
+        // Jump past the end of both leases.
         clock.advance(5_000);
         m1.heartbeat_ok(&coordinator, &orders()).await;
         let jumped = Instant::now();
         assert_in_grace_period(&coordinator).await;
         m2.heartbeat_ok(&coordinator, &orders()).await;
-        assert_eq!(m2.owned.len(), 2, "who has something keeps it");
-        // A member that leaves frees its shards; for one lease nobody else gets them.
+        assert_eq!(m2.owned.len(), 2, "existing assignments are kept");
+        // The shards of a leaving member are not granted for one lease.
         m2.epoch = -1;
         m2.owned.clear();
         m2.heartbeat_ok(&coordinator, &orders()).await;
@@ -237,7 +236,7 @@ fn a_jump_of_redis_time_expires_nobody_and_grants_nothing_for_a_lease() {
 }
 
 #[test]
-fn a_fresh_process_lets_the_members_of_the_last_one_come_back() {
+fn restart_suspends_expiry() {
     in_system(async {
         let server = RedisServer::start();
         let first = start(with_lease(400), &server.store());

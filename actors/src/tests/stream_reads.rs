@@ -1,4 +1,4 @@
-//! Who watches a screen does not keep the store busy.
+//! Caching and concurrency limits of stream queries.
 
 use futures_util::future::join_all;
 use rsc_protocol::GroupKey;
@@ -18,7 +18,6 @@ const QUERY: MessagesQuery = MessagesQuery {
     limit: 10,
 };
 
-/// Every question about a group, one after the other.
 async fn run_all_queries(coordinator: &Coordinator, group: &GroupKey) {
     coordinator.offsets(group).await.unwrap();
     coordinator.consumption(group).await.unwrap();
@@ -29,7 +28,7 @@ async fn run_all_queries(coordinator: &Coordinator, group: &GroupKey) {
 const CALLS: [&str; 4] = ["shard_views", "pending_by_consumer", "records", "history"];
 
 #[test]
-fn the_same_question_goes_to_the_store_once_in_a_while() {
+fn caches_identical_queries() {
     in_system(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
@@ -41,12 +40,12 @@ fn the_same_question_goes_to_the_store_once_in_a_while() {
         let many = join_all((0..20).map(|_| run_all_queries(&coordinator, &group)));
         let release = async {
             for call in CALLS {
-                eventually("somebody asks the store", || async { store.calls(call) > 0 }).await;
+                eventually("a query reaches the store", || async { store.calls(call) > 0 }).await;
                 store.unblock(call);
             }
         };
         tokio::join!(many, release);
-        // Once; a machine that stands still for a second in between makes it more.
+        // Normally one call, but the cache may expire on a slow machine.
         for call in CALLS {
             assert!(store.calls(call) < 5, "{call}: {}", store.calls(call));
         }
@@ -58,15 +57,15 @@ fn the_same_question_goes_to_the_store_once_in_a_while() {
             assert!(store.calls(call) < 10, "{call}: {}", store.calls(call));
         }
 
-        // Another question is another question.
+        // Different parameters miss the cache.
         let (records, histories) = (store.calls("records"), store.calls("history"));
         coordinator.messages(&group, &MessagesQuery { shard_index: 1, ..QUERY }).await.unwrap();
         coordinator.history(&group, None, 11).await.unwrap();
         assert_eq!((store.calls("records"), store.calls("history")), (records + 1, histories + 1));
 
-        // What was shown is not shown for ever.
+        // Cached results expire.
         let before = CALLS.map(|call| store.calls(call));
-        eventually("the store is asked anew", async || {
+        eventually("the store is queried again", async || {
             run_all_queries(&coordinator, &group).await;
             CALLS.iter().zip(before).all(|(call, before)| store.calls(call) > before)
         })
@@ -75,7 +74,7 @@ fn the_same_question_goes_to_the_store_once_in_a_while() {
 }
 
 #[test]
-fn a_few_questions_at_a_time_go_to_the_store_and_the_others_wait() {
+fn limits_concurrent_queries() {
     in_system(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
@@ -86,7 +85,8 @@ fn a_few_questions_at_a_time_go_to_the_store_and_the_others_wait() {
         store.block("pending_by_consumer");
         let queries = join_all(groups.iter().map(|group| coordinator.consumption(group)));
         let release = async {
-            eventually("four ask", || async { store.calls("pending_by_consumer") >= 4 }).await;
+            eventually("four queries are running", || async { store.calls("pending_by_consumer") >= 4 })
+                .await;
             for _ in 0..100 {
                 tokio::task::yield_now().await;
             }
@@ -100,7 +100,7 @@ fn a_few_questions_at_a_time_go_to_the_store_and_the_others_wait() {
 }
 
 #[test]
-fn who_waits_too_long_is_told_so_and_failures_are_not_remembered() {
+fn times_out_when_overloaded_and_does_not_cache_errors() {
     in_system(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
@@ -111,7 +111,7 @@ fn who_waits_too_long_is_told_so_and_failures_are_not_remembered() {
         store.block("history");
         let queries = groups[..4].iter().map(|group| coordinator.history(group, None, 10));
         let late = async {
-            eventually("four ask", || async { store.calls("history") >= 4 }).await;
+            eventually("four queries are running", || async { store.calls("history") >= 4 }).await;
             let rejected = coordinator.history(&groups[4], None, 10).await;
             assert_eq!(code(rejected), "COORDINATOR_OVERLOADED");
             store.unblock("history");
@@ -126,7 +126,7 @@ fn who_waits_too_long_is_told_so_and_failures_are_not_remembered() {
 }
 
 #[test]
-fn looking_beyond_ends() {
+fn shard_scan_stops_at_first_empty_window() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let mut settings = long_lease("a");

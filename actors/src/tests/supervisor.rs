@@ -1,4 +1,4 @@
-//! What the supervisor finds, lets go, puts back, and makes expire.
+//! Group discovery and index repair.
 
 use std::time::Duration;
 
@@ -28,10 +28,9 @@ async fn has_actor(coordinator: &Coordinator) -> bool {
     coordinator.services().registry.contains(&orders())
 }
 
-/// Waits for that many further passes over the index.
 async fn wait_for_refreshes(store: &FaultyStore, further: usize) {
     let before = store.calls("index");
-    eventually("passes over the index", || async { store.calls("index") >= before + further }).await;
+    eventually("the index is refreshed", || async { store.calls("index") >= before + further }).await;
 }
 
 fn in_index(server: &RedisServer) -> bool {
@@ -40,7 +39,7 @@ fn in_index(server: &RedisServer) -> bool {
 }
 
 #[test]
-fn a_group_that_another_instance_created_is_found_and_a_deleted_one_let_go() {
+fn follows_creation_and_deletion_by_peer() {
     in_system(async {
         let server = RedisServer::start();
         let (one, other) =
@@ -48,12 +47,12 @@ fn a_group_that_another_instance_created_is_found_and_a_deleted_one_let_go() {
         create(&one, &orders(), 4).await;
         eventually("it is found", || has_actor(&other)).await;
         one.delete_group(&orders(), delete_request(true)).await.unwrap();
-        eventually("it is let go", async || !has_actor(&other).await).await;
+        eventually("the actor stops", async || !has_actor(&other).await).await;
     });
 }
 
 #[test]
-fn the_members_of_a_group_whose_coordinator_died_expire() {
+fn expires_members_of_dead_peer() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -63,7 +62,7 @@ fn the_members_of_a_group_whose_coordinator_died_expire() {
         let survivor = start(short_lease("b"), &server.store());
         eventually("it is found", || has_actor(&survivor)).await;
         store.set_disconnected(true);
-        // Asks the store directly: nothing reminds the survivor.
+        // Read through a third instance, so that the reads do not wake the survivor.
         let observer = start(long_lease("c"), &server.store());
         eventually("the member is expired", || async {
             stored_group(&observer, &orders()).await.live_members().count() == 0
@@ -74,7 +73,7 @@ fn the_members_of_a_group_whose_coordinator_died_expire() {
 }
 
 #[test]
-fn a_read_reminds_an_instance_that_knew_the_group_only_without_members() {
+fn read_of_overdue_group_triggers_expiry() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -95,7 +94,7 @@ fn a_read_reminds_an_instance_that_knew_the_group_only_without_members() {
 }
 
 #[test]
-fn phantoms_are_skipped_and_shown() {
+fn reports_dangling_index_entries() {
     in_system(async {
         let server = RedisServer::start();
         let keys = Keys::default();
@@ -109,11 +108,11 @@ fn phantoms_are_skipped_and_shown() {
         assert!(!has_actor(&coordinator).await);
         let list = coordinator.groups().await.unwrap();
         assert!(list.groups.is_empty());
-        // Every entry without a record (protocol 8), whatever it is.
+        // Malformed entries are listed too.
         let mut sorted = dangling.to_vec();
         sorted.sort();
         assert_eq!(list.missing, sorted);
-        // In the index and not there: fail closed until an operator decides.
+        // An indexed group without metadata fails closed until an operator deletes it.
         let mut member = Member::new("m1");
         assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
         coordinator.delete_group(&orders(), delete_request(false)).await.unwrap();
@@ -123,7 +122,7 @@ fn phantoms_are_skipped_and_shown() {
 }
 
 #[test]
-fn a_group_missing_from_the_index_is_served_and_put_back() {
+fn serves_and_reindexes_unindexed_group() {
     in_system(async {
         let server = RedisServer::start();
         let one = start(long_lease("a"), &server.store());
@@ -136,7 +135,7 @@ fn a_group_missing_from_the_index_is_served_and_put_back() {
 }
 
 #[test]
-fn a_deleted_group_that_stayed_in_the_index_is_taken_out() {
+fn removes_deleted_group_from_index() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -146,14 +145,14 @@ fn a_deleted_group_that_stayed_in_the_index_is_taken_out() {
         one.delete_group(&orders(), delete_request(false)).await.unwrap();
         assert!(in_index(&server));
         let response = Member::new("m1").heartbeat(&one, &orders()).await.unwrap();
-        assert_eq!(response.status, Status::UnknownMemberId, "the tombstone says what happened");
+        assert_eq!(response.status, Status::UnknownMemberId, "the tombstone overrides the index");
         let _other = start(refreshing(long_lease("b")), &server.store());
-        eventually("it is taken out", || async { !in_index(&server) }).await;
+        eventually("the entry is removed", || async { !in_index(&server) }).await;
     });
 }
 
 #[test]
-fn a_group_whose_everything_is_gone_is_not_let_go() {
+fn keeps_actor_after_redis_is_flushed() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -170,7 +169,7 @@ fn a_group_whose_everything_is_gone_is_not_let_go() {
 }
 
 #[test]
-fn a_coordinator_starts_while_redis_is_away() {
+fn starts_while_redis_is_unavailable() {
     in_system(async {
         let server = RedisServer::start();
         let one = start(long_lease("a"), &server.store());
@@ -190,7 +189,7 @@ fn a_coordinator_starts_while_redis_is_away() {
 }
 
 #[test]
-fn readiness_asks_the_store_at_most_twice_a_second() {
+fn caches_readiness_ping() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());

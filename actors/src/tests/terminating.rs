@@ -1,4 +1,4 @@
-//! Terminating mode (protocol 9).
+//! Graceful shutdown (protocol: "Shutdown").
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::{
 };
 
 #[test]
-fn a_running_turn_finishes_and_answers_and_what_has_not_begun_is_refused() {
+fn finishes_running_transaction_and_rejects_the_rest() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -40,13 +40,13 @@ fn a_running_turn_finishes_and_answers_and_what_has_not_begun_is_refused() {
         let deleted = coordinator.delete_group(&orders(), delete_request(true)).await;
         assert_eq!(code(deleted), "COORDINATOR_TERMINATING");
         let left = coordinator.stopped(Duration::from_millis(50)).await.unwrap_err();
-        assert_eq!(left, 1, "the actor in its turn");
+        assert_eq!(left, 1, "the actor is still running");
         store.unblock("commit");
 
         assert_eq!(running.await.unwrap().unwrap().status, Status::Ok);
         assert_eq!(code(envelope.await.unwrap()), "COORDINATOR_TERMINATING");
         coordinator.stopped(TIMEOUT).await.unwrap();
-        // Reads go on, and the mutex is free for the next instance.
+        // Reads still work, and the mutex is free for the next instance.
         let group = stored_group(&coordinator, &orders()).await;
         assert_eq!(group.members.keys().collect::<Vec<_>>(), ["running"]);
         let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
@@ -57,7 +57,7 @@ fn a_running_turn_finishes_and_answers_and_what_has_not_begun_is_refused() {
 }
 
 #[test]
-fn a_creation_that_has_begun_is_waited_for() {
+fn waits_for_running_creation() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -83,7 +83,7 @@ fn a_creation_that_has_begun_is_waited_for() {
 }
 
 #[test]
-fn idle_actors_stop_at_once_and_ticks_with_them() {
+fn stops_idle_actors_and_ticks() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
@@ -102,6 +102,6 @@ fn idle_actors_stop_at_once_and_ticks_with_them() {
         for _ in 0..20 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        assert_eq!(store.all_calls(), calls, "leases have ended and nobody ticks");
+        assert_eq!(store.all_calls(), calls, "no ticks after shutdown");
     });
 }

@@ -1,5 +1,5 @@
-//! Two coordinators on one store, requests routed at random: never two readers of one shard, no transition
-//! lost.
+//! Routes heartbeats randomly to two coordinators. No shard may have two readers, and no transition
+//! may be lost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use crate::Coordinator;
 
 const SHARDS: u32 = 24;
 
-/// Who reads what, as the members themselves see it.
+/// The reader of each shard, from the members' point of view.
 #[derive(Default)]
 struct Readers(Mutex<BTreeMap<u32, String>>);
 
@@ -40,7 +40,7 @@ impl Readers {
     }
 }
 
-/// A member's life: heartbeats through whichever coordinator; now and then it leaves or starts over.
+/// Sends heartbeats to random coordinators, occasionally leaving or rejoining.
 async fn run_member(
     coordinators: Vec<Coordinator>,
     readers: Arc<Readers>,
@@ -52,7 +52,6 @@ async fn run_member(
     let mut member = Member::new(&id);
     for _ in 0..heartbeats {
         if member.epoch > 0 && rng.random_bool(0.03) {
-            // Stops everything and leaves, or starts over as the same process.
             readers.stop(&id, std::mem::take(&mut member.owned));
             member.revoked.clear();
             member.epoch = if rng.random_bool(0.5) { -1 } else { 0 };
@@ -60,7 +59,7 @@ async fn run_member(
         let coordinator = &coordinators[rng.random_range(0..coordinators.len())];
         let before = member.clone();
         let mut request = member.request();
-        // Some wait; whether with a coordinator that learns of what changes or with the other one.
+        // Some heartbeats use long polling.
         request.wait_ms = rng.random_bool(0.3).then_some(rng.random_range(1..30));
         let Ok(response) = coordinator.heartbeat(&orders(), &id, request).await else { continue };
         if before.epoch == -1 {
@@ -77,7 +76,7 @@ async fn run_member(
     member
 }
 
-/// Lets members live for a while, then looks whether every version was recorded once, in order.
+/// Runs the members, then checks that the history has every version once, in order.
 async fn churn(
     server: &RedisServer,
     coordinators: &[Coordinator],
@@ -96,7 +95,7 @@ async fn churn(
     members
 }
 
-/// Without further disturbance everybody comes back and the group becomes stable.
+/// Sends heartbeats from all members until the group is stable.
 async fn converge(coordinators: &[Coordinator], readers: &Readers, mut members: Vec<Member>) {
     for round in 0.. {
         assert!(round < 100, "does not become stable: {:?}", stored_group(&coordinators[0], &orders()).await);
@@ -121,7 +120,7 @@ async fn converge(coordinators: &[Coordinator], readers: &Readers, mut members: 
 }
 
 #[test]
-fn random_routing_never_makes_two_readers_and_loses_no_transition() {
+fn random_routing_keeps_ownership_exclusive() {
     in_system(async {
         let server = RedisServer::start();
         let coordinators = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
@@ -130,13 +129,13 @@ fn random_routing_never_makes_two_readers_and_loses_no_transition() {
         let members = churn(&server, &coordinators, &readers, 12, 80).await;
         converge(&coordinators, &readers, members).await;
         for coordinator in &coordinators {
-            assert!(coordinator.actor(&orders()).await.unwrap().turns > 10, "both had their share");
+            assert!(coordinator.actor(&orders()).await.unwrap().turns > 10, "both instances served requests");
         }
     });
 }
 
 #[test]
-fn the_same_with_answers_lost_all_the_time() {
+fn random_routing_survives_lost_replies() {
     in_system(async {
         let server = RedisServer::start();
         let stores = [FaultyStore::new(server.store()), FaultyStore::new(server.store())];
@@ -172,6 +171,6 @@ fn the_same_with_answers_lost_all_the_time() {
                 .map(|coordinator| async { coordinator.actor(&orders()).await.unwrap().unknown_outcomes }),
         )
         .await;
-        assert!(unknown.iter().sum::<u64>() > 5, "{unknown:?} lost answers");
+        assert!(unknown.iter().sum::<u64>() > 5, "{unknown:?} unknown outcomes");
     });
 }

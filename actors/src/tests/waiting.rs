@@ -1,4 +1,4 @@
-//! Waiting heartbeats (protocol 4.5): what lets one go, and what it is answered then.
+//! Events that end a long poll, and the response to each (protocol: "Long polling").
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{Coordinator, CoordinatorError, CoordinatorSettings};
 
-/// Waits as long as no test would.
+/// Settings under which a long poll outlasts any test.
 fn long_interval() -> CoordinatorSettings {
     let mut settings = long_lease("one");
     settings.timing.heartbeat_interval_ms = 190_000;
@@ -24,7 +24,7 @@ fn long_interval() -> CoordinatorSettings {
 
 type LongPoll = JoinHandle<(Member, Result<HeartbeatResponse, CoordinatorError>)>;
 
-/// Sends the member's next heartbeat, which waits.
+/// Sends the member's next heartbeat as a long poll.
 fn long_poll(coordinator: &Coordinator, mut member: Member, wait_ms: u64) -> LongPoll {
     let coordinator = coordinator.clone();
     actix::spawn(async move {
@@ -38,16 +38,16 @@ fn long_poll(coordinator: &Coordinator, mut member: Member, wait_ms: u64) -> Lon
     })
 }
 
-/// The same, once it is recorded and nothing is left to do.
+/// Starts a long poll and waits until it is parked.
 async fn park(coordinator: &Coordinator, member: Member, wait_ms: u64) -> LongPoll {
     let (id, sequence) = (member.id.clone(), member.sequence + 1);
     let poll = long_poll(coordinator, member, wait_ms);
-    eventually("the heartbeat is recorded", async || {
+    eventually("the heartbeat is committed", async || {
         stored_group(coordinator, &orders()).await.members[&id].lease.sequence == Some(sequence)
     })
     .await;
     wait_until_idle(coordinator, &orders()).await;
-    assert!(!poll.is_finished(), "nothing is news to it");
+    assert!(!poll.is_finished(), "the long poll should be parked");
     poll
 }
 
@@ -60,18 +60,18 @@ async fn reader(coordinator: &Coordinator, id: &str) -> Member {
 }
 
 #[test]
-fn what_has_no_news_is_answered_when_its_time_is_over() {
+fn responds_at_timeout_if_nothing_changes() {
     in_system(async {
         let coordinator = start(long_lease("one"), &memory_store());
         create(&coordinator, &orders(), 4).await;
         let member = reader(&coordinator, "a").await;
         let longest =
             coordinator.heartbeat(&orders(), "a", member.clone().request()).await.unwrap().max_wait_ms;
-        assert_eq!(longest, 100, "an interval");
+        assert_eq!(longest, 100, "one heartbeat interval");
         let mut member = member;
         member.sequence += 1;
         let started = Instant::now();
-        // Longer than is honoured.
+        // The requested wait is capped at `max_wait_ms`.
         let (member, response) = long_poll(&coordinator, member, 3_600_000).await.unwrap();
         let response = response.unwrap();
         assert!(started.elapsed() >= Duration::from_millis(75), "{:?}", started.elapsed());
@@ -80,9 +80,8 @@ fn what_has_no_news_is_answered_when_its_time_is_over() {
     });
 }
 
-/// A hand-over between two members that wait: none of its four messages waits for a clock.
 #[test]
-fn a_hand_over_takes_no_interval() {
+fn handoff_does_not_wait_for_heartbeat_interval() {
     in_system(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
@@ -100,14 +99,14 @@ fn a_hand_over_takes_no_interval() {
         owner.heartbeat_ok(&coordinator, &orders()).await;
         let (newcomer, given_to) = newcomer.await.unwrap();
         assert_eq!(given_to.unwrap().status, Status::Ok);
-        assert_eq!(newcomer.owned, given, "and recorded first:");
+        assert_eq!(newcomer.owned, given, "the released shard is granted");
         let metadata = stored_group(&coordinator, &orders()).await;
         assert_eq!(metadata.members["b"].granted.keys().copied().collect::<Vec<_>>(), Vec::from_iter(given));
     });
 }
 
 #[test]
-fn a_newer_heartbeat_ends_the_older_one() {
+fn newer_heartbeat_ends_long_poll() {
     in_system(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
@@ -121,9 +120,9 @@ fn a_newer_heartbeat_ends_the_older_one() {
     });
 }
 
-/// A message that is not applied ends nothing: a stranger would keep the member from ever being answered.
+/// Otherwise another process using the same member ID could keep cancelling the member's polls.
 #[test]
-fn a_strangers_heartbeat_ends_nothing() {
+fn rejected_heartbeat_does_not_end_long_poll() {
     in_system(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
@@ -134,7 +133,7 @@ fn a_strangers_heartbeat_ends_nothing() {
         assert_eq!(rejected.status, Status::FencedMemberEpoch);
         wait_until_idle(&coordinator, &orders()).await;
         assert!(!poll.is_finished());
-        // Whoever takes its place ends its membership, and it learns of that.
+        // A new incarnation that joins does end it, by fencing the member.
         let mut successor = Member::new("a");
         successor.instance = "successor".to_owned();
         successor.heartbeat_ok(&coordinator, &orders()).await;
@@ -144,7 +143,7 @@ fn a_strangers_heartbeat_ends_nothing() {
 }
 
 #[test]
-fn who_is_evicted_learns_it_at_once() {
+fn eviction_ends_long_poll() {
     in_system(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
@@ -158,7 +157,7 @@ fn who_is_evicted_learns_it_at_once() {
 }
 
 #[test]
-fn terminating_ends_all_of_them_at_once() {
+fn shutdown_ends_all_long_polls() {
     in_system(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
@@ -178,7 +177,7 @@ fn terminating_ends_all_of_them_at_once() {
 }
 
 #[test]
-fn deleting_the_group_ends_it() {
+fn deletion_ends_long_poll() {
     in_system(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
@@ -188,9 +187,9 @@ fn deleting_the_group_ends_it() {
     });
 }
 
-/// What nobody could compute is refused, not answered from memory.
+/// The response must not be served from the cache.
 #[test]
-fn a_store_that_fails_when_the_time_is_over_is_told() {
+fn store_failure_at_timeout_is_an_error() {
     in_system(async {
         let redis = RedisServer::start();
         let store = FaultyStore::new(redis.store());
@@ -204,9 +203,8 @@ fn a_store_that_fails_when_the_time_is_over_is_told() {
     });
 }
 
-/// What one instance records lets those go who wait with another one.
 #[test]
-fn a_hand_over_across_two_instances_takes_no_interval() {
+fn peer_commit_ends_long_poll() {
     in_system(async {
         let redis = RedisServer::start();
         let one = start(long_interval(), &redis.store());

@@ -1,5 +1,4 @@
-//! Work to be counted instruction by instruction: wall time differs from run to run, the number of instructions hardly does. The test
-//! `instructions` runs this under valgrind.
+//! Deterministic workloads whose instructions `tests/instructions.rs` counts with valgrind.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,23 +16,22 @@ use rsc_store::MemoryStore;
 
 use crate::member::{Member, ResponseKind};
 
-/// Members of the group that is decided on.
+/// Group size for the engine workloads.
 const MEMBERS: usize = 250;
-/// Heartbeats of one decision or turn.
+/// Heartbeats per decision.
 const BATCH: usize = 50;
-/// Members of the group that has an actor.
+/// Group size for the actor workload.
 const ACTOR_MEMBERS: usize = 10;
 
-/// What is done again and again.
 #[derive(Clone, Copy, ValueEnum)]
 pub(crate) enum Workload {
-    /// The state machine decides on 50 heartbeats of a group of 250 that bring nothing new.
+    /// The engine processes 50 steady-state heartbeats in a group of 250 members.
     Decision,
-    /// The state machine decides on a heartbeat that changes something, in a group of 250 members and 2,500 shards.
+    /// The engine processes a metadata change in a group of 250 members and 2,500 shards.
     Change,
-    /// Members join a group of 1,000 members and 10,000 shards, one after the other; prints what is written.
+    /// Members join a group of 1,000 members and 10,000 shards; prints the bytes written.
     Join,
-    /// A group's actor takes a heartbeat that brings nothing new to its end; the store is memory.
+    /// A group actor processes a steady-state heartbeat against the in-memory store.
     Turn,
 }
 
@@ -50,12 +48,12 @@ fn key() -> Result<GroupKey> {
     Ok(GroupKey::new("s0", "s0")?)
 }
 
-/// A group whose members have what is theirs, and the members.
+/// A stable group and its members.
 struct Fixture {
     loaded: Loaded,
     members: Vec<Member>,
     context: Context,
-    /// Bytes of structure written.
+    /// Metadata bytes written, excluding leases.
     written: usize,
 }
 
@@ -83,7 +81,7 @@ impl Fixture {
         Ok(fixture)
     }
 
-    /// Everybody is heard, as many at a time as a turn takes; whether nobody heard anything new.
+    /// Sends one heartbeat per member, in batches. Returns whether all assignments are unchanged.
     fn round(&mut self) -> Result<bool> {
         let mut is_stable = true;
         for first in (0..self.members.len()).step_by(BATCH) {
@@ -95,7 +93,7 @@ impl Fixture {
     fn decide(&mut self, range: std::ops::Range<usize>, changes: bool) -> Result<bool> {
         let members = &mut self.members[range];
         let commands: Vec<_> = members.iter_mut().map(|member| command(member, changes)).collect();
-        // As an actor tells it.
+        // The group actor supplies this in production.
         self.context.idle_until = self.loaded.group.idle_until(&self.context.settings);
         let decision = decide(&self.loaded, &commands, &self.context);
         let mut is_stable = true;
@@ -132,14 +130,14 @@ fn decisions(times: usize) -> Result<()> {
 fn changes(times: usize) -> Result<()> {
     let mut fixture = Fixture::new(MEMBERS, 10 * MEMBERS, Settings::default())?;
     for iteration in 0..times {
-        // Few enough for partial writes.
+        // Change few enough members that writes stay partial.
         let one = iteration % (MEMBERS / 8);
         fixture.decide(one..one + 1, true)?;
     }
     Ok(())
 }
 
-/// Prints what a join in a large group writes, with partial writes and without.
+/// Prints the bytes written per join, with and without partial writes.
 fn joins(times: usize) -> Result<()> {
     for from in [128, 0] {
         let settings = Settings { partial_writes: PartialWrites::new(from), ..Settings::default() };
@@ -164,7 +162,7 @@ fn joins(times: usize) -> Result<()> {
 
 async fn transactions(times: usize) -> Result<()> {
     let store = Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(5)));
-    // Time must not end anything, however slow this is.
+    // Leases must not expire, however slowly valgrind runs.
     let mut settings = CoordinatorSettings { workers: 1, ..CoordinatorSettings::new("count") };
     settings.timing.member_lease_ttl_ms = 3_600_000;
     settings.tick_interval = Duration::from_secs(3_600);

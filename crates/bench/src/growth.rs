@@ -1,5 +1,6 @@
-//! What a member costs that joins a large group, and one that leaves it: processor time and bytes that Redis is sent, until everybody has what
-//! is theirs. The heartbeats that are sent meanwhile in any case are subtracted.
+//! Measures the CPU time and Redis traffic of a member joining and leaving a large group.
+//!
+//! The cost of steady-state heartbeats during the rebalance is subtracted.
 
 use anyhow::Result;
 
@@ -14,7 +15,7 @@ const MEMBERS: usize = 1_000;
 const SHARDS: usize = 10_000;
 const TIMES: u32 = 40;
 
-/// Processor time in milliseconds and megabytes sent, for so many rounds.
+/// The cost of `rounds` rounds, in each of which every member sends one heartbeat.
 #[derive(Clone, Copy)]
 struct Cost {
     cpu_ms: f64,
@@ -23,7 +24,6 @@ struct Cost {
 }
 
 impl Cost {
-    /// Without what as many rounds cost that bring no news.
     fn minus_steady_state(self, steady: Cost) -> Cost {
         let times = f64::from(self.rounds) / f64::from(steady.rounds);
         Cost {
@@ -44,10 +44,14 @@ pub(crate) fn run(program: &Program) -> Result<()> {
         for number in 0..TIMES {
             let newcomer = Member::new("s0", &format!("newcomer{number}"));
             let path = newcomer.path.clone();
-            // A round without news is what the heartbeats themselves cost.
             let steady = settle(&mut testbed, None).await?;
             testbed.connections.push(
-                LoadConnection::open(testbed.deployment.ports[0], testbed.authorization.as_deref(), vec![newcomer]).await?,
+                LoadConnection::open(
+                    testbed.deployment.ports[0],
+                    testbed.authorization.as_deref(),
+                    vec![newcomer],
+                )
+                .await?,
             );
             net_costs[0].push(settle(&mut testbed, None).await?.minus_steady_state(steady));
             let steady = settle(&mut testbed, None).await?;
@@ -55,10 +59,10 @@ pub(crate) fn run(program: &Program) -> Result<()> {
             net_costs[1].push(settle(&mut testbed, leaver).await?.minus_steady_state(steady));
         }
         println!(
-            "| {MEMBERS} members, {SHARDS} shards, mean of {TIMES} | processor ms | most ms | MB to Redis | most MB |"
+            "| {MEMBERS} members, {SHARDS} shards, mean of {TIMES} | CPU ms | max ms | MB to Redis | max MB |"
         );
         println!("| --- | ---: | ---: | ---: | ---: |");
-        for (label, costs) in ["one more joins", "it leaves"].iter().zip(net_costs) {
+        for (label, costs) in ["join", "leave"].iter().zip(net_costs) {
             let mean = |of: fn(&Cost) -> f64| costs.iter().map(of).sum::<f64>() / f64::from(TIMES);
             let max_ms = costs.iter().map(|cost| cost.cpu_ms).fold(0.0, f64::max);
             let max = costs.iter().map(|cost| cost.megabytes).fold(0.0, f64::max);

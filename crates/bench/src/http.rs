@@ -12,7 +12,6 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 
-/// Longer than any answer takes that is not lost.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Connection {
@@ -21,7 +20,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// To a port of 127.0.0.1; each request carries the header, if there is one.
+    /// Connects to a loopback port. Every request carries the `authorization` header, if given.
     pub(crate) async fn open(port: u16, authorization: Option<&str>) -> Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.set_nodelay(true)?;
@@ -44,7 +43,7 @@ impl Connection {
             let status = response.status();
             anyhow::Ok((status, response.into_body().collect().await?.to_bytes()))
         };
-        let (status, body) = tokio::time::timeout(TIMEOUT, result).await.context("no answer")??;
+        let (status, body) = tokio::time::timeout(TIMEOUT, result).await.context("request timed out")??;
         if !status.is_success() {
             bail!("{path}: {status} {}", String::from_utf8_lossy(&body));
         }

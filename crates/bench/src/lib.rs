@@ -1,16 +1,16 @@
-//! What the servers have in common that the coordinator is compared with.
+//! Heartbeat responses shared by the baseline servers.
 
 use rsc_protocol::heartbeat::{AssignedShard, Assignment};
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 
-/// The answer to whoever reads just what it reports. Who has nothing yet is given one shard, as most members of the shapes have.
+/// Assigns the shards the member reports owning, or shard 0 if it reports none.
 #[must_use]
 pub fn echo(request: &HeartbeatRequest) -> HeartbeatResponse {
     let owned = request.owned_shards.iter().map(|shard| shard.shard_index);
     assignment_response(request, owned.chain(request.owned_shards.is_empty().then_some(0)))
 }
 
-/// An answer of the usual size that assigns `owned`.
+/// Builds a response of typical size that assigns `owned`.
 pub fn assignment_response(
     request: &HeartbeatRequest,
     owned: impl Iterator<Item = u32>,

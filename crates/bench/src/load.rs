@@ -1,4 +1,4 @@
-//! The load: connections that send the heartbeats of their members, one after the other.
+//! The load generator.
 
 use std::time::{Duration, Instant};
 
@@ -10,32 +10,31 @@ use tokio::task::JoinSet;
 use crate::http::Connection;
 use crate::member::{Member, ResponseKind};
 
-/// One connection to a coordinator, and the members whose heartbeats go over it.
+/// A connection that sends heartbeats for its members in round-robin order.
 pub(crate) struct LoadConnection {
     connection: Connection,
     members: Vec<Member>,
     next: usize,
 }
 
-/// When heartbeats are sent.
+/// The rate at which heartbeats are sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Pace {
-    /// Each line sends the next one when the last one is answered.
+    /// Each connection sends its next heartbeat as soon as it gets a response.
     Saturated,
-    /// So many a second over all lines, answered or not.
+    /// A fixed total rate over all connections.
     PerSecond(f64),
 }
 
-/// What came of a load.
+/// The result of a load run.
 pub(crate) struct Outcome {
     pub(crate) heartbeats: u64,
     pub(crate) elapsed: Duration,
-    /// Microseconds from when a heartbeat was due to its answer.
+    /// Microseconds from a heartbeat's scheduled time to its response.
     pub(crate) latency: Histogram<u64>,
 }
 
 impl Outcome {
-    /// Takes in another part of the same load.
     pub(crate) fn add(&mut self, more: &Outcome) -> Result<()> {
         self.heartbeats += more.heartbeats;
         self.elapsed += more.elapsed;
@@ -44,13 +43,12 @@ impl Outcome {
 }
 
 impl LoadConnection {
-    /// Its members leave, with everything given back.
+    /// Makes all members release their shards and leave.
     pub(crate) async fn leave(mut self) -> Result<()> {
         self.members.iter_mut().for_each(Member::leave);
         self.round().await.map(drop)
     }
 
-    /// Whether this member's heartbeats go over it.
     pub(crate) fn has_member(&self, path: &str) -> bool {
         self.members.iter().any(|member| member.path == path)
     }
@@ -59,7 +57,7 @@ impl LoadConnection {
         Ok(LoadConnection { connection: Connection::open(port, authorization).await?, members, next: 0 })
     }
 
-    /// The next member's heartbeat, answered.
+    /// Sends the next member's heartbeat and applies the response.
     async fn send_heartbeat(&mut self, changes: bool) -> Result<ResponseKind> {
         self.next = (self.next + 1) % self.members.len();
         let member = &mut self.members[self.next];
@@ -68,7 +66,7 @@ impl LoadConnection {
         member.handle_response(&response)
     }
 
-    /// One heartbeat of each member; whether none brought anything new.
+    /// Sends one heartbeat per member. Returns whether all assignments are unchanged.
     async fn round(mut self) -> Result<(Self, bool)> {
         let mut is_stable = true;
         for _ in 0..self.members.len() {
@@ -86,7 +84,8 @@ impl LoadConnection {
             if plan.interval.is_zero() {
                 due = started;
             } else if started < due {
-                // That our timer wakes us a little late is not the coordinator's doing; that it kept the line busy is.
+                // Latency excludes timer overshoot, but includes time spent waiting for a busy
+                // connection.
                 tokio::time::sleep_until(due.into()).await;
                 started = Instant::now();
             } else {
@@ -103,26 +102,26 @@ impl LoadConnection {
     }
 }
 
-/// What one line does.
+/// The schedule of one connection.
 #[derive(Clone, Copy)]
 struct Plan {
     start: Instant,
     duration: Duration,
-    /// Between the heartbeats of one line; zero: none.
+    /// Time between heartbeats; zero for saturation.
     interval: Duration,
     offset: Duration,
-    /// The part of the heartbeats that change something.
+    /// The fraction of heartbeats that change metadata.
     changing: f64,
-    /// 0 to 1: lines do not change something all at once, which would leave most turns without a change.
+    /// An offset from 0 to 1 that spreads the changes of different connections across batches.
     phase: f64,
 }
 
 fn histogram() -> Result<Histogram<u64>> {
-    // Up to a minute, three digits.
+    // Up to one minute, with three significant digits.
     Ok(Histogram::new_with_max(60_000_000, 3)?)
 }
 
-/// Lets everybody join and heartbeat until nobody hears anything new; how often that was.
+/// Sends heartbeats until all assignments are stable. Returns the number of rounds.
 pub(crate) async fn settle(mut connections: Vec<LoadConnection>) -> Result<(Vec<LoadConnection>, u32)> {
     for round in 1..=60 {
         let mut rounds: JoinSet<_> = connections.drain(..).map(LoadConnection::round).collect();

@@ -1,7 +1,9 @@
-//! What a heartbeat costs. A load generator that speaks the protocol as members do, against the coordinator, against the wire alone (`wire`),
-//! against the cheapest recording (`rsc-floor`) and against a coordinator with none of our ideas (`naive`), all in one run: a figure of another machine or day says little, their ratio
-//! says more. What the figures mean: docs/performance.md.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "figures are what this is for")]
+//! Heartbeat benchmarks.
+//!
+//! One run sends the same load to the coordinator and to three baselines: HTTP-only, persist-only
+//! and a naive coordinator. Ratios to the baselines depend less on the machine than absolute
+//! numbers do. See `docs/performance.md`.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints benchmark results")]
 
 mod count;
 mod growth;
@@ -29,36 +31,36 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Measures every shape and writes the table of ratios.
+    /// Compare the coordinator with the baselines and write a report.
     Run(Run),
-    /// What a member costs that joins a large group.
+    /// Measure a member joining and leaving a large group.
     Growth(Program),
-    /// What groups cost that nobody works on.
+    /// Measure the cost of idle groups.
     Idle {
         #[command(flatten)]
         program: Program,
-        /// How many there are.
+        /// Number of groups.
         #[arg(long, default_value_t = 10_000)]
         groups: usize,
     },
-    /// Does one thing again and again, to be counted.
+    /// Repeat a workload, for instruction counting.
     Count {
-        /// What.
+        /// The workload.
         work: count::Workload,
-        /// How often.
+        /// Number of iterations.
         #[arg(long, default_value_t = 100)]
         times: usize,
     },
-    /// Serves heartbeats that are parsed and answered, nothing else. Started by `run`.
+    /// Serve the HTTP-only baseline. Started by `run`.
     Wire(ServerArgs),
-    /// Serves heartbeats with one lock-load-write-release cycle each. Started by `run`.
+    /// Serve the naive baseline. Started by `run`.
     Naive {
         #[command(flatten)]
         served: ServerArgs,
-        /// The Redis it records in.
+        /// The Redis port.
         #[arg(long)]
         redis_port: u16,
-        /// Members that each group has from the start.
+        /// Initial members per group.
         #[arg(long)]
         members: u32,
     },
@@ -75,25 +77,25 @@ pub(crate) struct Program {
 pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) program: Program,
-    /// Another build of it, measured in turns with the first: what a change has brought.
+    /// A second coordinator build to compare with.
     #[arg(long, conflicts_with = "brief")]
     pub(crate) baseline: Option<PathBuf>,
     /// Where report.md and report.json are written.
     #[arg(long, default_value = "target/bench")]
     pub(crate) out: PathBuf,
-    /// How long each load lasts, 1 to 60 seconds.
+    /// Duration of each load, 1 to 60 seconds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=60))]
     pub(crate) seconds: u64,
-    /// Only these shapes, as in 1x1000; all without it.
+    /// Shapes to run, as GROUPSxMEMBERS, e.g. 1x1000 [default: all]
     #[arg(long, value_delimiter = ',')]
     pub(crate) shapes: Vec<String>,
-    /// Only the coordinator at saturation: for a profiler.
+    /// Run only the coordinator at saturation, for profiling.
     #[arg(long)]
     pub(crate) brief: bool,
-    /// With --brief: so many percent of the heartbeats change something.
+    /// With --brief: percentage of heartbeats that change metadata.
     #[arg(long, default_value_t = 0, requires = "brief", value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) changing: u8,
-    /// With --brief: so many coordinators share the load.
+    /// With --brief: number of coordinators that share the load.
     #[arg(long, default_value_t = 1, requires = "brief", value_parser = clap::value_parser!(u8).range(1..=8))]
     pub(crate) coordinators: u8,
 }
@@ -103,7 +105,7 @@ pub(crate) struct ServerArgs {
     /// The port of 127.0.0.1 to listen on.
     #[arg(long)]
     pub(crate) port: u16,
-    /// HTTP threads of the wire [default: as actix-web has it, one for each core]
+    /// Worker threads of the HTTP-only baseline [default: one per core]
     #[arg(long, env = "WIRE_WORKERS")]
     pub(crate) workers: Option<std::num::NonZeroUsize>,
 }

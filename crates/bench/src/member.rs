@@ -1,13 +1,12 @@
-//! One member as the protocol sees it: what it sends next, and what an answer makes of it.
+//! A minimal group member that builds heartbeats and applies responses.
 
 use anyhow::{Result, bail};
 use rsc_protocol::heartbeat::{CapacityReport, RevokingReport, RevokingState, ShardRef};
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 
-/// A member of one group.
 #[derive(Debug)]
 pub(crate) struct Member {
-    /// Where its heartbeats go.
+    /// The URL path for heartbeats.
     pub(crate) path: String,
     state: HeartbeatRequest,
     sequence: u64,
@@ -38,7 +37,7 @@ impl Member {
         Member { path, state, sequence: 0 }
     }
 
-    /// Its next heartbeat is its last.
+    /// Makes the next heartbeat a leave request.
     pub(crate) fn leave(&mut self) {
         self.state.member_epoch = rsc_protocol::heartbeat::EPOCH_LEAVE;
         self.state.owned_shards.clear();
@@ -49,8 +48,10 @@ impl Member {
         Ok(serde_json::to_vec(self.request(changes))?)
     }
 
-    /// The next heartbeat. One that changes something reports that a shard is being drained, or read again: the coordinator then has to
-    /// record the group anew, and no shard moves.
+    /// Builds the next heartbeat.
+    ///
+    /// With `changes`, toggles one shard between owned and draining. This forces a metadata write
+    /// without moving a shard.
     pub(crate) fn request(&mut self, changes: bool) -> &HeartbeatRequest {
         self.sequence += 1;
         self.state.sequence = Some(self.sequence);
@@ -72,12 +73,11 @@ impl Member {
         &self.state
     }
 
-    /// Takes an answer in; whether it brought nothing new. `RETRY` is neither.
     pub(crate) fn handle_response(&mut self, response: &HeartbeatResponse) -> Result<ResponseKind> {
         match response.status {
             Status::Ok => {}
             Status::Retry => return Ok(ResponseKind::Retry),
-            // Its turn came after its lease was over: it begins anew, as a real one does.
+            // The lease expired under load, so rejoin like a real client.
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
                 self.state.member_epoch = 0;
                 self.state.owned_shards.clear();
@@ -107,13 +107,10 @@ impl Member {
     }
 }
 
-/// What an answer was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseKind {
-    /// As before.
     Unchanged,
-    /// Another assignment, or one that is not complete.
+    /// The assignment changed or has pending shards.
     Changed,
-    /// To be asked again.
     Retry,
 }

@@ -1,5 +1,5 @@
-//! A coordinator as one would write it first: each heartbeat takes one lock for all groups, loads its group, changes it, writes it, and lets
-//! go. It decides nothing: what is measured is only that cycle.
+//! The naive baseline: each heartbeat takes a global lock, loads and rewrites its whole group, and
+//! unlocks. It applies no protocol rules.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ struct MemberLease {
 }
 
 struct Coordinator {
-    /// Within one process the lock is waited for in turn, which is kinder than asking Redis again and again.
+    /// Requests queue on this mutex instead of polling the Redis lock.
     redis: Mutex<MultiplexedConnection>,
     members: u32,
 }

@@ -1,4 +1,4 @@
-//! What is measured: a Redis and coordinators of our own, on ports of 127.0.0.1, ended with the measurement.
+//! Starts Redis and the servers under test on loopback ports.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -12,23 +12,23 @@ use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Processes that end with this.
+/// The processes of one measurement, killed on drop.
 pub(crate) struct Deployment {
     directory: TempDir,
     children: Vec<Child>,
     pub(crate) redis_port: u16,
-    /// Where heartbeats go.
+    /// The ports that serve heartbeats.
     pub(crate) ports: Vec<u16>,
 }
 
-/// Who answers heartbeats.
+/// The server under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Server<'a> {
-    /// So many coordinators on one Redis.
+    /// The coordinator binary and the number of instances.
     Coordinators(&'a Path, usize),
     HttpOnly,
     PersistOnly,
-    /// Its groups have so many members.
+    /// The naive baseline, with the number of members per group.
     Naive(u32),
 }
 
@@ -72,7 +72,6 @@ impl Deployment {
         Ok(deployment)
     }
 
-    /// A server that the coordinator is compared with.
     fn start_baseline(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
         let port = free_port()?;
         let mut command = Command::new(program);
@@ -82,7 +81,6 @@ impl Deployment {
         Ok(())
     }
 
-    /// One more coordinator.
     pub(crate) fn start_coordinator(&mut self, rsc: &Path) -> Result<()> {
         let port = free_port()?;
         let mut command = Command::new(rsc);
@@ -93,16 +91,16 @@ impl Deployment {
         Ok(())
     }
 
-    /// Ends the coordinator that was started last.
+    /// Kills the most recently started coordinator.
     pub(crate) fn stop_coordinator(&mut self) -> Result<()> {
         self.ports.pop();
-        let mut child = self.children.pop().context("nobody is left to be ended")?;
+        let mut child = self.children.pop().context("no coordinator is running")?;
         child.kill()?;
         child.wait()?;
         Ok(())
     }
 
-    /// Everything on that people who care for their cluster turn on.
+    /// Writes a production-like configuration with authentication enabled.
     fn configuration(&self) -> Result<PathBuf> {
         let path = self.directory.path().join("rsc.toml");
         let text = format!(
@@ -126,7 +124,7 @@ mutations-per-minute = 0
         let name = command.get_program().to_owned();
         let log = fs::File::create(self.directory.path().join(format!("{port}.log")))?;
         let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
-        self.children.push(child.with_context(|| format!("{} does not start", name.display()))?);
+        self.children.push(child.with_context(|| format!("failed to start {}", name.display()))?);
         let started = Instant::now();
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
             if started.elapsed() > TIMEOUT {
@@ -138,12 +136,11 @@ mutations-per-minute = 0
         Ok(())
     }
 
-    /// Redis first, where there is one; then who answers.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.children.iter().map(Child::id).collect()
     }
 
-    /// Scripts that Redis has run so far.
+    /// Returns the number of script calls so far.
     pub(crate) fn scripts(&self) -> Result<u64> {
         let stats = self.info("commandstats")?;
         let calls = stats
@@ -153,11 +150,11 @@ mutations-per-minute = 0
         Ok(calls.sum())
     }
 
-    /// A number of `INFO stats`.
+    /// Returns a counter from `INFO stats`.
     pub(crate) fn stat(&self, name: &str) -> Result<u64> {
         let stats = self.info("stats")?;
         let value = stats.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        Ok(value.with_context(|| format!("redis does not tell {name}"))?.trim().parse()?)
+        Ok(value.with_context(|| format!("INFO stats has no field {name}"))?.trim().parse()?)
     }
 
     fn info(&self, section: &str) -> Result<String> {
@@ -169,7 +166,7 @@ mutations-per-minute = 0
 impl Drop for Deployment {
     fn drop(&mut self) {
         for child in self.children.iter_mut().rev() {
-            // Whoever has ended already is not there to be killed.
+            // The child may already have exited.
             let _killed = child.kill();
             let _code = child.wait();
         }

@@ -1,12 +1,13 @@
-//! Processor time and memory of processes, as /proc tells them.
+//! Reads the CPU time and memory usage of processes from `/proc`.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// Processor time of the threads of a process so far. `stat` counts in steps of 10 ms, too coarse for one join; no thread of what is measured
-/// ends meanwhile.
+/// Returns the CPU time of a process's current threads.
+///
+/// Uses `schedstat` because the 10 ms resolution of `stat` is too coarse for a single join.
 pub(crate) fn cpu(pid: u32) -> Result<Duration> {
     let mut nanoseconds = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task")).with_context(|| format!("process {pid}"))? {
@@ -16,7 +17,7 @@ pub(crate) fn cpu(pid: u32) -> Result<Duration> {
     Ok(Duration::from_nanos(nanoseconds))
 }
 
-/// Memory that a process occupies, bytes.
+/// Returns the resident set size in bytes.
 pub(crate) fn memory(pid: u32) -> Result<u64> {
     let status =
         fs::read_to_string(format!("/proc/{pid}/status")).with_context(|| format!("process {pid}"))?;
@@ -25,7 +26,6 @@ pub(crate) fn memory(pid: u32) -> Result<u64> {
     Ok(kilobytes * 1_024)
 }
 
-/// Processor time of several.
 pub(crate) fn total_cpu(pids: &[u32]) -> Result<Duration> {
     pids.iter().map(|pid| cpu(*pid)).sum()
 }

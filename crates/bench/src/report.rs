@@ -1,4 +1,4 @@
-//! The figures, and how they are told.
+//! Benchmark results as Markdown and JSON.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::load::Outcome;
 use crate::shapes::Shape;
 
-/// One load as fast as it goes. Microseconds of processor time for each heartbeat.
+/// The result of a saturating load. CPU times are microseconds per heartbeat.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Measurement {
@@ -18,14 +18,14 @@ pub(crate) struct Measurement {
     pub(crate) load_us: f64,
     pub(crate) server_us: f64,
     pub(crate) redis_us: f64,
-    /// Script calls for each heartbeat.
+    /// Script calls per heartbeat.
     pub(crate) scripts: f64,
     pub(crate) p50_us: u64,
     pub(crate) p99_us: u64,
 }
 
 impl Measurement {
-    /// Processor times are of the load generator, the servers, Redis.
+    /// `cpu` is the CPU time of the load generator, the servers and Redis, in that order.
     pub(crate) fn new(outcome: &Outcome, cpu: [Duration; 3], scripts: u64) -> Self {
         let count = outcome.heartbeats.max(1) as f64;
         let each = |at: usize| cpu[at].as_secs_f64() * 1e6 / count;
@@ -40,13 +40,13 @@ impl Measurement {
         }
     }
 
-    /// All that a heartbeat costs.
+    /// Total CPU time per heartbeat.
     pub(crate) fn total_us(&self) -> f64 {
         self.load_us + self.server_us + self.redis_us
     }
 }
 
-/// Answers at a fixed rate.
+/// Response latencies at a fixed request rate.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Latencies {
@@ -67,17 +67,17 @@ impl Latencies {
     }
 }
 
-/// All that was measured of one shape.
+/// All results for one shape.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {
     pub(crate) shape: String,
     pub(crate) steady: Measurement,
-    /// With 1 % and with 5 % of heartbeats that change something.
+    /// With 1% and 5% of heartbeats changing metadata.
     pub(crate) changing: Vec<Measurement>,
     pub(crate) wire: Option<Measurement>,
     pub(crate) floor: Option<Measurement>,
-    /// Of another build, steady and with 5 % of changes.
+    /// The `--baseline` build, in steady state and with 5% changes.
     pub(crate) baseline: Vec<Measurement>,
     pub(crate) naive: Option<Measurement>,
     pub(crate) two_coordinators: Option<Measurement>,
@@ -102,7 +102,7 @@ impl Row {
         }
     }
 
-    /// What the wire costs, of what this costs.
+    /// The cost of the HTTP-only baseline as a percentage of the given cost.
     fn efficiency(&self, measurement: Option<&Measurement>) -> String {
         match (&self.wire, measurement) {
             (Some(wire), Some(measurement)) => {
@@ -112,18 +112,17 @@ impl Row {
         }
     }
 
-    /// For the screen, while the others are still measured.
+    /// Formats a one-line progress summary.
     pub(crate) fn to_line(&self) -> String {
         let Measurement { per_second, load_us, server_us, redis_us, scripts, .. } = self.steady;
         format!(
-            "{}: {per_second:.0}/s, {load_us:.1} + {server_us:.1} + {redis_us:.1} µs, {scripts:.3} scripts, {} of the wire",
+            "{}: {per_second:.0}/s, {load_us:.1} + {server_us:.1} + {redis_us:.1} µs, {scripts:.3} scripts, {} efficiency",
             self.shape,
             self.efficiency(Some(&self.steady))
         )
     }
 }
 
-/// A whole run.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Report {
@@ -172,10 +171,10 @@ impl Report {
                 ("1 % change", row.changing.first()),
                 ("5 % change", row.changing.get(1)),
                 ("two coordinators", row.two_coordinators.as_ref()),
-                ("wire", row.wire.as_ref()),
+                ("HTTP-only", row.wire.as_ref()),
                 ("baseline, steady", row.baseline.first()),
                 ("baseline, 5 % change", row.baseline.get(1)),
-                ("floor", row.floor.as_ref()),
+                ("persist-only", row.floor.as_ref()),
                 ("naive", row.naive.as_ref()),
             ];
             for (name, measurement) in measured {

@@ -1,4 +1,4 @@
-//! What is measured, and in which order.
+//! The main benchmark: runs every load against each combination of group count and size.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use crate::report::{Latencies, Measurement, Report, Row};
 /// Connections of the load generator, at most one for each member.
 const CONNECTIONS: usize = 64;
 
-/// How long one load lasts before it is the next one's turn.
+/// How long one load runs before the next takes over.
 const SLICE: Duration = Duration::from_millis(250);
 
-/// Groups, and members of each.
+/// The number of groups and of members per group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Shape {
     pub(crate) groups: usize,
@@ -46,7 +46,7 @@ impl std::fmt::Display for Shape {
 pub(crate) fn run(run: &Run) -> Result<()> {
     let names = SHAPES.map(|shape| shape.to_string());
     if let Some(unknown) = run.shapes.iter().find(|name| !names.contains(name)) {
-        bail!("there is no shape {unknown}: {}", names.join(", "));
+        bail!("unknown shape {unknown}; expected one of {}", names.join(", "));
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -74,7 +74,7 @@ async fn measure(run: &Run, shape: Shape) -> Result<Row> {
         return Ok(Row::new(shape, usage.measurement()));
     }
     let (two, changing, steady) = (coordinator(2).await?, coordinator(1).await?, coordinator(1).await?);
-    // Everybody is sent the same bytes.
+    // Send the same bytes to every server.
     let header = steady.authorization.clone();
     let other = |server| Testbed::open(server, shape, header.clone());
     let mut testbeds = vec![
@@ -85,7 +85,7 @@ async fn measure(run: &Run, shape: Shape) -> Result<Row> {
         other(Server::PersistOnly).await?,
         coordinator(1).await?,
     ];
-    // Each has a server of its own: what that puts off until later is counted with the same load.
+    // Each load has its own server, so deferred work is attributed to the load that caused it.
     let mut loads = vec![(0, 0.0), (1, 0.0), (2, 0.01), (5, 0.05), (3, 0.0), (4, 0.0)];
     if let Some(baseline) = &run.baseline {
         for changing in [0.0, 0.05] {
@@ -106,20 +106,21 @@ async fn measure(run: &Run, shape: Shape) -> Result<Row> {
     row.latencies = Some(testbeds.remove(0).latencies(seconds, half).await?);
     row.wire_latencies = Some(testbeds.remove(0).latencies(seconds, half).await?);
 
-    // One of its answers can take longer than a slice.
+    // Not interleaved, because one response can take longer than a slice.
     let mut naive = Testbed::open(Server::Naive(u32::try_from(shape.members)?), shape, header).await?;
     row.naive = Some(naive.send(seconds, Pace::Saturated, 0.0).await?.measurement());
     Ok(row)
 }
 
-/// What each load costs (which scene, and the part of heartbeats that change something), a slice of each in turn: a shared machine is a
-/// third faster in one second than in the next, and a ratio is to say nothing about that.
+/// Runs the loads in alternating slices, so that variations in machine speed affect all equally.
+///
+/// Each load is a testbed index and the fraction of heartbeats that change metadata.
 async fn measure_interleaved(
     testbeds: &mut [Testbed],
     loads: &[(usize, f64)],
     each: Duration,
 ) -> Result<Vec<Usage>> {
-    // Leases may have ended while the others were set up.
+    // Leases may have expired while the other testbeds started.
     for testbed in &mut *testbeds {
         testbed.connections = load::settle(std::mem::take(&mut testbed.connections)).await?.0;
     }
@@ -136,10 +137,10 @@ async fn measure_interleaved(
     Ok(sums)
 }
 
-/// What a load has cost.
+/// The resources used by a load.
 struct Usage {
     outcome: Outcome,
-    /// Of the load generator, the servers, Redis.
+    /// CPU time of the load generator, the servers and Redis.
     cpu: [Duration; 3],
     scripts: u64,
 }
@@ -156,23 +157,22 @@ impl Usage {
     }
 }
 
-/// Servers, and members that have settled with them.
+/// Running servers and connected members with stable assignments.
 pub(crate) struct Testbed {
     pub(crate) deployment: Deployment,
     pub(crate) connections: Vec<LoadConnection>,
-    /// The header to heartbeat with.
+    /// The `Authorization` header for heartbeats.
     pub(crate) authorization: Option<String>,
-    /// Processor times after the last load: what servers put off until later counts with the next one.
+    /// CPU times after the previous slice, so that deferred work counts towards the next one.
     last_cpu: Option<[Duration; 3]>,
 }
 
 impl Testbed {
-    /// `header`: for a server that hands out no tokens.
+    /// `header` is the `Authorization` header for baselines, which issue no tokens.
     async fn open(server: Server<'_>, shape: Shape, header: Option<String>) -> Result<Self> {
         Testbed::with_shards(server, shape, shape.members, header).await
     }
 
-    /// The same, with so many shards in each group.
     pub(crate) async fn with_shards(
         server: Server<'_>,
         shape: Shape,
@@ -187,7 +187,7 @@ impl Testbed {
         };
         let count = CONNECTIONS.min(shape.groups * shape.members);
         let mut members_by_connection: Vec<Vec<Member>> = (0..count).map(|_| Vec::new()).collect();
-        // Neighbours are on different lines: the members of a group heartbeat at the same time.
+        // Spread each group over the connections, so that its members send concurrently.
         let members = (0..shape.groups).flat_map(|group| {
             (0..shape.members).map(move |member| (format!("s{group}"), format!("m{member}")))
         });
@@ -198,14 +198,14 @@ impl Testbed {
         for (members, port) in members_by_connection.into_iter().zip(deployment.ports.iter().cycle()) {
             connections.push(LoadConnection::open(*port, authorization.as_deref(), members).await?);
         }
-        // The naive one knows its members from the start, and would need minutes.
+        // The naive baseline starts with its members assigned, and settling would take minutes.
         if !matches!(server, Server::Naive(_)) {
             connections = load::settle(connections).await?.0;
         }
         Ok(Testbed { deployment, connections, authorization, last_cpu: None })
     }
 
-    /// In one piece: a backlog has to be able to grow.
+    /// Measures latency in one uninterrupted run, so that a backlog can build up.
     async fn latencies(mut self, duration: Duration, pace: Pace) -> Result<Latencies> {
         Ok(Latencies::of(&self.send(duration, pace, 0.0).await?.outcome))
     }
@@ -228,7 +228,7 @@ impl Testbed {
     }
 }
 
-/// Creates the streams; the header to heartbeat with.
+/// Logs in and creates the streams. Returns the `Authorization` header.
 pub(crate) async fn prepare(port: u16, groups: usize, shards: usize) -> Result<String> {
     let login = json!({"username": "bench", "password": "bench"});
     let mut connection = Connection::open(port, None).await?;

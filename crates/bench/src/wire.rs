@@ -1,4 +1,4 @@
-//! The wire: an HTTP route that reads a heartbeat and writes an answer of the usual size.
+//! The HTTP-only baseline: parses a heartbeat and returns a response of typical size.
 
 use actix_web::web::{Json, Path};
 use actix_web::{App, HttpServer, web};

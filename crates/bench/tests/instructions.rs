@@ -1,17 +1,18 @@
-//! What the hot path costs must not creep up: its instructions are counted by valgrind, and compared with what they were. The same code takes
-//! the same number within a few thousandths, however busy the machine is. These are numbers of the test profile; a release build takes fewer.
+//! Detects hot-path regressions by counting instructions with valgrind.
+//!
+//! Counts are stable to a fraction of a percent regardless of machine load. The expected values
+//! apply to the test profile.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "the helpers of a test fail like the test")]
 
 use std::process::Command;
 
-/// Runs between which the difference is taken: what happens once is in both.
+/// Iteration counts of two runs. Their difference excludes setup costs.
 const SHORT_RUN: u64 = 20;
 const LONG_RUN: u64 = 60;
 
-/// More than this part above the number is a finding; so much below, and the number is to be lowered.
+/// Allowed deviation from the expected count, in either direction.
 const TOLERATED_PERCENT: u64 = 15;
 
-/// Instructions of a whole run.
 fn instructions(work: &str, times: u64) -> u64 {
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
@@ -28,30 +29,27 @@ fn instructions(work: &str, times: u64) -> u64 {
 fn check(work: &str, expected: u64) {
     let each = (instructions(work, LONG_RUN) - instructions(work, SHORT_RUN)) / (LONG_RUN - SHORT_RUN);
     let (min, max) = (expected * (100 - TOLERATED_PERCENT) / 100, expected * (100 + TOLERATED_PERCENT) / 100);
-    // Another processor has other instructions.
+    // The expected counts are specific to x86-64.
     if cfg!(target_arch = "x86_64") {
-        assert!(
-            each <= max,
-            "{work} takes {each} instructions, and took {expected}: what has made it dearer?"
-        );
+        assert!(each <= max, "{work} regressed from {expected} to {each} instructions");
         assert!(
             each >= min,
-            "{work} takes {each} instructions, and took {expected}: write the new number down"
+            "{work} improved from {expected} to {each} instructions; update the expected count"
         );
     }
 }
 
 #[test]
-fn a_decision_on_fifty_heartbeats() {
+fn heartbeat_batch_stays_within_budget() {
     check("decision", 3_770_000);
 }
 
 #[test]
-fn a_change_in_a_large_group() {
+fn metadata_change_stays_within_budget() {
     check("change", 2_650_000);
 }
 
 #[test]
-fn a_turn_with_one_heartbeat() {
+fn actor_transaction_stays_within_budget() {
     check("turn", 380_000);
 }

@@ -1,20 +1,17 @@
-//! A consumer that prints what it reads. It needs a Redis and a coordinator, a terminal each:
+//! A consumer that prints the messages it receives. Ctrl-C releases its shards and exits.
+//!
+//! Start Redis and a coordinator, create a stream, then run the example:
 //!
 //! ```text
-//! redis-server --port 6379
-//! rsc serve --insecure
-//! ```
-//!
-//! a stream with a consumer group on it, once:
-//!
-//! ```text
+//! redis-server --port 6379 &
+//! rsc serve --insecure &
 //! curl http://127.0.0.1:8080/coord/v1/streams/orders -H 'content-type: application/json' \
 //!   -d '{"initialShardCount": 4, "consumerGroups": ["billing"], "requestedBy": "me"}'
+//! cargo run -p redis-stream-coordinator-client --example consume -- orders billing
 //! ```
 //!
-//! and then `cargo run -p redis-stream-coordinator-client --example consume -- orders billing`. What is elsewhere is named after the
-//! group: first the coordinator, then Redis. Ctrl-C gives every shard back.
-#![expect(clippy::print_stdout, reason = "that is what it is for")]
+//! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`.
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use rsc_client::consumer::{BoxError, Consumer, Message, Shard};
 
@@ -40,6 +37,6 @@ async fn main() -> Result<(), BoxError> {
         })
         .await?;
     let stopped = consumer.run_until_signal().await?;
-    println!("gave back {:?}, abandoned {:?}", stopped.drained, stopped.abandoned);
+    println!("released {:?}, abandoned {:?}", stopped.drained, stopped.abandoned);
     Ok(())
 }

@@ -1,8 +1,11 @@
-//! A producer of some records: `cargo run -p redis-stream-coordinator-client --example produce -- orders billing`.
+//! A producer that publishes 100 single messages and one batch.
 //!
-//! It needs what the example `consume` needs, which says how to start it: a Redis, a coordinator, and a stream with a consumer group. What
-//! is elsewhere is named after the group: first the coordinator, then Redis.
-#![expect(clippy::print_stdout, reason = "that is what it is for")]
+//! ```text
+//! cargo run -p redis-stream-coordinator-client --example produce -- orders billing
+//! ```
+//!
+//! Setup and arguments are the same as for the `consume` example.
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             .await
         {
             Ok(published) => println!("{key}: {} {}", published.stream_key, published.id),
-            Err(error) if error.may_be_published() => println!("{key}: perhaps: {error}"),
+            Err(error) if error.may_be_published() => println!("{key}: outcome unknown: {error}"),
             Err(error) => println!("{key}: {error}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -31,7 +34,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let batch = (0..10_u32).map(|number| Message::new("customer-7").field("number", number.to_string()));
     let published = producer.publish_batch(batch.collect()).await;
     println!(
-        "{} of a batch; {:?}",
+        "{} published in a batch; {:?}",
         published.iter().filter(|outcome| outcome.is_ok()).count(),
         producer.health()
     );

@@ -1,24 +1,24 @@
-//! The clock of leases: monotonic, and it goes on while the machine sleeps.
+//! The clock used to measure leases.
 
 use std::time::Duration;
 
-/// Longer than anybody waits, and short enough to be added to a clock: what longer durations are cut to.
+/// Upper bound on configured durations, so that adding one to an instant cannot overflow.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// A clock that never goes back and counts the time during which the machine was suspended, which [`std::time::Instant`]
-/// does not on Linux: a lease must not survive a closed lid.
+/// A monotonic clock that keeps running while a Linux machine is suspended.
+///
+/// [`std::time::Instant`] stops during suspend, which would make an expired lease appear valid.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     origin: Duration,
 }
 
 impl Clock {
-    /// A clock that shows zero now.
     pub(crate) fn new() -> Self {
         Clock { origin: monotonic_now() }
     }
 
-    /// Time since it was made.
+    /// Returns the time since the clock was created.
     pub(crate) fn now(&self) -> Duration {
         monotonic_now().saturating_sub(self.origin)
     }
@@ -37,7 +37,7 @@ fn reading() -> Duration {
     ORIGIN.get_or_init(std::time::Instant::now).elapsed()
 }
 
-/// Wall-clock milliseconds, where a `sequence` begins.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub(crate) fn wall_millis() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or_default()

@@ -1,10 +1,10 @@
-//! The feature `https` and applications that use reqwest themselves.
+//! rustls crypto provider setup.
 
-/// Makes ring the crypto provider of this process, unless there is one.
+/// Installs ring as the process-wide rustls crypto provider, unless one is already installed.
 ///
-/// With the feature `https` this crate builds reqwest with rustls and without a provider of its own; a `reqwest::Client` that the
-/// application makes itself panics then, unless its own features bring one or this was called before.
+/// The `https` feature builds reqwest without a provider. Call this before creating your own
+/// `reqwest::Client`, which would otherwise panic unless your features enable a provider.
 pub fn install_crypto_provider() {
-    // There is one: what was wanted.
+    // An error means that a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }

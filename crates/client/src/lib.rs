@@ -1,7 +1,10 @@
-//! What applications link: consumers that read the shards they were given ([`consumer`]), and producers that find the right one.
+//! Client library for sharded Redis Streams coordinated by `rsc`.
 //!
-//! The decisions of both are pure, events in and actions out ([`decision`], protocol 11); the rest is the runtime around them.
-//! The coordinator decides which consumer may read which shard; this crate keeps what it promised to the coordinator.
+//! - [`consumer`] joins a consumer group and handles messages from its assigned shards.
+//! - [`producer`] publishes each message to the shard for its partition key.
+//!
+//! Both drive an I/O-free state machine (`state`) and reach the coordinator and Redis through
+//! `transport`. Enable the `https` feature for `https://` coordinator URLs.
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/consuming.md")]

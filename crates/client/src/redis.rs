@@ -1,4 +1,4 @@
-//! Redis as the client uses it: commands by key, blocking reads on connections of their own, and what the servers can do.
+//! Redis commands with the client's timeouts and send deadlines.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::error::StartError;
 
-/// The servers, and how long one command may take.
+/// A Redis client that routes each command by its key.
 #[derive(Debug)]
 pub(crate) struct Redis {
     servers: RedisClient,
@@ -20,7 +20,7 @@ pub(crate) struct Redis {
     _io_runtime: IoRuntime,
 }
 
-/// Commands that not every server has.
+/// Support for optional commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Capabilities {
     /// `XACKDEL`, Redis 8.2.
@@ -30,10 +30,10 @@ pub(crate) struct Capabilities {
 }
 
 impl Redis {
-    /// Nothing is connected yet.
+    /// Creates a client without connecting.
     pub(crate) fn new(settings: &ConnectionSettings, command_timeout: Duration) -> Result<Self, StartError> {
         if command_timeout.is_zero() {
-            return Err(StartError::invalid_setting("command_timeout", "must be more than zero"));
+            return Err(StartError::invalid_setting("command_timeout", "must be greater than zero"));
         }
         let connect_timeout = settings.connect_timeout;
         let Deployment { client: servers, io_runtime, .. } = Deployment::new(settings)
@@ -48,13 +48,10 @@ impl Redis {
         result
     }
 
-    /// One command about this key.
     pub(crate) async fn command(&self, key: &str, command: &Cmd) -> Result<Value, CommandError> {
         self.command_within(key, command, self.command_timeout).await
     }
 
-    /// One command about this key that is given up earlier than usual: it is not sent when the time is over, and its answer
-    /// is not waited for any longer.
     pub(crate) async fn command_within(
         &self,
         key: &str,
@@ -65,7 +62,6 @@ impl Redis {
         self.servers.command(ConnectionRole::Default, key, command, deadline).await
     }
 
-    /// Commands about this key, sent at once; each has its own answer.
     pub(crate) async fn pipeline_within(
         &self,
         key: &str,
@@ -76,8 +72,9 @@ impl Redis {
         self.servers.pipeline(ConnectionRole::Default, key, commands, deadline).await
     }
 
-    /// Commands about this key that each stand for themselves, sent at once and not later than `leaves_within` allows; in
-    /// their order, what became of each.
+    /// Pipelines independent commands and returns one result each.
+    ///
+    /// `send_within` returns the time left for sending. Nothing is sent once it returns zero.
     pub(crate) async fn each(
         &self,
         key: &str,
@@ -88,7 +85,7 @@ impl Redis {
         self.servers.send_independent(ConnectionRole::Default, key, commands, deadlines).await
     }
 
-    /// One command about this key that leaves while `leaves_within` allows it.
+    /// Like [`Self::each`], for one command.
     pub(crate) async fn command_gated(
         &self,
         key: &str,
@@ -98,9 +95,11 @@ impl Redis {
         only(self.each(key, std::slice::from_ref(command), send_within).await)
     }
 
-    /// Commands of which the first one blocks for at most `block`, on this key's own connection; they leave while `leaves_within`
-    /// allows it, and within the command timeout: a node that the key leaves meanwhile answers late, and the commands are not sent
-    /// on. In their order, what became of each.
+    /// Like [`Self::each`], on the key's dedicated connection. The first command may block for
+    /// `block`.
+    ///
+    /// Sending is also limited by the command timeout, so a redirection that arrives late in the
+    /// blocking period is returned instead of followed.
     pub(crate) async fn blocking<const N: usize>(
         &self,
         key: &str,
@@ -119,17 +118,17 @@ impl Redis {
         std::array::from_fn(|_| outcomes.next().unwrap_or_else(missing))
     }
 
-    /// Ends the command that blocks on this key's connection; `false` if none does.
+    /// Interrupts the key's blocking read. Returns `false` if there is none.
     pub(crate) async fn unblock(&self, key: &str) -> Result<bool, CommandError> {
         self.servers.unblock(key, Instant::now() + self.command_timeout).await
     }
 
-    /// Closes this key's own connection.
+    /// Closes the key's dedicated connection.
     pub(crate) fn end_blocking(&self, key: &str) {
         self.servers.close_blocking(key);
     }
 
-    /// What every master can do; `key` names one where they are not known.
+    /// Returns the commands that all masters support. Probes only `key` if the masters are unknown.
     pub(crate) async fn capabilities(&self, key: &str) -> Result<Capabilities, CommandError> {
         let mut command = ::redis::cmd("COMMAND");
         command.arg("INFO").arg("XACKDEL").arg("XNACK");
@@ -143,7 +142,7 @@ impl Redis {
             let commands = match self.command(&key, &command).await?.into_sequence() {
                 Ok(commands) if commands.len() == 2 => commands,
                 _ => {
-                    let what = "COMMAND INFO answers no list of two".to_owned();
+                    let what = "expected two entries from COMMAND INFO".to_owned();
                     return Err(CommandError::Unknown(RedisClientError::Unexpected(what)));
                 }
             };
@@ -155,24 +154,22 @@ impl Redis {
     }
 }
 
-/// How many names are tried for a key in every master's slots.
+/// The number of candidate keys tried to find one on each master.
 const MAX_PROBES: u32 = 1_000;
 
-/// The outcome of the only command.
 fn only(outcomes: Vec<Result<Value, CommandError>>) -> Result<Value, CommandError> {
     outcomes.into_iter().next().unwrap_or_else(missing)
 }
 
 fn missing() -> Result<Value, CommandError> {
-    Err(CommandError::Unknown(RedisClientError::Unexpected("fewer answers than commands".to_owned())))
+    Err(CommandError::Unknown(RedisClientError::Unexpected("fewer replies than commands".to_owned())))
 }
 
-/// What people are told about a failure.
 pub(crate) fn told(failure: &CommandError) -> String {
     failure.clone().into_error().to_string()
 }
 
-/// Whether the server knows no such command.
+/// Redis has no error code for this, so the message has to be checked.
 pub(crate) fn is_unknown_command(server_error: &ServerError) -> bool {
     server_error.code == "ERR" && server_error.message.contains("unknown command")
 }

@@ -1,6 +1,6 @@
-//! The consumer's decisions, rule by rule (protocol 11). Times are seconds of the process's monotonic clock.
+//! The consumer state machine (protocol: "Client requirements"). Times are in seconds.
 
-#![expect(clippy::expect_used, reason = "a test's helpers may fail the test")]
+#![expect(clippy::expect_used, reason = "test helpers may panic")]
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ fn respond(request: &HeartbeatRequest, status: Status, epoch: i64, version: u64,
     }))
 }
 
-/// A member since second 0 that reads `shards`, and the actions of its start.
+/// Returns a member that joined at second 0 and reads `shards`.
 fn member(shards: &[u32]) -> ConsumerState {
     member_of("i", shards)
 }
@@ -115,13 +115,12 @@ fn revoking(request: &HeartbeatRequest) -> Vec<(u32, RevokingState, u64)> {
     request.revoking_shards.iter().map(row).collect()
 }
 
-/// The heartbeat that is due at `seconds`.
 fn due_heartbeat(consumer: &mut ConsumerState, seconds: f64) -> HeartbeatRequest {
     sent(&consumer.handle(at(seconds), Event::Tick)).expect("a heartbeat is due")
 }
 
 #[test]
-fn the_first_heartbeat_joins_and_says_who_it_is() {
+fn first_heartbeat_joins_with_identity() {
     let mut consumer = consumer();
     let join = due_heartbeat(&mut consumer, 0.0);
     join.check().expect("well-formed");
@@ -133,7 +132,7 @@ fn the_first_heartbeat_joins_and_says_who_it_is() {
 }
 
 #[test]
-fn a_steady_member_reports_what_it_was_told_with_a_growing_sequence() {
+fn reports_assignment_with_increasing_sequence() {
     let mut consumer = member(&[1, 2]);
     let one = due_heartbeat(&mut consumer, 3.0);
     assert_eq!((one.member_epoch, one.metadata_version, owned(&one)), (5, 10, vec![1, 2]));
@@ -144,7 +143,7 @@ fn a_steady_member_reports_what_it_was_told_with_a_growing_sequence() {
 }
 
 #[test]
-fn one_request_is_in_flight() {
+fn keeps_one_request_in_flight() {
     let mut consumer = member(&[1]);
     let request = due_heartbeat(&mut consumer, 3.0);
     assert_eq!(consumer.handle(at(4.9), Event::Tick), []);
@@ -154,32 +153,32 @@ fn one_request_is_in_flight() {
 }
 
 #[test]
-fn an_answer_after_the_local_timeout_is_dropped() {
+fn ignores_response_after_timeout() {
     let mut consumer = member(&[1]);
     let slow = due_heartbeat(&mut consumer, 3.0);
     let _ = due_heartbeat(&mut consumer, 5.0);
     assert_eq!(consumer.handle(at(5.1), respond(&slow, Status::Ok, 6, 11, &[1, 2])), []);
-    assert!(!consumer.may_read(at(15.0)), "a dropped answer extends nothing");
+    assert!(!consumer.may_read(at(15.0)), "an ignored response must not renew the lease");
     let mut consumer = member(&[1]);
     let slow = due_heartbeat(&mut consumer, 3.0);
-    // Nobody woke the consumer between the timeout and the answer: it still counts as the one in flight.
+    // Without a tick after the timeout, the request is still in flight and its response applies.
     let actions = consumer.handle(at(5.5), respond(&slow, Status::Ok, 6, 11, &[1, 2]));
     assert_eq!(started(&actions), [2]);
 }
 
 #[test]
-fn the_same_answer_twice_is_applied_once() {
+fn ignores_duplicate_response() {
     let mut consumer = member(&[1]);
     let request = due_heartbeat(&mut consumer, 3.0);
     let one = respond(&request, Status::Ok, 5, 10, &[1]);
     let _ = consumer.handle(at(3.1), one.clone());
     let next = due_heartbeat(&mut consumer, 6.0);
     let _ = consumer.handle(at(6.1), respond(&next, Status::Ok, 6, 11, &[]));
-    assert_eq!(consumer.handle(at(6.2), one), [], "a copy starts nothing");
+    assert_eq!(consumer.handle(at(6.2), one), [], "a duplicate must not start a shard");
 }
 
 #[test]
-fn the_lease_counts_from_sending() {
+fn lease_starts_at_send_time() {
     let mut consumer = member(&[1]);
     let request = due_heartbeat(&mut consumer, 3.0);
     let _ = consumer.handle(at(4.9), respond(&request, Status::Ok, 5, 10, &[1]));
@@ -188,7 +187,7 @@ fn the_lease_counts_from_sending() {
 }
 
 #[test]
-fn only_three_statuses_extend_the_lease() {
+fn retry_is_the_only_nonfatal_status_that_does_not_renew_lease() {
     for (status, extends) in [
         (Status::Ok, true),
         (Status::SyncMetadata, true),
@@ -203,7 +202,7 @@ fn only_three_statuses_extend_the_lease() {
 }
 
 #[test]
-fn a_coordinator_that_tells_no_lease_is_believed_for_the_assumed_one() {
+fn assumes_default_lease_if_omitted() {
     let mut consumer = consumer();
     let join = due_heartbeat(&mut consumer, 0.0);
     let Event::Response(mut response) = respond(&join, Status::Ok, 5, 10, &[1]) else { unreachable!() };
@@ -213,22 +212,22 @@ fn a_coordinator_that_tells_no_lease_is_believed_for_the_assumed_one() {
 }
 
 #[test]
-fn when_the_lease_is_over_everything_stops_and_it_rejoins() {
+fn abandons_shards_and_rejoins_after_lease_expiry() {
     let mut consumer = member(&[1, 2]);
     let request = due_heartbeat(&mut consumer, 3.0);
     let actions = consumer.handle(at(3.1), respond(&request, Status::Ok, 6, 11, &[1]));
     assert_eq!(drained(&actions), [2]);
-    // Every later answer is lost; the process is asleep when the lease ends at 18.
+    // The process is paused when the lease expires at second 18.
     let actions = consumer.handle(at(30.0), Event::Tick);
-    assert_eq!(abandoned(&actions), [1, 2], "what is drained stops as well");
+    assert_eq!(abandoned(&actions), [1, 2], "draining shards are abandoned too");
     let join = sent(&actions).expect("rejoins");
     assert_eq!((join.member_epoch, owned(&join), revoking(&join)), (0, vec![], vec![]));
-    assert_eq!(join.metadata_version, 11, "the version is what it has seen");
+    assert_eq!(join.metadata_version, 11, "keeps the last version seen");
     assert_eq!(consumer.shards().count(), 0);
 }
 
 #[test]
-fn an_answer_that_finds_the_lease_over_is_dropped() {
+fn ignores_response_after_lease_expiry() {
     let mut consumer = member(&[1]);
     let request = due_heartbeat(&mut consumer, 14.0);
     let actions = consumer.handle(at(15.5), respond(&request, Status::Ok, 5, 10, &[1]));
@@ -238,19 +237,19 @@ fn an_answer_that_finds_the_lease_over_is_dropped() {
 }
 
 #[test]
-fn ok_drains_what_it_does_not_name_until_told_and_reports_it_until_known() {
+fn reports_drained_shard_until_confirmed() {
     let mut consumer = member(&[1, 2]);
     let request = due_heartbeat(&mut consumer, 3.0);
     let actions = consumer.handle(at(3.1), respond(&request, Status::Ok, 6, 11, &[1]));
     assert_eq!(drained(&actions), [2]);
     let request = due_heartbeat(&mut consumer, 6.0);
     assert_eq!((owned(&request), revoking(&request)), (vec![1], vec![(2, RevokingState::Draining, 1)]));
-    // The drain ends while the request is on its way: its answer does not make the report superfluous.
+    // The drain completes while a request is in flight, so it still has to be reported.
     let _ = consumer.handle(at(6.1), Event::Drain { shard: 2, in_flight: 0 });
     let actions = consumer.handle(at(6.2), respond(&request, Status::Ok, 6, 11, &[1]));
-    let request = sent(&actions).expect("tells at once");
+    let request = sent(&actions).expect("reports immediately");
     assert_eq!(revoking(&request), [(2, RevokingState::Revoked, 0)]);
-    // That answer is lost: it is reported again; once answered, it is forgotten.
+    // The response is lost, so the report is repeated until one arrives.
     let request = due_heartbeat(&mut consumer, 8.3);
     assert_eq!(revoking(&request), [(2, RevokingState::Revoked, 0)]);
     let _ = consumer.handle(at(8.4), respond(&request, Status::Ok, 6, 12, &[1]));
@@ -258,7 +257,7 @@ fn ok_drains_what_it_does_not_name_until_told_and_reports_it_until_known() {
 }
 
 #[test]
-fn the_end_of_a_drain_is_told_at_once() {
+fn reports_completed_drain_immediately() {
     let mut consumer = member(&[1, 2]);
     let request = due_heartbeat(&mut consumer, 3.0);
     let _ = consumer.handle(at(3.1), respond(&request, Status::Ok, 6, 11, &[1]));
@@ -268,7 +267,7 @@ fn the_end_of_a_drain_is_told_at_once() {
 }
 
 #[test]
-fn a_draining_shard_is_read_again_only_after_an_ok_names_it() {
+fn only_ok_resumes_draining_shard() {
     for status in [Status::SyncMetadata, Status::RevokePending, Status::Retry] {
         let mut consumer = member(&[1, 2]);
         let request = due_heartbeat(&mut consumer, 3.0);
@@ -286,13 +285,13 @@ fn a_draining_shard_is_read_again_only_after_an_ok_names_it() {
         assert_eq!(
             consumer.handle(at(9.4), Event::Drain { shard: 2, in_flight: 0 }),
             [],
-            "an old drain's end"
+            "ignores progress from the cancelled drain"
         );
     }
 }
 
 #[test]
-fn sync_metadata_keeps_what_is_read_and_assigned_and_goes_back_to_an_older_version() {
+fn sync_metadata_adopts_older_version_and_starts_no_shard() {
     let mut consumer = member(&[1, 2]);
     let request = due_heartbeat(&mut consumer, 3.0);
     let actions = consumer.handle(at(3.1), respond(&request, Status::SyncMetadata, 4, 7, &[2, 3]));
@@ -303,24 +302,24 @@ fn sync_metadata_keeps_what_is_read_and_assigned_and_goes_back_to_an_older_versi
 }
 
 #[test]
-fn unknown_or_fenced_stops_everything_and_rejoins_with_0() {
+fn rejoins_when_unknown_or_fenced() {
     for status in [Status::UnknownMemberId, Status::FencedMemberEpoch] {
         let mut consumer = member(&[1, 2]);
         let request = due_heartbeat(&mut consumer, 3.0);
         let actions = consumer.handle(at(3.1), respond(&request, status, 0, 30, &[]));
         assert_eq!(abandoned(&actions), [1, 2]);
-        assert!(matches!(actions.last(), Some(Action::Send(_))), "everything has stopped before it rejoins");
+        assert!(matches!(actions.last(), Some(Action::Send(_))), "abandons shards before rejoining");
         let join = sent(&actions).expect("rejoins at once");
         assert_eq!((join.member_epoch, owned(&join), join.metadata_version), (0, vec![], 30));
         assert!(!consumer.may_read(at(3.2)));
-        // A join that is refused is not repeated in a hurry.
+        // A rejected join is retried after a full interval.
         assert_eq!(sent(&consumer.handle(at(3.2), respond(&join, status, 0, 30, &[]))), None);
         assert_eq!(due_heartbeat(&mut consumer, 6.2).member_epoch, 0);
     }
 }
 
 #[test]
-fn refused_for_good_stops_and_stays_stopped() {
+fn terminates_on_permanent_rejection() {
     for status in [Status::InvalidRequest, Status::UnsupportedProtocol] {
         let mut consumer = member(&[1]);
         let request = due_heartbeat(&mut consumer, 3.0);
@@ -334,7 +333,7 @@ fn refused_for_good_stops_and_stays_stopped() {
 }
 
 #[test]
-fn leaving_drains_says_minus_one_until_nothing_is_left_and_starts_nothing() {
+fn sends_leave_epoch_until_drained() {
     let mut consumer = member(&[1, 2]);
     let actions = consumer.handle(at(1.0), Event::Leave);
     assert_eq!(drained(&actions), [1, 2]);
@@ -343,7 +342,7 @@ fn leaving_drains_says_minus_one_until_nothing_is_left_and_starts_nothing() {
     let _ = consumer.handle(at(1.1), Event::Drain { shard: 1, in_flight: 0 });
     let actions = consumer.handle(at(1.2), respond(&leave, Status::Ok, -1, 11, &[2]));
     assert_eq!(started(&actions), [0_u32; 0]);
-    let leave = sent(&actions).expect("shard 1 is told at once");
+    let leave = sent(&actions).expect("reports shard 1 immediately");
     assert_eq!(revoking(&leave), [(1, RevokingState::Revoked, 0), (2, RevokingState::Draining, 1)]);
     assert_eq!(consumer.handle(at(1.3), respond(&leave, Status::Ok, -1, 12, &[])), []);
     let actions = consumer.handle(at(1.4), Event::Drain { shard: 2, in_flight: 0 });
@@ -353,7 +352,7 @@ fn leaving_drains_says_minus_one_until_nothing_is_left_and_starts_nothing() {
 }
 
 #[test]
-fn leaving_with_a_join_in_flight_gives_back_unread_what_it_brings() {
+fn leaving_during_join_starts_no_shard() {
     let mut consumer = consumer();
     let join = due_heartbeat(&mut consumer, 0.0);
     assert_eq!(consumer.handle(at(0.1), Event::Leave), []);
@@ -363,12 +362,12 @@ fn leaving_with_a_join_in_flight_gives_back_unread_what_it_brings() {
 }
 
 #[test]
-fn leaving_before_anything_was_said_ends_at_once() {
+fn leaving_before_join_terminates_immediately() {
     assert_eq!(consumer().handle(at(0.0), Event::Leave), [Action::Terminated(Termination::Left)]);
 }
 
 #[test]
-fn a_leaver_whose_lease_runs_out_or_that_is_unknown_has_left() {
+fn leaving_member_terminates_when_unknown_or_expired() {
     let mut consumer = member(&[1]);
     let leave = sent(&consumer.handle(at(1.0), Event::Leave)).expect("leaves");
     let actions = consumer.handle(at(1.1), respond(&leave, Status::UnknownMemberId, 0, 10, &[]));
@@ -382,36 +381,36 @@ fn a_leaver_whose_lease_runs_out_or_that_is_unknown_has_left() {
 }
 
 #[test]
-fn a_failed_request_is_tried_again_after_a_pause_and_costs_no_lease() {
+fn retries_failed_request_and_keeps_lease() {
     let mut consumer = member(&[1]);
     let request = due_heartbeat(&mut consumer, 3.0);
     assert_eq!(
         consumer.handle(at(3.1), Event::Failed { request_id: request.request_id, retry_after: None }),
         []
     );
-    // 500 ms, half of it more or less.
+    // The backoff is 500 ms ± 50%.
     assert_eq!(consumer.handle(at(3.34), Event::Tick), []);
     assert_eq!(owned(&due_heartbeat(&mut consumer, 3.86)), [1]);
     assert!(consumer.may_read(at(14.9)));
 }
 
-/// A coordinator that answers nothing but 503 from second 3 to `until`: when each of its requests left.
+/// Fails every request with 503 from second 3 to `until`, and returns the send times.
 fn retry_times(consumer: &mut ConsumerState, until: f64) -> Vec<f64> {
     let mut sent_at = Vec::new();
     let mut now = at(3.0);
     while now < at(until) {
-        let request = sent(&consumer.handle(now, Event::Tick)).expect("what it was woken for is due");
+        let request = sent(&consumer.handle(now, Event::Tick)).expect("a heartbeat is due");
         sent_at.push(now.as_secs_f64());
         let retry_after = Some(Duration::from_secs(1));
         let failure = Event::Failed { request_id: request.request_id, retry_after };
         assert_eq!(consumer.handle(now, failure), []);
-        now = consumer.next_wakeup().expect("it goes on");
+        now = consumer.next_wakeup().expect("still running");
     }
     sent_at
 }
 
 #[test]
-fn the_less_is_left_of_the_lease_the_sooner_it_tries_again() {
+fn backoff_shrinks_as_lease_expiry_nears() {
     let mut first_after = Vec::new();
     for client in 0..200 {
         let mut consumer = member_of(&client.to_string(), &[1]);
@@ -429,14 +428,14 @@ fn the_less_is_left_of_the_lease_the_sooner_it_tries_again() {
         assert!(tries.len() <= 20, "{tries:?}");
         first_after.extend(tries.iter().find(|at| **at >= 11.0));
     }
-    // Who lost the coordinator together does not come back together.
+    // Retries are spread out across clients.
     let within = |from: f64| first_after.iter().filter(|at| (from..from + 0.1).contains(*at)).count();
     let max = (0..40).map(|tenth| within(11.0 + f64::from(tenth) / 10.0)).max();
     assert!(max <= Some(50), "{max:?} of 200 within a tenth of a second");
 }
 
 #[test]
-fn without_a_lease_pauses_grow_to_the_heartbeat_interval() {
+fn backoff_reaches_heartbeat_interval_without_lease() {
     let mut consumer = member(&[1]);
     let _ = retry_times(&mut consumer, 15.0);
     let mut now = at(15.0);
@@ -444,9 +443,9 @@ fn without_a_lease_pauses_grow_to_the_heartbeat_interval() {
     let mut actions = consumer.handle(now, Event::Tick);
     assert_eq!(abandoned(&actions), [1]);
     for _ in 0..50 {
-        let join = sent(&actions).expect("what it was woken for is due");
+        let join = sent(&actions).expect("a heartbeat is due");
         let _ = consumer.handle(now, Event::Failed { request_id: join.request_id, retry_after: None });
-        let due = consumer.next_wakeup().expect("it goes on");
+        let due = consumer.next_wakeup().expect("still running");
         delays.push((due - now).as_secs_f64());
         now = due;
         actions = consumer.handle(now, Event::Tick);
@@ -455,7 +454,7 @@ fn without_a_lease_pauses_grow_to_the_heartbeat_interval() {
 }
 
 #[test]
-fn retry_changes_nothing_and_is_tried_again() {
+fn retry_status_changes_no_state() {
     let mut consumer = member(&[1]);
     let request = due_heartbeat(&mut consumer, 3.0);
     let actions = consumer.handle(at(3.1), respond(&request, Status::Retry, 99, 99, &[2]));
@@ -465,7 +464,7 @@ fn retry_changes_nothing_and_is_tried_again() {
 }
 
 #[test]
-fn a_leaver_that_is_no_longer_counted_gets_no_lease_for_what_it_still_drains() {
+fn removed_leaving_member_gets_no_new_lease() {
     let mut consumer = member(&[1]);
     let leave = sent(&consumer.handle(at(1.0), Event::Leave)).expect("leaves");
     let Event::Response(mut response) = respond(&leave, Status::Ok, -1, 11, &[]) else { unreachable!() };

@@ -1,7 +1,8 @@
-//! The producer's decisions, rule by rule (protocol 7, 11). Times are seconds of the process's monotonic clock; the
-//! cache lease is 30 s.
+//! The producer state machine (protocol: "Producer routing").
+//!
+//! Times are in seconds. The routing TTL is 30 s.
 
-#![expect(clippy::expect_used, reason = "a test's helpers may fail the test")]
+#![expect(clippy::expect_used, reason = "test helpers may panic")]
 
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ fn fetched(actions: &[ProducerAction]) -> Option<u64> {
     })
 }
 
-/// Shard and last instant of each record handed out.
+/// Returns the publish ID, shard and send deadline of each `Add` action.
 fn added(actions: &[ProducerAction]) -> Vec<(u64, u32, Duration)> {
     actions
         .iter()
@@ -53,7 +54,8 @@ fn failed(actions: &[ProducerAction]) -> Vec<(u64, RouteError)> {
         .collect()
 }
 
-/// A producer that asked at second 0 and was answered at second 1: version 5 of history `a`, 4 shards.
+/// Returns a producer with routing requested at second 0 and received at second 1: four shards,
+/// version 5, token `a`.
 fn with_routing() -> ProducerState {
     let mut producer = ProducerState::new(ProducerSettings::default());
     let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
@@ -62,7 +64,7 @@ fn with_routing() -> ProducerState {
 }
 
 #[test]
-fn a_record_goes_to_the_shard_of_its_key() {
+fn routes_by_key() {
     let mut producer = with_routing();
     let actions = producer.handle(at(2.0), publish(1));
     let shard = rsc_protocol::hash::shard_of(b"customer-7", 4).expect("there are shards");
@@ -72,9 +74,8 @@ fn a_record_goes_to_the_shard_of_its_key() {
     assert_eq!(producer.handle(at(2.1), ProducerEvent::Added { publish_id: 1 }), []);
 }
 
-/// lease-from-receipt: the answer came a second late, the lease did not.
 #[test]
-fn the_lease_is_counted_from_sending() {
+fn ttl_starts_at_send_time() {
     let mut producer = with_routing();
     assert_eq!(producer.routing(at(29.9)).map(|routing| routing.shard_count), Some(4));
     assert_eq!(producer.routing(at(30.0)), None);
@@ -83,9 +84,9 @@ fn the_lease_is_counted_from_sending() {
 }
 
 #[test]
-fn a_refresh_is_asked_for_in_time_and_one_at_a_time() {
+fn refreshes_by_half_ttl_with_one_request_in_flight() {
     let mut producer = with_routing();
-    // An eighth of the lease is for chance.
+    // The jitter is up to an eighth of the TTL.
     assert!(
         at(11.25) <= producer.next_wakeup() && producer.next_wakeup() <= at(15.0),
         "{:?}",
@@ -103,10 +104,10 @@ fn a_refresh_is_asked_for_in_time_and_one_at_a_time() {
 }
 
 #[test]
-fn an_answer_that_was_given_up_changes_nothing() {
+fn ignores_response_after_timeout() {
     let mut producer = with_routing();
     let first = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
-    // Given up after two seconds; the next one half a second later, give or take half of it.
+    // The request times out after 2 s. The backoff is 500 ms ± 50%.
     assert_eq!(fetched(&producer.handle(at(17.0), ProducerEvent::Tick)), None);
     assert!(
         at(17.25) <= producer.next_wakeup() && producer.next_wakeup() <= at(17.75),
@@ -121,12 +122,12 @@ fn an_answer_that_was_given_up_changes_nothing() {
 }
 
 #[test]
-fn on_failure_the_cache_is_kept_while_it_is_valid() {
+fn uses_cache_until_expiry_when_refresh_fails() {
     let mut producer = with_routing();
     let request = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
     assert_eq!(producer.handle(at(15.1), ProducerEvent::Failed { request, retry_after: None }), []);
     assert_eq!(added(&producer.handle(at(16.0), publish(1))).len(), 1);
-    // Nobody answers for the rest of the lease.
+    // All requests time out for the rest of the TTL.
     for second in 17_u32..30 {
         assert_eq!(failed(&producer.handle(at(second.into()), ProducerEvent::Tick)), []);
     }
@@ -140,7 +141,7 @@ fn on_failure_the_cache_is_kept_while_it_is_valid() {
 }
 
 #[test]
-fn who_knows_nothing_yet_waits_for_the_first_answer() {
+fn first_publish_waits_for_routing() {
     let mut producer = ProducerState::new(ProducerSettings::default());
     let actions = producer.handle(at(0.0), publish(1));
     assert_eq!(added(&actions), []);
@@ -150,25 +151,25 @@ fn who_knows_nothing_yet_waits_for_the_first_answer() {
 }
 
 #[test]
-fn a_lower_version_counts_only_with_another_token() {
+fn accepts_lower_version_only_with_different_token() {
     for (token, taken) in [("a", false), ("b", true)] {
         let mut producer = with_routing();
         let request = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
         assert_eq!(producer.handle(at(16.0), routing(request, 2, 3, token)), []);
         let count = producer.routing(at(16.0)).map(|routing| routing.shard_count);
         assert_eq!(count, Some(if taken { 2 } else { 4 }), "{token}");
-        // An old answer extends nothing.
+        // A stale response does not extend the TTL.
         assert_eq!(producer.routing(at(31.0)).is_some(), taken, "{token}");
     }
 }
 
 #[test]
-fn a_missing_stream_is_tried_once_more_with_fresh_routing() {
+fn retries_missing_stream_once_with_fresh_routing() {
     let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(2.0), publish(1))).len(), 1);
     let actions = producer.handle(at(2.1), ProducerEvent::NoStream { publish_id: 1 });
     let request = fetched(&actions).expect("the route is stale");
-    assert_eq!(added(&actions), [], "not by the routing that has just failed");
+    assert_eq!(added(&actions), [], "must not reuse the stale routing");
     let actions = producer.handle(at(2.2), routing(request, 2, 6, "b"));
     let shard = rsc_protocol::hash::shard_of(b"customer-7", 2).expect("there are shards");
     assert_eq!(added(&actions), [(1, shard, at(32.1))]);
@@ -176,9 +177,8 @@ fn a_missing_stream_is_tried_once_more_with_fresh_routing() {
     assert_eq!(failed(&actions), [(1, RouteError::StreamMissing)]);
 }
 
-/// A refresh that left before the stream was found missing may say what was known then.
 #[test]
-fn only_routing_asked_for_afterwards_is_fresh() {
+fn retry_ignores_refresh_sent_before_failure() {
     let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(11.2), publish(1))).len(), 1);
     let early = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
@@ -190,11 +190,11 @@ fn only_routing_asked_for_afterwards_is_fresh() {
 }
 
 #[test]
-fn what_comes_too_late_is_routed_anew() {
+fn expired_route_waits_for_refresh() {
     let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(29.9), publish(1))), [(1, 2, at(30.0))]);
     let actions = producer.handle(at(30.1), ProducerEvent::RouteExpired { publish_id: 1 });
-    // The refresh of second 15 has been in flight all the while: it is given up, and with it the record.
+    // The refresh in flight times out, which fails the message.
     assert_eq!(added(&actions), []);
     let mut results = failed(&actions);
     let mut next = fetched(&actions);
@@ -208,7 +208,7 @@ fn what_comes_too_late_is_routed_anew() {
 }
 
 #[test]
-fn a_stream_without_shards_fails_at_once() {
+fn fails_immediately_without_shards() {
     let mut producer = with_routing();
     let request = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
     assert_eq!(producer.handle(at(15.1), routing(request, 0, 6, "b")), []);
@@ -216,7 +216,7 @@ fn a_stream_without_shards_fails_at_once() {
 }
 
 #[test]
-fn without_a_told_lease_the_assumed_one_counts() {
+fn assumes_default_ttl_if_omitted() {
     let settings = ProducerSettings { assumed_ttl: at(10.0), ..ProducerSettings::default() };
     let mut producer = ProducerState::new(settings);
     let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
@@ -229,16 +229,15 @@ fn without_a_told_lease_the_assumed_one_counts() {
 }
 
 #[test]
-fn who_no_longer_waits_is_not_told_anything() {
+fn does_not_route_cancelled_publish() {
     let mut producer = ProducerState::new(ProducerSettings::default());
     let request = fetched(&producer.handle(at(0.0), publish(1))).expect("asks at once");
     assert_eq!(producer.handle(at(0.1), ProducerEvent::NotAdded { publish_id: 1 }), []);
     assert_eq!(producer.handle(at(0.5), routing(request, 4, 5, "a")), []);
 }
 
-/// A refresh failed while a record waited that had found its stream gone: that is what it is told.
 #[test]
-fn a_stale_route_stays_one_when_nobody_knows_better() {
+fn reports_missing_stream_when_refresh_fails() {
     let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(2.0), publish(1))).len(), 1);
     let request =
@@ -247,9 +246,8 @@ fn a_stale_route_stays_one_when_nobody_knows_better() {
     assert_eq!(failed(&actions), [(1, RouteError::StreamMissing)]);
 }
 
-/// Thousands of records for a stream that is gone cost the coordinator a few requests, not one each.
 #[test]
-fn a_stream_that_stays_gone_makes_no_storm_of_refreshes() {
+fn rate_limits_refreshes_for_missing_stream() {
     let mut producer = with_routing();
     let (mut requests, mut open) = (0, None);
     for tick in 2_000_u32..4_000 {
@@ -266,13 +264,12 @@ fn a_stream_that_stays_gone_makes_no_storm_of_refreshes() {
     assert!((10..=30).contains(&requests), "{requests} in two seconds");
 }
 
-/// When it asks for routing for the first time after `back`, if every request between `from` and then fails at once with
-/// `retry_after`.
+/// Fails every routing request between `from` and `back`, and returns the time of the next one.
 fn first_retry_after(seed: u64, from: f64, back: f64, retry_after: Option<Duration>) -> Duration {
     let mut producer = ProducerState::new(ProducerSettings { seed, ..ProducerSettings::default() });
     let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
     assert_eq!(producer.handle(at(0.0), routing(request, 4, 5, "a")), []);
-    // What makes all of them notice at the same instant: a record whose stream is gone.
+    // A missing stream makes all producers refresh at the same time.
     let mut now = at(from);
     let mut actions = producer.handle(now, publish(1));
     actions.extend(producer.handle(now, ProducerEvent::NoStream { publish_id: 1 }));
@@ -287,10 +284,9 @@ fn first_retry_after(seed: u64, from: f64, back: f64, retry_after: Option<Durati
         now = producer.next_wakeup();
         actions = producer.handle(now, ProducerEvent::Tick);
     }
-    unreachable!("it asks for ever and ever")
+    unreachable!("too many retries")
 }
 
-/// How many of these come within the same tenth of a second, at most.
 fn max_per_100ms(mut instants: Vec<Duration>) -> usize {
     instants.sort();
     let within =
@@ -299,17 +295,17 @@ fn max_per_100ms(mut instants: Vec<Duration>) -> usize {
 }
 
 #[test]
-fn two_hundred_producers_do_not_come_back_together() {
+fn spreads_retries_across_producers() {
     for (from, back, retry_after, max) in [
-        // At once, with half a second between the first and the last.
+        // The first retry is spread over half a second.
         (1.0, 1.1, None, 70),
         (1.0, 1.1, Some(at(1.0)), 70),
-        // After some while their pauses are longer.
+        // Later retries have longer backoffs.
         (1.0, 8.0, None, 25),
-        // The end of the lease draws near: that must not bring them together either.
+        // Approaching expiry must not synchronize the producers.
         (1.0, 25.0, None, 40),
         (1.0, 25.0, Some(at(60.0)), 40),
-        // Long after it.
+        // Long after expiry.
         (1.0, 120.0, None, 25),
         (1.0, 120.0, Some(at(60.0)), 40),
     ] {
@@ -321,7 +317,7 @@ fn two_hundred_producers_do_not_come_back_together() {
 }
 
 #[test]
-fn a_fleet_that_was_started_together_does_not_stay_together() {
+fn spreads_refreshes_across_producers() {
     let all = (0..200).map(|seed| {
         let mut producer = ProducerState::new(ProducerSettings { seed, ..ProducerSettings::default() });
         let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
@@ -332,9 +328,8 @@ fn a_fleet_that_was_started_together_does_not_stay_together() {
     assert!(together <= 20, "{together} of 200 together");
 }
 
-/// `Retry-After` is honoured, and leaves one whole try before the lease ends.
 #[test]
-fn retry_after_is_honoured_as_far_as_the_lease_allows() {
+fn honours_retry_after_but_retries_before_expiry() {
     for seed in 0..50 {
         let soon = first_retry_after(seed, 1.0, 1.1, Some(at(4.0)));
         assert!(at(5.0) <= soon && soon <= at(5.5), "{soon:?}");
@@ -344,7 +339,7 @@ fn retry_after_is_honoured_as_far_as_the_lease_allows() {
 }
 
 #[test]
-fn a_coordinator_that_is_away_is_not_asked_for_every_record() {
+fn rate_limits_refreshes_during_outage() {
     let mut producer = with_routing();
     let mut requests = 0;
     for tick in 3_000_u32..9_000 {

@@ -1,6 +1,6 @@
-//! Waiting heartbeats (protocol 4.5) and pauses after failures, as the consumer decides them. Times are seconds.
+//! Long polling and backoff in the consumer state machine. Times are in seconds.
 
-#![expect(clippy::expect_used, reason = "a test's helpers may fail the test")]
+#![expect(clippy::expect_used, reason = "test helpers may panic")]
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn sent(actions: &[Action]) -> Option<HeartbeatRequest> {
     })
 }
 
-/// `OK` from a coordinator that holds answers back for up to `max_wait_ms`.
+/// An `OK` response that offers long polls of up to `max_wait_ms`.
 fn ok(request: &HeartbeatRequest, shards: &[u32], max_wait_ms: u64) -> Event {
     let assigned_shards =
         shards.iter().map(|shard| AssignedShard { shard_index: *shard, fencing_token: None }).collect();
@@ -59,11 +59,11 @@ fn ok(request: &HeartbeatRequest, shards: &[u32], max_wait_ms: u64) -> Event {
     }))
 }
 
-/// A member that reads `shards` since second 0, and the heartbeat that waits since second 0.1.
+/// Returns a member that reads `shards`, and the long poll it sent at second 0.1.
 fn long_polling(shards: &[u32]) -> (ConsumerState, HeartbeatRequest) {
     let mut consumer = consumer("i");
     let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
-    assert_eq!(join.wait_ms, None, "a join is in a hurry");
+    assert_eq!(join.wait_ms, None, "a join never long-polls");
     let actions = consumer.handle(at(0.1), ok(&join, shards, 2_000));
     let long_polling = sent(&actions).expect("waits at once");
     assert_eq!(long_polling.wait_ms, Some(2_000));
@@ -71,24 +71,23 @@ fn long_polling(shards: &[u32]) -> (ConsumerState, HeartbeatRequest) {
 }
 
 #[test]
-fn there_is_always_a_heartbeat_that_waits() {
+fn keeps_a_long_poll_open() {
     let (mut consumer, first) = long_polling(&[1]);
-    // Held to the end: the next one leaves at once.
+    // After a full-length poll, the next one starts immediately.
     let second = sent(&consumer.handle(at(2.1), ok(&first, &[1], 2_000))).expect("waits again");
     assert_eq!(second.wait_ms, Some(2_000));
-    // Answered early with something new: at once, too.
+    // The same applies after an early response with a change.
     let actions = consumer.handle(at(2.3), ok(&second, &[1, 2], 2_000));
     assert!(actions.iter().any(|action| matches!(action, Action::Start(shard) if shard.shard_index == 2)));
     let third = sent(&actions).expect("waits again");
-    // Answered early for nothing: in its own time.
+    // After an early response without a change, the normal interval applies.
     let actions = consumer.handle(at(2.4), ok(&third, &[1, 2], 2_000));
     assert_eq!(sent(&actions), None);
     assert!(sent(&consumer.handle(at(5.3), Event::Tick)).is_some());
 }
 
-/// Somebody leaves and finishes what is in flight: the first answer only says that there is something to wait for.
 #[test]
-fn who_is_told_what_it_will_get_waits_for_it() {
+fn polls_again_when_a_shard_becomes_pending() {
     let (mut consumer, first) = long_polling(&[1]);
     let pending = |request: &HeartbeatRequest| {
         let Event::Response(mut response) = ok(request, &[1], 2_000) else { unreachable!() };
@@ -97,42 +96,42 @@ fn who_is_told_what_it_will_get_waits_for_it() {
     };
     let second = sent(&consumer.handle(at(0.2), pending(&first))).expect("waits for it");
     assert_eq!(second.wait_ms, Some(2_000));
-    // The same again, and early: in its own time.
+    // A repeat of the same response is not a change.
     assert_eq!(sent(&consumer.handle(at(0.3), pending(&second))), None);
 }
 
 #[test]
-fn a_member_that_waits_for_shards_waits_from_the_first_answer_on() {
+fn member_without_shards_long_polls() {
     let (_, request) = long_polling(&[]);
     assert_eq!(request.wait_ms, Some(2_000));
 }
 
 #[test]
-fn an_answer_that_is_held_back_is_not_late_and_costs_no_lease() {
+fn long_poll_extends_timeout_but_not_lease() {
     let (mut consumer, request) = long_polling(&[1]);
-    assert_eq!(consumer.next_wakeup(), Some(at(4.1)), "two seconds of waiting, two of patience");
+    assert_eq!(consumer.next_wakeup(), Some(at(4.1)), "a 2 s poll plus a 2 s timeout");
     assert_eq!(sent(&consumer.handle(at(4.0), Event::Tick)), None);
     let _ = consumer.handle(at(4.05), ok(&request, &[1], 2_000));
-    // Counted from sending, not from the answer.
+    // The lease starts at the send time.
     assert_eq!(consumer.lease_until(), Some(at(15.1)));
 }
 
 #[test]
-fn what_there_is_to_tell_replaces_the_heartbeat_that_waits() {
+fn state_change_replaces_open_long_poll() {
     let (mut consumer, request) = long_polling(&[1, 2]);
     let results = consumer.handle(at(1.0), ok(&request, &[1], 2_000));
     assert!(results.contains(&Action::Drain(2)));
     let next = sent(&results).expect("waits while it drains");
     let report = sent(&consumer.handle(at(1.2), Event::Drain { shard: 2, in_flight: 0 })).expect("at once");
     assert!(report.revoking_shards[0].is_finished());
-    // The replaced one's answer comes too late, whatever it is.
+    // The response to the replaced request is ignored.
     assert_eq!(consumer.handle(at(1.3), ok(&next, &[1, 2, 3], 2_000)), []);
     let leave = sent(&consumer.handle(at(1.4), Event::Leave)).expect("at once");
     assert_eq!((leave.member_epoch, leave.wait_ms), (-1, None));
 }
 
 #[test]
-fn without_the_coordinators_leave_nothing_waits() {
+fn does_not_long_poll_unless_offered() {
     let mut consumer = consumer("i");
     let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
     assert_eq!(sent(&consumer.handle(at(0.1), ok(&join, &[1], 0))), None);
@@ -140,7 +139,7 @@ fn without_the_coordinators_leave_nothing_waits() {
     assert_eq!(request.wait_ms, None);
 }
 
-/// When a client that gets no answer asks for the `count`-th time.
+/// Returns the time of attempt number `count` when every attempt fails.
 fn attempt_time(instance: &str, count: usize) -> Duration {
     let mut consumer = consumer(instance);
     let mut now = at(0.0);
@@ -154,8 +153,8 @@ fn attempt_time(instance: &str, count: usize) -> Duration {
 }
 
 #[test]
-fn two_hundred_clients_do_not_come_back_together() {
-    // All were refused at the same instant, and each has tried as often.
+fn spreads_retries_across_clients() {
+    // All clients first fail at the same time.
     for count in [2, 4, 8] {
         let mut instants: Vec<u128> =
             (0..200).map(|number| attempt_time(&format!("instance-{number}"), count).as_millis()).collect();
@@ -169,8 +168,8 @@ fn two_hundred_clients_do_not_come_back_together() {
 }
 
 #[test]
-fn who_was_told_the_same_retry_after_does_not_come_back_together() {
-    // Longer than the interval, as a coordinator says that is overloaded or has no Redis.
+fn adds_jitter_to_retry_after() {
+    // `Retry-After` exceeds the heartbeat interval.
     let back = |number: u32| {
         let mut consumer = consumer(&format!("instance-{number}"));
         let request = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
@@ -186,15 +185,15 @@ fn who_was_told_the_same_retry_after_does_not_come_back_together() {
 }
 
 #[test]
-fn nothing_waits_after_a_failure_or_for_longer_than_the_lease_allows() {
+fn long_poll_is_skipped_after_failure_and_capped_by_lease() {
     let (mut consumer, request) = long_polling(&[1]);
-    // No answer: given up two seconds after it should have come.
+    // The request times out two seconds after the poll should have ended.
     let again = sent(&consumer.handle(at(4.2), Event::Tick)).expect("tries again");
     assert_eq!(again.wait_ms, None);
     assert_eq!(consumer.handle(at(4.3), ok(&request, &[1], 2_000)), [], "too late");
     let next = sent(&consumer.handle(at(4.4), ok(&again, &[1], 2_000))).expect("waits again");
     assert_eq!(next.wait_ms, Some(2_000));
-    // A lease of 6 s: a heartbeat that waits leaves time for its own answer and for one more try.
+    // With a short lease, the poll leaves time for its own timeout and one retry.
     let mut short = self::consumer("i");
     let join = sent(&short.handle(at(0.0), Event::Tick)).expect("joins at once");
     let Event::Response(mut response) = ok(&join, &[1], 3_000) else { unreachable!() };
@@ -206,18 +205,18 @@ fn nothing_waits_after_a_failure_or_for_longer_than_the_lease_allows() {
 }
 
 #[test]
-fn who_wants_to_leave_and_was_never_heard_ends_with_the_first_failure() {
+fn unconfirmed_member_leaves_after_first_failure() {
     let mut consumer = consumer("i");
     let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
     let _ = consumer.handle(at(0.1), Event::Failed { request_id: join.request_id, retry_after: None });
-    let leave = sent(&consumer.handle(at(0.2), Event::Leave)).expect("says so");
+    let leave = sent(&consumer.handle(at(0.2), Event::Leave)).expect("leaves");
     assert_eq!(leave.member_epoch, -1);
     let actions = consumer.handle(at(0.3), Event::Failed { request_id: leave.request_id, retry_after: None });
     assert_eq!(actions, [Action::Terminated(rsc_client::decision::Termination::Left)]);
 }
 
 #[test]
-fn pauses_grow_no_longer_than_the_interval_and_end_with_an_answer() {
+fn backoff_is_capped_and_resets_on_success() {
     let mut consumer = consumer("i");
     let mut now = at(0.0);
     let fail = |consumer: &mut ConsumerState, now: Duration, retry_after| {
@@ -234,16 +233,16 @@ fn pauses_grow_no_longer_than_the_interval_and_end_with_an_answer() {
     let request = sent(&consumer.handle(now, Event::Tick)).expect("is due");
     let _ = consumer.handle(now, ok(&request, &[1], 0));
     now += at(3.0);
-    assert!(fail(&mut consumer, now, None) < at(0.75), "starts anew");
+    assert!(fail(&mut consumer, now, None) < at(0.75), "the backoff resets");
     now = consumer.next_wakeup().expect("goes on");
     let delay = fail(&mut consumer, now, Some(at(2.0)));
     assert!((at(2.0)..=at(3.0)).contains(&delay), "{delay:?}");
     now += delay;
-    assert!(fail(&mut consumer, now, Some(at(60.0))) <= at(4.5), "never so long that it costs the lease");
+    assert!(fail(&mut consumer, now, Some(at(60.0))) <= at(4.5), "Retry-After is capped");
 }
 
-/// A member whose heartbeats get no answer when they wait for longer than `patience` seconds: when it asked for how long, over `until`
-/// seconds. `retry_after`: what it is told with each failure.
+/// Simulates a proxy that fails polls longer than `timeout`, for `until` seconds. Returns each
+/// heartbeat's send time and requested wait.
 fn behind_a_proxy(timeout: f64, until: f64, retry_after: Option<Duration>) -> Vec<(f64, f64)> {
     let (mut consumer, mut request) = long_polling(&[1]);
     let (mut now, mut requested) = (0.1, Vec::new());
@@ -261,42 +260,42 @@ fn behind_a_proxy(timeout: f64, until: f64, retry_after: Option<Duration>) -> Ve
             now = consumer.next_wakeup().expect("goes on").as_secs_f64();
             actions = consumer.handle(at(now), Event::Tick);
         }
-        assert!(consumer.may_read(at(now)), "the lease goes on at {now}");
-        request = sent(&actions).expect("was there");
+        assert!(consumer.may_read(at(now)), "lease expired at {now}");
+        request = sent(&actions).expect("is due");
     }
     requested
 }
 
 #[test]
-fn behind_a_proxy_without_patience_it_waits_for_as_long_as_comes_through() {
+fn adapts_long_poll_to_proxy_timeout() {
     let requested = behind_a_proxy(1.6, 3_000.0, None);
     let failed = requested.iter().filter(|(_, wait)| *wait > 1.6).count();
-    assert_eq!(failed, 2, "and remembers it");
+    assert_eq!(failed, 2, "the limit is learned after two failures");
     assert!(requested.iter().skip(6).all(|(_, wait)| (wait - 0.8).abs() < 0.01), "{:?}", &requested[..12]);
-    // After an hour it looks whether that has changed.
+    // The learned limit expires after an hour.
     let requested = behind_a_proxy(1.6, 7_000.0, None);
     assert_eq!(requested.iter().filter(|(_, wait)| *wait > 1.6).count(), 4);
-    // Too little to be worth it: the heartbeats come at their interval again.
+    // A very short limit disables long polling.
     let requested = behind_a_proxy(0.5, 300.0, None);
     assert!(requested.iter().skip(6).all(|(_, wait)| *wait == 0.0), "{:?}", &requested[..12]);
     assert!(requested.len() < 110, "{}", requested.len());
 }
 
 #[test]
-fn a_coordinator_that_says_why_it_does_not_answer_is_no_proxy_without_patience() {
+fn retry_after_is_not_treated_as_proxy_timeout() {
     let requested = behind_a_proxy(1.6, 60.0, Some(at(1.0)));
     assert!(requested.iter().filter(|(_, wait)| *wait > 1.6).count() > 5, "{requested:?}");
 }
 
 #[test]
-fn the_application_may_forbid_it_or_limit_it() {
+fn max_wait_limits_or_disables_long_polling() {
     for (max_wait, requested) in [(0.0, None), (0.7, None), (0.8, Some(800)), (60.0, Some(2_000))] {
         let settings = Settings { max_wait: at(max_wait), ..Settings::default() };
         let mut consumer = consumer_with("i", settings);
         let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
         let mut actions = consumer.handle(at(0.1), ok(&join, &[1], 2_000));
         if requested.is_none() {
-            assert_eq!(sent(&actions), None, "in its own time");
+            assert_eq!(sent(&actions), None, "waits for the interval");
             actions = consumer.handle(at(3.0), Event::Tick);
         }
         assert_eq!(sent(&actions).expect("is due").wait_ms, requested);

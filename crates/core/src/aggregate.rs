@@ -1,4 +1,7 @@
-//! The aggregate as JSON: what this implementation writes, and what others may have written (protocol 2).
+//! The snapshot: a group's full JSON document, stored in the hash field `aggregate`.
+//!
+//! Decoding also accepts snapshots from other implementations of the protocol, which lack our
+//! optional fields (protocol: "Redis layout").
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +69,7 @@ pub(crate) struct StoredGroup<'g> {
     created_at: Option<Timestamp>,
     #[serde(default)]
     updated_at: Option<Timestamp>,
-    /// In the field `group` only.
+    /// Only present in the delta's `group` field.
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     pub(crate) overlay: Option<Checksum>,
     #[serde(flatten)]
@@ -80,7 +83,7 @@ struct StoredToken {
     token: u64,
 }
 
-/// What only people read and a newer version may know more of.
+/// Maps an unrecognised value to `None`. For diagnostic fields that newer versions may extend.
 pub(crate) fn unknown_is_none<'de, D: Deserializer<'de>, T: serde::de::DeserializeOwned>(
     input: D,
 ) -> Result<Option<T>, D::Error> {
@@ -93,13 +96,12 @@ pub(crate) fn null_is_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + D
     Ok(Option::<T>::deserialize(input)?.unwrap_or_default())
 }
 
-/// The group's state follows from members, target and holdings; what the record says is not asked.
+/// Ignores the stored group state, which is recomputed after loading.
 fn derived<'de, D: Deserializer<'de>>(input: D) -> Result<rsc_protocol::admin::GroupState, D::Error> {
     serde::de::IgnoredAny::deserialize(input).map(|_| rsc_protocol::admin::GroupState::default())
 }
 
-/// A round as any implementation records it: fields that are absent or null have their defaults. What is no
-/// object is not understood.
+/// Decodes a correction object, treating null fields as absent.
 fn correction<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Correction>, D::Error> {
     let Some(mut fields) = Option::<Map<String, Value>>::deserialize(input)? else {
         return Ok(None);
@@ -108,11 +110,10 @@ fn correction<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Correction>,
     serde_json::from_value(Value::Object(fields)).map(Some).map_err(serde::de::Error::custom)
 }
 
-/// The highest shard count that is taken for one: far above what can be configured, far below what would not
-/// fit into memory.
+/// Upper bound on stored shard counts: above any configurable value, but small enough to allocate.
 const MAX_SHARD_COUNT: u32 = 1 << 20;
 
-/// Targets of shards that no stream can have.
+/// Rejects targets that contain an out-of-range shard index.
 pub(crate) fn check_targets<'t>(targets: impl Iterator<Item = &'t ShardSet>) -> Result<(), LoadError> {
     match targets.filter_map(ShardSet::last).max().filter(|shard| *shard >= MAX_SHARD_COUNT) {
         Some(shard) => Err(out_of_range("shardIndex", shard.into())),
@@ -125,17 +126,16 @@ pub(crate) fn out_of_range(field: &str, found: u64) -> LoadError {
 }
 
 impl StoredGroup<'_> {
-    /// Whether the record gives itself this group's names.
     pub(crate) fn belongs_to(&self, key: &GroupKey) -> bool {
         self.stream_prefix == key.stream_prefix() && self.consumer_group == key.consumer_group()
     }
 
-    /// The shards whose fencing tokens it has.
+    /// Returns the shards that have a fencing token.
     pub(crate) fn token_shards(&self) -> BTreeSet<u32> {
         self.fencing_tokens.iter().map(|row| row.shard_index).collect()
     }
 
-    /// Numbers that no coordinator has written and that arithmetic could not bear.
+    /// Rejects numbers large enough to overflow or exhaust memory later.
     pub(crate) fn check_bounds(&self) -> Result<(), LoadError> {
         if self.shard_count > MAX_SHARD_COUNT {
             return Err(out_of_range("shardCount", self.shard_count.into()));
@@ -161,7 +161,7 @@ impl StoredGroup<'_> {
         let mut group = Group {
             key,
             store_revision: self.store_revision,
-            // The target cannot be of a later epoch than the group's.
+            // The assignment epoch never exceeds the group epoch.
             group_epoch: self.group_epoch.max(self.assignment_epoch),
             assignment_epoch: self.assignment_epoch,
             metadata_version: self.metadata_version,
@@ -187,7 +187,6 @@ impl StoredGroup<'_> {
             unknown: self.unknown,
         };
         migrations::decode_migrations(&mut group, self.migrations, MAX_SHARD_COUNT)?;
-        // The members' map key is the id; who disagrees with it inside is not a record we understand.
         let mut without_grants = Vec::new();
         for (id, stored) in self.members {
             stored.check(&id)?;
@@ -197,14 +196,15 @@ impl StoredGroup<'_> {
             group.members.insert(id, stored.into_member(&group, settings));
         }
         assume_grants(&mut group, &without_grants);
-        // Other implementations may keep what a terminal member owned, and know no clock for what only we
-        // count as held. The clock starts with the record, so that it does not move with each load.
+        // Other implementations may leave shards on terminated members and omit rebalance
+        // deadlines. Missing deadlines count from `updated_at`, so that every load yields the same
+        // value.
         for member in group.members.values_mut().filter(|member| !member.is_live()) {
             member.clear_ownership();
         }
         handover::update_rebalance_deadlines(&mut group, updated_at, false);
         handover::clear_confirmed_grants(&mut group);
-        // A round that does not say since when it is on began with the aggregate's last write at the latest.
+        // A correction without a start time cannot have started after the last write.
         if let Some(correction) = &mut group.metadata_correction
             && correction.requested_at == Timestamp::default()
         {
@@ -215,8 +215,10 @@ impl StoredGroup<'_> {
     }
 }
 
-/// A record without *granted*: whatever its writer may have allowed counts as granted, as old as the
-/// aggregate. That is the target, as far as nobody else holds it.
+/// Reconstructs grants for members stored without `grantedAssignment`.
+///
+/// The writer may have granted any target shard that no other member owns, so all of those count as
+/// granted at the snapshot's version.
 fn assume_grants(group: &mut Group, members: &[String]) {
     for id in members {
         let owned_by_others: ShardSet = group
@@ -234,10 +236,10 @@ fn assume_grants(group: &mut Group, members: &[String]) {
     }
 }
 
-/// The aggregate of a group as JSON.
+/// Encodes a group as snapshot JSON.
 ///
 /// # Errors
-/// None that a `Group` can cause; serde's signature has one.
+/// Propagates `serde_json` errors; no `Group` value causes one.
 pub fn encode_snapshot(group: &Group) -> Result<String, serde_json::Error> {
     let members = group.members.iter().map(|(id, member)| (id.clone(), StoredMember::new(id, member)));
     serde_json::to_string(&StoredGroup {
@@ -247,17 +249,14 @@ pub fn encode_snapshot(group: &Group) -> Result<String, serde_json::Error> {
     })
 }
 
-/// The whole record, to be written as its `storeRevision`.
-#[expect(
-    clippy::expect_used,
-    reason = "a group is strings, numbers and string-keyed maps: serde_json cannot refuse it"
-)]
+/// Builds a write of the full snapshot at the group's store revision.
+#[expect(clippy::expect_used, reason = "a group contains only strings, numbers and string-keyed maps")]
 pub(crate) fn full_write(group: &Group) -> WriteKind {
     let snapshot = encode_snapshot(group).expect("a group is always representable as JSON");
     WriteKind::Full { snapshot, revision: group.store_revision }
 }
 
-/// The same without members and targets, and with the fencing tokens of some shards: the field `group` (protocol 2).
+/// Encodes the delta's `group` field: no members or targets, and only the listed fencing tokens.
 pub(crate) fn encode_group_field(
     group: &Group,
     tokens: &[u32],
@@ -270,7 +269,6 @@ pub(crate) fn encode_group_field(
     serde_json::to_string(&StoredGroup { overlay: Some(checksum), ..stored })
 }
 
-/// What a record says of the group itself.
 fn group_level_fields<'g>(
     group: &'g Group,
     tokens: impl Iterator<Item = (&'g u32, &'g u64)>,

@@ -1,4 +1,4 @@
-//! Who should own what (protocol 4.4): balanced, sticky, deterministic, pure.
+//! The sticky, balanced shard assignor (protocol: "Assignment").
 
 use foldhash::HashSet;
 
@@ -6,18 +6,16 @@ use crate::group::Group;
 use crate::members::Targets;
 use crate::shards::ShardSet;
 
-/// Assigns every shard of `shards` to one of `members` (ids in ascending order, each once).
+/// Assigns each of `shards` to one of `members`, which must be distinct.
 ///
-/// The counts of two members differ by at most 1. Measured against `previous`, the number of shards that
-/// change their owner among `members` is the least that balance allows; a balanced assignment comes out
-/// unchanged. Equal inputs give equal outputs, whatever happened before. No members: no targets.
+/// Shard counts differ by at most one, and as few shards as possible move relative to `previous`.
+/// The result is deterministic, and empty if there are no members.
 #[must_use]
 pub fn assign(previous: &Targets, members: &[&str], shards: impl Into<ShardSet>) -> Targets {
     assign_with_history(previous, members, shards, |_, _| Some(0), &Targets::default())
 }
 
-/// The same for the members of `group`, with what each of them has and since when. `returning`: what members had to begin with whose membership had
-/// ended, and who come back.
+/// Calls [`assign_with_history`] with the grant history of `group`.
 pub(crate) fn assign_for_group(
     group: &Group,
     returning: &Targets,
@@ -29,12 +27,18 @@ pub(crate) fn assign_for_group(
     assign_with_history(previous, members, shards, granted_at, returning)
 }
 
-/// The same where `received` tells when a member was given a shard, or `None` if it only waits for it, and `returning` what was the target of
-/// members that come back.
+/// Like [`assign`], but uses history to choose which shards move.
 ///
-/// Who has too many gives up first what it does not have yet, which interrupts nobody, then what belonged to who comes back, then what came to
-/// it last. So who starts over gets back what was its own, nothing else moves, and who was fenced because it did not give a shard back
-/// does not get that one.
+/// `granted_at` returns the version at which a member received a shard, or `None` if the shard is
+/// still pending. `returning` contains the former targets of rejoining members.
+///
+/// A member with too many shards loses, in this order:
+/// 1. pending shards, because moving them interrupts no reader;
+/// 2. shards that belonged to a rejoining member;
+/// 3. its most recently granted shards.
+///
+/// A restarted member therefore regains its own shards and no others move. A member fenced for not
+/// releasing a shard does not regain that shard.
 #[must_use]
 pub fn assign_with_history(
     previous: &Targets,
@@ -49,8 +53,7 @@ pub fn assign_with_history(
     };
     let mut remainder = shards.len() % members.len();
 
-    // What each member keeps at first: its previous target inside the shard set; a shard that two members
-    // are recorded for stays with the first.
+    // Start from the previous targets. A shard listed twice stays with the first member.
     let mut unclaimed: HashSet<u32> = shards.iter().collect();
     let mut kept: Vec<(&str, ShardSet)> = members
         .iter()
@@ -60,7 +63,7 @@ pub fn assign_with_history(
         })
         .collect();
 
-    // The larger share goes to those who already have the most: that moves the fewest shards.
+    // Giving the remainder to the members with the most shards minimises movement.
     kept.sort_by(|(one_id, one), (other_id, other)| other.len().cmp(&one.len()).then(one_id.cmp(other_id)));
     let mut targets: Vec<(&str, usize, ShardSet)> = kept
         .into_iter()

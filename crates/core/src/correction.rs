@@ -1,4 +1,11 @@
-//! The correction round: Redis lost writes, and everybody is brought back to what it still has (protocol 5).
+//! Recovery after Redis loses writes (protocol: "Metadata correction").
+//!
+//! After a failover or restore, members may act on *divergent* state: versions, epochs and grants
+//! that Redis no longer has. A correction suspends new grants, puts the shards those members claim
+//! on hold, and waits until every live member has synchronised with the stored metadata.
+//!
+//! Its first lease period is the *grace period*. No member expires during it, because lease
+//! renewals may be among the lost writes.
 
 use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
 use rsc_protocol::{HeartbeatRequest, PROTOCOL_VERSION, Status, Timestamp};
@@ -16,11 +23,10 @@ pub(crate) use crate::lost_claims::{
 };
 use crate::lost_claims::{is_own_correction_hold, pin_hold_ends};
 
-/// An unknown member that reports a version further ahead than this belongs to another group; it is counted
-/// and nothing else.
+/// An unknown member further ahead than this is assumed to belong to a different group.
 const MAX_PLAUSIBLE_VERSION_LEAD: u64 = 1_000_000;
 
-/// Whether the request shows that Redis lost writes, and how (protocol 5, *Evidence*).
+/// Returns whether the request carries a version, token or epoch that the stored metadata lacks.
 pub(crate) fn evidence(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> Option<String> {
     let (version, reported) = (txn.stored_version, request.metadata_version);
     if reported > version && !planted!(HigherVersionIgnored) {
@@ -36,25 +42,24 @@ pub(crate) fn evidence(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> Option
     })
 }
 
-/// Whether the member's words are none of this history, whatever it has synchronised before: a starter may not
-/// let the round begin anew, but is not believed either.
 fn is_divergent(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
     evidence(txn, request).is_some()
 }
 
-/// Whether the request's token is `token`; true where either side has none.
+/// Compares metadata tokens. A missing token matches any other.
 fn token_matches(request: &HeartbeatRequest, token: &str) -> bool {
     request.metadata_token.as_deref().is_none_or(|sent| sent.is_empty() || token.is_empty() || sent == token)
 }
 
-/// Whether an unknown member speaks from so far ahead that it can be none of this group's.
 pub(crate) fn has_implausible_version(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
     txn.member(&request.member_id).is_none()
         && request.metadata_version > txn.stored_version.saturating_add(MAX_PLAUSIBLE_VERSION_LEAD)
 }
 
-/// Acts on evidence: begins a round or, inside one, lets it begin anew; not for an unknown member's
-/// implausible version, nor for a (member, instance) that has done so and not synchronised since.
+/// Starts or restarts a correction for a divergent request, if its sender is allowed to.
+///
+/// Each incarnation may do so once until it synchronises, so that a broken client cannot keep the
+/// group in correction.
 pub(crate) fn start_for_request(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     if !may_start(txn, request) {
         return;
@@ -77,8 +82,9 @@ fn may_start(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
         && !exceeds_start_limit(txn, request)
 }
 
-/// Whether a round is about to begin, or to begin anew, by what waits in this very turn: then maintenance, which comes
-/// first, judges nobody (4.1.1, *began a correction round*). What was lost may be the renewals of everybody.
+/// Returns whether one of `commands` will start or restart a correction.
+///
+/// Expiry runs before the commands and must be skipped in that case.
 pub(crate) fn will_start(txn: &GroupTxn<'_>, commands: &[Command]) -> bool {
     commands.iter().any(|command| match command {
         Command::LostWrites { .. } => true,
@@ -92,9 +98,10 @@ pub(crate) fn will_start(txn: &GroupTxn<'_>, commands: &[Command]) -> bool {
     })
 }
 
-/// Whoever invents a new name with each message must not keep a group in a young round for ever, nor fill the
-/// record: what members that are not on record, or ever new incarnations of one that is, show beyond these
-/// numbers within the retention is counted and begins nothing. The actor and the members still do.
+/// Limits how many corrections unknown members and new incarnations start per retention period.
+///
+/// Otherwise a client that changes its id with every request could extend the grace period and grow
+/// the metadata indefinitely. Accepted incarnations and the coordinator are not limited.
 fn exceeds_start_limit(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
     const MAX_STARTS_BY_UNKNOWN_MEMBERS: usize = 8;
     const MAX_STARTS_PER_MEMBER_ID: usize = 16;
@@ -111,7 +118,7 @@ fn exceeds_start_limit(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
     }
 }
 
-/// A round begins, or what it knows begins anew: age, acknowledgements, the holds' "once".
+/// Starts a correction, or resets the age, acknowledgements and hold setters of the active one.
 pub(crate) fn start(txn: &mut GroupTxn<'_>, observed: u64) {
     if planted!(SecondLossIgnored) && is_active(txn) {
         return;
@@ -119,7 +126,7 @@ pub(crate) fn start(txn: &mut GroupTxn<'_>, observed: u64) {
     let (now, version) = (txn.now, txn.group.metadata_version);
     let running = txn.group.metadata_correction.take();
     let again = running.is_some();
-    // The instant names the round; a round that begins anew needs another name.
+    // The start time identifies the correction, so a restart needs a different one.
     let requested_at = running.as_ref().map_or(now, |correction| now.max(correction.requested_at.plus(1)));
     let observed =
         running.as_ref().map_or(0, |correction| correction.observed_metadata_version).max(observed);
@@ -137,12 +144,10 @@ pub(crate) fn start(txn: &mut GroupTxn<'_>, observed: u64) {
     txn.emit(Transition::CorrectionBegun { observed_metadata_version: observed.max(version), again });
 }
 
-/// Whether a round is on.
 pub(crate) fn is_active(txn: &GroupTxn<'_>) -> bool {
     txn.group.metadata_correction.is_some()
 }
 
-/// Whether a round is on and younger than one lease: nothing new is granted (protocol 5).
 pub(crate) fn in_grace_period(txn: &GroupTxn<'_>) -> bool {
     let settings = &txn.context.settings;
     txn.group
@@ -155,7 +160,7 @@ fn grace_period_end(settings: &Settings, correction: &Correction) -> Timestamp {
     correction.requested_at.plus(millis(settings.member_lease_ttl_ms))
 }
 
-/// How long a round waits for a member, in milliseconds.
+/// How long a correction waits for this member.
 fn sync_timeout_ms(member: &Member) -> i64 {
     millis(member.rebalance_timeout_ms.max(member.lease.member_lease_ttl_ms))
 }
@@ -164,13 +169,13 @@ fn correction_id(txn: &GroupTxn<'_>) -> Option<Timestamp> {
     txn.group.metadata_correction.as_ref().map(|correction| correction.requested_at)
 }
 
-/// Whether the member has synchronised in the running round.
 fn has_synchronised(member: &Member, correction: &Correction) -> bool {
     member.lease.synchronised_at_round == Some(correction.requested_at)
 }
 
-/// How a live member is answered: `OK` unless a round is on; joining and leaving are `OK` then too, with
-/// nothing assigned.
+/// Returns the response status for an accepted heartbeat.
+///
+/// Joins and leaves get `OK` even during a correction, but with no shards assigned.
 pub(crate) fn status(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> Status {
     let (Some(correction), Some(member)) =
         (&txn.group.metadata_correction, txn.member(&request.member_id).filter(|member| member.is_live()))
@@ -192,8 +197,9 @@ pub(crate) fn acknowledge(txn: &mut GroupTxn<'_>, id: &str) {
     }
 }
 
-/// A report of the accepted incarnation that synchronises, in a round or later, lets it begin a round again.
-/// A join does not: a broken client would be fenced, join, and begin the next round, for ever.
+/// Allows an incarnation to start corrections again once it sends a synchronised report.
+///
+/// A join does not qualify: a broken client could then loop through fence, rejoin and correction.
 pub(crate) fn clear_starter(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let is_the_starter = |starter: &CorrectionStarter| {
         starter.member_id == request.member_id && starter.instance_id == request.instance_id
@@ -206,8 +212,10 @@ pub(crate) fn clear_starter(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) 
     }
 }
 
-/// Whether this report synchronises: it speaks from the current version, or from the one that the member's
-/// last answer in this round carried, and from no later epoch than was handed out.
+/// Returns whether a report is based on the stored metadata.
+///
+/// Its epoch must have been issued, and its version must be the current one or the one last sent to
+/// the member in this correction.
 fn is_in_sync(txn: &GroupTxn<'_>, request: &HeartbeatRequest, member: &Member) -> bool {
     let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
     if epoch > member.lease.member_epoch {
@@ -220,11 +228,11 @@ fn is_in_sync(txn: &GroupTxn<'_>, request: &HeartbeatRequest, member: &Member) -
     current || (matches_last_response && !planted!(AcknowledgementsVoid))
 }
 
-/// A live member of the accepted incarnation with an acceptable or a higher epoch, while a round is on.
+/// Handles a heartbeat from the accepted incarnation of a live member during a correction.
 pub(crate) fn handle_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
     let id = &request.member_id;
     let (Some(member), Some(correction)) = (txn.member(id), &txn.group.metadata_correction) else {
-        return Outcome::retry("the round has just ended");
+        return Outcome::retry("the metadata correction has just ended");
     };
     let already_synchronised = has_synchronised(member, correction) && !planted!(AcknowledgementsVoid);
     if is_divergent(txn, request) || (!already_synchronised && !is_in_sync(txn, request, member)) {
@@ -235,13 +243,14 @@ pub(crate) fn handle_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) 
     ownership::check_and_accept(txn, request)
 }
 
-/// Uses of an unsynchronised report only what the protocol allows: claimed shards that are the member's
-/// target and nobody's are taken into *current* (else a round waits for itself), the rest of the claim that
-/// Redis does not give it is held while its reports name it. The lease is renewed.
+/// Renews the lease and accounts for the shards that an unsynchronised report claims.
+///
+/// Free shards in the member's target are adopted: holding them would keep the correction open
+/// forever. Other claimed shards that the member does not own are put on hold. Nothing is released.
 fn accept_unsynchronised_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let id = &request.member_id;
     let claims = ownership::claims(request);
-    // A report that does not name a shard moves its hold no further; only a synchronised one lifts it.
+    // Omitting a shard stops extending its hold, but only a synchronised report lifts it.
     pin_hold_ends(txn, |hold| hold.member_id == *id && !claims.contains(hold.shard_index));
     membership::record_heartbeat(txn, request);
     let owned: ShardSet = request.owned_shards.iter().map(|shard| shard.shard_index).collect();
@@ -262,8 +271,10 @@ fn accept_unsynchronised_report(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
     hold_member_claims(txn, request, &claims);
 }
 
-/// Ends the round if it is one lease old, every live member has synchronised, and no hold of the round and
-/// no revoke that began in its first lease is left.
+/// Ends the correction once the grace period is over and every live member has synchronised.
+///
+/// The correction's holds, and revocations started by the end of the grace period, must have ended
+/// too.
 pub(crate) fn finish_if_complete(txn: &mut GroupTxn<'_>) {
     let Some(correction) = &txn.group.metadata_correction else {
         return;
@@ -296,8 +307,7 @@ fn has_pending_grace_period_revocation(txn: &GroupTxn<'_>, grace_period_end: Tim
     })
 }
 
-/// Live members that a round does not wait for any longer: not synchronised within their rebalance timeout,
-/// or naming shards of a lost future for that long.
+/// Returns members that stayed unsynchronised, or kept divergent claims, past their timeout.
 pub(crate) fn stuck_members(txn: &GroupTxn<'_>) -> Vec<String> {
     let now = txn.now;
     let correction = txn.group.metadata_correction.as_ref();
@@ -316,8 +326,10 @@ pub(crate) fn stuck_members(txn: &GroupTxn<'_>) -> Vec<String> {
     txn.group.live_members().filter(|(id, member)| is_stuck(id, member)).map(|(id, _)| id.clone()).collect()
 }
 
-/// When time alone changes something in a round: its first lease ends, or it gives up on a member. The end of
-/// the first lease is none any more once a write came after it: what still keeps the round open has its own.
+/// Returns the deadlines of the active correction: the grace period and the members' timeouts.
+///
+/// The end of the grace period is omitted once a later write exists; whatever still keeps the
+/// correction open then has its own deadline.
 pub(crate) fn deadlines(group: &Group, settings: &Settings) -> Vec<Timestamp> {
     let Some(correction) = &group.metadata_correction else {
         return Vec::new();
@@ -336,9 +348,10 @@ pub(crate) fn deadlines(group: &Group, settings: &Settings) -> Vec<Timestamp> {
         .collect()
 }
 
-/// When a starter is forgotten; `None`: with its member. The incarnation that was last accepted stays known for
-/// as long as its member is on record: else a broken client would be fenced, come back and begin a round once
-/// per retention, for ever.
+/// Returns when a starter entry expires, or `None` if it is only removed with its member.
+///
+/// The accepted incarnation's entry does not expire, or a broken client could start one correction
+/// per retention period.
 pub(crate) fn starter_expires_at(
     group: &Group,
     starter: &CorrectionStarter,
@@ -349,7 +362,6 @@ pub(crate) fn starter_expires_at(
     (!is_its_member).then(|| starter.started_at.plus(millis(settings.stale_member_retention_ms)))
 }
 
-/// Forgets who began rounds once the retention is over.
 pub(crate) fn prune_starters(txn: &mut GroupTxn<'_>) {
     let (settings, now) = (&txn.context.settings, txn.now);
     let keep: Vec<bool> = txn
@@ -363,7 +375,7 @@ pub(crate) fn prune_starters(txn: &mut GroupTxn<'_>) {
     txn.group.correction_starters.retain(|_| keep.next().unwrap_or(true));
 }
 
-/// The aggregate's list of who has synchronised, for people; written along with structural changes.
+/// Copies the members' acknowledgements into the correction's `acknowledgedMembers` list.
 pub(crate) fn update_acknowledged_members(txn: &mut GroupTxn<'_>) {
     let Some(correction) = &txn.group.metadata_correction else {
         return;
@@ -379,7 +391,7 @@ pub(crate) fn update_acknowledged_members(txn: &mut GroupTxn<'_>) {
     }
 }
 
-/// Remembers what the answer to an unsynchronised member carries.
+/// Stores the version and token sent to a member, for [`is_in_sync`].
 pub(crate) fn record_response(txn: &mut GroupTxn<'_>, id: &str) {
     let (version, token) = (txn.group.metadata_version, txn.group.metadata_token.clone());
     let started_at = correction_id(txn);
@@ -390,7 +402,7 @@ pub(crate) fn record_response(txn: &mut GroupTxn<'_>, id: &str) {
     }
 }
 
-/// Sets ordinary holds on everything a member that the round gave up on may be reading.
+/// Fences members that timed out during a correction and puts their shards on hold.
 pub(crate) fn fence_stuck(txn: &mut GroupTxn<'_>) {
     use rsc_protocol::admin::MemberState;
     for id in stuck_members(txn) {

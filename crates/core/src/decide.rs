@@ -1,4 +1,7 @@
-//! What is done with commands: the list of protocol 4.1, in its order.
+//! Applies batches of commands to a group (protocol: "Heartbeat processing").
+//!
+//! Start with [`decide_with_long_polls`] for the order of the phases, and [`heartbeat`] for the
+//! checks on one request.
 
 use std::sync::Arc;
 
@@ -17,34 +20,33 @@ use crate::warnings::{self, Anomaly, Warning, WarningKind};
 use crate::write::{Write, WriteKind};
 use crate::{correction, handover, holds, maintenance, membership, ownership, partial, recent, view};
 
-/// Something to do to a group.
+/// An input to the state machine.
 #[derive(Clone, Debug)]
 pub enum Command {
-    /// A member's heartbeat (protocol 4). `path_member_id` is the id in the path; the request passed
-    /// [`HeartbeatRequest::check`].
+    /// A heartbeat that has passed [`HeartbeatRequest::check`].
     Heartbeat {
-        /// The id the path names.
+        /// The member id from the URL path.
         path_member_id: String,
         /// The body.
         request: Arc<HeartbeatRequest>,
     },
-    /// Time has passed: maintenance only (protocol 4.1.1).
+    /// Enforces deadlines without any other input.
     Tick,
-    /// The actor found a record that is no successor of its own last commit (protocol 5).
+    /// The coordinator found stored metadata older than its own last commit.
     LostWrites {
-        /// The version it had committed.
+        /// The metadata version of that commit.
         observed_metadata_version: u64,
     },
-    /// Every shard's stream exists now: members may be admitted.
+    /// All shard streams have been created, so members may join.
     Provisioned,
-    /// Consumers have done again and again what they must not.
+    /// Stores warnings produced by an [`AnomalyTracker`](crate::AnomalyTracker).
     Warn(Vec<Warning>),
-    /// An operator ends a membership (protocol 8).
+    /// Evicts a member at an operator's request.
     Evict {
         /// The member.
         member_id: String,
     },
-    /// One step of a migration (protocol 6).
+    /// Applies one migration step.
     Migrate {
         /// The migration.
         resharding_id: String,
@@ -53,52 +55,52 @@ pub enum Command {
     },
 }
 
-/// What a command is answered with, once the decision it is part of is recorded.
+/// The result of one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The answer to a heartbeat.
+    /// The response to a heartbeat.
     Heartbeat(Box<HeartbeatResponse>),
-    /// A membership was ended by an operator.
+    /// The result of an eviction.
     Evicted(Evicted),
-    /// The command was refused and changed nothing.
+    /// The command was rejected and had no effect.
     Rejected {
         /// The code.
         code: ErrorCode,
         /// What happened, to what, and what to do.
         message: String,
     },
-    /// Done, nothing to say.
+    /// The command succeeded.
     Done,
 }
 
-/// What comes out of a turn. `replies` may leave only after `write`, if there is one, is recorded.
+/// The result of a batch of commands.
+///
+/// The caller must persist `write` before it sends any reply or long poll response.
 #[derive(Clone, Debug)]
 pub struct Decision {
-    /// The group after the turn.
+    /// The resulting state.
     pub group: Group,
-    /// What to record; `None` when nothing changed.
+    /// The change to persist, if any.
     pub write: Option<Write>,
     /// One reply per command, in order.
     pub replies: Vec<Reply>,
-    /// The answers of those that wait no longer (protocol 4.5); `memberId` says whose.
+    /// Responses to the long polls that this batch completed.
     pub long_poll_responses: Vec<HeartbeatResponse>,
-    /// What happened, for people.
+    /// Events for the log and the group history.
     pub transitions: Vec<Transition>,
-    /// What is worth a warning if it goes on.
+    /// Client misbehaviour, to be passed to an [`AnomalyTracker`](crate::AnomalyTracker).
     pub anomalies: Vec<Anomaly>,
-    /// What happened, for metrics.
+    /// Counters for metrics.
     pub stats: DecisionStats,
 }
 
-/// How one heartbeat is to be answered once the whole batch is applied.
+/// The intermediate result of a command, converted to a [`Reply`] after the whole batch has run.
 pub(crate) enum Outcome {
-    /// By the member's view of the final state.
+    /// Respond with the member's assignment in the final state.
     Assignment,
-    /// By a status that says nothing about the assignment.
+    /// Respond with a status and reason, but no assignment.
     Status(Status, String),
-    /// By an error.
     Rejected(ErrorCode, String),
-    /// By what was ended.
     Evicted(Evicted),
 }
 
@@ -112,15 +114,16 @@ impl Outcome {
     }
 }
 
-/// Applies `commands` in order to one loaded state, reconciles once, and computes each reply from the final
-/// state (protocol 4.1).
+/// Applies `commands` in order, reconciles once, and builds each reply from the final state.
 #[must_use]
 pub fn decide(before: &Loaded, commands: &[Command], context: &Context) -> Decision {
     decide_with_long_polls(before, before.group.clone(), commands, &LongPolls::default(), context)
 }
 
-/// As [`decide`], while heartbeats wait: those whose member's view is another one then are answered, too, from the same
-/// state and recorded by the same write (protocol 4.5). `copy` is one of `before`'s group.
+/// Like [`decide`], but also completes long polls that are due or whose assignment changed.
+///
+/// `scratch` must equal `before.group`. Passing it in lets the caller avoid a clone; see
+/// [`catch_up`](crate::catch_up).
 #[must_use]
 pub fn decide_with_long_polls(
     before: &Loaded,
@@ -173,13 +176,12 @@ pub fn decide_with_long_polls(
     finish(txn, before, replies, long_poll_responses)
 }
 
-/// The decision list for one heartbeat. The numbers are those of protocol 4.1.
+/// Runs the checks for one heartbeat. The protocol prescribes their order.
 fn heartbeat(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &HeartbeatRequest) -> Outcome {
     let id = request.member_id.as_str();
-    // 2: protocol, names, order of messages.
     if request.protocol_version != PROTOCOL_VERSION {
         let reason = format!(
-            "protocolVersion {} is not supported: this coordinator speaks {PROTOCOL_VERSION}",
+            "protocolVersion {} is not supported; expected {PROTOCOL_VERSION}",
             request.protocol_version
         );
         return Outcome::Status(Status::UnsupportedProtocol, reason);
@@ -188,8 +190,7 @@ fn heartbeat(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &HeartbeatRe
         return Outcome::Status(Status::InvalidRequest, "memberId in path and body differ".to_owned());
     }
     if request.member_epoch < EPOCH_LEAVE {
-        let reason =
-            format!("memberEpoch {} means nothing: send 0 to join, -1 to leave", request.member_epoch);
+        let reason = format!("invalid memberEpoch {}: send 0 to join or -1 to leave", request.member_epoch);
         return Outcome::Status(Status::InvalidRequest, reason);
     }
     if txn.group.provisioning_pending {
@@ -199,12 +200,11 @@ fn heartbeat(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &HeartbeatRe
     if let Some(outcome) = membership::check_sequence(txn, request) {
         return outcome;
     }
-    // 3: evidence of lost metadata; identity comes first.
+    // Any sender can reveal lost writes, but its identity still determines the response.
     if correction::evidence(txn, request).is_some() {
         txn.stats.evidence_of_loss += 1;
         correction::start_for_request(txn, request);
     }
-    // 3a to 6: who is it?
     if txn.member(id).is_none() {
         correction::hold_non_member_claims(txn, request);
         return membership::handle_unknown(txn, request);
@@ -224,11 +224,9 @@ fn heartbeat(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &HeartbeatRe
         }
         return outcome;
     }
-    // 7: leaving.
     if request.member_epoch == EPOCH_LEAVE {
         return membership::leave(txn, request);
     }
-    // 8: the epoch.
     if let Some(outcome) = membership::check_epoch(txn, request) {
         return outcome;
     }
@@ -236,11 +234,10 @@ fn heartbeat(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &HeartbeatRe
     if correction::is_active(txn) {
         return correction::handle_report(txn, request);
     }
-    // 9, 10: ownership.
     ownership::check_and_accept(txn, request)
 }
 
-/// 11: of several heartbeats of one member only the newest is answered with the outcome.
+/// Builds the replies. Only a member's last heartbeat in the batch receives its assignment.
 fn build_replies(
     txn: &mut GroupTxn<'_>,
     commands: &[Command],
@@ -255,7 +252,7 @@ fn build_replies(
         .map(|(command, outcome)| match (command, outcome) {
             (Command::Heartbeat { request, .. }, Some(Outcome::Assignment)) => {
                 let id = request.member_id.as_str();
-                // A newer one may also have got its member fenced.
+                // A later heartbeat in the batch may have fenced the member.
                 let still_member = txn.member(id).is_some_and(|member| member.is_live() || member.has_left());
                 let response = if responded.insert(id) && still_member {
                     view::with_assignment(txn, request)
@@ -264,7 +261,7 @@ fn build_replies(
                         txn,
                         request,
                         Status::Retry,
-                        "a newer heartbeat of this member came with it",
+                        "superseded by a newer heartbeat from this member",
                     )
                 };
                 Reply::Heartbeat(Box::new(response))
@@ -282,7 +279,7 @@ fn build_replies(
         true => Vec::new(),
         false => waiting::complete_ready(txn, long_polls, &responded),
     };
-    // A version that moved while a later command was answered is the version of every answer.
+    // Building a response can grant shards and bump the version, so set the versions last.
     let responses = replies.iter_mut().filter_map(|reply| match reply {
         Reply::Heartbeat(response) => Some(response.as_mut()),
         Reply::Evicted(_) | Reply::Rejected { .. } | Reply::Done => None,
@@ -302,7 +299,7 @@ pub(crate) fn finish(
     replies: Vec<Reply>,
     long_poll_responses: Vec<HeartbeatResponse>,
 ) -> Decision {
-    // Switched off for the sake of instances that do not know them: they must not have to wait for a change.
+    // If partial writes were disabled, compact the delta now: older instances cannot read it.
     txn.metadata_changed |= before.delta.is_some() && txn.context.settings.partial_writes.from_members == 0;
     let changed = txn.metadata_changed || !txn.touched.is_empty();
     if txn.metadata_changed {
@@ -332,7 +329,7 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
         Some((id.clone(), live))
     });
     let kind = if txn.metadata_changed { partial::encode_change(before, txn) } else { WriteKind::LeaseOnly };
-    // What a join in this turn rewrites stays: the store removes after it has set.
+    // The store deletes fields after setting them, so keep the lease of a member that just joined.
     let stray_live: &[String] = if txn.metadata_changed { &before.orphaned_leases } else { &[] };
     let removed_live = txn.removed.iter().chain(stray_live);
     let removed_live = removed_live.filter(|id| !txn.touched.contains(*id));
@@ -352,7 +349,7 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
     write
 }
 
-/// One compact history entry (protocol 2): for people, never read back as truth.
+/// Encodes an entry of the group history. Protocol rules never read it.
 pub(crate) fn history_entry(group: &Group, transitions: &[Transition]) -> String {
     let mut members = group.members.values();
     let mut entry = serde_json::json!({
@@ -364,7 +361,8 @@ pub(crate) fn history_entry(group: &Group, transitions: &[Transition]) -> String
         "shardCount": group.shard_count,
         "transitions": transitions,
     });
-    // See `Turn::leave_out_repetitions`: whoever creates the group anew must not take this version for the last one.
+    // Repeated regrants bump the version without a history entry (`drop_repeated_regrants`). Flag
+    // this, so that recreating the group from its history does not reuse a version.
     if members.any(|member| member.unconfirmed.is_some_and(|unread| unread.told)) {
         entry["moreVersionsFollow"] = true.into();
     }

@@ -1,4 +1,4 @@
-//! An operator ends a membership (protocol 8, `DELETE …/members/{m}`).
+//! Eviction of a member by an operator.
 
 use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::MemberState;
@@ -9,23 +9,22 @@ use crate::shards::ShardSet;
 use crate::turn::GroupTxn;
 use crate::{holds, membership};
 
-/// A member before it was evicted.
+/// The result of evicting a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evicted {
-    /// What it was.
+    /// The member's state before the eviction.
     pub previous_state: MemberState,
-    /// What it is now: `FENCED`, or what it was where its membership was over already.
+    /// `FENCED`, or the previous state if the member was already terminated.
     pub state: MemberState,
-    /// Every shard it might have been touching; on hold until its lease would have run out.
+    /// The shards put on hold until the member's lease would have expired.
     pub held: ShardSet,
-    /// Live members that its shards can go to. None: nobody reads them until one joins.
+    /// The number of members that can take over the shards.
     pub remaining_members: usize,
 }
 
-/// Fences `id` at once. It may still be reading and learns of it with its next heartbeat only, so **all** it holds goes on
-/// hold until its lease would have run out, as for one that is fenced by the rebalance timeout (protocol 4.2).
+/// Fences a member immediately. Does nothing if it is already terminated.
 ///
-/// A member whose membership is over is left as it is: whoever asks twice gets the same answer.
+/// The member keeps reading until its next heartbeat, so all of its shards are put on hold.
 pub(crate) fn evict(txn: &mut GroupTxn<'_>, id: &str) -> Result<Evicted, (ErrorCode, String)> {
     let key = &txn.group.key;
     if txn.group.metadata_correction.is_some() {

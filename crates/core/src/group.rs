@@ -1,4 +1,4 @@
-//! The state of one group (protocol 1, 2, 3).
+//! A consumer group's metadata.
 
 use std::collections::BTreeMap;
 
@@ -17,77 +17,80 @@ use crate::warnings::{self, Warning};
 use crate::write::Write;
 use crate::{correction, maintenance};
 
-/// The cache lease that a record without `maxRoutingCacheTtlMs` may have handed out: the protocol's default.
+/// The routing lease assumed for metadata without `maxRoutingCacheTtlMs`, in milliseconds.
 pub const ASSUMED_ROUTING_CACHE_TTL_MS: u64 = 30_000;
 
-/// Everything that is recorded about one group.
+/// The complete metadata of one consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// Which group.
+    /// The stream prefix and group name.
     pub key: GroupKey,
-    /// Structural writes of the Redis key so far.
+    /// Incremented by every write that changes more than leases.
     pub store_revision: u64,
-    /// +1 whenever membership or the shard set changes.
+    /// Incremented when the membership or the read set changes.
     pub group_epoch: u64,
     /// The group epoch for which the target was computed.
     pub assignment_epoch: u64,
-    /// +1 on every transition a client can observe.
+    /// Incremented by every change that a client can observe.
     pub metadata_version: u64,
-    /// Drawn anew with each `metadata_version`; empty in a record of another implementation.
+    /// A random value that changes with `metadata_version`. Empty if another implementation wrote
+    /// the group.
     pub metadata_token: String,
-    /// The group's state as last derived.
+    /// The cached result of [`Group::derived_state`].
     pub state: GroupState,
-    /// The count producers route with.
+    /// The number of shards that producers route to.
     pub shard_count: u32,
-    /// Every member that is remembered, by id.
+    /// Live and recently terminated members.
     pub members: Members,
-    /// Who should own what, for each assignable member.
+    /// The target assignment of each assignable member.
     pub targets: Targets,
-    /// Shards that somebody outside the accepted membership may still be reading (protocol 4.3).
+    /// Shards that cannot be granted because a former owner may still read them.
     pub holds: Vec<Hold>,
-    /// The last fencing token drawn for each shard; in no order.
+    /// The last fencing token issued for each shard.
     pub fencing_tokens: foldhash::HashMap<u32, u64>,
-    /// Nothing is granted before: members of a deleted group of this name may still be reading until their
-    /// leases end.
+    /// Blocks grants until the leases of a deleted group with the same name have expired.
     pub grants_from: Option<Timestamp>,
-    /// The shards' streams have not all been created yet; nobody is admitted before.
+    /// Whether shard streams are still being created. Members cannot join until then.
     pub provisioning_pending: bool,
-    /// The longest routing cache lease that may have been handed out, in milliseconds (protocol 7).
+    /// The longest routing lease a producer may still have, in milliseconds.
     pub max_routing_cache_ttl_ms: u64,
-    /// What may be handed out from some instant on; `None` in a record of another implementation.
+    /// The limit on new routing leases. Defaults to `max_routing_cache_ttl_ms`.
     pub routing_cap: Option<RoutingCap>,
-    /// Migrations by id (protocol 6).
+    /// Running and recently finished migrations, by id.
     pub migrations: BTreeMap<String, Migration>,
-    /// What stands among the migrations of another implementation and is none that we understand.
+    /// Migration entries that could not be decoded, preserved verbatim.
     pub foreign_migrations: serde_json::Map<String, serde_json::Value>,
-    /// The running migration.
+    /// The id of the running migration.
     pub active_resharding_id: Option<String>,
-    /// The running correction round (protocol 5).
+    /// The active metadata correction.
     pub metadata_correction: Option<Correction>,
-    /// Who has begun or restarted a round and has not synchronised since (protocol 5).
+    /// Incarnations that started a correction and have not synchronised since.
     pub correction_starters: Vec<CorrectionStarter>,
-    /// Consumers that do not do as they are told; for people, never read by a rule.
+    /// Warnings about misbehaving consumers. Diagnostic only.
     pub warnings: Vec<Warning>,
     /// When the group was created.
     pub created_at: Timestamp,
-    /// When the record was last written; time never runs behind it.
+    /// The time of the last write. The state machine never uses an earlier time.
     pub updated_at: Timestamp,
-    /// Fields of other implementations, kept as they are.
+    /// Unrecognised fields, preserved verbatim.
     pub unknown: serde_json::Map<String, serde_json::Value>,
 }
 
-/// What routing answers may carry from some instant on. It is set below `maxRoutingCacheTtlMs` when instances that
-/// handed out more are gone; that falls when the last such lease has run out (protocol 7).
+/// The limit on how long producers may cache routing (protocol: "Producer routing").
+///
+/// After the cap is lowered, `maxRoutingCacheTtlMs` follows once all longer leases have expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RoutingCap {
-    /// The longest lease handed out, in milliseconds.
+    /// The maximum routing lease, in milliseconds.
     pub cache_ttl_ms: u64,
-    /// Since when.
+    /// When the cap was set.
     pub since: Timestamp,
 }
 
-/// Blocks new grants of one shard while somebody may still be reading it (protocol 4.3).
+/// Blocks new grants of a shard while a former owner may still read it (protocol: "Holds").
+///
+/// A hold never revokes the shard from its current owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Hold {
@@ -95,21 +98,21 @@ pub struct Hold {
     pub shard_index: u32,
     /// The member whose incarnation may be reading.
     pub member_id: String,
-    /// Which incarnation; `None` for a client that sends no `instanceId`.
+    /// The incarnation, if the client sends an `instanceId`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_id: Option<String>,
-    /// The last sequence applied from it; only a newer message lifts the hold early.
+    /// The incarnation's last applied sequence. Only a newer request can lift the hold early.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
     /// Why it was set.
     pub cause: HoldCause,
-    /// When it ends: the party's lease end, at most one lease away.
+    /// The earliest expiry time; see [`Group::hold_end`].
     pub until: Timestamp,
-    /// When it was set; a hold that moves with a lease does so for one rebalance timeout at most.
+    /// When the hold was set.
     #[serde(default)]
     pub since: Timestamp,
-    /// A round set it for the accepted incarnation of a live member: its end moves with that member's lease
-    /// while the member's reports name the shard.
+    /// Whether the hold is extended with the member's lease while the member still reports the
+    /// shard. Only corrections set this, and the rebalance timeout bounds it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub moves: bool,
 }
@@ -134,54 +137,53 @@ pub enum HoldCause {
     Other,
 }
 
-/// A running correction round: Redis lost writes, and everybody is brought back to what it still has
-/// (protocol 5).
+/// A metadata correction: members are being resynchronised after Redis lost writes.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Correction {
-    /// The version that Redis had when the round began.
+    /// The stored version when the correction started.
     #[serde(default)]
     pub target_metadata_version: u64,
-    /// The highest version that anybody spoke from.
+    /// The highest version seen from a client or coordinator.
     #[serde(default)]
     pub observed_metadata_version: u64,
-    /// When the round began, or began anew at a further sign of loss. Names the round.
+    /// When the correction last started or restarted. Also identifies it.
     #[serde(default)]
     pub requested_at: Timestamp,
-    /// When the round was last changed.
+    /// When the correction last changed.
     #[serde(default)]
     pub updated_at: Timestamp,
-    /// Who has set holds in this round: each party does so once.
+    /// Incarnations whose claims were put on hold. Each may set holds once per correction.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hold_setters: Vec<CorrectionParty>,
-    /// Members that had synchronised when the aggregate was last written; their live fields are the truth.
+    /// Members that had synchronised by the last metadata change. Lease fields may be newer.
     #[serde(default)]
     pub acknowledged_members: Vec<String>,
 }
 
-/// A (member, instance), known to the group or not.
+/// An incarnation of a member, which need not belong to the group.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CorrectionParty {
     /// The member.
     pub member_id: String,
-    /// Its incarnation; `None` for a client that sends no `instanceId`.
+    /// The incarnation, if the client sends an `instanceId`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_id: Option<String>,
 }
 
-/// A (member, instance) whose report began or restarted a round.
+/// An incarnation whose report started or restarted a correction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CorrectionStarter {
     /// The member.
     pub member_id: String,
-    /// Its incarnation; `None` for a client that sends no `instanceId`.
+    /// The incarnation, if the client sends an `instanceId`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_id: Option<String>,
-    /// When its report began or restarted a round.
+    /// When it started the correction.
     pub started_at: Timestamp,
 }
 
@@ -197,7 +199,7 @@ impl Group {
         self.targets.get(member_id).cloned().unwrap_or_default()
     }
 
-    /// Which live member holds each shard, if one does. With a valid record there is at most one.
+    /// Maps each owned shard to the live member that owns it.
     #[must_use]
     pub fn owners(&self) -> BTreeMap<u32, &str> {
         self.live_members()
@@ -207,28 +209,28 @@ impl Group {
             .collect()
     }
 
-    /// Whether a hold that has not ended at `now` blocks new grants of `shard`.
+    /// Returns whether a hold blocks new grants of `shard` at `now`.
     #[must_use]
     pub fn is_on_hold(&self, shard: u32, now: Timestamp) -> bool {
         self.holds.iter().any(|hold| hold.shard_index == shard && self.is_hold_active(hold, now))
     }
 
-    /// Whether a hold has not ended at `now`. One that moves with a lease lasts for as long as its member is live
-    /// and names the shard, also while nobody may judge that lease: its end in the record may have lost its
-    /// meaning by a jump of time.
+    /// Returns whether `hold` is in force at `now`.
+    ///
+    /// A hold that follows a lease lasts while its member is live, even past the stored lease end:
+    /// expiry may be suspended because the clock jumped.
     pub(crate) fn is_hold_active(&self, hold: &Hold, now: Timestamp) -> bool {
         self.hold_end(hold) > now || self.lease_followed_by(hold).is_some()
     }
 
-    /// When a hold ends. One that a round set for a live member of the accepted incarnation moves with the
-    /// member's lease while its reports name the shard (protocol 4.3).
+    /// Returns when `hold` expires, including any extension by its member's lease.
     #[must_use]
     pub fn hold_end(&self, hold: &Hold) -> Timestamp {
         let lease_end = self.lease_followed_by(hold).map(|member| member.lease.member_lease_expires_at);
         lease_end.map_or(hold.until, |lease_end| hold.until.max(lease_end))
     }
 
-    /// The live member with whose lease a hold moves, if it does.
+    /// Returns the member whose lease currently extends `hold`.
     pub(crate) fn lease_followed_by(&self, hold: &Hold) -> Option<&Member> {
         self.members.get(&hold.member_id).filter(|member| {
             !planted!(HoldsDoNotFollowLease)
@@ -238,8 +240,10 @@ impl Group {
         })
     }
 
-    /// The state that members, target and holdings amount to (protocol 3). `STABLE` means: every live member
-    /// reports exactly its target, and nothing else is granted or being drained.
+    /// Computes the group state (protocol: "Group lifecycle").
+    ///
+    /// The group is `STABLE` when every live member reports exactly its target and owns nothing
+    /// else.
     #[must_use]
     pub fn derived_state(&self) -> GroupState {
         if self.live_members().next().is_none() {
@@ -255,15 +259,12 @@ impl Group {
         if converged { GroupState::Stable } else { GroupState::Reconciling }
     }
 
-    /// The earliest instant at which time alone changes something: a lease, rebalance deadline, hold,
-    /// retention or the first lease of a round ends, or a round gives up on a member. `None`: nothing ever
-    /// will.
+    /// Returns the earliest time at which a lease, hold or other timer expires.
     #[must_use]
     pub fn next_deadline(&self, settings: &Settings) -> Option<Timestamp> {
         self.next_deadline_with(self.members.values(), settings)
     }
 
-    /// The same if there were only these members.
     fn next_deadline_with<'m>(
         &self,
         members: impl Iterator<Item = &'m Member>,
@@ -292,15 +293,17 @@ impl Group {
             .min()
     }
 
-    /// Until when no member has to be looked at for what time does; `None`: that cannot be said.
+    /// Returns a time before which no deadline needs checking, or `None` if there is no such
+    /// guarantee.
     #[must_use]
     pub fn idle_until(&self, settings: &Settings) -> Option<Timestamp> {
         let is_idle = self.metadata_correction.is_none() && !maintenance::has_excess_terminated_members(self);
         self.next_deadline(settings).filter(|_| is_idle)
     }
 
-    /// The same or an earlier instant, where `write` has made this group of one that was quiet `until`: only the members that it changes are
-    /// looked at. `None`: all of them have to be.
+    /// Updates an earlier [`Group::idle_until`] result by checking only the `changed` members.
+    ///
+    /// The result may be too early, but never too late. Returns `None` if a full scan is needed.
     #[must_use]
     pub fn idle_until_after(
         &self,
@@ -309,20 +312,20 @@ impl Group {
         settings: &Settings,
     ) -> Option<Timestamp> {
         let changed = write.changed_members().filter(|_| self.metadata_correction.is_none())?;
-        // One more that is gone may be one too many to remember.
+        // A newly terminated member may exceed `MAX_TERMINATED_MEMBERS`.
         let live = changed.map(|id| self.members.get(id).filter(|member| member.is_live()));
         let next = self.next_deadline_with(live.collect::<Option<Vec<_>>>()?.into_iter(), settings);
         Some(next.map_or(until, |next| next.min(until)))
     }
 
-    /// Whether a correction round is on that is younger than one lease (protocol 5).
+    /// Returns whether a metadata correction started less than one lease ago.
     #[must_use]
     pub fn in_correction_grace_period(&self, now: Timestamp, settings: &Settings) -> bool {
         let lease = crate::settings::millis(settings.member_lease_ttl_ms);
         self.metadata_correction.as_ref().is_some_and(|correction| correction.requested_at.plus(lease) > now)
     }
 
-    /// What producers are told (protocol 7); `cache_ttl_ms` is cut to what the record allows.
+    /// Builds the producer routing, limiting `cache_ttl_ms` to the routing cap.
     #[must_use]
     pub fn routing(&self, cache_ttl_ms: u64) -> ProducerRouting {
         ProducerRouting::new(
@@ -334,19 +337,19 @@ impl Group {
         )
     }
 
-    /// The longest routing cache lease that may be handed out now, in milliseconds.
+    /// Returns the longest routing lease that may be issued now, in milliseconds.
     #[must_use]
     pub fn routing_cap_ms(&self) -> u64 {
         self.routing_cap.map_or(self.max_routing_cache_ttl_ms, |cap| cap.cache_ttl_ms)
     }
 
-    /// When every lease that was longer than what may be handed out now has run out; `None`: there was none.
+    /// Returns when the last routing lease above the current cap expires, if there may be one.
     pub(crate) fn longer_routing_leases_end(&self) -> Option<Timestamp> {
         let cap = self.routing_cap.filter(|cap| cap.cache_ttl_ms < self.max_routing_cache_ttl_ms)?;
         Some(cap.since.plus(crate::settings::millis(self.max_routing_cache_ttl_ms)))
     }
 
-    /// The group at a glance (protocol 8).
+    /// Builds the group summary for the HTTP API.
     #[must_use]
     pub fn response(&self) -> GroupResponse {
         let count = |members: &mut dyn Iterator<Item = (&String, usize)>| {

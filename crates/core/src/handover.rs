@@ -1,4 +1,4 @@
-//! Handing a shard over: target, grants, the drain's clock (protocol 4.2).
+//! Moves ownership towards the target assignment (protocol: "Shard handoff").
 
 use rsc_protocol::AssignedShard;
 use rsc_protocol::Timestamp;
@@ -11,7 +11,7 @@ use crate::shards::ShardSet;
 use crate::turn::{GroupTxn, Transition};
 use crate::{assignment, correction, lost_claims};
 
-/// Whether `shard` could be granted to `id` now: its target, held by nobody else, not on hold.
+/// Returns whether `shard` is in the member's target and can safely be granted now.
 pub(crate) fn is_grantable(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
     txn.context.may_grant
         && txn.context.replicas_in_sync
@@ -22,27 +22,25 @@ pub(crate) fn is_grantable(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
         && !txn.is_owned_by_another(id, shard)
 }
 
-/// Rule 4.1.11: computes the target anew if membership or the shard set changed, also when whoever changed
-/// it did not get that far, or if the record's target is none that this protocol could have made.
+/// Recomputes the target assignment if it is outdated or invalid.
+///
+/// Besides changes in this transaction, this repairs targets left by another implementation.
 pub(crate) fn reconcile(txn: &mut GroupTxn<'_>) {
     let is_behind = txn.group.assignment_epoch < txn.group.group_epoch;
     let known_valid = txn.only_touched_members_changed() || (txn.is_idle() && !txn.metadata_changed);
-    debug_assert!(
-        !known_valid || has_valid_targets(&txn.group),
-        "a decision has left a target that does not fit"
-    );
+    debug_assert!(!known_valid || has_valid_targets(&txn.group), "a previous decision left invalid targets");
     if txn.membership_changed || is_behind || !(known_valid || has_valid_targets(&txn.group)) {
         recompute(txn);
     }
 }
 
-/// Whether the target names every shard of the read set once and only assignable members, each of them.
+/// Returns whether the targets partition the read set among exactly the assignable members.
 pub(crate) fn has_valid_targets(group: &Group) -> bool {
     let read_set = group.read_set();
-    // A bitmap: this is asked in every turn.
+    // Hot path: use a bitmap instead of a set.
     let mut seen = vec![false; read_set.end()];
     let (mut members, mut shards) = (0, 0);
-    // Both are in the order of the ids.
+    // Members and targets are both sorted by id.
     let mut targets = group.targets.iter();
     for (id, _) in group.members.iter().filter(|(_, member)| member.state.is_assignable()) {
         let Some((_, target)) = targets.next().filter(|(of, _)| *of == id) else { return false };
@@ -96,7 +94,7 @@ fn recompute(txn: &mut GroupTxn<'_>) {
     }
 }
 
-/// What a member is shown: what it may read now, what it waits for, what is waited for from it.
+/// The shards a member may read, is waiting for, and must release.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MemberView {
     pub(crate) assigned: ShardSet,
@@ -104,14 +102,13 @@ pub(crate) struct MemberView {
     pub(crate) revoking: ShardSet,
 }
 
-/// What one member may read now and what it still waits for.
 pub(crate) struct Entitlement {
     pub(crate) assigned: Vec<AssignedShard>,
     pub(crate) pending: ShardSet,
     pub(crate) revoking: ShardSet,
 }
 
-/// What an answer would show the member now, grants that it would make included; and which those are.
+/// Returns the member's view and the new grants it requires, without changing state.
 fn plan_view(txn: &GroupTxn<'_>, id: &str) -> (MemberView, ShardSet) {
     let Some(member) = txn.member(id) else {
         return (MemberView::default(), ShardSet::new());
@@ -122,7 +119,7 @@ fn plan_view(txn: &GroupTxn<'_>, id: &str) -> (MemberView, ShardSet) {
     for shard in target.iter() {
         let grant = member.granted.get(&shard);
         let is_reading = member.current.contains(shard) && grant.is_none();
-        // An entry that an answer has left out since is granted anew: the member was told to drain it.
+        // A revoked grant must be reissued: the member's release may still be in transit.
         let (allowed, needs_grant) = match grant {
             Some(grant) if !grant.revoked || planted!(RevokedGrantKeepsVersion) => (true, false),
             Some(_) => {
@@ -144,13 +141,14 @@ fn plan_view(txn: &GroupTxn<'_>, id: &str) -> (MemberView, ShardSet) {
     (MemberView { assigned, pending, revoking }, granted)
 }
 
-/// What an answer would show the member now. Changes nothing.
+/// Returns the view a response would contain now.
 pub(crate) fn view(txn: &GroupTxn<'_>, id: &str) -> MemberView {
     plan_view(txn, id).0
 }
 
-/// Grants `id` what is its target and nobody else's, and marks what this answer leaves out. Called exactly
-/// for an answer that the member will act upon.
+/// Grants the member its free target shards and revokes the rest.
+///
+/// Call this only when building a response that the member will act on.
 pub(crate) fn grant(txn: &mut GroupTxn<'_>, id: &str) -> Entitlement {
     let (MemberView { assigned, pending, revoking }, granted) = plan_view(txn, id);
     if !granted.is_empty() {
@@ -160,15 +158,15 @@ pub(crate) fn grant(txn: &mut GroupTxn<'_>, id: &str) -> Entitlement {
     Entitlement { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
 }
 
-/// What a member keeps in a correction round: of its target what it holds and has just reported to own
-/// (protocol 5). Nothing is granted.
+/// Replaces [`grant`] during a correction: the member keeps only target shards it owns and
+/// reported.
 pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &ShardSet) -> Entitlement {
     let target = txn.group.target(id);
     let owned = txn.member(id).map(Member::ownership).unwrap_or_default();
     let assigned: ShardSet =
         target.iter().filter(|shard| owned.contains(*shard) && reported.contains(*shard)).collect();
-    // What was taken over from its report is stamped, or a late report would release it again (rule 10); not
-    // while another's hold is on it, which blocks every new stamp and lets nobody else have it.
+    // Adopted shards need a grant version, or a delayed report would release them. If another
+    // incarnation has a hold on the shard, the grant waits; the hold protects the shard meanwhile.
     let is_adopted = |shard: &u32| txn.member(id).is_some_and(|member| !member.granted.contains_key(shard));
     let adopted: ShardSet = assigned.iter().filter(is_adopted).collect();
     if !adopted.is_empty() {
@@ -184,7 +182,7 @@ pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &Shard
     Entitlement { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
 }
 
-/// Marks the grants that this answer leaves out: the member is told to drain them (protocol 1).
+/// Marks grants missing from `assigned` as revoked. They stay owned until the member releases them.
 fn mark_revoked(txn: &mut GroupTxn<'_>, id: &str, assigned: &ShardSet) {
     let is_new = |member: &Member| {
         member.granted.iter().any(|(shard, grant)| !assigned.contains(*shard) && !grant.revoked)
@@ -223,17 +221,16 @@ fn record_grants(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) {
     txn.emit(Transition::Granted { member_id: id.to_owned(), shards: shards.to_string() });
 }
 
-/// max(previous + 1, Redis time in ms), so that it grows even where the record lost the previous one
-/// (protocol 4).
+/// Issues `max(previous + 1, now in ms)`, which increases even if Redis lost the previous token.
 fn issue_fencing_token(group: &mut Group, shard: u32, now: Timestamp) {
     let at_least = u64::try_from(now.as_millis()).unwrap_or(0);
     let token = group.fencing_tokens.get(&shard).map_or(at_least, |previous| at_least.max(previous + 1));
     group.fencing_tokens.insert(shard, token);
 }
 
-/// Whether the member might be touching a shard that is not its target.
+/// Returns whether the member owns a shard outside `target`.
 pub(crate) fn owns_beyond_target(member: &Member, target: Option<&ShardSet>) -> bool {
-    // Nearly everybody has just its target.
+    // Fast path for a converged member.
     if let Some(target) = target
         && member.revoking.is_empty()
         && member.current == *target
@@ -244,7 +241,7 @@ pub(crate) fn owns_beyond_target(member: &Member, target: Option<&ShardSet>) -> 
     member.iter_ownership().any(|shard| !target.is_some_and(|target| target.contains(shard)))
 }
 
-/// Brings the members' drain clocks and notes up to date after a structural change.
+/// Updates rebalance deadlines and unconfirmed grants after a metadata change.
 pub(crate) fn update_members(txn: &mut GroupTxn<'_>) {
     track_unconfirmed_grants(txn);
     if txn.only_touched_members_changed() {
@@ -260,7 +257,7 @@ pub(crate) fn update_members(txn: &mut GroupTxn<'_>) {
     }
 }
 
-/// Forgets it of who reports all of it: a coordinator of before leaves the note as it is.
+/// Clears outdated `unconfirmed` markers, which coordinators unaware of the field leave behind.
 pub(crate) fn clear_confirmed_grants(group: &mut Group) {
     for (id, member) in group.members.iter_mut().filter(|(_, member)| member.unconfirmed.is_some()) {
         let target = group.targets.get(id);
@@ -270,8 +267,7 @@ pub(crate) fn clear_confirmed_grants(group: &mut Group) {
     }
 }
 
-/// Notes since when members do not report what they were granted: of those that this turn has changed, or of all where the
-/// target is new.
+/// Tracks since when each member has had grants that it does not report.
 fn track_unconfirmed_grants(txn: &mut GroupTxn<'_>) {
     let (now, targets) = (txn.now, &txn.group.targets);
     let track = |id: &String, member: &mut Member| {
@@ -290,9 +286,9 @@ fn track_unconfirmed_grants(txn: &mut GroupTxn<'_>) {
     }
 }
 
-/// Starts the drain's clock of each live member the moment it holds something beyond its target, and stops
-/// it when it no longer does; a newer target does not restart it (protocol 4.2). `restart`: it does, a fault
-/// planted for the simulation.
+/// Sets a deadline for each member that must release shards, and clears the others.
+///
+/// An existing deadline is kept when the target changes. Only a mutant passes `restart`.
 pub(crate) fn update_rebalance_deadlines(group: &mut Group, now: Timestamp, restart: bool) {
     for (_, member, target) in with_targets(group.members.iter_mut(), &group.targets) {
         update_rebalance_deadline(member, target, now, restart);

@@ -1,4 +1,4 @@
-//! Holds: shards that somebody outside the accepted membership may still be reading (protocol 4.3).
+//! Sets, lifts and expires [`Hold`]s (protocol: "Holds").
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,9 @@ use crate::settings::millis;
 use crate::shards::ShardSet;
 use crate::turn::GroupTxn;
 
-/// Puts `shards` on hold for the accepted incarnation of `id`, until its lease would have run out.
-/// `sequence`: that of the message now being applied, if it is newer than the recorded one.
+/// Puts `shards` on hold until the lease of the member's accepted incarnation expires.
+///
+/// `sequence` is that of the request being applied, if it has not been stored yet.
 pub(crate) fn set(
     txn: &mut GroupTxn<'_>,
     id: &str,
@@ -23,7 +24,7 @@ pub(crate) fn set(
     let mut until = member.lease.member_lease_expires_at;
     let (instance_id, sequence) = (member.instance_id.clone(), member.lease.sequence.max(sequence));
     if until <= txn.now && !txn.context.may_expire {
-        // The record may have lost the party's last renewals, else maintenance would have expired it.
+        // Expiry is suspended, so the stored lease may be missing its latest renewals.
         until = txn.now.plus(millis(txn.context.settings.member_lease_ttl_ms));
     }
     let is_skipped = match cause {
@@ -34,11 +35,11 @@ pub(crate) fn set(
     if until <= txn.now || shards.is_empty() || is_skipped {
         return;
     }
-    // A party has one hold per shard, or a client that is fenced over and over would fill the record.
+    // Keep one hold per incarnation and shard, so that repeated fencing cannot grow the metadata.
     let mut held_before = BTreeMap::new();
     txn.group.holds.retain(|hold| {
         let same_incarnation = hold.member_id == id && hold.instance_id == instance_id;
-        // A round counts its own holds; they stay beside this one.
+        // Correction holds are separate, because they keep the correction open.
         let replaced =
             same_incarnation && hold.cause != HoldCause::LostFuture && shards.contains(hold.shard_index);
         if replaced {
@@ -47,7 +48,7 @@ pub(crate) fn set(
         !replaced
     });
     for shard_index in shards.iter() {
-        // What has no order in either is lifted by nothing.
+        // If either hold has no sequence, the merged hold cannot be lifted early.
         let (before, held_until) = held_before.get(&shard_index).copied().unwrap_or((sequence, until));
         txn.group.holds.push(Hold {
             shard_index,
@@ -63,8 +64,9 @@ pub(crate) fn set(
     txn.metadata_changed = true;
 }
 
-/// A newer message of the very incarnation that a hold is about lifts it if it proves that the incarnation
-/// stopped: epoch 0 (all of its shards), or `REVOKED` with nothing in flight (that shard).
+/// Lifts the sender's holds if a newer request proves that it stopped reading.
+///
+/// A join proves this for all shards, and `REVOKED` with nothing in flight for one shard.
 pub(crate) fn lift_if_stopped(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let (Some(instance), Some(sequence)) = (&request.instance_id, request.sequence) else {
         return;
@@ -90,7 +92,6 @@ pub(crate) fn lift_if_stopped(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     }
 }
 
-/// Removes holds whose time is over.
 pub(crate) fn remove_expired(txn: &mut GroupTxn<'_>) {
     let ended: Vec<bool> =
         txn.group.holds.iter().map(|hold| !txn.group.is_hold_active(hold, txn.now)).collect();

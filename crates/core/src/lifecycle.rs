@@ -1,4 +1,4 @@
-//! Creating and deleting a group, and putting its record back (protocol 3). Only an operator does any of it.
+//! Creating, deleting and restoring groups (protocol: "Group lifecycle").
 
 use std::collections::BTreeMap;
 
@@ -17,21 +17,22 @@ use crate::settings::{Settings, millis};
 use crate::turn::{Context, GroupTxn, Transition};
 use crate::write::{StoreVersion, Tombstone, Write};
 
-/// How far ahead a tombstone's instants are believed: an hour, longer than any lease that makes sense.
+/// Tombstone times further in the future than this are treated as corrupt and clamped.
 const MAX_TOMBSTONE_LEAD_MS: u64 = 3_600_000;
 
-/// A group that nobody has joined, and the write that claims its key.
+/// A created or restored group, and the write that stores it.
 #[derive(Clone, Debug)]
 pub struct Creation {
-    /// The group as it will be recorded.
+    /// The resulting state.
     pub group: Group,
-    /// What to record.
+    /// The change to persist.
     pub write: Write,
 }
 
-/// A new group of `shard_count` shards, starting above what a deleted one of the same name had reached, so
-/// that nobody's memory of the old one looks newer. Its streams are still to be created: it admits nobody
-/// until [`crate::Command::Provisioned`].
+/// Creates an empty group, which rejects members until [`crate::Command::Provisioned`].
+///
+/// Its counters start above those in `tombstone`, so that clients of a deleted group with the same
+/// name do not appear to be ahead.
 #[must_use]
 pub fn create(
     key: &GroupKey,
@@ -42,7 +43,7 @@ pub fn create(
     settings: &Settings,
 ) -> Creation {
     let mut previous = tombstone.cloned().unwrap_or_default();
-    // A damaged tombstone must not make a group that no load accepts.
+    // A corrupt tombstone must not produce a group that fails to load.
     for number in [
         &mut previous.group_epoch,
         &mut previous.metadata_version,
@@ -90,19 +91,18 @@ pub fn create(
     Creation { group, write }
 }
 
-/// Until when somebody may be reading a shard of `group`: the leases of its live members, its holds, and what
-/// was left of a former group of the name.
+/// Returns the last time at which any consumer may still read a shard of `group`.
 fn reading_until(group: &Group) -> Timestamp {
     let leases = group.live_members().map(|(_, member)| member.lease.member_lease_expires_at);
     let holds = group.holds.iter().map(|hold| group.hold_end(hold));
     leases.chain(holds).chain(group.grants_from).max().unwrap_or_default()
 }
 
-/// Whether a group may be deleted, and what remains of it.
+/// Checks that a group can be deleted and returns its tombstone.
 ///
 /// # Errors
-/// `METADATA_SYNC_IN_PROGRESS` while a correction round is on (protocol 5): what remained would lie below what
-/// members have seen. `ACTIVE_MIGRATION_EXISTS` while a migration of the stream runs, and `GROUP_HAS_ACTIVE_MEMBERS` while members are live, unless forced.
+/// Fails during a metadata correction, because the tombstone would be older than what members have
+/// seen. Unless `force` is set, also fails if the group has live members or a running migration.
 pub fn delete(
     group: &Group,
     store_version: &StoreVersion,
@@ -148,19 +148,18 @@ pub fn delete(
     })
 }
 
-/// What to write so that a record of former times stands again. `observed_metadata_version`: the highest version that
-/// is known to have been reached since.
+/// Builds the write that restores a backup.
 ///
-/// Whatever was recorded between the backup and now is lost, so a correction round begins with the very write that
-/// puts the record back (protocol 5): from its first moment on nothing new is granted and nobody is expired for a
-/// lease, also by an instance that has just started and cannot know, and before any client has spoken. Everything
-/// else stays as it is in the backup: members, target, leases, versions. The write is the next structural one
-/// after the backup's, with a `writeId` of its own, so that no instance takes it for a state it remembers.
+/// `observed_metadata_version` is the highest version known to have existed since the backup.
+///
+/// Restoring discards later writes, so the same write starts a metadata correction. Grants and
+/// expiry are then suspended on every instance before any client reports. Members, targets, leases
+/// and the metadata version stay as in the backup.
 #[must_use]
 pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: u64) -> Creation {
     let context = Context {
         now,
-        // Nothing below asks for any of these: no maintenance, no grants, no new version.
+        // Unused: restoring runs no expiry, grants nothing and keeps the version.
         settings: Settings::default(),
         may_expire: false,
         may_grant: false,

@@ -1,4 +1,4 @@
-//! Holds for those who speak from a future that Redis lost (protocol 5 and 4.3).
+//! Holds on shards that clients claim on the basis of lost writes.
 
 use rsc_protocol::heartbeat::EPOCH_JOIN;
 use rsc_protocol::{HeartbeatRequest, Timestamp};
@@ -11,12 +11,11 @@ use crate::settings::millis;
 use crate::shards::ShardSet;
 use crate::turn::{GroupTxn, Transition};
 
-/// Rows that a round holds at most, beyond four for each shard of the read set: who invents claims must not fill
-/// the record. While strangers speak the round is young, and a young round grants nothing anyway.
+/// Limits correction holds to this many plus four per shard, so that bogus claims cannot grow the
+/// metadata indefinitely. No shard is granted during the grace period in any case.
 const MAX_EXTRA_HOLDS: usize = 4_096;
 
-/// What a party claims that speaks from a lost future and is not answered by the round: unknown, expired,
-/// fenced or superseded. Held for one lease, once per round.
+/// Holds the claims of a divergent unknown, terminated or superseded sender for one lease.
 pub(crate) fn hold_non_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let is_ahead = request.metadata_version > txn.stored_version && !has_implausible_version(txn, request);
     if !is_active(txn) || !is_ahead || request.member_epoch == EPOCH_JOIN {
@@ -27,7 +26,7 @@ pub(crate) fn hold_non_member_claims(txn: &mut GroupTxn<'_>, request: &Heartbeat
     set_holds(txn, request, &claims, until, false);
 }
 
-/// Sets the holds of one party, once per round. `moves`: it is the accepted incarnation of a live member.
+/// Sets the sender's holds, at most once per correction. See [`Hold::moves`].
 fn set_holds(
     txn: &mut GroupTxn<'_>,
     request: &HeartbeatRequest,
@@ -47,7 +46,7 @@ fn set_holds(
     correction.hold_setters.push(party);
     correction.updated_at = now;
     let sequence = request.instance_id.as_ref().and(request.sequence);
-    // What a round that began anew finds again stays one hold.
+    // After a restart of the correction, extend existing holds instead of duplicating them.
     let mut found = ShardSet::new();
     for hold in &mut txn.group.holds {
         if hold.cause == HoldCause::LostFuture
@@ -79,7 +78,7 @@ fn set_holds(
     txn.emit(Transition::Held { member_id: request.member_id.clone(), shards: shards.to_string() });
 }
 
-/// In the target of `id`, held by no other live member, and not on hold for another party.
+/// Returns whether `shard` is in the member's target and neither owned by nor on hold for another.
 pub(crate) fn is_free_target(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
     let is_on_hold_for_another = || {
         txn.group.holds.iter().any(|hold| {
@@ -97,14 +96,13 @@ pub(crate) fn is_own_correction_hold(txn: &GroupTxn<'_>, hold: &Hold, id: &str) 
     hold.moves && hold.member_id == id && txn.member(id).is_some_and(Member::is_live)
 }
 
-/// The shards that a round holds for this very incarnation (protocol 4.1.9).
+/// Returns the shards on which the member's accepted incarnation has correction holds.
 pub(crate) fn own_holds(txn: &GroupTxn<'_>, id: &str) -> ShardSet {
     let own = txn.group.holds.iter().filter(|hold| is_own_correction_hold(txn, hold, id));
     own.map(|hold| hold.shard_index).collect()
 }
 
-/// Holds what the accepted incarnation claims and Redis does not give it, and remembers what its last report
-/// named: those holds move with its lease.
+/// Holds shards that a live member claims but does not own. The holds follow its lease.
 pub(crate) fn hold_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, claims: &ShardSet) {
     let id = &request.member_id;
     let Some(member) = txn.member(id) else { return };
@@ -117,13 +115,13 @@ pub(crate) fn hold_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequ
     }
 }
 
-/// What becomes the member's own again is on no hold against it.
+/// Lifts the member's correction holds on `shards`.
 pub(crate) fn lift_own_holds_on(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) {
     let held: ShardSet = txn.group.holds.iter().map(|hold| hold.shard_index).collect();
     lift_own_holds(txn, id, &held.minus(shards));
 }
 
-/// A synchronised report without a shard lifts the member's own hold on it (protocol 4.3).
+/// Lifts the member's correction holds, except those on `still_claimed`.
 pub(crate) fn lift_own_holds(txn: &mut GroupTxn<'_>, id: &str, still_claimed: &ShardSet) {
     let keep: Vec<bool> = txn
         .group
@@ -139,8 +137,7 @@ pub(crate) fn lift_own_holds(txn: &mut GroupTxn<'_>, id: &str, still_claimed: &S
     txn.metadata_changed = true;
 }
 
-/// The moving holds of an incarnation that is no longer accepted keep the end they had reached; what comes
-/// after it under the same id neither moves nor lifts them.
+/// Detaches holds from the member's lease, so that a later incarnation cannot extend or lift them.
 pub(crate) fn freeze_holds(txn: &mut GroupTxn<'_>, id: &str) {
     pin_hold_ends(txn, |hold| hold.member_id == id);
     for hold in &mut txn.group.holds {
@@ -151,7 +148,7 @@ pub(crate) fn freeze_holds(txn: &mut GroupTxn<'_>, id: &str) {
     }
 }
 
-/// Writes the end that the holds have reached into them.
+/// Stores the current end of each matching hold in its `until` field.
 pub(crate) fn pin_hold_ends(txn: &mut GroupTxn<'_>, filter: impl Fn(&Hold) -> bool) {
     let ends: Vec<Timestamp> = txn.group.holds.iter().map(|hold| txn.group.hold_end(hold)).collect();
     for (hold, end) in txn.group.holds.iter_mut().zip(ends) {

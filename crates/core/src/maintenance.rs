@@ -1,4 +1,4 @@
-//! What time alone does (protocol 4.1 rule 1).
+//! Enforces deadlines at the start of each transaction (protocol: "Heartbeat processing").
 
 use std::collections::BTreeSet;
 
@@ -12,25 +12,24 @@ use crate::settings::millis;
 use crate::turn::{GroupTxn, Transition};
 use crate::{correction, holds, membership, warnings};
 
-/// Terminal members that a record remembers at most, whatever the retention.
+/// The most terminated members a group retains, regardless of the retention period.
 const MAX_TERMINATED_MEMBERS: usize = 1_000;
 
-/// What the history calls it when a migration waits anew for producers, because Redis time jumped.
+/// The step name stored in the history when a clock jump restarts a migration's wait.
 const RESTART_WAIT_STEP: &str = "wait-anew";
 
-/// Expires live members whose lease is over, fences stuck drainers, prunes old terminal members, unless this
-/// instance has been out of service; keeps the recorded routing lease true (protocol 7).
+/// Expires, fences and prunes members unless expiry is suspended, then runs the other timers.
 ///
-/// `loss_is_known`: this very turn will begin a correction round.
+/// `correction_pending` means that this transaction will start a metadata correction.
 pub(crate) fn run(txn: &mut GroupTxn<'_>, correction_pending: bool) {
-    // A young round is the sign of a loss that took lease renewals with it (protocol 4.1.1).
+    // Lease renewals may be among the lost writes.
     let in_grace_period = correction::in_grace_period(txn) && !planted!(ExpiryDuringGracePeriod);
-    // Time that runs backwards expires nobody (protocol 2): the record's last instant, which stands in for it, may
-    // lie hours after the last word of everybody.
+    // After a backward clock jump, `txn.now` is the time of the last write, which may be hours
+    // ahead of every lease.
     let runs_backwards = txn.context.now < txn.now;
     let enforce_timeouts =
         txn.context.may_expire && !in_grace_period && !correction_pending && !runs_backwards;
-    debug_assert!(!txn.is_idle() || no_deadline_passed(txn), "somebody is due before the group's quiet ends");
+    debug_assert!(!txn.is_idle() || no_deadline_passed(txn), "a deadline passed before `idle_until`");
     if enforce_timeouts && !txn.is_idle() {
         expire(txn);
         fence_stuck_drainers(txn);
@@ -51,13 +50,12 @@ pub(crate) fn run(txn: &mut GroupTxn<'_>, correction_pending: bool) {
     update_routing_lease(txn);
 }
 
-/// Whether time alone has nothing to do with any member: what a quiet group is spared.
 fn no_deadline_passed(txn: &GroupTxn<'_>) -> bool {
     let deadline = txn.group.next_deadline(&txn.context.settings);
     deadline.is_none_or(|deadline| txn.now < deadline) && !has_excess_terminated_members(&txn.group)
 }
 
-/// Whether the next turn has to forget some of those that are gone.
+/// Returns whether the next transaction must prune terminated members.
 pub(crate) fn has_excess_terminated_members(group: &Group) -> bool {
     group.members.values().filter(|member| !member.is_live()).count() > MAX_TERMINATED_MEMBERS
 }
@@ -66,7 +64,7 @@ fn members_where(txn: &GroupTxn<'_>, due: impl Fn(&Member) -> bool) -> Vec<Strin
     txn.group.members.iter().filter(|(_, member)| due(member)).map(|(id, _)| id.clone()).collect()
 }
 
-/// A leaver that falls silent expires too: it must not block its shards until the rebalance timeout.
+/// Expires members, including leaving ones, whose lease has ended.
 fn expire(txn: &mut GroupTxn<'_>) {
     let now = txn.now;
     for id in members_where(txn, |member| member.is_live() && member.lease.member_lease_expires_at <= now) {
@@ -75,8 +73,9 @@ fn expire(txn: &mut GroupTxn<'_>) {
     }
 }
 
-/// Protocol 4.2: who drains for too long is fenced, and **all** it holds goes on hold until its lease would
-/// have run out: it may still be reading the shards it was entitled to.
+/// Fences members that missed their rebalance deadline.
+///
+/// All of their shards go on hold, not just the revoked ones: they are still reading the rest.
 fn fence_stuck_drainers(txn: &mut GroupTxn<'_>) {
     let now = txn.now;
     let stuck = members_where(txn, |member| {
@@ -110,8 +109,7 @@ fn prune(txn: &mut GroupTxn<'_>) {
     }
 }
 
-/// The oldest terminal members beyond what a record remembers: clients that come and go under ever new names
-/// must not fill it within the retention.
+/// Returns the oldest terminated members beyond [`MAX_TERMINATED_MEMBERS`].
 fn excess_terminated_members(txn: &GroupTxn<'_>) -> Vec<String> {
     let mut terminal: Vec<_> = txn
         .group
@@ -125,11 +123,12 @@ fn excess_terminated_members(txn: &GroupTxn<'_>) -> Vec<String> {
     terminal.into_iter().take(excess).map(|(_, id)| id.clone()).collect()
 }
 
-/// Redis time jumped, and the instants from which producers' leases are counted have lost their meaning: a count that was
-/// handed out before may be in use for a whole lease from now on. What waits for that waits anew (protocol 2, 6, 7).
+/// Restarts timers that wait for routing leases, after a Redis clock jump.
+///
+/// Their start times are now meaningless, so producers may use old routing for another full lease.
 fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
     let now = txn.now;
-    // A jump is seen by every turn of one lease; not each of them has to write.
+    // This runs in every transaction for one lease after the jump. Avoid writing each time.
     let tolerated = millis(txn.context.settings.member_lease_ttl_ms / 4);
     let is_before_the_jump = |since: Timestamp| now.since(since) > tolerated;
     if let Some(cap) = txn.group.routing_cap.as_mut().filter(|cap| is_before_the_jump(cap.since)) {
@@ -138,7 +137,7 @@ fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
     }
     let shard_count = txn.group.shard_count;
     let running = txn.group.active_resharding_id.as_ref().and_then(|id| txn.group.migrations.get_mut(id));
-    // Once shards are being drained the wait is over; on the way back it begins with the former count.
+    // In `DRAINING`, the wait has already completed.
     let waiting = running
         .filter(|it| matches!(it.state, MigrationState::Active | MigrationState::RollingBack))
         .filter(|it| it.activated_at.is_some_and(is_before_the_jump));
@@ -149,14 +148,15 @@ fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
     txn.bump_version();
 }
 
-/// Raises the recorded routing lease before a longer one is handed out, and lowers it only once the longest one that may
-/// be out has run out (protocol 7). Another instance may hand out more than this one does and say nothing of it, so
-/// lowering takes two steps: first the record forbids longer leases, which everybody obeys who reads it; and when the
-/// last one that was handed out before has run out, it forgets them.
+/// Moves the stored routing lease towards the configured one (protocol: "Producer routing").
+///
+/// Raising takes effect immediately. Lowering takes two steps, because another instance may be
+/// issuing longer leases: first lower the cap, which all instances obey, then lower the maximum
+/// once those leases have expired.
 fn update_routing_lease(txn: &mut GroupTxn<'_>) {
     let (configured, now) = (txn.context.settings.routing_cache_ttl_ms, txn.now);
     let (cap, longest) = (txn.group.routing_cap_ms(), txn.group.max_routing_cache_ttl_ms);
-    // Who raised it last may still be there: then it would be raised again at once.
+    // The instance that raised the cap may still be running and would raise it again.
     let cap_age = txn.group.routing_cap.map(|cap| now.since(cap.since));
     let may_lower =
         txn.context.routing_ttl_age_ms > longest && cap_age.is_none_or(|age| age > millis(longest));

@@ -1,4 +1,4 @@
-//! One member of a group, as recorded (protocol 1, 2).
+//! A group member and its lease.
 
 use std::collections::BTreeMap;
 
@@ -8,131 +8,132 @@ use serde::{Deserialize, Serialize};
 
 use crate::shards::ShardSet;
 
-/// One logical consumer and the incarnation of it that is accepted.
+/// A logical consumer and the state of its accepted incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// A name for people.
+    /// The display name.
     pub member_name: Option<String>,
-    /// Where in its life the member is.
+    /// The lifecycle state.
     pub state: MemberState,
     /// The accepted incarnation's `instanceId`; `None` for a client that sends none.
     pub instance_id: Option<String>,
-    /// Incarnations that this one replaced, oldest first (protocol 4.1.6).
+    /// Earlier incarnations, oldest first.
     pub superseded: Vec<Superseded>,
-    /// `requestId` of the accepted join, to recognise the same join of a client without `instanceId`.
+    /// The `requestId` of the accepted join. Detects duplicates from clients without an
+    /// `instanceId`.
     pub join_request_id: String,
-    /// The group's version once the accepted join was recorded; what speaks from an older one is older than
-    /// this incarnation.
+    /// The metadata version after the join. Requests with an older version predate this
+    /// incarnation.
     pub join_metadata_version: u64,
-    /// Whether this incarnation has sent anything but its join.
+    /// Whether this incarnation has sent a heartbeat since joining.
     pub has_heartbeat: bool,
-    /// Whether this incarnation has ever reported to own or to drain a shard.
+    /// Whether this incarnation has ever reported an owned or revoking shard.
     pub reported_ownership: bool,
-    /// What the member last reported to read.
+    /// The shards the member last reported reading.
     pub current: ShardSet,
-    /// What an `OK` has allowed and the member has not given back since.
+    /// The shards granted to the member and not yet released.
     pub granted: BTreeMap<u32, Grant>,
-    /// What the member last reported to drain, unfinished.
+    /// The shards on which the member last reported draining in-flight work.
     pub revoking: BTreeMap<u32, Revoking>,
-    /// How long the member was told it has for a drain, in milliseconds.
+    /// The rebalance timeout sent to the member, in milliseconds.
     pub rebalance_timeout_ms: u64,
-    /// When the member is fenced unless it has drained what is not its target; `None` while it holds only
-    /// its target (protocol 4.2).
+    /// When the member is fenced unless it has released all shards outside its target.
     pub rebalance_deadline_at: Option<Timestamp>,
-    /// Shards of its target that it was granted and does not report; `None`: there are none.
+    /// Set while the member has grants that it does not report.
     pub unconfirmed: Option<UnconfirmedGrants>,
     /// When the member became `EXPIRED` or `FENCED`.
     pub terminated_at: Option<Timestamp>,
-    /// Why, for people.
+    /// Why the member was terminated.
     pub termination: Option<Termination>,
-    /// What its target was when its membership ended, or it began to leave; empty while it lives. It gets that back if it returns.
+    /// The target when the member was terminated or started leaving. Preferred if it rejoins.
     pub former_target: ShardSet,
-    /// What moves with every heartbeat.
+    /// The fields that change with every heartbeat.
     pub lease: LeaseState,
-    /// Fields of other implementations, kept as they are.
+    /// Unrecognised fields, preserved verbatim.
     pub unknown: serde_json::Map<String, serde_json::Value>,
 }
 
-/// What changes with every heartbeat and decides nothing but expiry and which message is late; kept in the
-/// hash field `live:<memberId>` (protocol 2).
+/// A member's frequently changing fields.
+///
+/// Stored separately in the hash field `live:<memberId>`, so that a steady heartbeat does not
+/// rewrite the snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LeaseState {
-    /// When the last applied heartbeat came.
+    /// When the last heartbeat was applied.
     pub last_heartbeat_at: Timestamp,
-    /// When the member expires unless it is heard before. Never moves backwards within an incarnation.
+    /// When the lease expires. Never decreases.
     pub member_lease_expires_at: Timestamp,
-    /// The lease that the member was given, in milliseconds; it is told [`crate::settings::told_lease_ms`] of it.
+    /// The lease duration in milliseconds. The member receives [`crate::advertised_lease_ms`].
     pub member_lease_ttl_ms: u64,
     /// The highest sequence applied from the accepted incarnation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
     /// The version the member last reported.
     pub metadata_version: u64,
-    /// Workers the member has.
+    /// The member's total number of workers.
     pub runtime_max_concurrency: u32,
-    /// Workers that are busy.
+    /// The number of busy workers.
     pub active_consumer_workers: u32,
-    /// How far the member has read.
+    /// The last reported read positions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub shard_progress: Vec<ShardProgress>,
-    /// The assignment epoch last handed to the member.
+    /// The assignment epoch last sent to the member.
     pub member_epoch: u64,
-    /// The last epoch this incarnation has itself reported.
+    /// The highest issued epoch that this incarnation has reported back.
     pub confirmed_member_epoch: u64,
-    /// The round (its `requestedAt`) in which the member has synchronised (protocol 5).
+    /// The `requestedAt` of the last correction in which the member synchronised.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub synchronised_at_round: Option<Timestamp>,
-    /// The version that the member's last answer in a round carried.
+    /// The metadata version last sent to the member during a correction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answered_version: Option<u64>,
-    /// The token that went with it.
+    /// The token sent with `answered_version`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answered_token: Option<String>,
-    /// The round (its `requestedAt`) in which that answer was given.
+    /// The `requestedAt` of the correction in which `answered_version` was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answered_at_round: Option<Timestamp>,
-    /// Shards of a lost future that the member's last report named; on hold while it does.
+    /// Shards in the member's last report that it does not own according to Redis.
     #[serde(skip_serializing_if = "ShardSet::is_empty")]
     pub lost_claims: ShardSet,
 }
 
 impl LeaseState {
-    /// As its field has it.
     pub(crate) fn to_json(&self) -> Option<String> {
-        // Room for the usual: growing costs as much as writing.
+        // Preallocate: growing the buffer costs as much as serialising.
         let mut json = Vec::with_capacity(320 + 192 * self.shard_progress.len());
         serde_json::to_writer(&mut json, self).ok()?;
         String::from_utf8(json).ok()
     }
 }
 
-/// One entry of *granted* (protocol 1).
+/// Permission for a member to read a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// The `metadataVersion` at which the shard was handed out.
+    /// The version at which the shard was granted. Older reports cannot release it.
     pub metadata_version: u64,
-    /// An answer since has left the shard out: the member was told to drain it.
+    /// Whether a later response omitted the shard, which instructs the member to release it.
     pub revoked: bool,
 }
 
-/// That a member does not read what it was granted, for people.
+/// Marks a member that does not report shards it was granted. Diagnostic only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UnconfirmedGrants {
-    /// Since when.
+    /// When the condition started.
     pub since: Timestamp,
-    /// It has answered without them, and was granted them again: the history has told so.
+    /// Whether the history already shows these shards being released and granted again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub told: bool,
 }
 
-/// One unfinished drain as the member reported it.
+/// The reported progress of releasing a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Revoking {
-    /// How far it has come.
+    /// The reported state.
     pub state: RevokingState,
-    /// Records not yet acknowledged.
+    /// The number of unacknowledged messages.
     pub in_flight: u64,
 }
 
@@ -166,7 +167,7 @@ pub enum Termination {
 }
 
 impl Member {
-    /// Every shard the member might be touching: current ∪ granted ∪ revoking (protocol 1).
+    /// Returns every shard the member may be using: current, granted or revoking.
     #[must_use]
     pub fn ownership(&self) -> ShardSet {
         let mut shards = self.current.clone();
@@ -175,12 +176,12 @@ impl Member {
         shards
     }
 
-    /// The same shards, some of them more than once.
+    /// Iterates over [`Member::ownership`] without allocating. May yield duplicates.
     pub(crate) fn iter_ownership(&self) -> impl Iterator<Item = u32> + '_ {
         self.current.iter().chain(self.granted.keys().copied()).chain(self.revoking.keys().copied())
     }
 
-    /// Whether the member might be touching `shard`.
+    /// Returns whether `shard` is in [`Member::ownership`].
     #[must_use]
     pub fn owns(&self, shard: u32) -> bool {
         self.current.contains(shard)
@@ -188,26 +189,26 @@ impl Member {
             || self.revoking.contains_key(&shard)
     }
 
-    /// The `metadataVersion` at which the member was given `shard`: 0 if nobody knows, `None` if it does not have it.
+    /// Returns the grant version of an owned shard, or `Some(0)` if it is owned without a grant.
     #[must_use]
     pub fn granted_at_version(&self, shard: u32) -> Option<u64> {
         let granted = self.granted.get(&shard).map(|grant| grant.metadata_version);
         granted.or_else(|| self.owns(shard).then_some(0))
     }
 
-    /// Whether the member holds nothing at all.
+    /// Returns whether the member owns no shards.
     #[must_use]
     pub fn owns_nothing(&self) -> bool {
         self.current.is_empty() && self.granted.is_empty() && self.revoking.is_empty()
     }
 
-    /// Whether the member counts (protocol 3).
+    /// Returns whether the member is neither expired nor fenced.
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.state.is_live()
     }
 
-    /// Whether it left of its own accord.
+    /// Returns whether the member left voluntarily.
     #[must_use]
     pub fn has_left(&self) -> bool {
         self.termination == Some(Termination::Left)
@@ -221,7 +222,7 @@ impl Member {
         self.unconfirmed = None;
     }
 
-    /// What it was granted of `target`, has not been told to drain since, and does not report.
+    /// Returns the shards of `target` that are granted and not revoked, but not reported.
     #[must_use]
     pub fn unconfirmed_grants(&self, target: &ShardSet) -> ShardSet {
         self.iter_unconfirmed(target).collect()

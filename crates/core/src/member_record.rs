@@ -1,4 +1,4 @@
-//! One member as JSON, in the aggregate and in a field of its own (protocol 2).
+//! The JSON form of a member, shared by snapshots and deltas.
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
@@ -84,7 +84,7 @@ pub(crate) struct StoredGrant {
     left_out: bool,
 }
 
-/// What another implementation writes may name the shard directly, or say nothing of the state.
+/// Other implementations may write `shardIndex` instead of `shard`, and may omit the state.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct StoredRevoking {
@@ -103,7 +103,7 @@ fn revoking_state() -> RevokingState {
 }
 
 impl StoredMember {
-    /// The key that leads to a member is its id, and no number is one that arithmetic could not bear.
+    /// Checks that the member's id matches its key and that its epoch is in range.
     pub(crate) fn check(&self, id: &str) -> Result<(), LoadError> {
         if !self.member_id.is_empty() && self.member_id != id {
             return Err(LoadError::Snapshot(format!("member {id} calls itself {}", self.member_id)));

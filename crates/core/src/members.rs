@@ -1,6 +1,7 @@
-//! The members of a group, and their targets: walked in the order of their ids, found by a hash.
+//! A map from member id with hashed lookup and sorted iteration.
 //!
-//! Each rule looks its member up anew, some twenty times for a heartbeat. In a tree that costs more the larger the group is (ADR 0028).
+//! A heartbeat looks up its member about twenty times, which is too slow with a `BTreeMap` in large
+//! groups (ADR 0028).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -14,20 +15,20 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::member::Member;
 use crate::shards::ShardSet;
 
-/// Member ids in the order in which they were added.
+/// A set of member ids in insertion order.
 pub(crate) type MemberIds<T = String> = IndexSet<T, RandomState>;
 
 /// Members by id.
 pub type Members = MemberMap<Member>;
 
-/// Who should own what.
+/// The target assignment: the shards each member should own.
 pub type Targets = MemberMap<ShardSet>;
 
-/// Something of each member. Read as a map; changed only in ways that keep the ids ascending, which assignment and partial writes rely on.
+/// A map sorted by member id. The assignor and the delta encoder rely on the order.
 #[derive(Clone, Debug, Eq)]
 pub struct MemberMap<V>(IndexMap<String, V, RandomState>);
 
-/// The order counts.
+/// Compares in order, unlike `IndexMap`.
 impl<V: PartialEq> PartialEq for MemberMap<V> {
     fn eq(&self, other: &Self) -> bool {
         self.0.as_slice() == other.0.as_slice()
@@ -35,17 +36,17 @@ impl<V: PartialEq> PartialEq for MemberMap<V> {
 }
 
 impl<V> MemberMap<V> {
-    /// Adds a member, or replaces the one of that id, which is returned.
+    /// Inserts an entry and returns the previous value.
     pub fn insert(&mut self, id: String, member: V) -> Option<V> {
         self.0.insert_sorted(id, member).1
     }
 
-    /// Takes a member out.
+    /// Removes an entry.
     pub fn remove(&mut self, id: &str) -> Option<V> {
         self.0.shift_remove(id)
     }
 
-    /// Adds, replaces and (`None`) takes out many, each id once. One by one, each would move all that come behind it.
+    /// Inserts (`Some`) or removes (`None`) entries with distinct ids, sorting only once.
     pub(crate) fn apply(&mut self, changes: impl IntoIterator<Item = (String, Option<V>)>) {
         let mut is_in_order = true;
         for (id, member) in changes {
@@ -59,22 +60,22 @@ impl<V> MemberMap<V> {
         }
     }
 
-    /// Takes many out, in one pass.
+    /// Retains the entries for which `keep` returns true.
     pub fn retain(&mut self, keep: impl FnMut(&String, &mut V) -> bool) {
         self.0.retain(keep);
     }
 
-    /// One member, to be changed.
+    /// Returns a mutable reference to a value.
     pub fn get_mut(&mut self, id: &str) -> Option<&mut V> {
         self.0.get_mut(id)
     }
 
-    /// All with their ids, to be changed.
+    /// Iterates mutably over the entries.
     pub fn iter_mut(&mut self) -> IterMut<'_, String, V> {
         self.0.iter_mut()
     }
 
-    /// All, to be changed.
+    /// Iterates mutably over the values.
     pub fn values_mut(&mut self) -> ValuesMut<'_, String, V> {
         self.0.values_mut()
     }
@@ -125,7 +126,7 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for MemberMap<V> {
     }
 }
 
-/// Each of `members`, whose ids ascend, with its target: one walk along both instead of a search for each.
+/// Pairs each member with its target in one pass. `members` must be sorted by id.
 pub(crate) fn with_targets<'g, M>(
     members: impl Iterator<Item = (&'g String, M)>,
     targets: &'g Targets,

@@ -1,4 +1,6 @@
-//! Who a message comes from, and what joining and leaving do (protocol 4.1 rules 2 to 8).
+//! Identity checks, joins and leaves (protocol: "Heartbeat processing").
+//!
+//! The `check_*` functions return `Some` to end the processing of a heartbeat with that outcome.
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
@@ -13,13 +15,11 @@ use crate::turn::{GroupTxn, Transition};
 use crate::warnings::{self, WarningKind};
 use crate::{correction, holds, ownership};
 
-/// Superseded incarnations that are always remembered; younger ones than a lease are kept beyond that, up
-/// to `SUPERSEDED_AT_MOST`.
+/// Superseded incarnations beyond this count are kept for one lease, up to the maximum below.
 const MIN_SUPERSEDED_KEPT: usize = 8;
 const MAX_SUPERSEDED_KEPT: usize = 64;
 
-/// Rule 2, order: a message of the accepted incarnation that is older than what was applied from it changes
-/// nothing; the same one again gets the same answer.
+/// Rejects out-of-order requests, and responds to duplicates without applying them again.
 pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
     let member = txn.member(&request.member_id)?;
     let sequence = request.sequence?;
@@ -28,23 +28,25 @@ pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
     }
     let applied = member.lease.sequence?;
     if sequence < applied && !planted!(LateMessageApplied) {
-        return Some(Outcome::retry(format!("sequence {sequence} is late: {applied} is already applied")));
+        return Some(Outcome::retry(format!("sequence {sequence} is stale: {applied} was already applied")));
     }
     if sequence > applied || planted!(LateMessageApplied) {
         return None;
     }
     if member.is_live() {
-        // The answer extends the member's lease from when it sent this copy, so the record must follow.
+        // The response extends the client's lease, so the stored lease must be extended too.
         renew_lease(txn, &request.member_id);
         return Some(Outcome::Assignment);
     }
     if request.member_epoch == EPOCH_LEAVE && member.has_left() {
         return Some(Outcome::Assignment);
     }
-    Some(Outcome::fenced("the membership that this message belonged to is over: rejoin with epoch 0"))
+    Some(Outcome::fenced("the membership has ended: rejoin with epoch 0"))
 }
 
-/// Rule 3a: who is not the accepted incarnation never touches it, unless it joins.
+/// Fences non-join requests from any incarnation but the accepted one.
+///
+/// A member stored without an instance id adopts the first one sent with its current epoch.
 pub(crate) fn check_incarnation(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
     let member = txn.member(&request.member_id)?;
     if request.member_epoch == EPOCH_JOIN || member.instance_id == request.instance_id {
@@ -56,7 +58,7 @@ pub(crate) fn check_incarnation(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
         return None;
     }
     let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
-    // After a rollback epochs repeat: a former incarnation may speak with the present one's by chance.
+    // Epochs repeat after lost writes, so a superseded incarnation may match by chance.
     let was_superseded =
         member.superseded.iter().any(|former| Some(&former.instance_id) == request.instance_id.as_ref());
     let adopts = member.is_live()
@@ -75,13 +77,10 @@ pub(crate) fn check_incarnation(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
     None
 }
 
-/// Rule 4: an unknown member joins with epoch 0; what it reports to own is ignored.
+/// Admits an unknown member if it is joining. Shards reported in a join are ignored.
 pub(crate) fn handle_unknown(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
     if request.member_epoch != EPOCH_JOIN {
-        return Outcome::Status(
-            Status::UnknownMemberId,
-            "no such member is on record: join with epoch 0".to_owned(),
-        );
+        return Outcome::Status(Status::UnknownMemberId, "unknown member: join with epoch 0".to_owned());
     }
     if let Some(rejection) = check_member_limit(txn) {
         return rejection;
@@ -91,7 +90,7 @@ pub(crate) fn handle_unknown(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
     Outcome::Assignment
 }
 
-/// Rule 5: an expired or fenced member.
+/// Handles a request from an expired or fenced member.
 pub(crate) fn handle_terminated(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
     let left = txn.member(&request.member_id).is_some_and(Member::has_left);
     match request.member_epoch {
@@ -114,26 +113,22 @@ pub(crate) fn handle_terminated(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
 fn termination_reason(cause: Option<Termination>) -> &'static str {
     match cause {
         Some(Termination::Left) => "the member has left",
-        Some(Termination::LeaseExpired) => "the member's lease was over before this heartbeat came",
-        Some(Termination::RebalanceTimeout) => {
-            "the member was fenced, because it did not give its shards back in time"
-        }
+        Some(Termination::LeaseExpired) => "the member's lease expired",
+        Some(Termination::RebalanceTimeout) => "the member was fenced for not releasing its shards in time",
         Some(Termination::NotSynchronised) => {
-            "the member was fenced, because it did not come back to redis's metadata in time"
+            "the member was fenced for not synchronising its metadata in time"
         }
-        Some(Termination::OwnershipViolation) => {
-            "the member was fenced, because it reported shards that it could not have"
-        }
+        Some(Termination::OwnershipViolation) => "the member was fenced for reporting shards it does not own",
         Some(Termination::Evicted) => "an operator evicted the member",
         None => "the member is no longer live",
     }
 }
 
-/// Rule 6: epoch 0 from a live member.
+/// Classifies a join for a live member as a duplicate, a restart or a new incarnation.
 pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
     let id = &request.member_id;
     let Some(member) = txn.member(id) else {
-        return Outcome::retry("the member has just gone");
+        return Outcome::retry("the member was just removed");
     };
     if let Some(instance) = &request.instance_id
         && member.superseded.iter().any(|former| former.instance_id == *instance)
@@ -142,7 +137,9 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
         if (!member.has_heartbeat || correction::is_active(txn))
             && !planted!(RejectedBeforeSuccessorHeartbeat)
         {
-            return Outcome::retry("this incarnation was superseded, and its successor is yet to be heard");
+            return Outcome::retry(
+                "this incarnation was superseded; waiting for its successor's first heartbeat",
+            );
         }
         let reason = format!("memberId {id} is used by two running processes: give each its own");
         warnings::report(txn, WarningKind::DuplicateId, request);
@@ -156,7 +153,7 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
     if !leaving && !member.reported_ownership && (same_instance || same_request) {
         return handle_duplicate_join(txn, request);
     }
-    // The first sequence ever seen from an incarnation that sent none before proves nothing about order.
+    // Ordering requires a sequence on both requests.
     let newer = match (request.sequence, member.lease.sequence) {
         (Some(sequence), Some(applied)) => sequence > applied,
         _ => false,
@@ -169,14 +166,15 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
     let late_copy_of_instance =
         same_instance && member.has_heartbeat && request.metadata_version < member.join_metadata_version;
     if late_copy_of_instance || same_request {
-        return Outcome::retry("a late copy of a join that has been answered and used since");
+        return Outcome::retry("delayed duplicate of an earlier join");
     }
     supersede(txn, request);
     Outcome::Assignment
 }
 
-/// The same join again: the same answer, no epoch moves, *granted* does not shrink. The answer extends the
-/// lease of whoever sent it, so the record follows.
+/// Responds to a repeated join without changing epochs or grants.
+///
+/// The response extends the client's lease, so the stored lease is renewed too.
 fn handle_duplicate_join(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
     if !planted!(DuplicateJoinSkipsRenewal) {
         renew_lease(txn, &request.member_id);
@@ -188,13 +186,12 @@ fn handle_duplicate_join(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> 
     Outcome::Assignment
 }
 
-/// A restart, or a second process with the same id: the newcomer takes the place, everything the former
-/// incarnation held goes on hold until its lease would have run out (protocol 4.3).
+/// Replaces the accepted incarnation. It may still be running, so its shards go on hold.
 fn supersede(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let held = txn.member(&request.member_id).map(Member::ownership).unwrap_or_default();
     holds::set(txn, &request.member_id, &held, HoldCause::Superseded, None);
     txn.stats.superseded += 1;
-    // A client without `instanceId` whose joins go unanswered supersedes itself.
+    // Not an anomaly: a client without `instanceId` supersedes itself when join responses are lost.
     if request.instance_id.is_some()
         || txn.member(&request.member_id).is_some_and(|former| former.has_heartbeat)
     {
@@ -220,7 +217,7 @@ fn effective_sequence(request: &HeartbeatRequest) -> Option<u64> {
     request.instance_id.as_ref().and(request.sequence)
 }
 
-/// Makes the sender of `request` the accepted incarnation, with a new epoch and nothing held.
+/// Makes the sender the accepted incarnation, with a new epoch and no shards.
 fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     correction::freeze_holds(txn, &request.member_id);
     warnings::clear_zombie_warning(txn, request);
@@ -276,7 +273,7 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     };
     txn.group.members.insert(request.member_id.clone(), member);
     txn.touched.insert(request.member_id.clone());
-    // Who starts with nothing has nothing to correct (protocol 5).
+    // A member without shards is trivially synchronised.
     correction::acknowledge(txn, &request.member_id);
 }
 
@@ -296,7 +293,7 @@ pub(crate) fn busy_workers(request: &HeartbeatRequest) -> u32 {
     capacity.runtime_max_concurrency.saturating_sub(capacity.available_concurrency)
 }
 
-/// Extends the member's lease from now; a lease end never moves backwards (protocol 2).
+/// Renews the member's lease, never shortening it.
 pub(crate) fn renew_lease(txn: &mut GroupTxn<'_>, id: &str) {
     let (now, ttl) = (txn.now, txn.context.settings.member_lease_ttl_ms);
     if let Some(member) = txn.touch(id) {
@@ -307,7 +304,7 @@ pub(crate) fn renew_lease(txn: &mut GroupTxn<'_>, id: &str) {
     }
 }
 
-/// Records what every applied message of the accepted incarnation says about itself.
+/// Renews the lease and stores the request's sequence, version and capacity.
 pub(crate) fn record_heartbeat(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     renew_lease(txn, &request.member_id);
     let had_heartbeat = txn.member(&request.member_id).is_some_and(|member| member.has_heartbeat);
@@ -322,13 +319,13 @@ pub(crate) fn record_heartbeat(txn: &mut GroupTxn<'_>, request: &HeartbeatReques
     txn.metadata_changed |= !had_heartbeat;
 }
 
-/// Rule 7: the accepted incarnation leaves; its shards stay its own until it reports them released.
+/// Starts or continues a leave. The member owns its shards until it reports them released.
 pub(crate) fn leave(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
     let id = &request.member_id;
     let Some(member) = txn.member(id) else {
-        return Outcome::retry("the member has just gone");
+        return Outcome::retry("the member was just removed");
     };
-    // Without a sequence only the version tells a former incarnation's last words from this one's.
+    // Without a sequence, only the version identifies a delayed leave from an earlier incarnation.
     if effective_sequence(request).is_none() && request.metadata_version < member.join_metadata_version {
         return Outcome::fenced("this leave is older than the member's last join");
     }
@@ -343,8 +340,7 @@ pub(crate) fn leave(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outco
     }
     ownership::accept_leave_report(txn, request);
     if correction::is_active(txn) {
-        // What it reports beyond its holding is held until it is seen without it; there is nothing else to
-        // correct in a leaver.
+        // A leaving member needs no synchronisation beyond holds on its divergent claims.
         let claims = ownership::claims(request);
         correction::hold_member_claims(txn, request, &claims);
         correction::lift_own_holds(txn, id, &claims);
@@ -354,7 +350,6 @@ pub(crate) fn leave(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outco
     Outcome::Assignment
 }
 
-/// A leaving member that holds nothing any more has left.
 pub(crate) fn finish_leave_if_released(txn: &mut GroupTxn<'_>, id: &str) {
     let done = txn.member(id).is_some_and(|m| m.state == MemberState::Leaving && m.owns_nothing());
     if done {
@@ -362,7 +357,7 @@ pub(crate) fn finish_leave_if_released(txn: &mut GroupTxn<'_>, id: &str) {
     }
 }
 
-/// Ends a membership: the member holds nothing from now on. Holds, where they are due, are set before.
+/// Ends a membership and frees its shards. The caller must set any holds first.
 pub(crate) fn terminate(txn: &mut GroupTxn<'_>, id: &str, state: MemberState, cause: Termination) {
     let held = txn.member(id).map(Member::ownership).unwrap_or_default();
     correction::freeze_holds(txn, id);
@@ -384,8 +379,7 @@ pub(crate) fn terminate(txn: &mut GroupTxn<'_>, id: &str, state: MemberState, ca
     txn.emit(Transition::MemberGone { member_id: id.to_owned(), cause, held: held.to_string() });
 }
 
-/// Rule 8: epochs from the confirmed one up to the current one are the member's own; answers with the newer
-/// ones were lost.
+/// Accepts any epoch from the last confirmed to the last issued, since responses can be lost.
 pub(crate) fn check_epoch(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
     let member = txn.member(&request.member_id)?;
     let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
@@ -404,7 +398,7 @@ pub(crate) fn check_epoch(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) ->
         return Some(Outcome::fenced(reason));
     }
     if epoch > member.lease.member_epoch && !correction::is_active(txn) {
-        return Some(Outcome::fenced("memberEpoch was never handed out: rejoin with epoch 0"));
+        return Some(Outcome::fenced("memberEpoch was never issued: rejoin with epoch 0"));
     }
     if epoch > member.lease.confirmed_member_epoch
         && epoch <= member.lease.member_epoch

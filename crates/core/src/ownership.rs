@@ -1,4 +1,4 @@
-//! What a member may claim, and what accepting its report does (protocol 4.1 rules 9 and 10).
+//! Validates and applies the shards that a heartbeat reports (protocol: "Heartbeat processing").
 
 use std::collections::BTreeMap;
 
@@ -13,14 +13,14 @@ use crate::turn::{GroupTxn, Transition};
 use crate::warnings::{self, WarningKind};
 use crate::{correction, handover, holds, membership};
 
-/// What a heartbeat reports, as sets.
+/// The ownership report in a heartbeat.
 struct Report {
     owned: ShardSet,
-    /// Drains that are not finished.
+    /// Revoked shards with unfinished work.
     draining: BTreeMap<u32, Revoking>,
 }
 
-/// Every shard a report names as owned or not yet drained.
+/// Returns the shards that a request reports as owned or still draining.
 pub(crate) fn claims(request: &HeartbeatRequest) -> ShardSet {
     Report::from_request(request).claims().collect()
 }
@@ -50,7 +50,8 @@ impl Report {
     }
 }
 
-/// Rules 9 and 10 for a heartbeat that passed every check of identity and epoch.
+/// Accepts the report, or fences the member for illegal claims. Identity and epoch are already
+/// checked.
 pub(crate) fn check_and_accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
     let mut report = Report::from_request(request);
     let illegal = illegal_claims(txn, request, &report);
@@ -70,8 +71,7 @@ pub(crate) fn check_and_accept(txn: &mut GroupTxn<'_>, request: &HeartbeatReques
     Outcome::Assignment
 }
 
-/// Rule 7's way of accepting: reports are cut to what the member holds; a late repetition of shards already
-/// given back must not make a holding anew.
+/// Accepts a leave's report, ignoring unowned shards so that a delayed copy cannot reclaim them.
 pub(crate) fn accept_leave_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let Some(member) = txn.member(&request.member_id) else {
         return;
@@ -85,7 +85,7 @@ pub(crate) fn accept_leave_report(txn: &mut GroupTxn<'_>, request: &HeartbeatReq
     accept(txn, request, report);
 }
 
-/// Claims outside of holding(m) ∪ what could be granted to m now.
+/// Returns claimed shards that the member neither owns nor could be granted now.
 fn illegal_claims(txn: &GroupTxn<'_>, request: &HeartbeatRequest, report: &Report) -> ShardSet {
     let id = &request.member_id;
     let Some(member) = txn.member(id) else {
@@ -103,8 +103,9 @@ fn illegal_claims(txn: &GroupTxn<'_>, request: &HeartbeatRequest, report: &Repor
         .collect()
 }
 
-/// In a round a report is first cut to what the member holds or nobody does; the rest stays on its hold
-/// alone, and a hold whose shard the report no longer names is over (rule 10, protocol 4.3).
+/// During a correction, removes claims that are neither owned nor free targets from the report.
+///
+/// Those shards stay on hold. Holds on shards that are no longer claimed are lifted.
 fn filter_divergent_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: &mut Report) {
     if !correction::is_active(txn) {
         return;
@@ -150,13 +151,14 @@ fn fence_for_claims(
     txn.stats.ownership_violations += 1;
     warnings::report(txn, WarningKind::FencedAgain, request);
     Outcome::fenced(format!(
-        "neither held nor assignable, and reported all the same: {}; stop reading and rejoin with epoch 0",
+        "reported {} without a grant: stop reading and rejoin with epoch 0",
         illegal.describe()
     ))
 }
 
-/// Rule 10: current := owned, revoking := unfinished drains; a shard in neither is released, except a grant
-/// that is newer than the version this report speaks from.
+/// Stores the report and releases the shards it omits.
+///
+/// Grants newer than the report's version are kept, because the member has not seen them yet.
 fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
     let id = &request.member_id;
     let (progress, dropped) = progress_rows(request);
@@ -180,7 +182,7 @@ fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
     }
     let owned_before = member.ownership();
     member.granted.retain(|shard, grant| stays(*shard, grant));
-    // Who begins or ends to read something does not just go on as before.
+    // A changed report is progress, so restart the tracking of unconfirmed grants.
     member.unconfirmed = member.unconfirmed.filter(|_| member.current == report.owned);
     member.reported_ownership |= reports_ownership;
     member.current = report.owned;
@@ -198,7 +200,7 @@ fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
     }
 }
 
-/// Progress rows of the shards this very report names; others are dropped and counted (rule 9).
+/// Returns one progress row per reported shard, and the number of rows dropped.
 fn progress_rows(request: &HeartbeatRequest) -> (Vec<rsc_protocol::ShardProgress>, u64) {
     let reported: ShardSet = request
         .owned_shards

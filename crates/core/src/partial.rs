@@ -1,5 +1,8 @@
-//! Partial writes (protocol 2, layout 3): a change of a large group writes the members that it changes, and a load lays them
-//! over the `aggregate`. The shape of a member and of the group itself: [`crate::aggregate`].
+//! Partial writes for large groups (layout version 3, ADR 0029).
+//!
+//! Instead of rewriting the snapshot, a partial write stores the group-level fields in `group` and
+//! each changed member in `member:<memberId>`. These fields form the *delta*, which a load applies
+//! on top of the snapshot. A full write replaces the delta when it grows too large.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,60 +20,57 @@ use crate::shards::ShardSet;
 use crate::turn::GroupTxn;
 use crate::write::{RawFields, WriteKind};
 
-/// The field with the group but for its members, where an overlay lies over the aggregate.
+/// The delta field that contains everything except members and targets.
 pub(crate) const GROUP_FIELD: &str = "group";
-/// The prefix of the fields with a member each.
+/// The prefix of the delta's per-member fields.
 pub(crate) const MEMBER_FIELD_PREFIX: &str = "member:";
 
-/// What has been written since the `aggregate` was, or what one write adds to that.
+/// An index of the changes since the last snapshot, or of one partial write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Delta {
     checksum: Checksum,
     /// The revision at which each `member:<memberId>` was written.
     members: BTreeMap<String, u64>,
-    /// The shards whose fencing tokens were drawn since.
+    /// The shards with new fencing tokens.
     tokens: BTreeSet<u32>,
 }
 
 impl Delta {
-    /// Nothing yet, over the aggregate of this revision.
     fn new(aggregate_revision: u64) -> Self {
         Delta { checksum: Checksum { aggregate_revision, member_revisions: 0 }, ..Delta::default() }
     }
 
-    /// Takes in what a write adds.
     pub(crate) fn add(&mut self, written: &Delta) {
         self.checksum = written.checksum;
         self.members.extend(written.members.clone());
         self.tokens.extend(&written.tokens);
     }
 
-    /// The fields of the hash that it consists of.
+    /// Returns the names of the delta's hash fields.
     pub(crate) fn fields(&self) -> impl Iterator<Item = String> + '_ {
         let members = self.members.keys().map(|id| format!("{MEMBER_FIELD_PREFIX}{id}"));
         std::iter::once(GROUP_FIELD.to_owned()).chain(members)
     }
 }
 
-/// What the field `group` says of the rest, so that a load notices when a field is not the one that was written with it.
+/// Stored in the `group` field to detect a delta whose fields do not belong together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Checksum {
-    /// `storeRevision` of the aggregate below.
+    /// The store revision of the underlying snapshot.
     aggregate_revision: u64,
-    /// The revisions of all `member:<memberId>` together: a sum that a missing, an older and a strange one change.
+    /// The sum of all member fields' revisions. Detects missing, stale and extra fields.
     member_revisions: u64,
 }
 
 impl Checksum {
-    /// A member's field of revision `former` is written at `revision`.
     fn replace(&mut self, former: Option<u64>, revision: u64) {
         self.member_revisions =
             self.member_revisions.wrapping_sub(former.unwrap_or(0)).wrapping_add(revision);
     }
 }
 
-/// A field `member:<memberId>`. Without a member: it is gone.
+/// The value of `member:<memberId>`. An absent `member` marks a removal.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct MemberField {
@@ -81,12 +81,12 @@ struct MemberField {
     target_assignment: Option<ShardSet>,
 }
 
-/// How what `turn` has made of `before` is written: what differs, or all of it where that is much.
+/// Encodes a metadata change as a partial write if possible, otherwise as a full write.
 pub(crate) fn encode_change(before: &Loaded, txn: &GroupTxn<'_>) -> WriteKind {
     encode_delta(before, txn).unwrap_or_else(|| aggregate::full_write(&txn.group))
 }
 
-/// Whether a group of so many members is written partially.
+/// Returns whether a group of this size uses partial writes.
 pub(crate) fn is_large(members: usize, settings: PartialWrites) -> bool {
     settings.from_members > 0 && members >= settings.from_members
 }
@@ -107,7 +107,7 @@ fn encode_delta(before: &Loaded, txn: &GroupTxn<'_>) -> Option<WriteKind> {
         delta.checksum.replace(revision, group.store_revision);
         delta.members.insert((*id).clone(), group.store_revision);
     }
-    // They are drawn with grants, and never forgotten.
+    // Tokens only change with grants and are never removed.
     if txn.stats.grants > 0 {
         let granted = changed.iter().filter_map(|id| group.members.get(*id)).flat_map(|it| it.granted.keys());
         let is_new = |shard: &&u32| former.fencing_tokens.get(*shard) != group.fencing_tokens.get(*shard);
@@ -136,7 +136,7 @@ fn encode_delta(before: &Loaded, txn: &GroupTxn<'_>) -> Option<WriteKind> {
     })
 }
 
-/// Members whose field has to be written. The live fields of those that were touched are written in any case.
+/// Returns the members whose change is not covered by writing their lease field.
 fn changed_members<'g>(former: &'g Group, txn: &'g GroupTxn<'_>) -> BTreeSet<&'g String> {
     let GroupTxn { group, touched, .. } = txn;
     if txn.only_touched_members_changed() {
@@ -153,7 +153,7 @@ fn changed_members<'g>(former: &'g Group, txn: &'g GroupTxn<'_>) -> BTreeSet<&'g
     members.into_iter().chain(targets).collect()
 }
 
-/// Keys whose values differ, or that one of the maps lacks. Walks both once.
+/// Returns the keys that were added, removed or changed. Both maps must be sorted.
 fn differing<'m, K: Ord + 'm, V: 'm, Map: IntoIterator<Item = (&'m K, &'m V)>>(
     before: Map,
     current: Map,
@@ -177,8 +177,9 @@ fn differing<'m, K: Ord + 'm, V: 'm, Map: IntoIterator<Item = (&'m K, &'m V)>>(
     }
 }
 
-/// Whether the two differ at most in what a live field carries from the one to the other: that never goes back within an
-/// incarnation.
+/// Returns whether writing the lease field is enough to turn `before` into `current`.
+///
+/// Loading merges lease fields by maximum, so they cannot express a decrease.
 fn differs_only_in_lease(before: &Member, now: &Member) -> bool {
     let Member {
         member_name,
@@ -232,7 +233,7 @@ fn differs_only_in_lease(before: &Member, now: &Member) -> bool {
         && *unknown == now.unknown
 }
 
-/// Lays what was written since over `group`, which is as its aggregate has it, or as it was with the overlay `before`.
+/// Applies the delta in `fields` to `group`. `before` is the part already applied, if any.
 pub(crate) fn apply_delta(
     group: &mut Group,
     before: Option<Delta>,
@@ -265,7 +266,7 @@ pub(crate) fn apply_delta(
             Ok(found) => found,
             Err(error) => return refuse(format!("field {field}: {error}")),
         };
-        // Left over from before the aggregate.
+        // The snapshot is newer than this field.
         if found.store_revision <= delta.checksum.aggregate_revision {
             continue;
         }
@@ -294,8 +295,10 @@ pub(crate) fn apply_delta(
     Ok(delta)
 }
 
-/// Makes `known`'s group of `former`, an older state of it, without copying all of that. `live`: members whose live fields were written
-/// since. `None`: the whole group was.
+/// Updates `former`, an older copy of `cached.group`, without cloning every member.
+///
+/// `renewed` lists the members whose lease fields were written in between. Returns `None` if there
+/// was a full write.
 #[must_use]
 pub fn catch_up<'w>(
     mut former: Group,

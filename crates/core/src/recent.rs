@@ -1,7 +1,8 @@
-//! The last writes of a large group (protocol 2): who remembers one of them reads what was written since, and not the whole record.
+//! A ring of a large group's recent writes, which lets other instances fetch only changed fields.
 //!
-//! Each write has a field `write:<liveRevision modulo 32>`, a line for each: its `writeId`, that of the write before, and the names of the
-//! members' fields it has set or removed. One that writes the whole group, or is not told of, ends the chain.
+//! Each write sets `write:<liveRevision % 32>`. Its lines are the write's id, the previous write's
+//! id, and the names of the changed fields. A full write or a missing entry breaks the chain and
+//! forces a full load.
 
 use std::collections::BTreeSet;
 
@@ -13,38 +14,37 @@ use crate::record::{self, LEASE_FIELD_PREFIX, Loaded};
 use crate::settings::Settings;
 use crate::write::{RawFields, StoreVersion, Write, WriteKind};
 
-/// How many are remembered.
+/// The number of writes in the changelog.
 pub const CHANGELOG_LEN: u64 = 32;
-/// Fields that every write sets, or that tell whether it can be read. `enter.lua` has the same list.
+/// Fields that are fetched with every change. The store's lock script has the same list.
 const ALWAYS_FETCHED: [&str; 6] =
     ["revision", "liveRevision", "writeId", "schemaVersion", "layoutVersion", "updatedAt"];
 
-/// What was written since a remembered stamp.
+/// The hash fields that changed since a cached version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Fields as they are now.
+    /// The current values of changed fields.
     pub fields: RawFields,
-    /// Fields that are gone.
+    /// The names of deleted fields.
     pub removed: Vec<String>,
 }
 
-/// The field of the write that has made this live revision.
 fn slot(live_revision: u64) -> String {
     format!("write:{}", live_revision % CHANGELOG_LEN)
 }
 
-/// Whether a record has any such field.
+/// Returns whether `fields` contains a changelog entry.
 #[must_use]
 pub fn has_changelog(fields: &RawFields) -> bool {
     fields.keys().any(|name| name.starts_with("write:"))
 }
 
-/// Every such field.
+/// Returns the names of all changelog fields.
 pub fn changelog_fields() -> impl Iterator<Item = String> {
     (0..CHANGELOG_LEN).map(slot)
 }
 
-/// What is remembered of `write`, which made `after` of `before`.
+/// Encodes the changelog entry for a write from version `before` to `after`.
 pub(crate) fn entry(write: &Write, before: &StoreVersion, after: &StoreVersion) -> (String, String) {
     let mut text = after.write_id.clone();
     let members: &[(String, String)] = match &write.kind {
@@ -72,13 +72,15 @@ pub(crate) fn entry(write: &Write, before: &StoreVersion, after: &StoreVersion) 
     let names = members.len() * 2 + write.leases.len() + write.removed_leases.len();
     let lines = 2 + usize::from(write.revision().is_some()) + names;
     if text.split('\n').count() != lines {
-        // Another implementation has let somebody in whose id breaks lines.
+        // A member id from another implementation contains a newline. Break the chain.
         text.clone_from(&after.write_id);
     }
     (slot(after.live_revision), text)
 }
 
-/// What *enter* returns of `fields` to who remembers `known`: `None` where the last writes do not tell.
+/// Returns the changes since `cached`, or `None` if the changelog does not cover them.
+///
+/// This mirrors the store's lock script.
 #[must_use]
 pub fn changes_since(fields: &RawFields, cached: &StoreVersion) -> Option<Changes> {
     let now = record::read_version(fields).ok()?;
@@ -111,8 +113,10 @@ pub fn changes_since(fields: &RawFields, cached: &StoreVersion) -> Option<Change
 }
 
 impl Loaded {
-    /// Takes in what others have written since: the same as loading all of it. The members concerned; `None`: this record must be
-    /// forgotten, and loaded anew.
+    /// Applies other instances' writes, with the same result as a full load.
+    ///
+    /// Returns the affected member ids. On `None`, `self` may be partly updated and must be
+    /// discarded.
     pub fn apply_changes(&mut self, changes: &Changes, settings: &Settings) -> Option<Vec<String>> {
         let Changes { fields, removed } = changes;
         let number_up_to = |name: &str, max: u64| {
@@ -123,7 +127,7 @@ impl Loaded {
         number_up_to("schemaVersion", SCHEMA_VERSION)?;
         number_up_to("layoutVersion", LAYOUT_VERSION)?;
         number_up_to("liveRevision", MAX_COUNTER)?;
-        // Who has synchronised is told by more than the members' own fields.
+        // Correction acknowledgements also depend on fields outside the changed members.
         if self.group.metadata_correction.is_some() {
             return None;
         }

@@ -1,7 +1,4 @@
-//! Every check of a load, and the merging of live fields (protocol 2). The JSON itself: [`crate::aggregate`].
-//!
-//! What another implementation of the protocol writes (schema 1, none of our additions) loads; fields
-//! nobody here knows are kept.
+//! Validates and decodes a group's Redis hash.
 
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::Keys;
@@ -18,7 +15,7 @@ use crate::partial::{self, Delta};
 use crate::settings::Settings;
 use crate::write::{RawFields, StoreVersion, Write, WriteKind};
 
-/// The prefix of live fields in the hash.
+/// The prefix of the per-member lease fields.
 pub const LEASE_FIELD_PREFIX: &str = "live:";
 
 /// Why a stored record is not used. Nothing that fails here is ever overwritten (protocol 2).
@@ -84,27 +81,28 @@ pub enum LoadError {
     Delta(String),
 }
 
-/// A record that passed every check.
+/// A decoded group, with the storage details needed to write its next change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
-    /// The group, live fields merged in.
+    /// The group, including its delta and leases.
     pub group: Group,
-    /// What identifies the stored state.
+    /// The version to compare against in the next commit.
     pub store_version: StoreVersion,
-    /// Live fields without a member or that could not be read; the next structural commit removes them.
+    /// Ids of lease fields that are invalid or have no member. The next metadata change deletes
+    /// them.
     pub orphaned_leases: Vec<String>,
-    /// What was written since the aggregate; `None`: that is the whole group.
+    /// The changes stored on top of the snapshot, if any.
     pub delta: Option<Delta>,
 }
 
 impl Loaded {
-    /// A record whose aggregate is the whole group.
+    /// Wraps a group that is stored without a delta.
     #[must_use]
     pub fn from_snapshot(group: Group, store_version: StoreVersion) -> Self {
         Loaded { group, store_version, orphaned_leases: Vec::new(), delta: None }
     }
 
-    /// Makes of this record what `write` has made of it, with `group`; `None`: nothing was written. Returns the former group.
+    /// Updates this value after committing `write`, and returns the previous group.
     pub fn apply_commit(
         &mut self,
         group: Group,
@@ -139,14 +137,14 @@ fn number(fields: &RawFields, field: &'static str) -> Result<Option<u64>, LoadEr
     };
     let problem = || LoadError::Field { field, problem: "not a whole number".to_owned() };
     let number: u64 = text.parse().map_err(|_| problem())?;
-    // The scripts compare texts: what is not written as we write it would load and then never be committed to.
+    // The Lua scripts compare strings, so a non-canonical number would fail every commit.
     if number.to_string() == text { Ok(Some(number)) } else { Err(problem()) }
 }
 
-/// Reads the stamp of a hash: what the compare-and-set of the next commit will expect.
+/// Reads the store version from a group's hash.
 ///
 /// # Errors
-/// When `revision` is absent or one of the numbers is none.
+/// Fails if `revision` is missing or a version field is malformed.
 pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
     Ok(StoreVersion {
         revision: number(fields, "revision")?
@@ -156,10 +154,10 @@ pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
     })
 }
 
-/// Verifies and reads a stored hash as the record of `group` (protocol 2, *On load, verify*).
+/// Decodes the hash stored for `group` (protocol: "Redis layout").
 ///
 /// # Errors
-/// The first check that fails; the record must then not be written over.
+/// Returns the first failed check. The caller must not overwrite the hash in that case.
 pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result<Loaded, LoadError> {
     if let Some(schema) = text(fields, "schemaVersion")?
         && schema.trim() != SCHEMA_VERSION.to_string()
@@ -172,7 +170,7 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     }
     let snapshot = text(fields, "aggregate")?
         .ok_or(LoadError::Field { field: "aggregate", problem: "absent".to_owned() })?;
-    // The schema first: a newer one may well not parse as ours.
+    // Check the schema first, because a newer one may not parse.
     let header: Header =
         serde_json::from_str(snapshot).map_err(|error| LoadError::Snapshot(error.to_string()))?;
     if header.schema_version != SCHEMA_VERSION {
@@ -202,7 +200,7 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     Ok(Loaded { group, store_version, orphaned_leases, delta })
 }
 
-/// A lease-only commit moves the hash's `updatedAt`, which time must not run behind (protocol 2).
+/// Applies the hash's `updatedAt`, which lease-only writes advance without touching the snapshot.
 pub(crate) fn merge_updated_at(group: &mut Group, fields: &RawFields) -> Result<(), LoadError> {
     if let Some(updated_at) = text(fields, "updatedAt")?
         && let Ok(updated_at) = serde_json::from_value::<Timestamp>(Value::String(updated_at.to_owned()))
@@ -234,16 +232,17 @@ fn check_group_key(group: &GroupKey, header: &Header) -> Result<(), LoadError> {
     }
 }
 
-/// Merges `live:<memberId>` fields into the members: the newer lease and the higher epochs win; a field
-/// that speaks of an earlier incarnation contributes its lease only.
+/// Merges lease fields into their members and returns the ids of unusable fields.
+///
+/// The later expiry and higher epochs win. A field from an earlier incarnation contributes only its
+/// expiry.
 pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields) -> Vec<String> {
     let mut orphaned = Vec::new();
     for (field, value) in fields {
         let Some(member_id) = field.strip_prefix(LEASE_FIELD_PREFIX) else {
             continue;
         };
-        // What the aggregate could not carry, or nobody has handed out, is no value: written there it would make the record
-        // unreadable, or hide what is written later.
+        // Invalid epochs would make the next snapshot unreadable, or mask later lease writes.
         let is_bounded = |lease: &LeaseState| {
             lease.confirmed_member_epoch <= lease.member_epoch && lease.member_epoch <= MAX_COUNTER
         };
@@ -256,8 +255,8 @@ pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields) -> Vec<String>
     orphaned
 }
 
-/// Who has synchronised according to the aggregate has, whatever its live field says: other implementations
-/// write none.
+/// Applies the correction's acknowledgement list, since other implementations write no lease
+/// fields.
 fn merge_acknowledgements(group: &mut Group) {
     let Some(correction) = &group.metadata_correction else { return };
     for id in &correction.acknowledged_members {

@@ -1,37 +1,37 @@
-//! The numbers the state machine works with (protocol 10). Durations are milliseconds.
+//! Timeouts and limits (protocol: "Timing").
 
-/// Timing and limits of a group; the same for every group of one coordinator.
+/// Settings shared by all groups of a coordinator. Durations are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// What members are told to wait between heartbeats.
+    /// The heartbeat interval sent to members.
     pub heartbeat_interval_ms: u64,
-    /// How long a member counts as alive after its last accepted heartbeat.
+    /// How long a member stays live after its last accepted heartbeat.
     pub member_lease_ttl_ms: u64,
-    /// How long a member has to drain what was taken from it; never shorter than the lease.
+    /// How long a member has to release revoked shards. Raised to the lease if shorter.
     pub rebalance_timeout_ms: u64,
-    /// How long an expired or fenced member is remembered.
+    /// How long terminated members are retained.
     pub stale_member_retention_ms: u64,
-    /// Live members a group takes at most.
+    /// The maximum number of live members.
     pub max_members_per_group: usize,
-    /// How long producers may use what they were told about routing.
+    /// How long producers may cache routing.
     pub routing_cache_ttl_ms: u64,
-    /// What is waited beyond the producers' cache leases before a removed shard may be given up (protocol 6).
+    /// The extra wait for in-flight publishes after routing leases expire.
     pub publish_margin_ms: u64,
-    /// When a change writes what changed and not the whole group.
+    /// When to write a delta instead of a snapshot.
     pub partial_writes: PartialWrites,
 }
 
-/// When a structural change of a group writes the members that it changes (protocol 2, layout 3).
+/// Thresholds for partial writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartialWrites {
-    /// In groups of this many remembered members or more; 0: in none.
+    /// The minimum group size, including terminated members. Zero disables partial writes.
     pub from_members: usize,
-    /// As long as no more than one in so many members differs from the last whole write.
+    /// Write a snapshot once more than `1 / one_in` of the members or fencing tokens have changed.
     pub one_in: usize,
 }
 
 impl PartialWrites {
-    /// From so many members on; a whole write when more than a quarter has changed.
+    /// Enables partial writes from this group size, until a quarter of the group has changed.
     #[must_use]
     pub fn new(from_members: usize) -> Self {
         PartialWrites { from_members, one_in: 4 }
@@ -39,7 +39,6 @@ impl PartialWrites {
 }
 
 impl Default for Settings {
-    /// The timing of protocol 10.
     fn default() -> Self {
         Settings {
             heartbeat_interval_ms: 3_000,
@@ -54,17 +53,16 @@ impl Default for Settings {
     }
 }
 
-/// What a member whose recorded lease is `lease_ttl_ms` long is told (`assignmentLeaseMs`, protocol 4), in
-/// milliseconds: nine tenths of it, rounded down. The member stops by this, the coordinators count the whole
-/// lease. In between lies what they cannot notice (protocol 2): Redis time that jumps, or runs fast, by up to a
-/// tenth of a lease ends the recorded lease so much early, and the clocks that the member and the instances
-/// count by may drift.
+/// Returns the lease sent to members as `assignmentLeaseMs`: 90% of the stored lease.
+///
+/// The margin covers clock drift and Redis clock jumps too small to detect, so that a member stops
+/// reading before the coordinator expires it.
 #[must_use]
 pub fn advertised_lease_ms(lease_ttl_ms: u64) -> u64 {
     if planted!(FullLeaseAdvertised) { lease_ttl_ms } else { lease_ttl_ms - lease_ttl_ms.div_ceil(10) }
 }
 
-/// A duration as a difference of [`rsc_protocol::Timestamp`]s.
+/// Converts a duration for [`rsc_protocol::Timestamp`] arithmetic, saturating.
 pub(crate) fn millis(duration_ms: u64) -> i64 {
     i64::try_from(duration_ms).unwrap_or(i64::MAX)
 }

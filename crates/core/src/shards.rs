@@ -6,13 +6,12 @@ use rsc_protocol::ShardRef;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::SmallVec;
 
-/// Runs of shards that people are told of before the rest is counted.
 const MAX_LISTED_RANGES: usize = 12;
 
 /// A set of shard indexes, ordered; in JSON `[{"shardIndex": 0}, …]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardSet(
-    /// Ascending, each once. A heartbeat makes a dozen sets of a few shards: those need no allocation.
+    /// Sorted and deduplicated. Stored inline, because each heartbeat builds many small sets.
     SmallVec<[u32; 12]>,
 );
 
@@ -23,13 +22,13 @@ impl ShardSet {
         ShardSet(SmallVec::new_const())
     }
 
-    /// Whether the set names no shard.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many shards the set names.
+    /// Returns the number of shards.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -67,13 +66,13 @@ impl ShardSet {
         let last = self.len().saturating_sub(1);
         self.0.extend(shards);
         if !self.0[last..].is_sorted_by(|one, next| one < next) {
-            // This sort merges what is in order already.
+            // The stable sort is faster here, because it merges sorted runs.
             self.0.sort();
             self.0.dedup();
         }
     }
 
-    /// For people: `shard 4`, `shards 0-3, 7`, and where they are many how many more.
+    /// Formats the set as `shard 4` or `shards 0-3, 7`, truncating long lists.
     #[must_use]
     pub fn describe(&self) -> String {
         let ranges = self.ranges();
@@ -87,13 +86,13 @@ impl ShardSet {
         format!("{} {}", if self.len() == 1 { "shard" } else { "shards" }, names.join(", "))
     }
 
-    /// The same as the beginning of a sentence: `shard 4 is`, `shards 0-3, 7 are`.
+    /// Formats the set as `shard 4 is` or `shards 0-3, 7 are`.
     #[must_use]
     pub fn describe_with_verb(&self) -> String {
         format!("{} {}", self.describe(), if self.len() == 1 { "is" } else { "are" })
     }
 
-    /// First and last of each run without gaps.
+    /// Returns the contiguous ranges, inclusive.
     fn ranges(&self) -> Vec<(u32, u32)> {
         let mut ranges: Vec<(u32, u32)> = Vec::new();
         for shard in self.iter() {
@@ -116,7 +115,7 @@ fn format_range((first, last): (u32, u32)) -> String {
     if first == last { first.to_string() } else { format!("{first}-{last}") }
 }
 
-/// Every shard: `0-3,7`; nothing for none.
+/// Formats all shards as `0-3,7`.
 impl fmt::Display for ShardSet {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.ranges().into_iter().map(format_range).collect::<Vec<_>>().join(","))
@@ -187,7 +186,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn it_does_what_a_set_does(steps in vec((0..4, 0..20_u32, vec(0..20_u32, 0..9)), 0..30)) {
+        fn matches_btree_set(steps in vec((0..4, 0..20_u32, vec(0..20_u32, 0..9)), 0..30)) {
             let (mut set, mut model) = (ShardSet::new(), BTreeSet::new());
             for (step, one, some) in steps {
                 match step {
@@ -209,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_are_named_in_runs_and_counted_beyond_some() {
+    fn formats_ranges_and_truncates() {
         for (shards, describe, listed) in [
             (ShardSet::from([4]), "shard 4 is", "4"),
             (ShardSet::from([0, 1, 2, 7]), "shards 0-2, 7 are", "0-2,7"),

@@ -1,11 +1,10 @@
-//! Whether a found record can have followed a known one (protocol 5, *Evidence*).
+//! Store versions, used for compare-and-set and to detect lost writes.
 
 use crate::write::StoreVersion;
 
-/// Whether the record stamped `found` is a successor of the one stamped `own`, or that very one. If not, Redis
-/// lost writes: the revision is lower; or the same with a lower live revision; or both are the same and the
-/// `writeId` is another. The same revision with a *higher* live revision is another instance's lease-only
-/// commit and no loss.
+/// Returns whether `found` equals `previous` or can have followed it. If not, Redis lost writes.
+///
+/// A higher live revision at the same revision is another instance's lease renewal, not a loss.
 #[must_use]
 pub fn is_successor(found: &StoreVersion, previous: &StoreVersion) -> bool {
     let numbers = |store_version: &StoreVersion| (store_version.revision, store_version.live_revision);
@@ -28,7 +27,7 @@ mod tests {
     }
 
     #[test]
-    fn tells_a_loss_from_a_neighbours_write() {
+    fn distinguishes_loss_from_peer_write() {
         let previous = store_version(5, 20, "mine");
         for (found, follows) in [
             (store_version(5, 20, "mine"), true),

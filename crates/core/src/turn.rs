@@ -1,4 +1,4 @@
-//! One turn: what is being changed, what has moved, and what is told about it.
+//! The working state of one batch of commands.
 
 use std::collections::BTreeSet;
 
@@ -12,31 +12,33 @@ use crate::members::{MemberIds, Targets};
 use crate::settings::Settings;
 use crate::warnings::{Anomaly, WarningKind};
 
-/// What a turn knows about the world outside the record.
+/// The inputs to a decision other than the group and the commands.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// Redis `TIME` as *enter* returned it. A value behind the record's `updatedAt` is clamped to it.
+    /// Redis `TIME`. Clamped to be no earlier than the group's `updated_at`.
     pub now: Timestamp,
     /// Timing and limits.
     pub settings: Settings,
-    /// This instance has been in service for one lease: it may expire, fence for slowness, and prune
-    /// (protocol 4.1.1).
+    /// False during the instance's expiry grace period, which suspends expiry, timeout fencing and
+    /// pruning.
     pub may_expire: bool,
-    /// Redis time has not jumped within the last lease: new grants may be made (protocol 2).
+    /// False for one lease after a Redis clock jump. Suspends grants, keeps corrections open and
+    /// restarts waits for routing leases.
     pub may_grant: bool,
-    /// Nothing but time may be waited for: replicas have what was recorded (protocol 12, `wait-replicas`). Without it
-    /// nothing new is handed out, and everything else goes on.
+    /// False while replicas lag (`wait-replicas`). Suspends only grants.
     pub replicas_in_sync: bool,
-    /// The `metadataToken` to use if the version moves in this turn: random, drawn for this turn.
+    /// A fresh random token, used if the metadata version changes.
     pub metadata_token: String,
-    /// How long this instance has used its present routing cache lease, in milliseconds (protocol 7).
+    /// How long this instance has used its current routing lease setting, in milliseconds.
     pub routing_ttl_age_ms: u64,
-    /// The group is as a decision has left it, or differs from that by leases that were renewed, and this is what [`Group::quiet_until`] said then:
-    /// its members need not be looked through before. `None`: look.
+    /// Skips scans of all members before this time. `None` is always safe.
+    ///
+    /// Must come from [`Group::idle_until`] on the result of an earlier decision, with only lease
+    /// renewals since.
     pub idle_until: Option<Timestamp>,
 }
 
-/// Something that happened, for the history and the log; never read back as truth.
+/// An event for the log and the group history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "SCREAMING_SNAKE_CASE", rename_all_fields = "camelCase")]
 pub enum Transition {
@@ -50,17 +52,17 @@ pub enum Transition {
         /// The member.
         member_id: String,
     },
-    /// A member that had expired, left or been fenced came back.
+    /// A terminated member joined again.
     MemberRejoined {
         /// The member.
         member_id: String,
     },
-    /// A live member's process started over, having stopped everything.
+    /// A live incarnation stopped all reading and joined again.
     MemberRestarted {
         /// The member.
         member_id: String,
     },
-    /// Another incarnation took a live member's place; what the former one held is on hold.
+    /// A new incarnation replaced a live one.
     MemberSuperseded {
         /// The member.
         member_id: String,
@@ -72,70 +74,70 @@ pub enum Transition {
         /// The member.
         member_id: String,
     },
-    /// A member is gone: expired, left, fenced.
+    /// A member expired, left or was fenced.
     MemberGone {
         /// The member.
         member_id: String,
-        /// Why.
+        /// The cause.
         cause: Termination,
-        /// The shards it held.
+        /// The shards it owned.
         held: String,
     },
-    /// The target was computed anew.
+    /// The target assignment changed.
     TargetChanged {
-        /// Shards whose owner changed.
+        /// The number of reassigned shards.
         moved: usize,
-        /// Members the shards are spread over.
+        /// The number of assignable members.
         members: usize,
     },
-    /// An `OK` allows a member to read shards.
+    /// Shards were granted to a member.
     Granted {
         /// The member.
         member_id: String,
         /// The shards.
         shards: String,
     },
-    /// Redis lost writes: everybody is brought back to what it still has.
+    /// A metadata correction started.
     CorrectionBegun {
-        /// The highest version that anybody spoke from.
+        /// The highest version seen from a client or coordinator.
         observed_metadata_version: u64,
-        /// One was on already: it begins anew.
+        /// Whether this restarted an active correction.
         again: bool,
     },
-    /// Everybody is on Redis's metadata again.
+    /// The metadata correction ended.
     CorrectionEnded {},
-    /// Shards are on hold for somebody who speaks from a lost future.
+    /// Shards claimed by a divergent client were put on hold.
     Held {
-        /// The party's member id.
+        /// The claiming member.
         member_id: String,
         /// The shards.
         shards: String,
     },
-    /// A step of a migration was recorded (protocol 6).
+    /// A migration step was applied.
     MigrationStep {
         /// The migration.
         resharding_id: String,
         /// The step.
         step: &'static str,
-        /// Where the migration is with it.
+        /// The resulting state.
         state: MigrationState,
-        /// The count producers route with.
+        /// The resulting shard count.
         shard_count: u32,
     },
-    /// A consumer does not do as it is told.
+    /// A consumer is repeatedly misbehaving.
     Warning {
         /// The member.
         member_id: String,
-        /// What it does.
+        /// The kind of misbehaviour.
         kind: WarningKind,
-        /// The same for people, with what helps.
+        /// A description with advice.
         message: String,
     },
-    /// An operator put an older record back (protocol 3).
+    /// An operator restored a backup.
     Restored {},
-    /// The group became `STABLE`: a rebalance is over.
+    /// A rebalance completed.
     GroupStable {},
-    /// A member gave shards back.
+    /// A member released shards.
     Released {
         /// The member.
         member_id: String,
@@ -145,8 +147,7 @@ pub enum Transition {
 }
 
 impl Transition {
-    /// Whether people are told of it although no version moves: what has begun or ended for the whole group. Once each, with a
-    /// commit that writes the record in any case; further signs of one loss are not told one by one.
+    /// Returns whether the event gets a history entry even without a new metadata version.
     pub(crate) fn is_milestone(&self) -> bool {
         matches!(
             self,
@@ -158,12 +159,12 @@ impl Transition {
     }
 }
 
-/// What happened in a turn, as numbers for metrics.
+/// Counters from one decision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DecisionStats {
-    /// Requests that showed that Redis lost writes (protocol 5).
+    /// Requests that revealed lost writes.
     pub evidence_of_loss: u64,
-    /// Progress rows of shards that the member did not report (protocol 4.1.9).
+    /// Progress rows dropped as duplicates or for unreported shards.
     pub progress_rows_dropped: u64,
     /// Members fenced by the ownership check.
     pub ownership_violations: u64,
@@ -177,23 +178,23 @@ pub struct DecisionStats {
     pub superseded: u64,
     /// Shards granted.
     pub grants: u64,
-    /// Shards given back.
+    /// Shards released.
     pub releases: u64,
-    /// Correction rounds begun or begun anew.
+    /// Corrections started, including restarts.
     pub corrections_started: u64,
-    /// Those of them that were on already.
+    /// Restarts of an active correction.
     pub corrections_restarted: u64,
-    /// Holds lifted before their time.
+    /// Holds lifted early.
     pub holds_lifted: u64,
 }
 
-/// The state under change and what is known about the change so far.
+/// A group being modified, with tracking of the changes to persist.
 pub(crate) struct GroupTxn<'c> {
     pub(crate) group: Group,
     pub(crate) context: &'c Context,
-    /// `context.now`, never behind the record.
+    /// `context.now`, clamped to the group's last write.
     pub(crate) now: Timestamp,
-    /// The version the record had when the turn began: what a client can have seen.
+    /// The metadata version before this transaction: the newest a client can have seen.
     pub(crate) stored_version: u64,
     pub(crate) stored_token: String,
     pub(crate) metadata_changed: bool,
@@ -201,12 +202,12 @@ pub(crate) struct GroupTxn<'c> {
     pub(crate) membership_changed: bool,
     /// Every command is a heartbeat.
     pub(crate) only_heartbeats: bool,
-    /// The former targets of members that come back in this turn.
+    /// The former targets of members that rejoin in this transaction.
     pub(crate) returning: Targets,
     pub(crate) touched: MemberIds,
     pub(crate) removed: Vec<String>,
     pub(crate) transitions: Vec<Transition>,
-    /// Members that have answered again without what they were granted: the history has told it before.
+    /// Members that again omitted their grants, after the history already showed this once.
     pub(crate) still_unconfirmed: BTreeSet<String>,
     pub(crate) anomalies: Vec<Anomaly>,
     pub(crate) stats: DecisionStats,
@@ -234,7 +235,7 @@ impl<'c> GroupTxn<'c> {
         }
     }
 
-    /// Something a client can observe changed: the version moves, once per turn (protocol 1).
+    /// Marks a client-visible change. The version increases once per transaction.
     pub(crate) fn bump_version(&mut self) {
         self.metadata_changed = true;
         if !self.version_bumped {
@@ -244,12 +245,12 @@ impl<'c> GroupTxn<'c> {
         }
     }
 
-    /// The shard set changed: as if membership had.
+    /// Marks a change of the read set, which has the same effects as a membership change.
     pub(crate) fn change_shard_set(&mut self) {
         self.change_membership();
     }
 
-    /// Membership changed: a new group epoch, a new version, a target to compute (protocol 1).
+    /// Schedules a reassignment and returns the new group epoch.
     pub(crate) fn change_membership(&mut self) -> u64 {
         self.membership_changed = true;
         self.group.group_epoch += 1;
@@ -257,12 +258,12 @@ impl<'c> GroupTxn<'c> {
         self.group.group_epoch
     }
 
-    /// Whether it is known that no member is due and the target is a legal one.
+    /// Returns whether the caller guarantees valid targets and no passed deadline.
     pub(crate) fn is_idle(&self) -> bool {
         self.context.idle_until.is_some_and(|until| self.now < until)
     }
 
-    /// Whether nothing has changed of targets, and of members but those that are `touched`: the others need not be looked through.
+    /// Returns whether the targets and all members outside `touched` are known to be unchanged.
     pub(crate) fn only_touched_members_changed(&self) -> bool {
         self.is_idle() && self.only_heartbeats && !self.membership_changed
     }
@@ -271,7 +272,7 @@ impl<'c> GroupTxn<'c> {
         self.group.members.get(id)
     }
 
-    /// A member to change its live part only.
+    /// Borrows a member to change only its lease state.
     pub(crate) fn touch(&mut self, id: &str) -> Option<&mut Member> {
         let member = self.group.members.get_mut(id)?;
         if !self.touched.contains(id) {
@@ -280,13 +281,12 @@ impl<'c> GroupTxn<'c> {
         Some(member)
     }
 
-    /// A member to change what the aggregate says of it.
+    /// Borrows a member to change any of its fields.
     pub(crate) fn change(&mut self, id: &str) -> Option<&mut Member> {
         self.metadata_changed = true;
         self.touch(id)
     }
 
-    /// Whether a live member other than `id` holds `shard`.
     pub(crate) fn is_owned_by_another(&self, id: &str, shard: u32) -> bool {
         self.group.live_members().any(|(other, member)| {
             let owns = if planted!(GrantIgnoresGranted) {
@@ -298,8 +298,9 @@ impl<'c> GroupTxn<'c> {
         })
     }
 
-    /// Takes out what the history has told before: that a member has given back, unread, what it is granted again. Whether there is
-    /// anything else to tell of this turn.
+    /// Drops repeated release/grant event pairs, which would otherwise flood the history.
+    ///
+    /// Returns false if those were the only events.
     pub(crate) fn drop_repeated_regrants(&mut self) -> bool {
         let all = self.transitions.len();
         for id in std::mem::take(&mut self.still_unconfirmed) {

@@ -1,5 +1,4 @@
-//! The invariants, by name (`docs/invariants.md`). Property tests, the running daemon and its metrics use
-//! the same names.
+//! Checks for the invariants in `docs/invariants.md`, used by tests and at runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,12 +13,12 @@ use crate::migration::Migration;
 use crate::shards::ShardSet;
 use crate::write::Write;
 
-/// An invariant that does not hold, and where.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The invariant's id in `docs/invariants.md`.
     pub invariant: &'static str,
-    /// What was found.
+    /// A description of the violation.
     pub detail: String,
 }
 
@@ -29,7 +28,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Every invariant id that [`Group::validate`] and [`validate_transition`] can name.
+/// The ids that [`Group::validate`] and [`validate_transition`] can report.
 pub const INVARIANTS: &[&str] = &[
     "one-holder",
     "legal-target",
@@ -49,7 +48,7 @@ pub const INVARIANTS: &[&str] = &[
     "observable-moves-version",
 ];
 
-/// Checks the structural writes of one group, one after the other. Make a new one when the record is loaded anew.
+/// Validates consecutive writes of one group incrementally. Replace it after reloading the group.
 #[derive(Debug, Default)]
 pub struct Validator {
     /// `storeRevision` of the last group that was checked, if it was valid.
@@ -57,7 +56,7 @@ pub struct Validator {
 }
 
 impl Validator {
-    /// What [`Group::validate`] finds of `group`, which `write` makes of `before`.
+    /// Validates `group`, the result of applying `write` to `before`.
     pub fn check(&mut self, before: &Group, group: &Group, write: &Write) -> Vec<Violation> {
         let was_valid = self.valid_revision == Some(before.store_revision);
         let violations = if was_valid { group.validate_write(before, write) } else { group.validate() };
@@ -77,7 +76,7 @@ impl Findings {
 }
 
 impl Group {
-    /// Every invariant of one recorded state; empty when all hold.
+    /// Returns all violations in this state.
     #[must_use]
     pub fn validate(&self) -> Vec<Violation> {
         let mut findings = Findings(Vec::new());
@@ -87,8 +86,8 @@ impl Group {
         self.validate_group_fields(findings)
     }
 
-    /// What [`Group::validate`] finds, of a group that `write` has made of the valid `before`. Where some members have only reported
-    /// what they read and drain, the others are not looked through.
+    /// Like [`Group::validate`], but skips members that `write` cannot affect. `before` must be
+    /// valid.
     #[must_use]
     pub fn validate_write(&self, before: &Group, write: &Write) -> Vec<Violation> {
         let is_local_change = |id: &String| {
@@ -121,7 +120,7 @@ impl Group {
     }
 
     fn validate_owners(&self, findings: &mut Findings) {
-        // This is asked after every structural change: a list is ten times as fast as a map.
+        // Runs after every metadata change; a vector is ten times faster than a map here.
         let mut owners: Vec<Option<&str>> = vec![None; self.read_set().end()];
         let mut beyond: BTreeMap<u32, &str> = BTreeMap::new();
         for (id, member) in self.live_members() {
@@ -147,7 +146,6 @@ impl Group {
         findings.require(spread <= 1, "balanced-target", || format!("target sizes differ by {spread}"));
     }
 
-    /// What is wrong with targets that are not what they should be.
     fn report_invalid_targets(&self, findings: &mut Findings) {
         let assignable: Vec<&String> =
             self.members.iter().filter(|(_, m)| m.state.is_assignable()).map(|(id, _)| id).collect();
@@ -167,11 +165,13 @@ impl Group {
         assigned.sort_unstable();
         let read: Vec<u32> = self.read_set().iter().collect();
         findings.require(assigned == read, "legal-target", || {
-            let twice: BTreeSet<u32> = assigned.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
+            let twice: BTreeSet<u32> =
+                assigned.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
             let in_none = read.iter().filter(|shard| assigned.binary_search(shard).is_err());
-            let unread: BTreeSet<&u32> = assigned.iter().filter(|shard| read.binary_search(shard).is_err()).collect();
+            let unread: BTreeSet<&u32> =
+                assigned.iter().filter(|shard| read.binary_search(shard).is_err()).collect();
             format!(
-                "shards to be read that are in no target: {}; in more than one: {}; in a target and not to be read: {}",
+                "unassigned shards: {}; assigned more than once: {}; assigned outside the read set: {}",
                 listed(in_none),
                 listed(twice),
                 listed(unread)
@@ -188,17 +188,17 @@ impl Group {
             .collect();
         let active: Vec<&str> = self.active_resharding_id.as_deref().into_iter().collect();
         findings.require(running == active, "one-migration", || {
-            format!("the migrations that run are {}, the active one is {}", listed(&running), listed(&active))
+            format!("unfinished migrations: {}; active migration: {}", listed(&running), listed(&active))
         });
         for migration in self.migrations.values() {
             let (id, draining) = (&migration.resharding_id, migration.draining());
             let both = draining.iter().find(|shard| migration.retired.contains(*shard));
             findings.require(both.is_none(), "drained-or-read", || {
-                format!("{id}: shard {} is both given up and drained", listed(both))
+                format!("{id}: shard {} is both retired and draining", listed(both))
             });
             let is_over = migration.state.is_terminal();
             findings.require(!is_over || draining.is_empty(), "drained-or-read", || {
-                format!("{id} is over, and nobody reads what it still drains: {}", listed(draining.iter()))
+                format!("{id} is finished but has draining shards: {}", listed(draining.iter()))
             });
             let routed = migration.removed().iter().find(|shard| *shard < self.shard_count);
             findings.require(is_over || routed.is_none(), "drained-or-read", || {
@@ -232,16 +232,16 @@ impl Group {
                 );
             }
             findings.require(member.is_live() || member.owns_nothing(), "terminal-holds-nothing", || {
-                format!("{id} is no member any more and holds shards: {}", listed(member.ownership().iter()))
+                format!("{id} is terminated but owns shards: {}", listed(member.ownership().iter()))
             });
             let beyond = member.is_live() && handover::owns_beyond_target(member, target);
             findings.require(
                 beyond == member.rebalance_deadline_at.is_some(),
                 "drain-clock",
                 || match member.rebalance_deadline_at {
-                    None => format!("{id} has shards to give back and no deadline for it"),
+                    None => format!("{id} has shards to release but no rebalance deadline"),
                     Some(deadline) => {
-                        format!("{id} has nothing to give back and a deadline for it: {deadline}")
+                        format!("{id} has no shards to release but a rebalance deadline: {deadline}")
                     }
                 },
             );
@@ -254,7 +254,7 @@ impl Group {
     }
 }
 
-/// Some of them in words, and how many more there are.
+/// Formats a comma-separated list, truncated after ten items.
 fn listed<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
     const SHOWN: usize = 10;
     let mut items = items.into_iter();
@@ -266,7 +266,7 @@ fn listed<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
     }
 }
 
-/// Every invariant of one step from `before` to `after` at Redis time `now`; empty when all hold.
+/// Returns all violations in the transition from `before` to `after` at Redis time `now`.
 #[must_use]
 pub fn validate_transition(before: &Group, after: &Group, now: Timestamp) -> Vec<Violation> {
     let mut findings = Findings(Vec::new());
@@ -299,23 +299,23 @@ pub fn validate_transition(before: &Group, after: &Group, now: Timestamp) -> Vec
     validate_grants(before, after, now, &mut findings);
     if after.metadata_version == before.metadata_version {
         findings.require(observable(before) == observable(after), "observable-moves-version", || {
-            format!("version {} shows two states", after.metadata_version)
+            format!("observable state changed within version {}", after.metadata_version)
         });
         findings.require(before.metadata_token == after.metadata_token, "observable-moves-version", || {
-            "the token moved without the version".to_owned()
+            "the token changed without the version".to_owned()
         });
     }
     findings.0
 }
 
-/// A hold that was there before the step and has not ended or been lifted blocks every new grant.
+/// Checks that no shard on hold was newly granted.
 fn validate_grants(before: &Group, after: &Group, now: Timestamp, findings: &mut Findings) {
     let now = now.max(before.updated_at);
     for (id, member) in after.live_members() {
         for (shard, grant) in &member.granted {
             let owned_before = before.members.get(id).is_some_and(|former| {
                 let same_incarnation = former.join_metadata_version == member.join_metadata_version;
-                // A new stamp on a shard that was to be drained is a new grant (protocol 1).
+                // Reissuing a revoked grant counts as a new grant.
                 let regranted = former
                     .granted
                     .get(shard)
@@ -332,8 +332,7 @@ fn validate_grants(before: &Group, after: &Group, now: Timestamp, findings: &mut
 type Observable<'g> =
     ((u64, u64, u32), &'g Targets, Vec<(&'g String, bool, ShardSet)>, &'g BTreeMap<String, Migration>);
 
-/// What a client can observe and the version must therefore move with: epochs, shard count, target,
-/// membership, grants, migrations.
+/// Returns the client-visible state, which must not change without a new metadata version.
 fn observable(group: &Group) -> Observable<'_> {
     let members = group
         .live_members()

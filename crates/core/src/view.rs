@@ -1,4 +1,4 @@
-//! What a member is answered (protocol 4).
+//! Builds heartbeat responses (protocol: "Heartbeats").
 
 use rsc_protocol::heartbeat::EPOCH_LEAVE;
 use rsc_protocol::{Assignment, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
@@ -9,8 +9,7 @@ use crate::turn::GroupTxn;
 use crate::waiting::max_wait_ms;
 use crate::{correction, handover};
 
-/// The `OK` of a member that the request was applied to. Hands out the assignment epoch and what can be
-/// granted; moves the record accordingly.
+/// Builds the response to an accepted heartbeat, issuing grants and the assignment epoch.
 pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> HeartbeatResponse {
     let id = request.member_id.as_str();
     let status = correction::status(txn, request);
@@ -57,18 +56,19 @@ pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
 fn reason(status: Status) -> &'static str {
     match status {
         Status::SyncMetadata => {
-            "redis lost writes: adopt this version, keep only what is assigned, start nothing"
+            "redis lost writes: adopt this version, keep only the assigned shards and start no new ones"
         }
         Status::RevokePending => {
-            "redis lost writes: others are still coming back to its metadata, start nothing"
+            "redis lost writes: waiting for other members to synchronise; start no new shards"
         }
         _ => "",
     }
 }
 
-/// An answer that says nothing about the assignment. `RETRY` repeats what the member said, so that there is
-/// nothing to adopt; the other statuses carry the group's numbers and epoch 0, which is what to send next:
-/// a superseded process must never learn its successor's epoch.
+/// Builds a response without an assignment.
+///
+/// `RETRY` echoes the request's epoch and version. Other statuses carry member epoch 0, because a
+/// superseded process must never learn its successor's epoch.
 pub(crate) fn with_status(
     txn: &GroupTxn<'_>,
     request: &HeartbeatRequest,
@@ -83,7 +83,6 @@ pub(crate) fn with_status(
     response
 }
 
-/// Sets the version the turn ended with.
 pub(crate) fn set_versions(txn: &GroupTxn<'_>, response: &mut HeartbeatResponse) {
     response.metadata_version = txn.group.metadata_version;
     response.assignment.metadata_version = txn.group.metadata_version;
@@ -92,8 +91,7 @@ pub(crate) fn set_versions(txn: &GroupTxn<'_>, response: &mut HeartbeatResponse)
     response.assignment_epoch = txn.group.assignment_epoch;
 }
 
-/// An answer to a heartbeat of a group that is not there, or that could not be asked: every field, 0 or
-/// empty where there is no group (protocol 4).
+/// Builds a response for a missing or unavailable group. Group fields are zero or empty.
 #[must_use]
 pub fn response_without_group(
     request: &HeartbeatRequest,

@@ -1,7 +1,7 @@
-//! Waiting heartbeats (protocol 4.5): recorded at once, answered when their member's view changes.
+//! Delays heartbeat responses until the assignment changes (protocol: "Long polling").
 //!
-//! What is held back is only the answer. It is computed like every other one, from the state of the turn that lets it go,
-//! and recorded with it; to its member it is an answer that was long on its way.
+//! The heartbeat itself is applied immediately. Its response is built and persisted by the
+//! transaction that completes the poll, so to the member it is just a slow response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,22 +17,23 @@ use crate::shards::ShardSet;
 use crate::turn::GroupTxn;
 use crate::{correction, membership, view};
 
-/// A recorded heartbeat whose answer is held back.
+/// An applied heartbeat whose response is delayed.
 #[derive(Clone, Debug)]
 pub struct ParkedHeartbeat {
-    /// What was asked, without the progress that is recorded.
+    /// The request, without its progress rows.
     pub request: Arc<HeartbeatRequest>,
-    /// Its time is over: the next turn answers it whatever the view is.
+    /// Whether the wait has timed out.
     is_due: bool,
-    /// The member's last heartbeat was this one as long as it is of this instant.
+    /// The member's `last_heartbeat_at` when parked. Detects newer heartbeats.
     recorded_at: Timestamp,
-    /// The view that it would have been answered with.
+    /// The member's view when parked.
     view: MemberView,
 }
 
 impl ParkedHeartbeat {
-    /// Takes an answer that may be held back: the request asks for it, and the answer tells its member nothing that it
-    /// would have to act upon. `None`: it must leave at once. `group` is the state it was computed from.
+    /// Parks a heartbeat if it asks to wait and `response` requires no action from the member.
+    ///
+    /// `group` is the state that produced `response`. On `None`, send the response immediately.
     #[must_use]
     pub fn try_park(
         group: &Group,
@@ -63,18 +64,18 @@ impl ParkedHeartbeat {
     }
 }
 
-/// The heartbeats of one group that wait, one per member.
+/// The parked heartbeats of one group, at most one per member.
 #[derive(Clone, Debug, Default)]
 pub struct LongPolls {
     parked: BTreeMap<String, ParkedHeartbeat>,
-    /// Those that are looked at in every turn: whose time is over, and who wait for shards.
+    /// Polls that are due or have pending shards, and so can complete without a metadata change.
     always_checked: BTreeSet<String>,
-    /// The store revision that they were last compared with.
+    /// The store revision at which all polls were last checked.
     revision: u64,
 }
 
 impl LongPolls {
-    /// Holds an answer back; the one that was held for the same member comes back.
+    /// Parks a heartbeat and returns the member's previous one.
     pub fn insert(&mut self, parked: ParkedHeartbeat) -> Option<ParkedHeartbeat> {
         let id = &parked.request.member_id;
         match parked.view.pending.is_empty() {
@@ -84,19 +85,19 @@ impl LongPolls {
         self.parked.insert(id.clone(), parked)
     }
 
-    /// Lets one go.
+    /// Removes a member's parked heartbeat.
     pub fn remove(&mut self, member_id: &str) -> Option<ParkedHeartbeat> {
         self.always_checked.remove(member_id);
         self.parked.remove(member_id)
     }
 
-    /// The one of a member.
+    /// Returns a member's parked heartbeat.
     #[must_use]
     pub fn get(&self, member_id: &str) -> Option<&ParkedHeartbeat> {
         self.parked.get(member_id)
     }
 
-    /// The time of a member's one is over: the next turn answers it whatever the view is.
+    /// Marks a poll as timed out, so that the next decision completes it.
     pub fn mark_due(&mut self, member_id: &str) {
         if let Some(parked) = self.parked.get_mut(member_id) {
             parked.is_due = true;
@@ -104,37 +105,36 @@ impl LongPolls {
         }
     }
 
-    /// Whose time is over.
+    /// Returns the members whose polls have timed out.
     pub fn due(&self) -> impl Iterator<Item = &str> {
         self.parked.iter().filter(|(_, parked)| parked.is_due).map(|(id, _)| id.as_str())
     }
 
-    /// How many wait.
+    /// Returns the number of parked heartbeats.
     #[must_use]
     pub fn len(&self) -> usize {
         self.parked.len()
     }
 
-    /// Whether none does.
+    /// Returns whether no heartbeat is parked.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.parked.is_empty()
     }
 
-    /// All have been compared with this state.
+    /// Notes that all polls have been checked against `group`.
     pub fn mark_checked(&mut self, group: &Group) {
         self.revision = group.store_revision;
     }
 }
 
-/// The longest `waitMs` that is honoured: a heartbeat interval and a third of the lease at most (protocol 4.5).
+/// Returns the upper limit on a long poll's `waitMs`.
 #[must_use]
 pub fn max_wait_ms(settings: &Settings) -> u64 {
     settings.heartbeat_interval_ms.min(settings.member_lease_ttl_ms / 3)
 }
 
-/// Answers those whose time is over or whose view has changed. `renewed` are the members of which this turn has applied a
-/// newer heartbeat.
+/// Completes polls that are due or whose view changed. `renewed` members sent a newer heartbeat.
 pub(crate) fn complete_ready(
     txn: &mut GroupTxn<'_>,
     long_polls: &LongPolls,
@@ -144,8 +144,8 @@ pub(crate) fn complete_ready(
     let candidates: Vec<&ParkedHeartbeat> = if may_differ {
         long_polls.parked.values().collect()
     } else {
-        // Without a change of the aggregate only time can change a view: a shard that a member waits for is free. So what a steady
-        // heartbeat costs does not grow with the number of those who wait.
+        // Without a metadata change, only a pending shard can become free. Skipping the other polls
+        // keeps the cost of a steady heartbeat independent of their number.
         let always_checked = long_polls.always_checked.iter().map(String::as_str);
         let candidates: BTreeSet<&str> = always_checked.chain(renewed.iter().copied()).collect();
         candidates.into_iter().filter_map(|id| long_polls.parked.get(id)).collect()
@@ -164,13 +164,13 @@ fn try_complete(
     let respond =
         |txn: &GroupTxn<'_>, status, reason: &str| Some(view::with_status(txn, request, status, reason));
     let Some(member) = txn.member(id) else {
-        return respond(txn, Status::UnknownMemberId, "no such member is on record: join with epoch 0");
+        return respond(txn, Status::UnknownMemberId, "unknown member: join with epoch 0");
     };
     if member.instance_id != request.instance_id {
         let reason = "another incarnation of this member has been accepted: rejoin with epoch 0";
         return respond(txn, Status::FencedMemberEpoch, reason);
     }
-    const RENEWED: &str = "a newer heartbeat of this member ended the waiting";
+    const RENEWED: &str = "superseded by a newer heartbeat from this member";
     if is_renewed {
         return respond(txn, Status::Retry, RENEWED);
     }
@@ -180,13 +180,13 @@ fn try_complete(
         };
         return respond(txn, status, &reason);
     }
-    // Another instance has applied a newer one, or redis has lost this one.
+    // Another instance applied a newer heartbeat, or Redis lost this one.
     if member.lease.last_heartbeat_at != parked.recorded_at {
         return respond(txn, Status::Retry, RENEWED);
     }
-    // What a round makes of a member it makes of its next report, which must speak from now.
+    // A correction needs a fresh report.
     if correction::is_active(txn) {
-        return respond(txn, Status::Retry, "redis lost writes: say again what you own");
+        return respond(txn, Status::Retry, "redis lost writes: send a new heartbeat");
     }
     if !parked.is_due && handover::view(txn, id) == parked.view {
         return None;

@@ -1,7 +1,8 @@
-//! Consumers that do not do as they are told, and that only a person can stop (ADR 0030).
+//! Detects consumers that keep violating the protocol (ADR 0030).
 //!
-//! A decision names [`Sign`]s and records nothing of them: one refused heartbeat is the ordinary end of a membership. [`Suspicions`] counts
-//! them in an actor's memory. What goes on becomes a [`Warning`] in the record, so that every coordinator tells of it. No rule reads one.
+//! A single rejected heartbeat is normal, so a decision only returns it as an [`Anomaly`].
+//! [`AnomalyTracker`] counts these in memory and promotes persistent ones to a stored [`Warning`],
+//! which every instance can report.
 
 use rsc_protocol::{HeartbeatRequest, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -12,68 +13,68 @@ use crate::settings::{Settings, millis};
 use crate::shards::ShardSet;
 use crate::turn::{GroupTxn, Transition};
 
-/// Warnings of one kind in one record, at most: names are whatever a sender invents.
+/// Limits stored warnings, since clients can send arbitrary member ids.
 pub const MAX_WARNINGS_PER_KIND: usize = 6;
-/// Shards that one of them names, at most: each write of the group carries them.
+/// Limits the shards per warning, since every metadata write includes them.
 const MAX_WARNING_SHARDS: usize = 64;
-/// Parties whose signs are counted, at most.
+/// The maximum number of sources an [`AnomalyTracker`] tracks.
 const MAX_TRACKED: usize = 256;
-/// Members that a sentence names as the other readers.
+/// The maximum number of conflicting readers named in a message.
 const MAX_LISTED_READERS: usize = 4;
 
-/// What a consumer does.
+/// A kind of consumer misbehaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum WarningKind {
-    /// It is told that it is fenced or unknown, keeps its epoch, and goes on reporting shards.
+    /// Keeps reporting shards with its old epoch after being fenced or removed.
     Zombie,
-    /// It is fenced, comes back, and reports again what is not its own.
+    /// Is repeatedly fenced for reporting shards it does not own.
     FencedAgain,
-    /// Processes with one member id take each other's place.
+    /// Several processes share a member id and supersede each other.
     DuplicateId,
-    /// It reports shards with epoch 0 each time, where reports do not count.
+    /// Keeps reporting shards with epoch 0, where reports are ignored.
     KeepsJoining,
-    /// It is fenced by the rebalance timeout, comes back, and is fenced so again.
+    /// Repeatedly exceeds the rebalance timeout.
     NeverDrains,
 }
 
-/// Something that a consumer has done again and again.
+/// Repeated misbehaviour by one consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Warning {
-    /// What.
+    /// The kind of misbehaviour.
     pub kind: WarningKind,
-    /// Who.
+    /// The most recent member id.
     pub member_id: String,
-    /// It has done so under other ids, too.
+    /// Whether the consumer also used other member ids.
     #[serde(default)]
     pub has_other_ids: bool,
-    /// The process that did it last, if it says which.
+    /// The most recent incarnation, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_id: Option<String>,
-    /// What it reported, of the shards that are read.
+    /// The reported shards that are in the read set, possibly truncated.
     pub shards: ShardSet,
-    /// How many more it reported.
+    /// The number of shards omitted from `shards`.
     #[serde(default)]
     pub more_shards: usize,
-    /// The first time.
+    /// The first occurrence.
     pub since: Timestamp,
-    /// The last time that is on record.
+    /// The last stored occurrence.
     pub last: Timestamp,
-    /// How often, at least.
+    /// A lower bound on the number of occurrences.
     pub times: u64,
 }
 
-/// One heartbeat that is worth a warning if more of its kind follow.
+/// One occurrence of misbehaviour.
 #[derive(Clone, Debug)]
 pub struct Anomaly {
     occurrence: Warning,
-    /// The one that a zombie keeps; who comes back properly in between has another each time.
+    /// A zombie's epoch. A client that rejoins properly has a different one each time.
     epoch: Option<i64>,
 }
 
 impl Warning {
-    /// For how long after the last sign it counts as going on, in milliseconds. Coming back and being fenced takes some heartbeats.
+    /// Milliseconds until the warning expires; long enough for a rejoin and another fence.
     fn lifetime(&self, settings: &Settings) -> i64 {
         let lease = settings.member_lease_ttl_ms.max(settings.heartbeat_interval_ms.saturating_mul(4));
         millis(match self.kind {
@@ -82,12 +83,11 @@ impl Warning {
         })
     }
 
-    /// When it is dropped unless it happens again.
     pub(crate) fn expires_at(&self, settings: &Settings) -> Timestamp {
         self.last.plus(self.lifetime(settings))
     }
 
-    /// Whether such a hold is set anew for as long as this goes on: its end frees nothing.
+    /// Returns whether this misbehaviour keeps recreating `hold`, so that waiting will not help.
     #[must_use]
     pub fn renews(&self, hold: &Hold) -> bool {
         let same_member = hold.member_id == self.member_id;
@@ -101,7 +101,7 @@ impl Warning {
     }
 
     fn same_source(&self, other: &Warning) -> bool {
-        // Who takes a new id after each fence is known by its process, or by what it does not let go of.
+        // Recognise a client that changes its member id by its instance id or its shards.
         let is_renamed = || {
             (self.instance_id.is_some()
                 && self.instance_id == other.instance_id
@@ -116,13 +116,13 @@ impl Warning {
         stored.iter().filter(|other| other.kind == self.kind).count() < MAX_WARNINGS_PER_KIND
     }
 
-    /// Whether these signs are to be recorded now.
+    /// Returns whether the accumulated occurrences should be stored now.
     fn is_due(&self, group: &Group, settings: &Settings) -> bool {
         if let Some(stored) = group.warnings.iter().find(|stored| stored.same_source(self)) {
-            // However often it happens, it costs a few writes in a lease.
+            // Limit updates to four writes per lifetime.
             return self.last.since(stored.last) >= self.lifetime(settings) / 4;
         }
-        // Less than that a lost answer, or one restart, explains.
+        // A lost response or a single restart can explain fewer occurrences.
         let persists =
             self.times >= 3 && self.last.since(self.since) >= millis(settings.heartbeat_interval_ms);
         self.fits_in(&group.warnings)
@@ -130,7 +130,7 @@ impl Warning {
                 WarningKind::FencedAgain | WarningKind::NeverDrains => {
                     self.times >= 2 + u64::from(self.has_other_ids)
                 }
-                // Who hears no answer may read until its lease is over, and so long its shards are held.
+                // A client whose responses are lost may legitimately read until its holds expire.
                 WarningKind::Zombie => {
                     persists && !group.holds.iter().any(|hold| hold.member_id == self.member_id)
                 }
@@ -150,50 +150,43 @@ impl Warning {
         };
     }
 
-    /// For people: who does what, what it means for `group`, and what helps.
+    /// Describes the misbehaviour, its effect on `group`, and how to stop it.
     #[must_use]
     pub fn message(&self, group: &Group) -> String {
         let Warning { member_id: id, since, last, times, .. } = self;
         let instance =
             self.instance_id.as_ref().map(|it| format!(" (instance id {it:?})")).unwrap_or_default();
-        let hint = format!("Neither waiting nor evicting it helps: end its process{instance}");
+        let hint = format!("Waiting or evicting will not help: stop its process{instance}");
         let shards = match self.more_shards {
-            _ if self.shards.is_empty() => "shards that there are not".to_owned(),
+            _ if self.shards.is_empty() => "nonexistent shards".to_owned(),
             0 => self.shards.describe(),
-            more => format!("{}, and {more} above these", self.shards.describe()),
+            more => format!("{}, and {more} more", self.shards.describe()),
         };
         let other_ids = if self.has_other_ids { ", under this id and others" } else { "" };
         match self.kind {
             WarningKind::KeepsJoining => format!(
-                "member {id:?} joins with every heartbeat (memberEpoch 0), {times} times from {since} to {last}, instead of sending the epoch \
-                 that it was given: what it reports does not count. It reports that it reads {shards}{}. {hint}, and mend its client",
+                "member {id:?} joins with every heartbeat (memberEpoch 0) instead of sending its assigned epoch, so its reports are ignored ({times} times from {since} to {last}). It reports reading {shards}{}. {hint} and fix the client",
                 self.other_readers(group)
             ),
             WarningKind::NeverDrains => format!(
-                "member {id:?} was fenced {times} times from {since} to {last} because it did not give shards back in time: whenever it comes \
-                 back it gets shards again, and the wait may begin anew. Look what its handlers hang in, or end its process{instance}"
+                "member {id:?} was fenced {times} times from {since} to {last} for not releasing shards in time, and may block rebalancing again after each rejoin. Check for hung handlers or stop its process{instance}"
             ),
             WarningKind::Zombie => format!(
-                "a process of {id:?} is no member any more and does not stop: it was told so {times} times from {since} to {last}, and \
-                 still reports that it reads {shards}{}. {hint}",
+                "a process of {id:?} is no longer a member but has not stopped: it was rejected {times} times from {since} to {last} and still reports reading {shards}{}. {hint}",
                 self.other_readers(group)
             ),
             WarningKind::FencedAgain => format!(
-                "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}: it comes back each time and reports again that it \
-                 reads shards that are not its own. It may be reading {shards}{}. {hint}. If it stops, others read its shards when its \
-                 last lease is over",
+                "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}, for reporting shards it does not own. It may be reading {shards}{}. {hint}. Other members take over when its lease expires",
                 self.other_readers(group)
             ),
             WarningKind::DuplicateId => format!(
-                "member id {id:?} is used by more than one process, or its process crashes and starts again and again: {times} joins from \
-                 {since} to {last} found another process in its place{instance}. Whenever one replaces the other, its shards are on hold \
-                 for up to a lease. Neither waiting nor evicting it helps: give each process a member id of its own, or look why it crashes"
+                "member id {id:?} is used by more than one process, or its process is in a crash loop: {times} joins from {since} to {last} conflicted with another process{instance}. Each takeover puts its shards on hold for up to one lease. Waiting or evicting will not help: give each process a unique member id, or fix the crash"
             ),
         }
     }
 
     fn other_readers(&self, group: &Group) -> String {
-        // The member of a zombie's name is another process.
+        // A live member with the zombie's id is a different process.
         let others =
             group.live_members().filter(|(id, _)| self.kind == WarningKind::Zombie || **id != self.member_id);
         let mut shared = others.filter_map(|(id, member)| {
@@ -206,20 +199,20 @@ impl Warning {
             return String::new();
         }
         let more = if shared.next().is_some() { ", and more to others" } else { "" };
-        format!("; {}{more}: two may be reading there", named.join(", "))
+        format!("; {}{more}, so two consumers may be reading", named.join(", "))
     }
 }
 
-/// The signs that one actor has seen lately.
+/// Counts recent anomalies of one group and decides when to store a warning.
 #[derive(Debug, Default)]
 pub struct AnomalyTracker {
-    /// Oldest first, with a zombie's epoch. `times`: those that have not been handed on.
+    /// Zombie epoch and accumulated warning, oldest first. `times` counts unreported occurrences.
     seen: Vec<(Option<i64>, Warning)>,
     due: Vec<Warning>,
 }
 
 impl AnomalyTracker {
-    /// Counts the signs of a decision that has left `group`.
+    /// Counts the anomalies of the decision that produced `group`.
     pub fn observe(&mut self, anomalies: Vec<Anomaly>, group: &Group, settings: &Settings) {
         let Some(now) = anomalies.first().map(|anomaly| anomaly.occurrence.last) else { return };
         self.seen.retain(|(_, seen)| seen.expires_at(settings) > now);
@@ -241,7 +234,7 @@ impl AnomalyTracker {
                 seen.times = 0;
             }
             if self.seen.len() >= MAX_TRACKED {
-                // Strangers can only pass for zombies: they push out nobody else.
+                // Evict zombies first: any sender can create those entries without joining.
                 self.seen
                     .remove(self.seen.iter().position(|(_, it)| it.kind == WarningKind::Zombie).unwrap_or(0));
             }
@@ -249,19 +242,20 @@ impl AnomalyTracker {
         }
     }
 
-    /// What is to be recorded by [`crate::Command::Warn`]. If that fails, further signs bring it up again.
+    /// Takes the warnings to submit as [`crate::Command::Warn`]. If that fails, later anomalies
+    /// retry it.
     pub fn take_due(&mut self) -> Option<Vec<Warning>> {
         (!self.due.is_empty()).then(|| std::mem::take(&mut self.due))
     }
 }
 
-/// Everything about its consumers for which a group needs a person: its warnings, and who has been heard for a lease and does not read.
+/// Describes the stored warnings, and members that have ignored their grants for a full lease.
 pub(crate) fn messages(group: &Group) -> Vec<String> {
     let idle = group.live_members().filter_map(|(id, member)| {
         let since = member.unconfirmed?.since;
         let is_idle = member.lease.last_heartbeat_at.since(since) >= millis(member.lease.member_lease_ttl_ms);
         (is_idle && group.warnings.iter().all(|warning| warning.member_id != *id)).then(|| {
-            format!("member {id:?} sends heartbeats and does not read what it was granted, since {since}: look at that consumer")
+            format!("member {id:?} sends heartbeats but has not read its granted shards since {since}: check that consumer")
         })
     });
     group
@@ -272,7 +266,7 @@ pub(crate) fn messages(group: &Group) -> Vec<String> {
         .collect()
 }
 
-/// Notes what `request` is a sign of.
+/// Reports an anomaly caused by `request`.
 pub(crate) fn report(txn: &mut GroupTxn<'_>, kind: WarningKind, request: &HeartbeatRequest) {
     let read_set = txn.group.read_set();
     let shards: ShardSet =
@@ -292,7 +286,6 @@ pub(crate) fn report(txn: &mut GroupTxn<'_>, kind: WarningKind, request: &Heartb
     txn.anomalies.push(Anomaly { occurrence, epoch });
 }
 
-/// Notes that a member is fenced by the rebalance timeout.
 pub(crate) fn report_rebalance_timeout(txn: &mut GroupTxn<'_>, id: &str) {
     txn.anomalies
         .push(Anomaly { occurrence: first_occurrence(txn, WarningKind::NeverDrains, id), epoch: None });
@@ -312,7 +305,8 @@ fn first_occurrence(txn: &GroupTxn<'_>, kind: WarningKind, id: &str) -> Warning 
     }
 }
 
-/// Records warnings; the history tells of each when it begins. No epoch and no version moves.
+/// Stores warnings and emits an event for each new one. Epochs and the metadata version stay
+/// unchanged.
 pub(crate) fn record(txn: &mut GroupTxn<'_>, warnings: &[Warning]) {
     for warning in warnings {
         let stored = &mut txn.group.warnings;
@@ -329,14 +323,13 @@ pub(crate) fn record(txn: &mut GroupTxn<'_>, warnings: &[Warning]) {
     }
 }
 
-/// Drops those of whom there has been no sign for long enough.
 pub(crate) fn remove_expired(txn: &mut GroupTxn<'_>) {
     let before = txn.group.warnings.len();
     txn.group.warnings.retain(|warning| warning.expires_at(&txn.context.settings) > txn.now);
     txn.metadata_changed |= txn.group.warnings.len() != before;
 }
 
-/// A zombie that joins has stopped (protocol 4.3).
+/// Clears the sender's zombie warning, since a join proves that it stopped reading.
 pub(crate) fn clear_zombie_warning(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     txn.group.warnings.retain(|it| {
         it.kind != WarningKind::Zombie

@@ -1,4 +1,4 @@
-//! What is handed to the store and comes back from it: plain text and numbers, no IO (protocol 2).
+//! Describes writes for the store to execute.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,73 +10,73 @@ use crate::partial::{Delta, GROUP_FIELD, MEMBER_FIELD_PREFIX};
 use crate::recent;
 use crate::record::{LEASE_FIELD_PREFIX, Loaded};
 
-/// Identifies one written state of a group's hash. A remembered state is still the stored one only if all
-/// three match: after a rollback the same revision can come back with another content (protocol 2).
+/// Identifies one state of a group's hash.
+///
+/// All three fields must match, because revision numbers are reused after Redis loses writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreVersion {
-    /// The field `revision`: structural writes so far.
+    /// The `revision` field, which counts metadata changes.
     pub revision: u64,
-    /// The field `liveRevision`; 0 when absent. Never goes back.
+    /// The `liveRevision` field, which counts all writes. Zero if absent.
     pub live_revision: u64,
     /// The field `writeId`, random per write; empty when absent.
     pub write_id: String,
 }
 
-/// The fields of a group's hash as they came from the store, before anything is believed.
+/// The unvalidated fields of a group's hash.
 pub type RawFields = BTreeMap<String, Vec<u8>>;
 
-/// How much of the record a commit writes.
+/// The extent of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteKind {
-    /// The whole aggregate; `revision` becomes this number.
+    /// Replaces the snapshot and removes any delta.
     Full {
-        /// The aggregate as JSON.
+        /// The snapshot JSON.
         snapshot: String,
-        /// `storeRevision` of that aggregate: the expected revision + 1.
+        /// The new store revision.
         revision: u64,
     },
-    /// What has changed of a large group; `aggregate` stays as it is, `revision` becomes this number.
+    /// Extends the delta and keeps the snapshot.
     Partial {
-        /// The group as JSON, but for its members.
+        /// The JSON of the `group` field.
         group: String,
         /// `member:<memberId>` fields to set: member id and JSON.
         members: Vec<(String, String)>,
-        /// `storeRevision` of what is written: the expected revision + 1.
+        /// The new store revision.
         revision: u64,
-        /// What this adds to what lies over the aggregate.
+        /// This write's addition to the delta.
         delta: Delta,
     },
-    /// Members' live fields only; `aggregate` and `revision` stay as they are.
+    /// Sets only lease fields and keeps the store revision.
     LeaseOnly,
 }
 
-/// One commit: everything the script needs besides token and expected stamp. `liveRevision` grows by 1 with
-/// either kind.
+/// One atomic update of a group's hash. Every write increments `liveRevision`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     /// How much is written.
     pub kind: WriteKind,
     /// `live:<memberId>` fields to set: member id and JSON.
     pub leases: Vec<(String, String)>,
-    /// Member ids whose live field is removed.
+    /// Members whose lease field is deleted.
     pub removed_leases: Vec<String>,
-    /// Fields that lay over the aggregate before it was written.
+    /// Delta and changelog fields to delete.
     pub obsolete_fields: Vec<String>,
     /// The field `layoutVersion`.
     pub layout: u64,
-    /// Whether the write is remembered among the last ones ([`crate::recent`]).
+    /// Whether the write gets a changelog entry.
     pub in_changelog: bool,
     /// The field `updatedAt`.
     pub updated_at: Timestamp,
-    /// A compact JSON entry for `P:G:history`, if the transition is observable.
+    /// The JSON entry to append to the group history, if any.
     pub history: Option<String>,
 }
 
-/// A field of the hash and its text.
+/// A hash field's name and value.
 pub type Field<'w> = (Cow<'w, str>, Cow<'w, str>);
 
 impl Write {
-    /// A write over `before` that changes no member, and has no live fields to set or remove.
+    /// Creates a write on top of `before`, with no lease changes or history entry.
     #[must_use]
     pub fn new(kind: WriteKind, before: Option<&Loaded>, updated_at: Timestamp) -> Self {
         let delta = before.and_then(|before| before.delta.as_ref());
@@ -97,7 +97,7 @@ impl Write {
         }
     }
 
-    /// `storeRevision` of what is written; `None` with a lease-only write.
+    /// Returns the new store revision, or `None` for a lease-only write.
     #[must_use]
     pub fn revision(&self) -> Option<u64> {
         match &self.kind {
@@ -106,7 +106,7 @@ impl Write {
         }
     }
 
-    /// The members of which more than the live field is written, those that are gone included; `None`: all of them.
+    /// Returns the members removed or changed beyond their lease, or `None` for a full write.
     #[must_use]
     pub fn changed_members(&self) -> Option<impl Iterator<Item = &String> + Clone> {
         let members: &[(String, String)] = match &self.kind {
@@ -117,13 +117,13 @@ impl Write {
         Some(members.iter().map(|(id, _)| id))
     }
 
-    /// Whether nothing but leases is written: nothing to be told, and no field to remove.
+    /// Returns whether the write only sets leases, with no history entry or deletion.
     #[must_use]
     pub fn only_renews_leases(&self) -> bool {
         self.kind == WriteKind::LeaseOnly && self.history.is_none() && self.removed_fields().next().is_none()
     }
 
-    /// What is set of the group itself.
+    /// Returns the group-level fields to set.
     #[must_use]
     pub fn group_fields(&self) -> Vec<Field<'_>> {
         let mut set: Vec<Field<'_>> = match &self.kind {
@@ -140,7 +140,7 @@ impl Write {
         set
     }
 
-    /// What is set of its members.
+    /// Returns the per-member fields to set.
     pub fn member_fields(&self) -> impl Iterator<Item = Field<'_>> {
         let changed: &[(String, String)] = match &self.kind {
             WriteKind::Partial { members, .. } => members,
@@ -151,7 +151,7 @@ impl Write {
         changed.chain(leases).map(|(prefix, (id, json))| ([prefix, id].concat().into(), json.as_str().into()))
     }
 
-    /// Does to `fields`, whose stamp is `before`, what a store does with this write. For models of one.
+    /// Applies the write to an in-memory hash at version `before`, like the commit script does.
     pub fn apply(&self, fields: &mut RawFields, before: &StoreVersion, write_id: &str) -> StoreVersion {
         let store_version = StoreVersion {
             revision: self.revision().unwrap_or(before.revision),
@@ -174,21 +174,20 @@ impl Write {
         store_version
     }
 
-    /// The field by which who remembers an older state finds what was written since; `None` in small groups.
+    /// Returns the changelog field to set, if any.
     #[must_use]
     pub fn changelog_field(&self, before: &StoreVersion, after: &StoreVersion) -> Option<(String, String)> {
         self.in_changelog.then(|| recent::entry(self, before, after))
     }
 
-    /// What is removed after that.
+    /// Returns the fields to delete after setting the others.
     pub fn removed_fields(&self) -> impl Iterator<Item = String> {
         let leases = self.removed_leases.iter().map(|id| format!("{LEASE_FIELD_PREFIX}{id}"));
         leases.chain(self.obsolete_fields.iter().cloned())
     }
 }
 
-/// What a deleted group had reached, kept one day so that a group created again starts above it
-/// (protocol 3).
+/// The final counters of a deleted group. A new group with the same name starts above them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Tombstone {
@@ -206,16 +205,16 @@ pub struct Tombstone {
     pub live_revision: u64,
     /// When it was deleted.
     pub deleted_at: Timestamp,
-    /// Until when a member of the deleted group may still be reading; a group created again grants nothing
-    /// before.
+    /// When the last lease or hold ends. A recreated group grants nothing before then.
     pub reading_until: Timestamp,
 }
 
 impl Tombstone {
-    /// How long a tombstone is kept, in milliseconds: one day (protocol 2).
+    /// How long a tombstone is kept, in milliseconds.
     pub const TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
-    /// Whether this tombstone is of `group` (and not of the pair that collides with it).
+    /// Returns whether this is the tombstone of `group`, rather than of a group with a colliding
+    /// key.
     #[must_use]
     pub fn belongs_to(&self, group: &GroupKey) -> bool {
         self.stream_prefix == group.stream_prefix() && self.consumer_group == group.consumer_group()

@@ -1,4 +1,4 @@
-//! Requests and answers of operators (protocol 8).
+//! Requests and responses of the admin API (protocol: "HTTP API").
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::time::Timestamp;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CreateStreamRequest {
-    /// How many shards, at least 1; the configured default when absent.
+    /// Number of shards, at least 1. Defaults to the configured count.
     #[serde(default)]
     pub initial_shard_count: Option<i64>,
     /// Who asks, for the record. Not blank.
@@ -20,7 +20,7 @@ pub struct CreateStreamRequest {
     /// Why, for the record.
     #[serde(default)]
     pub reason: Option<String>,
-    /// The groups to create; one group named like the prefix when absent.
+    /// The groups to create. Defaults to one group named after the stream prefix.
     #[serde(default)]
     pub consumer_groups: Option<Vec<String>>,
 }
@@ -32,9 +32,9 @@ pub struct CreateStreamRequest {
 pub struct CreateStreamResponse {
     /// The stream prefix.
     pub stream_prefix: String,
-    /// Its shard count.
+    /// The stream's shard count.
     pub shard_count: u32,
-    /// The version the groups start with (the highest of them).
+    /// The highest initial metadata version among the new groups.
     pub metadata_version: u64,
     /// The groups created (addition).
     #[serde(default)]
@@ -46,7 +46,7 @@ pub struct CreateStreamResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CreateGroupRequest {
-    /// How many shards, at least 1; must be the stream's count where the stream exists.
+    /// Number of shards, at least 1. Must match the stream's count if the stream exists.
     #[serde(default)]
     pub initial_shard_count: Option<i64>,
     /// Who asks, for the record. Not blank.
@@ -65,7 +65,7 @@ pub struct DeleteGroupRequest {
     pub requested_by: String,
     /// Why, for the record. Not blank.
     pub reason: String,
-    /// Delete although members are live, or although the record cannot be read.
+    /// Delete the group even if it has active members or unreadable metadata.
     #[serde(default)]
     pub force: bool,
 }
@@ -92,52 +92,52 @@ pub struct EvictResponse {
     pub consumer_group: String,
     /// The member.
     pub member_id: String,
-    /// What it was.
+    /// The member's state before the eviction.
     pub previous_state: MemberState,
-    /// `FENCED`; or what it was, where its membership was over already.
+    /// `FENCED`, or the previous state if the member was already terminated.
     pub state: MemberState,
-    /// What it may still be reading: on hold until its lease would have run out.
+    /// Shards the member may still be reading. They are not reassigned until its lease ends.
     pub held_shards: Vec<ShardRef>,
-    /// Live members that its shards can go to; 0: nobody reads them until one joins. Older coordinators do not say.
+    /// Active members that can take over the shards. If 0, the shards stay unread until one joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readers_left: Option<usize>,
 }
 
-/// A group's states (protocol 3).
+/// The state of a group (protocol: "Group lifecycle").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum GroupState {
-    /// No live members.
+    /// The group has no active members.
     #[default]
     Empty,
-    /// The target is not computed for the current group epoch.
+    /// The target assignment is not yet computed for the current group epoch.
     Assigning,
-    /// The target differs from what members hold.
+    /// Current ownership differs from the target assignment.
     Reconciling,
-    /// Every live member reads exactly its target.
+    /// Every active member reads exactly its target assignment.
     Stable,
 }
 
-/// A member's states (protocol 3). Live: the first three.
+/// The state of a member (protocol: "Group lifecycle").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum MemberState {
-    /// Joined, not yet heard with its epoch.
+    /// Joined, but has not yet sent a heartbeat with its epoch.
     Starting,
-    /// Heard with its epoch.
+    /// Has sent a heartbeat with its epoch.
     Active,
-    /// Draining on its way out.
+    /// Finishing in-flight work before it leaves.
     Leaving,
-    /// Lease over, or left.
+    /// Left the group, or its lease expired.
     Expired,
-    /// Thrown out.
+    /// Removed by the coordinator or an operator.
     Fenced,
 }
 
 impl MemberState {
-    /// Whether the member counts: `STARTING`, `ACTIVE` or `LEAVING`.
+    /// Whether the member is not terminated: `STARTING`, `ACTIVE` or `LEAVING`.
     #[must_use]
     pub fn is_live(self) -> bool {
         matches!(self, MemberState::Starting | MemberState::Active | MemberState::Leaving)
@@ -150,7 +150,7 @@ impl MemberState {
     }
 }
 
-/// A group at a glance (protocol 8).
+/// Summary of a group (protocol: "HTTP API").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -169,40 +169,41 @@ pub struct GroupResponse {
     pub metadata_version: u64,
     /// The count producers route with.
     pub shard_count: u32,
-    /// The running migration's id, if one runs.
+    /// ID of the running migration, if any.
     pub active_migration: Option<String>,
-    /// Member → number of shards it should own.
+    /// Number of shards each member should own.
     pub target_assignment_summary: BTreeMap<String, usize>,
-    /// Member → number of shards it reports to own.
+    /// Number of shards each member reports owning.
     pub current_assignment_summary: BTreeMap<String, usize>,
     /// Goes with `metadataVersion` (addition).
     #[serde(default)]
     pub metadata_token: String,
-    /// Structural writes of the Redis key so far (addition).
+    /// Number of metadata writes so far, excluding lease renewals (extension).
     #[serde(default)]
     pub store_revision: u64,
-    /// Live members (addition).
+    /// Number of active members (extension).
     #[serde(default)]
     pub live_members: usize,
-    /// `true` while the group takes heartbeats; `false` with `errorCode` and `message` (addition).
+    /// Whether the group accepts heartbeats. If not, see `errorCode` and `message` (extension).
     #[serde(default = "yes")]
     pub healthy: bool,
-    /// A correction round is on: Redis lost writes, members are being brought back, mutations wait (addition).
+    /// Whether members are resynchronising after Redis lost writes. Admin changes are rejected
+    /// meanwhile (extension).
     #[serde(default)]
     pub metadata_sync_in_progress: bool,
-    /// What is wrong with the record, if something is (addition).
+    /// The error that makes the group unhealthy (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error_code: Option<crate::ErrorCode>,
-    /// The same for people (addition).
+    /// Human-readable description of that error (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// Consumers that do not do as they are told, a sentence each; also where the group is `STABLE` (addition).
+    /// Warnings about misbehaving consumers. A `STABLE` group can have them too (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// When the group was created.
     #[serde(default)]
     pub created_at: Timestamp,
-    /// When the record was last written.
+    /// When the group metadata was last written.
     #[serde(default)]
     pub updated_at: Timestamp,
 }

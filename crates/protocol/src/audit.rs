@@ -1,4 +1,4 @@
-//! Who changed what (protocol 8, `GET /monitoring/audit`).
+//! Audit log entries, served by `GET /monitoring/audit` (protocol: "HTTP API").
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -7,72 +7,72 @@ use crate::error::ErrorCode;
 use crate::monitoring::EntryId;
 use crate::time::Timestamp;
 
-/// One mutation, or one that was refused.
+/// An attempted mutation and its outcome.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AuditEntry {
-    /// When it was answered, by the instance's clock.
+    /// Time of the response, by the instance's clock.
     pub at: Timestamp,
-    /// The instance that answered.
+    /// The instance that handled the request.
     pub instance_id: String,
-    /// `X-Request-Id`; the instance's log has it, too.
+    /// The `X-Request-Id`, which also appears in the instance's log.
     pub request_id: String,
-    /// What it was, e.g. `scale_stream`: the operation's name.
+    /// The operation name, e.g. `scale_stream`.
     pub action: String,
     /// HTTP method.
     pub method: String,
     /// Path of the request, as it was sent.
     pub path: String,
-    /// Who; `null` where nobody has to say who they are, or where they did not prove it.
+    /// The authenticated user; `null` if authentication is disabled or failed.
     pub user: Option<String>,
-    /// What they may.
+    /// The user's roles.
     #[serde(default)]
     pub roles: Vec<String>,
-    /// From where: the other end of the connection, which may be a proxy.
+    /// The peer address, which may be a proxy.
     pub address: Option<String>,
-    /// On whose behalf, as the request says.
+    /// The request's `requestedBy` field.
     pub requested_by: Option<String>,
-    /// Why, as the request says.
+    /// The request's `reason` field.
     pub reason: Option<String>,
-    /// It was only asked what would happen.
+    /// Whether the request was a dry run.
     #[serde(default)]
     pub dry_run: bool,
-    /// What came of it.
+    /// The outcome.
     pub outcome: AuditOutcome,
-    /// HTTP status; 0 when it never came to an answer.
+    /// HTTP status; 0 if no response was sent.
     pub status: u16,
-    /// Why it was refused.
+    /// The error code, if the request failed.
     pub error_code: Option<ErrorCode>,
-    /// The same for people.
+    /// Human-readable error message.
     pub message: Option<String>,
-    /// What it was before, as far as the action knows.
+    /// The state before the mutation, if known.
     pub before: Option<Value>,
-    /// What it has become.
+    /// The state after the mutation.
     pub after: Option<Value>,
     /// SHA-256 of the body, lower-case hexadecimal; `null` when no body was read.
     pub body_sha256: Option<String>,
 }
 
-/// What came of a mutation.
+/// The outcome of a mutation.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum AuditOutcome {
-    /// It is recorded.
+    /// The change was committed.
     Done,
-    /// Nothing was changed, as was asked for.
+    /// A dry run; nothing changed.
     Planned,
-    /// Nothing was changed: the caller may not, or it cannot be.
+    /// The request was unauthorised or invalid; nothing changed.
     Refused,
-    /// Nothing was changed: the server could not (5xx).
+    /// A server error (5xx); nothing changed.
     Failed,
-    /// The answer was an error, and it may have been recorded all the same, or is still done by itself; `message` says where to
-    /// see that.
+    /// The request failed, but the change may have been committed or may still complete. `message`
+    /// explains how to check.
     Unknown,
-    /// It never came to an answer, because the process ended or had a fault: it may have been recorded.
+    /// The process stopped or failed before responding. The change may have been committed.
     Unanswered,
-    /// What a newer version says.
+    /// An outcome added by a newer version.
     #[serde(other)]
     Other,
 }
@@ -82,24 +82,24 @@ pub enum AuditOutcome {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AuditResponse {
-    /// `redis`: entries of all instances; `log`: the newest ones of this process alone, the rest is in the logs.
+    /// `redis`: entries from all instances. `log`: recent entries from this process only.
     pub sink: String,
     /// Newest first.
     pub entries: Vec<AuditRow>,
-    /// `before` of the next page, if there is one.
+    /// The `before` value for the next page, if any.
     pub next: Option<EntryId>,
 }
 
-/// One row of the trail.
+/// One row of the audit log.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AuditRow {
-    /// Its place in the trail.
+    /// The entry's position in the log.
     pub id: EntryId,
     /// The entry; `null` when it cannot be read.
     pub entry: Option<AuditEntry>,
-    /// What stands there instead.
+    /// The raw content, if the entry cannot be parsed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreadable: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Logging in (protocol 8).
+//! Login and session types (protocol: "HTTP API").
 
 use serde::{Deserialize, Serialize};
 
@@ -30,11 +30,11 @@ pub struct LoginResponse {
     pub access_token: String,
     /// `Bearer`.
     pub token_type: String,
-    /// When the token ends, by this instance's clock.
+    /// When the token expires, by this instance's clock.
     pub expires_at: Timestamp,
-    /// How long the token is good, seconds.
+    /// Token lifetime in seconds.
     pub expires_in_seconds: u64,
-    /// What the user may.
+    /// The user's roles.
     pub roles: Vec<String>,
 }
 
@@ -44,15 +44,15 @@ impl std::fmt::Debug for LoginResponse {
     }
 }
 
-/// Answer of `GET /monitoring/session`: who the caller is.
+/// Response of `GET /monitoring/session`: the caller's identity.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SessionResponse {
-    /// Whether callers have to say who they are.
+    /// Whether callers must authenticate.
     pub authentication_required: bool,
-    /// The user; `null` where nobody has to say who they are.
+    /// The user; `null` if authentication is disabled.
     pub user: Option<String>,
-    /// What the caller may; `ADMIN` where everybody may do everything.
+    /// The caller's roles; `ADMIN` if authentication is disabled.
     pub roles: Vec<String>,
 }

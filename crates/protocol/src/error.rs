@@ -1,29 +1,29 @@
-//! The one table of error codes: code → HTTP status → what a client does (protocol 8).
+//! Error codes, with the HTTP status and recommended client action of each (protocol: "HTTP API").
 
 use serde::{Deserialize, Serialize};
 
-/// What a client should do about an error.
+/// The recommended client reaction to an error.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ClientAction {
-    /// The request is wrong and will stay wrong: correct it, or tell a person.
+    /// The request is invalid; retrying it unchanged will not help.
     FixRequest,
     /// Log in, or use an account with the needed role.
     Authenticate,
-    /// What was named does not exist: check the name, or create it.
+    /// The resource does not exist: check the name, or create it.
     CheckName,
-    /// The state forbids it: read the current state, then decide.
+    /// The request conflicts with the current state: read the state before trying again.
     Reread,
-    /// Nothing was changed, or it cannot be known: try the same request again after `Retry-After`.
+    /// Nothing changed, or the outcome is unknown: repeat the request after `Retry-After`.
     Retry,
-    /// A person has to repair something first; retrying is safe and succeeds once that is done.
+    /// An operator must fix the cause. Retrying is safe and succeeds afterwards.
     CallOperator,
 }
 
 macro_rules! error_codes {
     ($($(#[$doc:meta])* $variant:ident = ($code:literal, $http:literal, $action:ident)),+ $(,)?) => {
-        /// A code that a client can act upon; its documentation page is `docs/errors/<CODE>.md`.
+        /// A machine-readable error code, documented in `docs/errors/<CODE>.md`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub enum ErrorCode {
             $($(#[$doc])* #[serde(rename = $code)] $variant),+
@@ -33,7 +33,7 @@ macro_rules! error_codes {
             /// Every code, in the order of the table.
             pub const ALL: &'static [ErrorCode] = &[$(ErrorCode::$variant),+];
 
-            /// The code as it stands on the wire.
+            /// Returns the wire name.
             #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self { $(ErrorCode::$variant => $code),+ }
@@ -45,7 +45,7 @@ macro_rules! error_codes {
                 match self { $(ErrorCode::$variant => $http),+ }
             }
 
-            /// What a client should do about it.
+            /// The recommended client reaction.
             #[must_use]
             pub fn client_action(self) -> ClientAction {
                 match self { $(ErrorCode::$variant => ClientAction::$action),+ }
@@ -55,9 +55,9 @@ macro_rules! error_codes {
 }
 
 error_codes! {
-    /// The body, path or query breaks the schema or a limit.
+    /// The body, path or query violates the schema or a limit.
     InvalidRequest = ("INVALID_REQUEST", 400, FixRequest),
-    /// No or wrong credentials.
+    /// Missing or invalid credentials.
     Unauthorized = ("UNAUTHORIZED", 401, Authenticate),
     /// The account lacks the role.
     Forbidden = ("FORBIDDEN", 403, Authenticate),
@@ -67,7 +67,7 @@ error_codes! {
     GroupNotFound = ("GROUP_NOT_FOUND", 404, CheckName),
     /// No group exists on the stream prefix.
     StreamNotFound = ("STREAM_NOT_FOUND", 404, CheckName),
-    /// No migration of that id is recorded.
+    /// No migration has this ID.
     MigrationNotFound = ("MIGRATION_NOT_FOUND", 404, CheckName),
     /// The route exists, with other methods.
     MethodNotAllowed = ("METHOD_NOT_ALLOWED", 405, FixRequest),
@@ -79,13 +79,13 @@ error_codes! {
     GroupHasActiveMembers = ("GROUP_HAS_ACTIVE_MEMBERS", 409, Reread),
     /// A migration of the stream prefix is running.
     ActiveMigrationExists = ("ACTIVE_MIGRATION_EXISTS", 409, Reread),
-    /// A metadata correction round is running.
+    /// A metadata correction is in progress.
     MetadataSyncInProgress = ("METADATA_SYNC_IN_PROGRESS", 409, Reread),
-    /// The stream has another shard count than the one asked for.
+    /// The requested shard count differs from the stream's.
     ShardCountMismatch = ("SHARD_COUNT_MISMATCH", 409, Reread),
     /// Another (stream prefix, consumer group) pair owns the same Redis key.
     GroupKeyCollision = ("GROUP_KEY_COLLISION", 409, FixRequest),
-    /// The state moved while the mutation was applied, again and again.
+    /// The mutation repeatedly conflicted with concurrent changes.
     StateVersionConflict = ("STATE_VERSION_CONFLICT", 409, Retry),
     /// The body is larger than `server.max-body`.
     PayloadTooLarge = ("PAYLOAD_TOO_LARGE", 413, FixRequest),
@@ -97,21 +97,21 @@ error_codes! {
     GroupMaxSizeReached = ("GROUP_MAX_SIZE_REACHED", 422, CallOperator),
     /// Too many requests from this caller.
     RateLimitExceeded = ("RATE_LIMIT_EXCEEDED", 429, Retry),
-    /// A fault of the coordinator; the message carries the request id and nothing else.
+    /// An internal coordinator error. The message contains only the request ID.
     InternalError = ("INTERNAL_ERROR", 500, CallOperator),
-    /// This instance is shutting down; another one answers.
+    /// This instance is shutting down; use another one.
     CoordinatorTerminating = ("COORDINATOR_TERMINATING", 503, Retry),
     /// Another instance held the group's mutex for too long.
     MutexUnavailable = ("COORDINATOR_STATE_MUTEX_UNAVAILABLE", 503, Retry),
     /// The group's queue is full.
     CoordinatorOverloaded = ("COORDINATOR_OVERLOADED", 503, Retry),
-    /// Redis did not answer, or refused to write.
+    /// Redis did not reply or rejected the write.
     RedisUnavailable = ("REDIS_UNAVAILABLE", 503, Retry),
     /// A shard's stream or consumer group could not be created.
     ProvisioningFailed = ("REDIS_STREAM_PROVISIONING_FAILED", 503, CallOperator),
-    /// The group's key is gone without having been deleted through the API.
+    /// The metadata key is missing, although the group was not deleted through the API.
     GroupMetadataMissing = ("GROUP_METADATA_MISSING", 503, CallOperator),
-    /// The group's record cannot be read; it is never overwritten.
+    /// The group metadata cannot be parsed. The coordinator never overwrites it.
     GroupMetadataCorrupt = ("GROUP_METADATA_CORRUPT", 503, CallOperator),
 }
 
@@ -128,7 +128,7 @@ impl ErrorCode {
         }
     }
 
-    /// The HTTP reason in upper snake case, as it stands in the body's `status`.
+    /// The HTTP reason phrase in upper snake case, used as the body's `status`.
     #[must_use]
     pub fn status_text(self) -> &'static str {
         match self.http_status() {
@@ -148,25 +148,25 @@ impl ErrorCode {
     }
 }
 
-/// The body of every error answer (protocol 8).
+/// The body of every error response (protocol: "HTTP API").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ErrorBody {
     /// The HTTP reason in upper snake case, e.g. `CONFLICT`.
     pub status: String,
-    /// The code to act upon.
+    /// The machine-readable code.
     pub error_code: ErrorCode,
-    /// What happened, to what, and what to do, for people.
+    /// Human-readable description.
     pub message: String,
-    /// What was asked for may have been done all the same, or is still done by itself: `message` says where to see it.
-    /// Left out where it certainly was not.
+    /// Whether the operation may have succeeded or may still complete. `message` explains how to
+    /// check. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_doubt: bool,
 }
 
 impl ErrorBody {
-    /// A body for `code` with a sentence for people.
+    /// Creates a body for `code`.
     #[must_use]
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         ErrorBody {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn every_503_and_429_says_when_to_come_back() {
+    fn retry_after_is_set_for_429_and_503() {
         for code in ErrorCode::ALL {
             assert_eq!(
                 code.retry_after_seconds().is_some(),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn body_has_the_shape_of_protocol_8() {
+    fn serialises_error_body() {
         let body = ErrorBody::new(ErrorCode::GroupAlreadyExists, "group orders:billing exists");
         assert_eq!(
             serde_json::to_string(&body).unwrap(),

@@ -1,4 +1,4 @@
-//! Which shard a partition key belongs to, and which cluster slot a key (protocol 7).
+//! Maps partition keys to shards and Redis keys to cluster slots (protocol: "Producer routing").
 
 /// Number of slots of a Redis Cluster.
 pub const CLUSTER_SLOTS: u16 = 16_384;
@@ -12,16 +12,16 @@ pub fn murmur3_32(mut bytes: &[u8], seed: u32) -> u32 {
     murmur3::murmur3_32(&mut bytes, seed).expect("reading from a slice cannot fail")
 }
 
-/// The shard of a partition key, `0..shard_count`; `None` when there are no shards to choose from.
+/// Returns the shard for a partition key, or `None` if `shard_count` is 0.
 ///
-/// Values of the hash beyond the largest multiple of `shard_count` are drawn again with another seed, so
-/// every shard is equally likely whatever the count.
+/// Uses rejection sampling to avoid modulo bias: a hash at or above the largest multiple of
+/// `shard_count` is recomputed with another seed.
 #[must_use]
 pub fn shard_of(partition_key: &[u8], shard_count: u32) -> Option<u32> {
     shard_with_rejections(partition_key, shard_count).map(|(shard, _)| shard)
 }
 
-/// Like [`shard_of`], with the number of times the hash was drawn again.
+/// Like [`shard_of`], but also returns the number of rejected hashes.
 #[must_use]
 pub fn shard_with_rejections(partition_key: &[u8], shard_count: u32) -> Option<(u32, u32)> {
     const RANGE: u64 = 1 << 32;
@@ -32,16 +32,16 @@ pub fn shard_with_rejections(partition_key: &[u8], shard_count: u32) -> Option<(
     let mut hash = murmur3_32(partition_key, 0);
     let mut attempt = 0_u32;
     while u64::from(hash) >= limit {
-        // A hash is rejected with probability below one half, so this ends; the attempt wraps rather than
-        // panics should it ever come that far.
+        // Each hash is rejected with probability below one half, so the loop terminates.
         attempt = attempt.wrapping_add(1);
         hash = murmur3_32(partition_key, murmur3_32(&attempt.to_le_bytes(), 0));
     }
     Some((hash % shard_count, attempt))
 }
 
-/// The cluster slot of a whole key: CRC16/XMODEM mod 16384. Shard keys carry no hash tag (protocol 1), so
-/// none is looked for.
+/// Returns the cluster slot of `key`: CRC16/XMODEM mod 16384.
+///
+/// Ignores hash tags, which shard keys cannot contain (protocol: "Terminology").
 #[must_use]
 pub fn redis_slot(key: &str) -> u16 {
     SLOT_CRC.checksum(key.as_bytes()) % CLUSTER_SLOTS

@@ -1,4 +1,4 @@
-//! The heartbeat: request, answer, statuses (protocol 4).
+//! The heartbeat request, response and statuses (protocol: "Heartbeats").
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -10,9 +10,9 @@ use crate::time::Timestamp;
 pub const EPOCH_JOIN: i64 = 0;
 /// Epoch of a member that leaves.
 pub const EPOCH_LEAVE: i64 = -1;
-/// The longest `requestId`, in characters; the shortest has one.
+/// Maximum length of `requestId`, in characters.
 pub const MAX_REQUEST_ID_CHARACTERS: usize = 128;
-/// The largest shard index, what a signed 32-bit integer of other implementations can hold.
+/// Maximum shard index. Other implementations store it in a signed 32-bit integer.
 pub const MAX_SHARD_INDEX: u32 = i32::MAX as u32;
 /// The largest value of a version, epoch or sequence: integers beyond 2⁵³ are not exact in every JSON
 /// implementation.
@@ -25,37 +25,38 @@ pub const MAX_COUNTER: u64 = 1 << 53;
 pub struct HeartbeatRequest {
     /// The protocol version the client speaks; this coordinator speaks 1.
     pub protocol_version: i64,
-    /// Names this request; echoed in `responseTo`. 1 to 128 characters.
+    /// Request ID of 1 to 128 characters, echoed in `responseTo`.
     pub request_id: String,
     /// The member's id, the same as in the path.
     pub member_id: String,
-    /// A name for people.
+    /// Display name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member_name: Option<String>,
     /// 0 to join or rejoin, −1 to leave, else the last epoch received.
     pub member_epoch: i64,
-    /// The last version received; 0 when none was.
+    /// The last metadata version received, or 0.
     pub metadata_version: u64,
-    /// What the member can work on.
+    /// The member's processing capacity.
     pub runtime_consumer_capacity: CapacityReport,
     /// Shards the member reads.
     pub owned_shards: Vec<ShardRef>,
-    /// Shards the member is draining or has just given back.
+    /// Shards the member is draining or has just released.
     #[serde(default, deserialize_with = "null_is_empty")]
     pub revoking_shards: Vec<RevokingReport>,
-    /// How far the member has read, per shard; for people.
+    /// Read progress per shard. Diagnostic only.
     #[serde(default, deserialize_with = "null_is_empty", skip_serializing_if = "Vec::is_empty")]
     pub shard_progress: Vec<ShardProgress>,
-    /// Random per start of the client process (addition).
+    /// Random ID of this incarnation, chosen when the client process starts (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_id: Option<String>,
     /// The token received with `metadataVersion` (addition).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata_token: Option<String>,
-    /// Increases with every request of one incarnation; counts only with `instanceId` (addition).
+    /// Increases with every request of an incarnation. Ignored without `instanceId` (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
-    /// How long the answer may be held back, in milliseconds (addition, protocol 4.5).
+    /// Maximum time the coordinator may delay the response for long polling, in milliseconds
+    /// (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_ms: Option<u64>,
 }
@@ -68,7 +69,7 @@ where
     Ok(Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// What a member can work on.
+/// A member's processing capacity.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -79,7 +80,7 @@ pub struct CapacityReport {
     pub available_concurrency: u32,
 }
 
-/// Names one shard by its index.
+/// A reference to a shard.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -88,44 +89,44 @@ pub struct ShardRef {
     pub shard_index: u32,
 }
 
-/// How far a drain has come.
+/// The progress of a shard revocation.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum RevokingState {
-    /// Told to stop; reads may still be running.
+    /// The member received the revocation; reads may still be running.
     Revoking,
-    /// No new reads; finishing what is in flight.
+    /// The member stopped reading and is finishing in-flight messages.
     Draining,
     /// Stopped, nothing in flight.
     Revoked,
 }
 
-/// One shard that a member is giving back.
+/// A shard that a member is releasing.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RevokingReport {
     /// The shard.
     pub shard: ShardRef,
-    /// How far the drain has come.
+    /// The progress of the revocation.
     pub state: RevokingState,
-    /// Records handed to the application and not yet acknowledged.
+    /// Messages delivered to the application and not yet acknowledged.
     pub in_flight: u64,
-    /// When the drain ended, by the member's clock; for people.
+    /// When draining finished, by the member's clock. Diagnostic only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acked_at: Option<Timestamp>,
 }
 
 impl RevokingReport {
-    /// `REVOKED` with nothing in flight: the shard is given back.
+    /// Whether the shard is released: `REVOKED` with nothing in flight.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.state == RevokingState::Revoked && self.in_flight == 0
     }
 }
 
-/// How far a member has read a shard; for people, decides nothing.
+/// A member's read progress on a shard. Diagnostic only.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -134,20 +135,20 @@ pub struct ShardProgress {
     pub shard: ShardRef,
     /// Its stream key.
     pub stream_key: String,
-    /// The last record delivered to the application.
+    /// The last message delivered to the application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_delivered_id: Option<String>,
-    /// The last record acknowledged.
+    /// The last message acknowledged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_acked_id: Option<String>,
-    /// Records delivered and not yet acknowledged.
+    /// Messages delivered and not yet acknowledged.
     pub pending_count: u64,
     /// When the member measured this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub updated_at: Option<Timestamp>,
 }
 
-/// Why a heartbeat body was refused with HTTP 400 although it is well-formed JSON of the right types.
+/// A validation failure in a well-formed heartbeat, reported as HTTP 400.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum HeartbeatError {
     /// `requestId` is empty or too long.
@@ -156,25 +157,25 @@ pub enum HeartbeatError {
         /// Its length in characters.
         characters: usize,
     },
-    /// A name breaks a rule.
+    /// A name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// A shard is named twice over `ownedShards` and `revokingShards`.
-    #[error("shard {0} appears more than once over ownedShards and revokingShards: name each shard once")]
+    /// A shard appears twice in `ownedShards` and `revokingShards` combined.
+    #[error("shard {0} appears more than once in ownedShards and revokingShards")]
     DuplicateShard(u32),
-    /// A shard index is larger than any shard can have.
+    /// A shard index exceeds [`MAX_SHARD_INDEX`].
     #[error("shardIndex {0} is out of range: at most {MAX_SHARD_INDEX}")]
     ShardIndex(u32),
     /// `runtimeMaxConcurrency` is 0.
-    #[error("runtimeConsumerCapacity.runtimeMaxConcurrency is 0: a consumer has at least 1 worker")]
+    #[error("runtimeConsumerCapacity.runtimeMaxConcurrency is 0: must be at least 1")]
     Capacity,
-    /// A counter is beyond what JSON can carry exactly.
+    /// A counter exceeds [`MAX_COUNTER`].
     #[error("{field} is out of range: at most 2^53")]
     Counter {
         /// The JSON name of the field.
         field: &'static str,
     },
-    /// An optional text is longer than allowed.
+    /// An optional string is too long.
     #[error("{field} has {bytes} bytes: at most {MAX_NAME_BYTES} are allowed")]
     TextTooLong {
         /// The JSON name of the field.
@@ -183,7 +184,7 @@ pub enum HeartbeatError {
         bytes: usize,
     },
     /// An optional identifier was sent empty.
-    #[error("{field} is empty: leave it out or give it a value")]
+    #[error("{field} is empty: omit it or set a value")]
     TextEmpty {
         /// The JSON name of the field.
         field: &'static str,
@@ -191,11 +192,10 @@ pub enum HeartbeatError {
 }
 
 impl HeartbeatRequest {
-    /// Checks what the types alone do not say (protocol 4). A request that fails is answered HTTP 400 and
-    /// changes nothing.
+    /// Validates the constraints that the types do not enforce (protocol: "Heartbeats").
     ///
     /// # Errors
-    /// The first rule that the body breaks.
+    /// Returns the first violated constraint.
     pub fn check(&self) -> Result<(), HeartbeatError> {
         let characters = self.request_id.chars().count();
         if !(1..=MAX_REQUEST_ID_CHARACTERS).contains(&characters) {
@@ -272,7 +272,7 @@ impl HeartbeatRequest {
     }
 }
 
-/// What a heartbeat is answered with (protocol 4).
+/// The status of a heartbeat response (protocol: "Heartbeats").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -281,22 +281,24 @@ pub enum Status {
     Ok,
     /// Change nothing, try again; the lease is not extended.
     Retry,
-    /// Adopt version and epochs, keep only what is read and assigned, start nothing.
+    /// Adopt the version and epochs, keep only shards that are both owned and assigned, and start
+    /// none.
     SyncMetadata,
-    /// As `SYNC_METADATA` with a correct version: keep draining, start nothing.
+    /// Like `SYNC_METADATA`, but the member's version is correct: keep draining and start no
+    /// shards.
     RevokePending,
-    /// Stop everything and join anew with epoch 0.
+    /// Stop all shards and join again with epoch 0.
     UnknownMemberId,
     /// Stop everything and rejoin with epoch 0.
     FencedMemberEpoch,
-    /// Stop and tell a person: the coordinator does not speak this version.
+    /// Fatal: the coordinator does not support this protocol version.
     UnsupportedProtocol,
-    /// Stop and tell a person.
+    /// Fatal: the request is invalid.
     InvalidRequest,
 }
 
 impl Status {
-    /// The status as it stands on the wire.
+    /// Returns the wire name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -319,7 +321,8 @@ impl Status {
 pub struct AssignedShard {
     /// The shard.
     pub shard_index: u32,
-    /// Increases with every grant of the shard; for handlers to stamp their writes with (addition).
+    /// Increases with every grant of the shard. Handlers can use it to fence their writes
+    /// (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fencing_token: Option<u64>,
 }
@@ -331,23 +334,23 @@ pub struct AssignedShard {
 pub struct Assignment {
     /// Shards the member may read now.
     pub assigned_shards: Vec<AssignedShard>,
-    /// Shards that will be the member's once somebody else has let go.
+    /// Shards the member will receive once their previous owner releases them.
     pub pending_shards: Vec<ShardRef>,
-    /// Shards the coordinator still waits for from this member (addition).
+    /// Shards the member has yet to release (extension).
     #[serde(default)]
     pub revoking_shards: Vec<ShardRef>,
-    /// The same as the outer one.
+    /// Equal to the response's `metadataVersion`.
     pub metadata_version: u64,
 }
 
-/// The answer to a heartbeat: always every field (protocol 4).
+/// The response to a heartbeat. Every field is always present (protocol: "Heartbeats").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HeartbeatResponse {
-    /// The `requestId` answered.
+    /// The `requestId` of the request.
     pub response_to: String,
-    /// What the member must do.
+    /// The action the member must take.
     pub status: Status,
     /// The member.
     pub member_id: String,
@@ -355,7 +358,7 @@ pub struct HeartbeatResponse {
     pub member_epoch: i64,
     /// Milliseconds between heartbeats.
     pub heartbeat_interval_ms: u64,
-    /// Milliseconds a member has to drain what was taken from it.
+    /// Milliseconds a member has to release revoked shards.
     pub rebalance_timeout_ms: u64,
     /// The group's epoch.
     pub group_epoch: u64,
@@ -363,18 +366,19 @@ pub struct HeartbeatResponse {
     pub assignment_epoch: u64,
     /// The version of this answer.
     pub metadata_version: u64,
-    /// The member's view.
+    /// The member's assignment.
     pub assignment: Assignment,
-    /// Milliseconds the member may go on reading, counted from when it sent the request (addition).
+    /// Milliseconds the member may keep reading, measured from when it sent the request
+    /// (extension).
     #[serde(default)]
     pub assignment_lease_ms: u64,
     /// Goes with `metadataVersion`; tells two histories apart (addition).
     #[serde(default)]
     pub metadata_token: String,
-    /// The longest `waitMs` that is honoured; 0: not supported (addition, protocol 4.5).
+    /// The maximum `waitMs`; 0 if long polling is unsupported (extension).
     #[serde(default)]
     pub max_wait_ms: u64,
-    /// A sentence for people on every status but `OK`; empty on `OK` (addition).
+    /// Human-readable explanation of the status; empty for `OK` (extension).
     #[serde(default)]
     pub reason: String,
 }

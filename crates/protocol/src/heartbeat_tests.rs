@@ -21,13 +21,13 @@ fn with(field: &str, value: serde_json::Value) -> serde_json::Value {
 }
 
 #[test]
-fn the_smallest_request_of_an_old_client() {
+fn accepts_minimal_request() {
     let request = parse(body()).unwrap();
     assert!(request.revoking_shards.is_empty() && request.instance_id.is_none());
 }
 
 #[test]
-fn unknown_fields_and_nulls_for_optional_ones_are_fine() {
+fn accepts_unknown_fields_and_null_optionals() {
     let mut body = with("futureField", serde_json::json!({"a": [1]}));
     for optional in
         ["memberName", "revokingShards", "shardProgress", "instanceId", "metadataToken", "sequence", "waitMs"]
@@ -46,7 +46,7 @@ fn request_id_has_1_to_128_characters() {
 }
 
 #[test]
-fn a_shard_appears_at_most_once() {
+fn rejects_duplicate_shards() {
     let mut body = with("ownedShards", serde_json::json!([{"shardIndex": 3}]));
     body["revokingShards"] =
         serde_json::json!([{"shard": {"shardIndex": 3}, "state": "DRAINING", "inFlight": 1}]);
@@ -56,7 +56,7 @@ fn a_shard_appears_at_most_once() {
 }
 
 #[test]
-fn values_out_of_range_are_refused() {
+fn rejects_out_of_range_values() {
     for (field, value) in [
         ("ownedShards", serde_json::json!([{"shardIndex": -1}])),
         ("ownedShards", serde_json::json!([{"shardIndex": 2_147_483_648_u64}])),
@@ -90,7 +90,7 @@ fn values_out_of_range_are_refused() {
 }
 
 #[test]
-fn old_protocols_and_odd_epochs_are_left_to_the_state_machine() {
+fn leaves_protocol_version_and_epoch_checks_to_the_engine() {
     parse(with("protocolVersion", 2.into())).unwrap();
     parse(with("memberEpoch", (-7).into())).unwrap();
 }

@@ -2,10 +2,10 @@
 
 use crate::names::{GroupKey, NameError, check_key_prefix};
 
-/// The prefix of the coordinator's own keys unless configured otherwise.
+/// The default prefix of the coordinator's keys.
 pub const DEFAULT_KEY_PREFIX: &str = "redis-stream:coord";
 
-/// Makes the names of the coordinator's own keys under one prefix.
+/// Builds the names of the coordinator's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
     prefix: String,
@@ -38,25 +38,25 @@ impl Keys {
         [&self.prefix, ":{", group.stream_prefix(), ":", group.consumer_group(), "}:", suffix].concat()
     }
 
-    /// The hash that is the group's one truth.
+    /// The hash that stores the group metadata.
     #[must_use]
     pub fn metadata(&self, group: &GroupKey) -> String {
         self.group_key(group, "metadata")
     }
 
-    /// The mutex of the group's critical section.
+    /// The group mutex.
     #[must_use]
     pub fn mutex(&self, group: &GroupKey) -> String {
         self.group_key(group, "mutex")
     }
 
-    /// The capped stream of observable transitions, for people.
+    /// The capped stream of group events. Diagnostic only.
     #[must_use]
     pub fn history(&self, group: &GroupKey) -> String {
         self.group_key(group, "history")
     }
 
-    /// What a deleted group had reached.
+    /// The hash that keeps the final epoch and versions of a deleted group.
     #[must_use]
     pub fn tombstone(&self, group: &GroupKey) -> String {
         self.group_key(group, "tombstone")
@@ -68,28 +68,30 @@ impl Keys {
         format!("{}:groups", self.prefix)
     }
 
-    /// The capped stream of who changed what, where `audit.sink` is `redis`.
+    /// The capped audit stream, used when `audit.sink` is `redis`.
     #[must_use]
     pub fn audit(&self) -> String {
         format!("{}:audit", self.prefix)
     }
 
-    /// The mutex that serialises creation of groups on one stream prefix (ADR 0007): a prefix has one
-    /// shard count, which no single group's mutex can protect.
+    /// The stream mutex, which serialises group creation on a stream prefix (ADR 0007).
+    ///
+    /// All groups of a stream share one shard count, so a group mutex cannot protect it.
     #[must_use]
     pub fn stream_mutex(&self, stream_prefix: &str) -> String {
         format!("{}:{{{stream_prefix}}}:stream-mutex", self.prefix)
     }
 
-    /// The text between the braces of a metadata key of this prefix (`streamPrefix:consumerGroup`), or
-    /// `None` for any other key. Which pair it is only the record itself can say.
+    /// Returns the hash tag (`streamPrefix:consumerGroup`) of a metadata key, or `None` for other
+    /// keys.
     #[must_use]
     pub fn metadata_hash_tag<'a>(&self, key: &'a str) -> Option<&'a str> {
         key.strip_prefix(&self.prefix)?.strip_prefix(":{")?.strip_suffix("}:metadata")
     }
 
-    /// Every pair whose metadata key is `key`: one for each colon that can separate the two names. The
-    /// record under the key says which of them it is.
+    /// Returns every group whose metadata key would be `key`.
+    ///
+    /// Names may contain colons, so the key is ambiguous. The stored metadata identifies the group.
     #[must_use]
     pub fn candidate_groups(&self, key: &str) -> Vec<GroupKey> {
         let Some(joined) = self.metadata_hash_tag(key) else {
@@ -108,7 +110,7 @@ pub fn shard_key(stream_prefix: &str, shard_index: u32) -> String {
     format!("{stream_prefix}:{shard_index}")
 }
 
-/// The pattern producers are told, `orders:{shardIndex}` (protocol 7).
+/// The key pattern sent to producers, e.g. `orders:{shardIndex}` (protocol: "Producer routing").
 #[must_use]
 pub fn stream_key_pattern(stream_prefix: &str) -> String {
     format!("{stream_prefix}:{{shardIndex}}")
@@ -119,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_every_key_of_a_group_in_one_slot() {
+    fn builds_key_names() {
         let keys = Keys::default();
         let group = GroupKey::new("orders", "billing").unwrap();
         assert_eq!(keys.metadata(&group), "redis-stream:coord:{orders:billing}:metadata");
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_keys_lead_back_to_every_possible_pair() {
+    fn lists_candidate_groups_of_metadata_key() {
         let keys = Keys::default();
         let pairs = keys.candidate_groups("redis-stream:coord:{a:b:c}:metadata");
         assert_eq!(pairs, [GroupKey::new("a", "b:c").unwrap(), GroupKey::new("a:b", "c").unwrap()]);
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn key_prefix_without_braces() {
+    fn rejects_invalid_prefix() {
         assert!(Keys::new("p{x}").is_err());
         assert!(Keys::new("").is_err());
     }

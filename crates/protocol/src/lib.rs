@@ -1,7 +1,8 @@
-//! What coordinator and clients agree on: wire types, statuses, error codes, key names, the shard
-//! hash. No IO, no clock, no randomness: clients in any process can link it.
+//! Wire types, error codes, key names and the shard hash shared by the coordinator and its clients.
 //!
-//! Section numbers in this crate's docs are those of `docs/protocol.md`.
+//! This crate uses no I/O, clock or randomness. References such as `protocol: "Holds"` name
+//! sections of `docs/protocol.md`. Fields marked "extension" are additions to the base protocol,
+//! which other implementations may omit.
 
 pub mod admin;
 pub mod audit;
@@ -26,14 +27,14 @@ pub use heartbeat::{
 pub use names::{GroupKey, NameError};
 pub use time::Timestamp;
 
-/// A number and what is counted, for people: `1 shard`, `2 shards`.
+/// Formats a count with its noun: `1 shard`, `2 shards`.
 #[must_use]
 pub fn pluralize(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
     if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
-/// A word of a command that people are told to run, as a shell and `redis-cli` both take it for one word.
+/// Quotes `word` so that both a shell and `redis-cli` parse it as one argument.
 #[must_use]
 pub fn shell_quote(word: &str) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "_-./:+@%{}".contains(character);
@@ -55,12 +56,14 @@ pub fn shell_quote(word: &str) -> String {
 
 /// The protocol version this implementation speaks (protocol 4).
 pub const PROTOCOL_VERSION: i64 = 1;
-/// The aggregate schema this implementation reads and writes (protocol 2).
+/// The schema version of the group snapshot (protocol: "Redis layout").
 pub const SCHEMA_VERSION: u64 = 1;
-/// The highest Redis layout that this implementation reads, and writes where an overlay lies over the aggregate; 1 or absent loads
-/// (protocol 2).
+/// The highest supported storage format, written when deltas exist on top of the snapshot
+/// (protocol: "Redis layout").
+///
+/// Metadata with format 1 or no format field also loads.
 pub const LAYOUT_VERSION: u64 = 3;
-/// The layout of a record whose aggregate is the whole group.
+/// The storage format of metadata that has a snapshot and no deltas.
 pub const SNAPSHOT_LAYOUT_VERSION: u64 = 2;
 
 #[cfg(test)]
@@ -68,7 +71,7 @@ mod tests {
     use super::shell_quote;
 
     #[test]
-    fn words_of_commands_stay_one_word() {
+    fn quotes_special_characters() {
         for (word, expected) in [
             ("redis-stream:coord:{orders:billing}:metadata", "redis-stream:coord:{orders:billing}:metadata"),
             ("my orders:0", "'my orders:0'"),

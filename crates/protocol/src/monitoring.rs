@@ -1,6 +1,6 @@
-//! What the monitoring reads of Redis streams answer (protocol 8).
+//! Responses of the monitoring endpoints that read Redis streams (protocol: "HTTP API").
 //!
-//! Everything here is for people and dashboards and decides nothing. What is not known is `null`, never 0.
+//! The data is diagnostic only. Unknown values are `null`, never 0.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,27 +17,27 @@ use crate::heartbeat::ShardRef;
 use crate::resharding::DrainWait;
 use crate::time::Timestamp;
 
-/// The id of a record in a Redis stream: `milliseconds-sequence`.
+/// The ID of a Redis stream entry: `milliseconds-sequence`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct EntryId {
-    /// The first number; mostly, not always, the time of the record.
+    /// Usually the time at which the entry was added.
     pub milliseconds: u64,
-    /// Tells records of one millisecond apart.
+    /// Distinguishes entries within one millisecond.
     pub sequence: u64,
 }
 
-/// Why a text is no record id.
+/// A string that is not a valid [`EntryId`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{0:?} is no record id: write milliseconds-sequence, e.g. 1700000000000-0")]
+#[error("invalid stream entry ID {0:?}: expected milliseconds-sequence, e.g. 1700000000000-0")]
 pub struct EntryIdError(String);
 
 impl EntryId {
-    /// Below every record.
+    /// An ID lower than that of any entry.
     pub const MIN: EntryId = EntryId { milliseconds: 0, sequence: 0 };
-    /// The highest there can be.
+    /// The highest possible ID.
     pub const MAX: EntryId = EntryId { milliseconds: u64::MAX, sequence: u64::MAX };
 
-    /// The id above this one; `None` above the highest.
+    /// Returns the next ID, or `None` for [`Self::MAX`].
     #[must_use]
     pub fn next(self) -> Option<EntryId> {
         match self.sequence.checked_add(1) {
@@ -46,7 +46,7 @@ impl EntryId {
         }
     }
 
-    /// The id below this one; `None` below the lowest.
+    /// Returns the previous ID, or `None` for [`Self::MIN`].
     #[must_use]
     pub fn previous(self) -> Option<EntryId> {
         match self.sequence.checked_sub(1) {
@@ -56,7 +56,7 @@ impl EntryId {
     }
 }
 
-/// A number as Redis writes one: digits only.
+/// Unlike `str::parse`, rejects a leading `+`.
 fn parse_digits(digits: &str) -> Option<u64> {
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok()).flatten()
 }
@@ -68,7 +68,7 @@ impl FromStr for EntryId {
         let parts = text.split_once('-').and_then(|(milliseconds, sequence)| {
             Some(EntryId { milliseconds: parse_digits(milliseconds)?, sequence: parse_digits(sequence)? })
         });
-        // What was sent is not sent back whole.
+        // Truncate the input before echoing it.
         parts.ok_or_else(|| EntryIdError(text.chars().take(50).collect()))
     }
 }
@@ -91,8 +91,10 @@ impl<'de> Deserialize<'de> for EntryId {
     }
 }
 
-/// A name or a value of a record's field: any bytes. In JSON a string where they are UTF-8, else the object
-/// `{"base64": "…"}` (standard alphabet, padded), so that nothing is lost.
+/// The raw bytes of a message's field name or value.
+///
+/// Serialised as a string if valid UTF-8, otherwise as `{"base64": "…"}` (standard alphabet,
+/// padded).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FieldText(pub Vec<u8>);
 
@@ -131,18 +133,18 @@ pub struct OffsetsResponse {
     pub stream_prefix: String,
     /// The consumer group.
     pub consumer_group: String,
-    /// The version of the record that says which shards there are and whose they are.
+    /// The metadata version from which shards and owners were read.
     pub metadata_version: u64,
     /// The count producers route with.
     pub shard_count: u32,
-    /// Shards that nobody reads any more and that hold records some consumer group has not read.
+    /// Removed shards that still contain messages unread by some consumer group.
     pub unread_deprecated_shards: Vec<ShardRef>,
-    /// Every shard that consumers read, removed ones that a migration names, and further ones whose streams
-    /// exist; ascending.
+    /// Assigned shards, shards removed by a migration, and any higher shards whose streams exist,
+    /// in ascending order.
     pub shards: Vec<ShardOffsets>,
 }
 
-/// One shard's stream, and how far it has been read.
+/// A shard's stream and its read progress.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -153,63 +155,63 @@ pub struct ShardOffsets {
     pub stream_key: String,
     /// The key's cluster slot.
     pub redis_slot: u16,
-    /// Producers are told to write to it.
+    /// Whether producers are routed to the shard.
     pub routed: bool,
-    /// Consumers are told to read it.
+    /// Whether the shard is assigned to consumers.
     pub consumed: bool,
-    /// The live member that holds it.
+    /// The active member that owns the shard.
     pub owner: Option<String>,
     /// Whether the key exists.
     pub exists: bool,
-    /// `stream`; anything else is in the way.
+    /// The Redis type of the key. Any type other than `stream` makes the shard unusable.
     pub key_type: Option<String>,
-    /// Records in the stream.
+    /// Number of messages in the stream.
     pub length: Option<u64>,
-    /// The oldest record.
+    /// The oldest message.
     pub first_id: Option<EntryId>,
-    /// The newest record.
+    /// The newest message.
     pub last_id: Option<EntryId>,
-    /// The newest record there has ever been.
+    /// The last message ever added, even if it was deleted.
     pub last_generated_id: Option<EntryId>,
-    /// Records that were ever added, for rates; Redis tells it from version 7.
+    /// Total messages ever added. Requires Redis 7.
     #[serde(default)]
     pub entries_added: Option<u64>,
-    /// Bytes of Redis' memory.
+    /// Redis memory usage in bytes.
     pub memory_bytes: Option<u64>,
-    /// This group's cursor: the last record delivered.
+    /// The last message delivered to this group.
     pub cursor: Option<EntryId>,
-    /// This group's records delivered and not acknowledged, those included that exist no longer.
+    /// Messages delivered to this group and not acknowledged, including deleted ones.
     pub pending: Option<u64>,
-    /// What Redis says about how many records are undelivered, a hint: after deletions it is unknown, or wrong for ever.
+    /// Undelivered messages as reported by Redis. May be missing or wrong after deletions.
     pub lag: Option<u64>,
-    /// Records behind this group's cursor, counted up to a limit.
+    /// Messages after this group's cursor, counted up to a limit.
     pub undelivered: Option<u64>,
-    /// There may be more than `undelivered`.
+    /// Whether `undelivered` is a lower bound.
     pub undelivered_is_at_least: bool,
-    /// Records this group has been given so far, as Redis counts, for rates: a hint as `lag`.
+    /// Total messages delivered to this group as reported by Redis. Approximate, like `lag`.
     #[serde(default)]
     pub entries_read: Option<u64>,
     /// Every Redis consumer group on the key, coordinated or not.
     pub groups: Vec<GroupOffsets>,
-    /// Where producers are not told to write (any more): every Redis consumer group that has not read, or not
-    /// acknowledged, all of it.
+    /// For a shard that producers are not routed to: the consumer groups with undelivered or
+    /// pending messages.
     pub unread: Vec<DrainWait>,
 }
 
-/// How far one Redis consumer group has read one shard.
+/// The read progress of a Redis consumer group on a shard.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupOffsets {
     /// The Redis consumer group.
     pub consumer_group: String,
-    /// The last record delivered.
+    /// The last message delivered.
     pub cursor: EntryId,
-    /// Records delivered and not acknowledged, those included that exist no longer.
+    /// Messages delivered and not acknowledged, including deleted ones.
     pub pending: u64,
     /// As in [`ShardOffsets::lag`].
     pub lag: Option<u64>,
-    /// Consumers that the group remembers.
+    /// Number of consumers registered in the group.
     pub consumers: u64,
 }
 
@@ -224,38 +226,38 @@ pub struct ConsumptionResponse {
     pub consumer_group: String,
     /// The group's state.
     pub state: GroupState,
-    /// The version of the record.
+    /// The group's metadata version.
     pub metadata_version: u64,
-    /// When the record was last written, by the store's clock.
+    /// When the group metadata was last written, by the store's clock.
     pub updated_at: Timestamp,
-    /// Live members, by id.
+    /// Active members, sorted by ID.
     pub members: Vec<MemberConsumption>,
-    /// Shards that no live member holds.
+    /// Shards that no active member owns.
     pub unowned_shards: Vec<ShardConsumption>,
     /// Sums over all shards.
     pub totals: ConsumptionTotals,
 }
 
-/// What one member reads.
+/// A member's shards and progress.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberConsumption {
     /// The member.
     pub member_id: String,
-    /// Its name for people.
+    /// Display name.
     pub member_name: Option<String>,
     /// Its state.
     pub state: MemberState,
-    /// When it was last heard.
+    /// Time of the last heartbeat.
     pub last_heartbeat_at: Timestamp,
-    /// Every shard that it holds.
+    /// The shards the member owns.
     pub shards: Vec<ShardConsumption>,
     /// Sums over its shards.
     pub totals: ConsumptionTotals,
 }
 
-/// One shard: what its reader says, and what Redis says.
+/// Progress on a shard, as reported by its owner and by Redis.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -264,19 +266,19 @@ pub struct ShardConsumption {
     pub shard_index: u32,
     /// Its stream key.
     pub stream_key: String,
-    /// The member reports to read it; otherwise it has yet to start, or drains.
+    /// Whether the member reports reading the shard; false before it starts and while it drains.
     pub reading: bool,
-    /// The last record delivered to the application, as the member last reported.
+    /// The last message delivered to the application, as reported by the member.
     pub last_delivered_id: Option<String>,
-    /// The last record acknowledged, as the member last reported.
+    /// The last message acknowledged, as reported by the member.
     pub last_acked_id: Option<String>,
-    /// Records delivered and not acknowledged, as the member last reported; `null`: it reports none.
+    /// Unacknowledged messages as reported by the member; `null` if not reported.
     pub reported_pending: Option<u64>,
     /// When the member measured that, by its own clock.
     pub reported_at: Option<Timestamp>,
     /// Pending entries of the group in Redis; `null`: there is no such stream or group.
     pub redis_pending: Option<u64>,
-    /// The same by Redis consumer.
+    /// Pending entries per Redis consumer.
     pub redis_consumers: Vec<ConsumerPending>,
 }
 
@@ -296,15 +298,15 @@ pub struct ConsumerPending {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ConsumptionTotals {
-    /// How many shards.
+    /// Number of shards.
     pub shards: u64,
-    /// What members report; `null`: none of them does.
+    /// Pending messages reported by members; `null` if none reports.
     pub reported_pending: Option<u64>,
-    /// What Redis says, of the shards for which it does; `null`: of none.
+    /// Pending entries in Redis; `null` if unknown for every shard.
     pub redis_pending: Option<u64>,
 }
 
-/// In which order records are shown.
+/// The sort order of messages.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -331,25 +333,25 @@ pub struct MessagesResponse {
     pub stream_key: String,
     /// Whether the key exists.
     pub exists: bool,
-    /// `stream`; anything else has no records.
+    /// The Redis type of the key. Only a `stream` has messages.
     pub key_type: Option<String>,
     /// The order of `messages`.
     pub order: RecordOrder,
-    /// The records.
+    /// The messages.
     pub messages: Vec<Message>,
-    /// Where the next page begins, exclusive: send it as `from` where the order is `asc`, as `to` where it is `desc`,
-    /// and the rest as before. `null`: there is none.
+    /// Exclusive cursor for the next page, or `null`. Pass it as `from` for `asc` and as `to` for
+    /// `desc`.
     pub next: Option<String>,
 }
 
-/// One record.
+/// A stream entry.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Message {
     /// Its id.
     pub id: EntryId,
-    /// Names and values, in the record's order; a name may occur again.
+    /// Field names and values in stored order. Names may repeat.
     pub fields: Vec<(FieldText, FieldText)>,
 }
 
@@ -362,9 +364,9 @@ pub struct HistoryResponse {
     pub stream_prefix: String,
     /// The consumer group.
     pub consumer_group: String,
-    /// What happened, newest first.
+    /// Events, newest first.
     pub entries: Vec<HistoryEntry>,
-    /// Where the next page begins: send it as `before`. `null`: there is none.
+    /// The `before` value for the next page, or `null`.
     pub next: Option<EntryId>,
 }
 
@@ -375,7 +377,7 @@ pub struct HistoryResponse {
 pub struct HistoryEntry {
     /// Its id.
     pub id: EntryId,
-    /// What was written: an object, or a string where somebody else wrote something else.
+    /// The event object, or the raw string if another program wrote the entry.
     pub entry: serde_json::Value,
 }
 
@@ -386,7 +388,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_ids_are_read_strictly() {
+    fn parses_entry_ids_strictly() {
         for (text, id) in [("0-0", (0, 0)), ("17-3", (17, 3)), ("18446744073709551615-0", (u64::MAX, 0))] {
             let (milliseconds, sequence) = id;
             let id = EntryId { milliseconds, sequence };
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_have_neighbours() {
+    fn computes_next_and_previous_id() {
         let id = |text: &str| text.parse::<EntryId>().unwrap();
         for (low, high) in [("0-0", "0-1"), ("5-18446744073709551615", "6-0")] {
             assert_eq!((id(low).next(), id(high).previous()), (Some(id(high)), Some(id(low))));
@@ -424,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_every_kind_survive() {
+    fn field_text_round_trips_arbitrary_bytes() {
         for (bytes, expected) in [
             (b"plain".to_vec(), json!("plain")),
             ("주문\u{0}".into(), json!("주문\u{0}")),

@@ -1,17 +1,18 @@
-//! Names people choose: stream prefix, consumer group, member id, key prefix (protocol 1).
+//! Validation of stream prefixes, consumer groups, member IDs and key prefixes (protocol:
+//! "Terminology").
 
 use std::fmt;
 
 use thiserror::Error;
 
-/// The longest name, in bytes of UTF-8 (protocol 1).
+/// Maximum name length in UTF-8 bytes (protocol: "Terminology").
 pub const MAX_NAME_BYTES: usize = 512;
 
-/// Why a name was refused. The text names the field and what to do.
+/// The reason a name is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum NameError {
     /// Empty, or white space only.
-    #[error("{field} is blank: give it at least one visible character")]
+    #[error("{field} is blank: at least one visible character is required")]
     Blank {
         /// The JSON or path name of the field.
         field: &'static str,
@@ -25,7 +26,7 @@ pub enum NameError {
         bytes: usize,
     },
     /// A control character, NUL included.
-    #[error("{field} contains the control character U+{code:04X}: remove it")]
+    #[error("{field} contains the control character U+{code:04X}")]
     Control {
         /// The JSON or path name of the field.
         field: &'static str,
@@ -33,9 +34,7 @@ pub enum NameError {
         code: u32,
     },
     /// `{` or `}`, which would change the cluster slot of a key.
-    #[error(
-        "{field} contains a brace: {{ and }} mark the hash tag of Redis keys and cannot be part of a name"
-    )]
+    #[error("{field} contains a brace: {{ and }} are reserved for Redis hash tags")]
     Brace {
         /// The JSON or path name of the field.
         field: &'static str,
@@ -90,7 +89,7 @@ pub fn check_key_prefix(name: &str) -> Result<(), NameError> {
     check("store.key-prefix", name, false)
 }
 
-/// One (stream prefix, consumer group) pair: the name of a group. Only valid pairs exist.
+/// Identifies a group by its validated stream prefix and consumer group name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupKey {
     stream_prefix: String,
@@ -98,10 +97,10 @@ pub struct GroupKey {
 }
 
 impl GroupKey {
-    /// Makes a group's name.
+    /// Creates a group key.
     ///
     /// # Errors
-    /// When one of the two names breaks a rule of protocol 1.
+    /// Fails if either name is invalid (protocol: "Terminology").
     pub fn new(
         stream_prefix: impl Into<String>,
         consumer_group: impl Into<String>,
@@ -124,8 +123,10 @@ impl GroupKey {
         &self.consumer_group
     }
 
-    /// `streamPrefix:consumerGroup`, what stands between the braces of this group's keys. Two pairs can
-    /// give the same text (`a:b`+`c`, `a`+`b:c`): they collide (protocol 2).
+    /// Returns `streamPrefix:consumerGroup`, the hash tag of this group's Redis keys.
+    ///
+    /// Different groups can collide: `a:b` + `c` and `a` + `b:c` have the same tag (protocol:
+    /// "Redis layout").
     #[must_use]
     pub fn hash_tag(&self) -> String {
         format!("{}:{}", self.stream_prefix, self.consumer_group)
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accepts_names_people_use() {
+    fn accepts_valid_names() {
         for name in ["orders", "a:b", "주문", "🚚", "a/b#c?d%e", " spaced ", &"x".repeat(512)] {
             assert_eq!(check_stream_prefix(name), Ok(()), "{name}");
         }
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_each_broken_rule_by_name() {
+    fn rejects_invalid_names() {
         let field = "streamPrefix";
         assert_eq!(check_stream_prefix(""), Err(NameError::Blank { field }));
         assert_eq!(check_stream_prefix(" \u{3000}"), Err(NameError::Blank { field }));
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_that_collide_have_one_joined_name() {
+    fn different_groups_can_share_a_hash_tag() {
         let one = GroupKey::new("a:b", "c").unwrap();
         let other = GroupKey::new("a", "b:c").unwrap();
         assert_ne!(one, other);

@@ -1,4 +1,4 @@
-//! Requests and answers about changing a stream's shard count (protocol 6, 8).
+//! Requests and responses for changing a stream's shard count (protocol: "Resharding").
 
 use std::collections::BTreeMap;
 
@@ -7,30 +7,30 @@ use serde::{Deserialize, Serialize};
 use crate::heartbeat::ShardRef;
 use crate::time::Timestamp;
 
-/// The id of a change that changes nothing: the count asked for is the present one.
+/// The migration ID returned when the stream already has the requested count.
 pub const NOOP: &str = "noop";
 
-/// Where a migration is (protocol 6).
+/// The state of a migration (protocol: "Resharding").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum MigrationState {
-    /// Recorded; the new shards' streams and groups are being created. Nobody has been told of the new count.
+    /// The new shards and their consumer groups are being created. Clients still see the old count.
     Preparing,
-    /// Producers are told the new count; consumers read the old shards and the new ones.
+    /// Producers are routed with the new count; consumers read both old and new shards.
     Active,
-    /// The removed shards are read until they are proven empty.
+    /// Consumers read the removed shards until they are drained.
     Draining,
-    /// Finished. Its name is the field's: the old count is deprecated.
+    /// Finished: the old count is deprecated.
     Deprecated,
-    /// On the way back: first consumers, then producers, then the added shards are drained.
+    /// Reverting consumers first, then producers, then draining the added shards.
     RollingBack,
-    /// Fully back.
+    /// The rollback has finished.
     RolledBack,
 }
 
 impl MigrationState {
-    /// The state as it stands on the wire.
+    /// Returns the wire name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -43,56 +43,57 @@ impl MigrationState {
         }
     }
 
-    /// Whether nothing more happens in this state.
+    /// Whether the migration has finished.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         matches!(self, MigrationState::Deprecated | MigrationState::RolledBack)
     }
 
-    /// Whether the way is back.
+    /// Whether a rollback is running or has finished.
     #[must_use]
     pub fn is_rollback(self) -> bool {
         matches!(self, MigrationState::RollingBack | MigrationState::RolledBack)
     }
 }
 
-/// What becomes of a removed shard's key once it is proven empty.
+/// The handling of a removed shard's key after it is drained.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum Retire {
-    /// It stays. A producer that was forgotten can still write into it, and nobody reads that.
+    /// Keep the key. Messages that a stale producer adds later are never read.
     #[default]
     Keep,
-    /// It is deleted by a script that proves it empty in the same breath, so that a late record is either seen or
-    /// refused by `NOMKSTREAM`.
+    /// Delete the key atomically with a final drain check, so that a late message either prevents
+    /// the deletion or is rejected by `NOMKSTREAM`.
     Delete,
 }
 
-/// Body of `POST /streams/{p}/scale`. A field that is not known is refused: a misspelt `dryRun` must
-/// not change anything.
+/// Body of `POST /streams/{p}/scale`.
+///
+/// Unknown fields are rejected so that a misspelt `dryRun` cannot cause a real change.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ScaleRequest {
-    /// The count to change to; 0 is one.
+    /// The new shard count; 0 is allowed.
     pub target_shard_count: i64,
     /// Who asks, for the record. Not blank.
     pub requested_by: String,
     /// Why, for the record. Not blank.
     pub reason: String,
-    /// The migration finishes at this instant at the earliest, and can be rolled back until then.
+    /// The earliest time at which the migration may finish. It can be rolled back until then.
     #[serde(default)]
     pub deprecated_after: Option<Timestamp>,
-    /// What becomes of removed shards; `KEEP` when absent.
+    /// The handling of removed shards. Defaults to `KEEP`.
     #[serde(default)]
     pub retire: Option<Retire>,
-    /// Answer what would happen, and change nothing.
+    /// Return the plan without changing anything.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// Body of `POST /streams/{p}/groups/{g}/migrations/{id}/rollback`. A field that is not known is refused.
+/// Body of `POST /streams/{p}/groups/{g}/migrations/{id}/rollback`. Unknown fields are rejected.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -112,45 +113,45 @@ pub struct MigrationResponse {
     pub resharding_id: String,
     /// The stream prefix.
     pub stream_prefix: String,
-    /// The group whose record says this.
+    /// The group whose metadata this was read from.
     pub consumer_group: String,
     /// The count before.
     pub from_shard_count: u32,
     /// The count after.
     pub to_shard_count: u32,
-    /// Where it is.
+    /// The migration's state.
     pub state: MigrationState,
-    /// When it was asked for.
+    /// When the migration was requested.
     pub created_at: Timestamp,
-    /// When this record of it was last changed.
+    /// When this group's copy of the migration last changed.
     pub updated_at: Timestamp,
-    /// Who asked.
+    /// The requester.
     pub requested_by: String,
-    /// Why.
+    /// The requester's reason.
     pub reason: String,
-    /// Its earliest end, if one was asked for.
+    /// The earliest finish time, if one was requested.
     pub deprecated_after: Option<Timestamp>,
-    /// What becomes of the removed shards.
+    /// The handling of removed shards.
     pub retire: Retire,
-    /// When this group's producers were last told another count by it.
+    /// When the migration last changed this group's producer routing.
     pub activated_at: Option<Timestamp>,
-    /// Removed shards that are still assigned, because they are not proven empty.
+    /// Removed shards that stay assigned until they are drained.
     pub draining_shards: Vec<ShardRef>,
-    /// Removed shards that were proven empty and are assigned no more.
+    /// Removed shards that are drained and no longer assigned.
     pub retired_shards: Vec<ShardRef>,
-    /// Who asked for the way back, and why.
+    /// The rollback request, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<RollbackNote>,
-    /// What it waits for, a sentence for people; empty when it is over.
+    /// Human-readable description of what the migration is waiting for; empty once it has finished.
     #[serde(default)]
     pub waits_for: String,
-    /// For each removed shard that is not proven empty, or that a member has yet to give back: what is in the way.
+    /// The status of each removed shard that is not yet drained or released.
     #[serde(default)]
     pub drain: Vec<DrainRow>,
-    /// Whether a rollback would not come too late (addition).
+    /// Whether a rollback is still possible (extension).
     #[serde(default = "yes")]
     pub can_be_rolled_back: bool,
-    /// What would keep a rollback from its end (addition): consumer groups that nobody reads for.
+    /// Consumer groups without readers that would block a rollback (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub way_back_held_up_by: Vec<UnreadGroup>,
 }
@@ -159,39 +160,40 @@ fn yes() -> bool {
     true
 }
 
-/// Who asked for a rollback.
+/// Details of a rollback request.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RollbackNote {
-    /// Who.
+    /// The requester.
     #[serde(default)]
     pub requested_by: String,
-    /// Why.
+    /// The requester's reason.
     #[serde(default)]
     pub reason: String,
-    /// When.
+    /// Time of the request.
     pub requested_at: Timestamp,
 }
 
-/// A consumer group that has records left in shards that are to go, and that no coordinated member reads for.
+/// A consumer group that has a backlog in shards being removed and no coordinated member to read
+/// it.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UnreadGroup {
     /// The Redis consumer group.
     pub consumer_group: String,
-    /// Whether it is one that is coordinated; another may have readers of its own.
+    /// Whether the coordinator manages the group. An unmanaged group may have its own readers.
     pub coordinated: bool,
-    /// Where it has something left.
+    /// The shards with a backlog.
     pub shards: Vec<ShardRef>,
-    /// Records not delivered, or not acknowledged.
+    /// Number of undelivered or unacknowledged messages.
     pub records: u64,
-    /// There may be more.
+    /// Whether `records` is a lower bound.
     pub records_is_at_least: bool,
 }
 
-/// Why one removed shard is still there.
+/// The drain status of a removed shard.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -200,44 +202,44 @@ pub struct DrainRow {
     pub shard_index: u32,
     /// Its stream key.
     pub stream_key: String,
-    /// Whether nothing is in the way.
+    /// Whether the shard is drained.
     pub empty: bool,
     /// Whether the key exists.
     pub exists: bool,
-    /// The live member that holds it, until it has given it back.
+    /// The active member that owns the shard.
     pub owner: Option<String>,
-    /// Another member that reads it after that (addition).
+    /// The member that will own the shard next (extension).
     #[serde(default)]
     pub next_owner: Option<String>,
-    /// Since when it drains; `null` before: producers may still use the former count.
+    /// When draining started; `null` while producers may still use the old count.
     pub since: Option<Timestamp>,
-    /// Every Redis consumer group that has something left there, coordinated or not.
+    /// Every Redis consumer group with a backlog in the shard, coordinated or not.
     pub waits_for: Vec<DrainWait>,
 }
 
-/// What one Redis consumer group still has in a removed shard.
+/// The backlog of a Redis consumer group in a removed shard.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DrainWait {
     /// The Redis consumer group.
     pub consumer_group: String,
-    /// Whether it is one that is coordinated.
+    /// Whether the coordinator manages the group.
     pub coordinated: bool,
     /// `UNDELIVERED`, `PENDING`, `GROUP_MISSING`, `WRONG_TYPE`, `PENDING_UNDECIDED`.
     pub reason: String,
-    /// Records behind the group's cursor.
+    /// Messages after the group's cursor.
     pub undelivered: u64,
-    /// Whether there may be more than that.
+    /// Whether `undelivered` is a lower bound.
     pub undelivered_is_at_least: bool,
-    /// Entries delivered and not acknowledged whose record exists.
+    /// Unacknowledged messages that still exist.
     pub pending: u64,
-    /// Not all pending entries were looked at: some of `pending` may have no record.
+    /// Whether `pending` is an upper bound, because not all entries were checked.
     pub pending_is_at_most: bool,
-    /// Pending entries whose record no longer exists: reported, and not waited for.
+    /// Pending entries whose message was deleted. They do not block the drain.
     pub pending_without_record: u64,
-    /// Nothing has moved since then in any removed shard of the same reader, for longer than a lease and the rebalance timeout, as far as
-    /// the coordinator that answers has seen (addition).
+    /// When the drain stalled. Set if this coordinator saw no progress on any removed shard of the
+    /// same reader for longer than a lease and the rebalance timeout (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub still_since: Option<Timestamp>,
 }
@@ -247,9 +249,9 @@ pub struct DrainWait {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MigrationsResponse {
-    /// The running one.
+    /// ID of the running migration, if any.
     pub active_resharding_id: Option<String>,
-    /// All that are remembered, oldest first.
+    /// All retained migrations, oldest first.
     pub migrations: Vec<MigrationResponse>,
 }
 
@@ -260,13 +262,13 @@ pub struct MigrationsResponse {
 pub struct ScaleResponse {
     /// The stream prefix.
     pub stream_prefix: String,
-    /// The migration's id; `noop` when the count is the present one.
+    /// The migration ID; `noop` if the stream already has the requested count.
     pub resharding_id: String,
-    /// The count asked for.
+    /// The requested count.
     pub target_shard_count: u32,
     /// Every group of the stream.
     pub affected_consumer_groups: Vec<String>,
-    /// The migration as each group records it, groups in ascending order.
+    /// Each group's copy of the migration, sorted by group.
     pub migrations: Vec<MigrationResponse>,
 }
 
@@ -279,55 +281,55 @@ pub struct ScalePlan {
     pub dry_run: bool,
     /// The stream prefix.
     pub stream_prefix: String,
-    /// The present count.
+    /// The current count.
     pub from_shard_count: u32,
-    /// The count asked for.
+    /// The requested count.
     pub target_shard_count: u32,
     /// Every group of the stream.
     pub affected_consumer_groups: Vec<String>,
     /// Shards that would be created.
     pub added_shards: Vec<ShardRef>,
-    /// Shards that must be proven empty before they go.
+    /// Shards that must be drained before removal.
     pub shards_to_drain: Vec<ShardRef>,
-    /// The share of partition keys, 0 to 1, whose shard would be another: their order across the change is
-    /// not kept.
+    /// The fraction (0 to 1) of partition keys that would move to another shard. Their ordering is
+    /// not preserved across the change.
     pub keys_changing_shard: f64,
-    /// What would become of the removed shards.
+    /// The handling of removed shards.
     pub retire: Retire,
-    /// Milliseconds from the activation during which producers may still use the former count.
+    /// Milliseconds after activation during which producers may still use the old count.
     pub producer_cache_wait_ms: u64,
-    /// What would move between members, by group.
+    /// Assignment changes per group.
     pub groups: Vec<GroupPlan>,
-    /// What would keep the change from its end (addition): consumer groups that nobody reads for.
+    /// Consumer groups without readers that would block the migration (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub held_up_by: Vec<UnreadGroup>,
-    /// Why the change would be refused now; empty when it would not.
+    /// Reasons why the request would be rejected now, if any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<String>,
 }
 
-/// What a change of the shard count does to one group's assignment.
+/// The effect of resharding on one group's assignment.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupPlan {
     /// The group.
     pub consumer_group: String,
-    /// Shards that change their owner, or get their first or last one.
+    /// Shards that are added, removed or reassigned.
     pub moves: Vec<ShardMove>,
-    /// Shards each member owns in the end.
+    /// The final number of shards per member.
     pub shards_per_member: BTreeMap<String, usize>,
 }
 
-/// One shard's way from one owner to another.
+/// A change of a shard's owner.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardMove {
     /// The shard.
     pub shard_index: u32,
-    /// Whose it is; `null`: nobody's yet.
+    /// The current owner, if any.
     pub from: Option<String>,
-    /// Whose it will be; `null`: it is drained, and goes.
+    /// The new owner; `null` if the shard is removed.
     pub to: Option<String>,
 }

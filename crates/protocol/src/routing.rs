@@ -1,4 +1,4 @@
-//! What producers are told (protocol 7).
+//! Routing metadata for producers (protocol: "Producer routing").
 
 use serde::{Deserialize, Serialize};
 
@@ -20,13 +20,14 @@ pub struct ProducerRouting {
     pub consumer_group: String,
     /// The version of this answer.
     pub metadata_version: u64,
-    /// How many shards producers route to; 0: publishing fails.
+    /// Number of shards producers route to. Publishing fails if it is 0.
     pub shard_count: u32,
     /// `{prefix}:{shardIndex}` with the prefix filled in.
     pub stream_key_pattern: String,
     /// Every shard producers route to.
     pub shards: Vec<RoutedShard>,
-    /// Milliseconds this answer may be used, counted from when the request was sent (addition).
+    /// Milliseconds this response may be cached, measured from when the request was sent
+    /// (extension).
     #[serde(default)]
     pub routing_cache_ttl_ms: u64,
     /// Goes with `metadataVersion`; tells two histories apart (addition).

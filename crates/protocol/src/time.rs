@@ -1,4 +1,4 @@
-//! Instants on the wire: ISO-8601 in UTC, milliseconds inside (protocol 2).
+//! Millisecond timestamps, serialised as ISO-8601 in UTC (protocol: "Redis layout").
 
 use std::fmt;
 
@@ -9,9 +9,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 pub struct Timestamp(i64);
 
 impl Timestamp {
-    /// The largest instant kept, 9999-12-30T00:00:00Z: what ISO-8601 with four digits can write everywhere.
+    /// 9999-12-30T00:00:00Z, which has a four-digit year in every time zone.
     pub const MAX: Timestamp = Timestamp(253_402_128_000_000);
-    /// The smallest one, kept at the epoch: nothing here happened before 1970.
+    /// The Unix epoch.
     pub const MIN: Timestamp = Timestamp(0);
 
     /// From milliseconds since the epoch; clamped to `MIN..=MAX`.
@@ -26,7 +26,7 @@ impl Timestamp {
         self.0
     }
 
-    /// This instant plus `millis` (≥ 0 or negative), clamped to the range.
+    /// Adds `millis`, which may be negative, and clamps the result to `MIN..=MAX`.
     #[must_use]
     pub fn plus(self, millis: i64) -> Self {
         Self::from_millis(self.0.saturating_add(millis))
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_other_implementations_write() {
+    fn parses_other_precisions_and_offsets() {
         for (text, millis) in [
             ("\"2023-11-14T22:13:20Z\"", 1_700_000_000_000),
             ("\"2023-11-14T22:13:20.123456789Z\"", 1_700_000_000_123),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_instant() {
+    fn rejects_invalid_timestamps() {
         for text in ["\"yesterday\"", "12", "\"\"", "null"] {
             assert!(serde_json::from_str::<Timestamp>(text).is_err(), "{text}");
         }

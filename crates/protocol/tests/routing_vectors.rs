@@ -39,7 +39,7 @@ fn vectors() -> Vectors {
 }
 
 #[test]
-fn every_shard_row() {
+fn matches_shard_vectors() {
     let rows = vectors().shard;
     assert_eq!(rows.len(), 151);
     assert!(rows.iter().any(|row| row.rejections > 0), "the rejection path is exercised");
@@ -55,7 +55,7 @@ fn every_shard_row() {
 }
 
 #[test]
-fn every_slot_row() {
+fn matches_slot_vectors() {
     let rows = vectors().slot;
     assert_eq!(rows.len(), 8);
     for row in rows {
@@ -64,13 +64,13 @@ fn every_slot_row() {
 }
 
 #[test]
-fn no_shards_no_answer() {
+fn handles_zero_and_one_shard() {
     assert_eq!(shard_of(b"order-1", 0), None);
     assert_eq!(shard_of(b"order-1", 1), Some(0));
 }
 
 #[test]
-fn every_hash_row() {
+fn matches_hash_vectors() {
     let rows = vectors().hash;
     assert_eq!(rows.len(), 14);
     for row in rows {

@@ -1,4 +1,4 @@
-//! Where a server is reached, and what nodes say about themselves in other words (protocol 12, `node-mappings`).
+//! Server addresses and the `redis.node-mappings` translation table.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,15 +13,15 @@ pub struct Address {
 }
 
 impl Address {
-    /// An address of these parts; brackets around an IPv6 address are dropped.
+    /// Creates an address, removing the brackets around an IPv6 host.
     pub fn new(host: &str, port: u16) -> Self {
         Address { host: strip_brackets(host).to_owned(), port }
     }
 
-    /// Reads `host:port`, as `MOVED` and people write it: an IPv6 address may have brackets or none.
+    /// Parses `host:port`. Brackets around an IPv6 host are optional, as in `MOVED` replies.
     pub fn parse(text: &str) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
-        // Cluster nodes write `host:port@busport` in places.
+        // `CLUSTER NODES` uses `host:port@busport`.
         let port = port.split('@').next().unwrap_or(port);
         Some(Address::new(host, port.parse().ok().filter(|port| *port != 0)?))
     }
@@ -41,12 +41,12 @@ impl fmt::Display for Address {
     }
 }
 
-/// What servers announce, and where they can be reached from here.
+/// Maps the addresses that servers announce to addresses reachable from this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeMappings(BTreeMap<Address, Address>);
 
 impl NodeMappings {
-    /// Reads pairs of `host:port`; the error is the text that is none.
+    /// Parses pairs of `host:port`, returning the first invalid address as the error.
     pub fn parse(pairs: &BTreeMap<String, String>) -> Result<Self, String> {
         let address = |text: &String| {
             Address::parse(text).filter(|address| !address.host.is_empty()).ok_or_else(|| text.clone())
@@ -58,7 +58,7 @@ impl NodeMappings {
             .map(NodeMappings)
     }
 
-    /// Where a server that announces `announced` is reached: there, unless mapped.
+    /// Translates an announced address. Unmapped addresses are returned unchanged.
     pub fn map_address(&self, announced: Address) -> Address {
         self.0.get(&announced).cloned().unwrap_or(announced)
     }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_as_they_are_written() {
+    fn parses_host_and_port() {
         for (text, host, port) in [
             ("127.0.0.1:7000", "127.0.0.1", 7000),
             ("[::1]:7000", "::1", 7000),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_mapped_is_reached_where_it_says() {
+    fn translates_only_mapped_addresses() {
         let pairs = [("10.0.0.1:6379".to_owned(), "localhost:7001".to_owned())].into();
         let mappings = NodeMappings::parse(&pairs).unwrap();
         let other = Address::new("10.0.0.1", 6380);

@@ -1,9 +1,8 @@
-//! Redis Cluster: finds the node of each key, and follows what the nodes say about it.
+//! Redis Cluster routing: slot map discovery and redirections.
 //!
-//! redis-rs has an async cluster connection; it sends a command again after the connection that it went out on broke, which
-//! is the one thing a commit must not have done to it: whether the first was carried out would be lost (ADR 0016). Here
-//! only what was certainly not carried out is sent again: what a node refused with `MOVED`, `ASK` or `TRYAGAIN`, and what
-//! never left.
+//! The redis-rs cluster client resends a command when its connection breaks, which hides whether
+//! the first attempt was executed (ADR 0016). This client resends only commands that were certainly
+//! not executed: those that were never sent or were rejected with a redirection.
 
 mod each;
 
@@ -26,16 +25,15 @@ use super::servers::{ConnectionRole, Node, fixed};
 use super::slots::{SlotMap, key_slot};
 use crate::error::RedisClientError;
 
-/// How often one command may be sent on at a time.
+/// Maximum number of consecutive redirections for one command.
 const MAX_REDIRECTIONS: u32 = 16;
-/// How long to wait until a slot that is being moved is asked again.
+/// Delay before retrying a command on a migrating slot.
 const TRYAGAIN_BACKOFF: Duration = Duration::from_millis(25);
-/// How many nodes are asked for the layout.
+/// Number of nodes queried concurrently for the slot map.
 const REFRESH_FANOUT: usize = 7;
-/// The layout is not asked for more often.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A cluster.
+/// A client for a Redis Cluster.
 #[derive(Debug)]
 pub struct Cluster {
     dialer: Arc<Dialer>,
@@ -46,16 +44,14 @@ pub struct Cluster {
     refresh_state: Mutex<RefreshState>,
 }
 
-/// The looks at the layout: there is one at a time, however many wait for it.
+/// Lets concurrent callers share one slot map refresh.
 #[derive(Debug, Default)]
 struct RefreshState {
-    /// The one that is on.
     in_flight: Option<Shared<BoxFuture<'static, Result<(), RedisClientError>>>>,
-    /// When the last one ended.
     last_finished: Option<Instant>,
 }
 
-/// A look that is on; however it ends, the next one can begin.
+/// Clears the in-flight refresh on drop, even if its task is cancelled.
 struct RefreshGuard(Arc<Cluster>);
 
 impl Drop for RefreshGuard {
@@ -67,10 +63,10 @@ impl Drop for RefreshGuard {
 #[derive(Debug, Default)]
 struct RoutingTable {
     slot_map: SlotMap,
-    /// What `MOVED` has said since.
+    /// Overrides learned from `MOVED` replies since the last refresh.
     moved: HashMap<u16, Address>,
     nodes: HashMap<Address, Arc<Node>>,
-    /// Counts the looks.
+    /// Number of successful refreshes.
     generation: u64,
 }
 
@@ -80,34 +76,33 @@ impl RoutingTable {
     }
 }
 
-/// What to do about an answer.
 enum RetryAction {
-    /// Send it there; `asking`: with permission to use a slot that is still arriving.
+    /// Resend to another node, preceded by `ASKING` if the slot is still being imported.
     Redirect { to: Address, asking: bool },
-    /// Send it again in a moment.
+    /// Resend after [`TRYAGAIN_BACKOFF`].
     Backoff,
-    /// Look at the layout; send it again if somebody else has the slot now.
+    /// Refresh the slot map, and resend if the slot has a new owner.
     Refresh,
-    /// That is the answer.
+    /// Return the reply to the caller.
     Done,
 }
 
-/// Where a request is sent again.
+/// The destination of a resent command.
 struct Retry {
     to: Address,
     asking: bool,
-    /// Some time has passed since it was sent.
+    /// The retry follows a backoff, which resets the redirection count.
     waited: bool,
 }
 
 impl Cluster {
-    /// A cluster that is found through any of `seeds`.
+    /// Creates a client that discovers the cluster through `seeds` on first use.
     pub fn new(dialer: Arc<Dialer>, seeds: Vec<Address>, mappings: NodeMappings, connections: usize) -> Self {
         let (table, refresh_state) = (RwLock::default(), Mutex::default());
         Cluster { dialer, seeds, mappings, connections, table, refresh_state }
     }
 
-    /// As [`Servers::pipeline`](super::servers::Servers::pipeline).
+    /// Sends a single-key pipeline to the slot's owner, following redirections.
     pub async fn pipeline(
         self: &Arc<Self>,
         role: ConnectionRole,
@@ -136,7 +131,7 @@ impl Cluster {
         }
     }
 
-    /// Where what was certainly not carried out is sent now; `None`: the answer stands.
+    /// Performs `action` and returns where to resend, or `None` if the reply is final.
     async fn prepare_retry(
         self: &Arc<Self>,
         action: RetryAction,
@@ -148,7 +143,7 @@ impl Cluster {
             RetryAction::Done => Ok(None),
             RetryAction::Redirect { to, asking } => Ok(Some(Retry { to, asking, waited: false })),
             RetryAction::Backoff => {
-                // What is asked again needs some time, too.
+                // Leave time for the retry itself.
                 if Instant::now() + 2 * TRYAGAIN_BACKOFF >= deadline {
                     return Ok(None);
                 }
@@ -167,7 +162,7 @@ impl Cluster {
         }
     }
 
-    /// As [`Servers::commands`](super::servers::Servers::commands).
+    /// Sends each command to the owner of its key, using one pipeline per node.
     pub async fn multi_key_pipeline(
         self: &Arc<Self>,
         role: ConnectionRole,
@@ -210,7 +205,7 @@ impl Cluster {
         })
     }
 
-    /// Finds the nodes and connects to every master.
+    /// Refreshes the slot map and connects to every master.
     pub async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
         let generation = self.table().generation;
         match timeout_at(deadline, self.refresh_slots(generation)).await {
@@ -238,7 +233,8 @@ impl Cluster {
                         "the cluster announces a master at {address}, which cannot be reached: {reason}: if it is reached \
                          under another address from here, say so in redis.node-mappings"
                     );
-                    // Some node was reached, or there would be no layout.
+                    // A seed served the slot map. If no announced address works, the mappings are
+                    // wrong.
                     return Err(if all_failed {
                         RedisClientError::Misconfigured(sentence)
                     } else {
@@ -252,13 +248,13 @@ impl Cluster {
         if unserved > 0 {
             tracing::warn!(
                 unserved,
-                "slots of the cluster have no master; groups and shards in them cannot be used"
+                "cluster slots have no master; groups and shards in them are unavailable"
             );
         }
         Ok(())
     }
 
-    /// Of `keys` one for every master that is known, and that holds it.
+    /// Picks one of `keys` for each known master.
     pub fn one_key_per_master(&self, keys: impl Iterator<Item = String>) -> Vec<String> {
         let mut missing: BTreeSet<Address> = self
             .nodes()
@@ -278,7 +274,7 @@ impl Cluster {
         found
     }
 
-    /// Learns the layout, if it is not known.
+    /// Fetches the slot map unless it is cached.
     pub async fn ensure_slot_map(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
         let generation = self.table().generation;
         if generation > 0 {
@@ -290,7 +286,7 @@ impl Cluster {
         }
     }
 
-    /// Every node that the layout names, and whether it is a master.
+    /// Returns every node in the slot map and whether it is a master.
     pub fn nodes(&self) -> Vec<(Address, bool)> {
         let table = self.table();
         let ranges = table.slot_map.ranges();
@@ -300,23 +296,23 @@ impl Cluster {
         masters.iter().map(|address| ((*address).clone(), true)).chain(others).collect()
     }
 
-    /// Where an announced address is reached from here.
+    /// Applies the node mappings to an announced address.
     pub fn map_address(&self, announced: Address) -> Address {
         self.mappings.map_address(announced)
     }
 
-    /// The node that has a key, as far as is known.
+    /// Returns the owner of `key` according to the cached slot map.
     pub fn cached_owner(&self, key: &str) -> Option<Arc<Node>> {
         let owner = self.table().owner(key_slot(key))?;
         Some(self.node(&owner))
     }
 
-    /// Every node that there may be connections to.
+    /// Returns every node that may have open connections.
     pub(crate) fn cached_nodes(&self) -> Vec<Arc<Node>> {
         self.table().nodes.values().cloned().collect()
     }
 
-    /// The connections to a node.
+    /// Returns the connection pool for `address`, creating it if necessary.
     pub fn node(&self, address: &Address) -> Arc<Node> {
         if let Some(node) = self.table().nodes.get(address) {
             return Arc::clone(node);
@@ -330,7 +326,7 @@ impl Cluster {
         self.table.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Who has a slot; looks at the layout when nobody is known.
+    /// Returns the owner of `slot`, refreshing the slot map if it has none.
     async fn owner(self: &Arc<Self>, slot: u16, deadline: Instant) -> Result<Address, CommandError> {
         let (known, generation) = {
             let table = self.table();
@@ -383,7 +379,7 @@ impl Cluster {
                 _ => return RetryAction::Done,
             },
             Err(CommandError::Rejected(server_error)) => server_error,
-            // Another server may have its address by now, with another login, or of another kind.
+            // This includes login and mode errors: the address may belong to another server by now.
             Err(CommandError::NotSent(_)) => return RetryAction::Refresh,
             Err(CommandError::Unknown(_)) => {
                 self.refresh_in_background(queried);
@@ -401,13 +397,13 @@ impl Cluster {
                 RetryAction::Redirect { to, asking }
             }
             "TRYAGAIN" => RetryAction::Backoff,
-            // A former master that starts again refuses for as long as it loads.
+            // A restarted former master replies `LOADING` instead of redirecting.
             "CLUSTERDOWN" | "MASTERDOWN" | "READONLY" | "LOADING" => RetryAction::Refresh,
             _ => RetryAction::Done,
         }
     }
 
-    /// Where a `MOVED` or `ASK` sends us: its third word. Without a host it is the one that was asked.
+    /// Parses the target of `MOVED` or `ASK`. An empty host means the node that replied.
     fn redirect_target(&self, server_error: &ServerError, queried: &Address) -> Option<Address> {
         let mut to = server_error.message.split_whitespace().nth(2).and_then(Address::parse)?;
         if to.host.is_empty() {
@@ -416,16 +412,16 @@ impl Cluster {
         Some(self.mappings.map_address(to))
     }
 
-    /// Looks at the layout while others go on.
     fn refresh_in_background(self: &Arc<Self>, trigger: &Address) {
-        tracing::debug!(node = %trigger, "looks at the layout of the cluster");
+        tracing::debug!(node = %trigger, "refreshing cluster slot map");
         let generation = self.table().generation;
         drop(self.refresh_slots(generation));
     }
 
-    /// Learns the layout anew, unless somebody has done so since generation `seen`. There is one look at a time: during an
-    /// outage each takes long, and comes to nothing for all who wait alike. It goes on when nobody waits for it any more:
-    /// the next request profits.
+    /// Refreshes the slot map unless it is already newer than `generation`.
+    ///
+    /// Callers share one refresh, because during an outage each attempt is slow and fails in the
+    /// same way. The refresh continues if all callers time out, so later requests benefit from it.
     fn refresh_slots(self: &Arc<Self>, generation: u64) -> BoxFuture<'static, Result<(), RedisClientError>> {
         let mut refresh_state = self.refresh_state();
         if self.table().generation != generation {
@@ -440,20 +436,22 @@ impl Cluster {
             receiver.map(move |receiver| receiver.unwrap_or_else(|_| cancelled())).boxed().shared();
         let last_finished = refresh_state.last_finished;
         refresh_state.in_flight = Some(in_flight.clone());
-        // A runtime that has ended drops the task at once.
+        // Unlock first: a stopped runtime drops the task immediately, and the guard takes this
+        // lock.
         drop(refresh_state);
         let guard = RefreshGuard(Arc::clone(self));
         self.dialer.runtime.spawn(async move {
             let refreshed = guard.0.run_refresh(last_finished).await;
             drop(guard);
-            // Nobody may be waiting any more.
+            // All callers may have timed out.
             let _ = sender.send(refreshed);
         });
         in_flight.boxed()
     }
 
-    /// Several nodes are asked, and what more than half of them say is taken as soon as they do; if no more answer, what most
-    /// of those say that did: a node that was cut off from the others may tell an old story.
+    /// Replaces the routing table with the slot map that most nodes report.
+    ///
+    /// One node is not enough, because a partitioned node may have a stale map.
     async fn run_refresh(&self, last_finished: Option<Instant>) -> Result<(), RedisClientError> {
         if let Some(last_finished) = last_finished {
             tokio::time::sleep_until(last_finished + MIN_REFRESH_INTERVAL).await;
@@ -523,7 +521,7 @@ impl Cluster {
             failure => failure.into_error(),
         })?;
         SlotMap::parse(reply, address, &self.mappings).ok_or_else(|| {
-            // It answers; what it says may change.
+            // Not a configuration error: slots may still be assigned later.
             RedisClientError::Rejected(format!("CLUSTERDOWN {address} knows no node that serves slots"))
         })
     }

@@ -1,4 +1,4 @@
-//! From settings to connections: what is dialled how, and on which thread connections live.
+//! Builds a client and its I/O runtime from settings.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -15,9 +15,10 @@ use super::servers::{Node, RedisClient, fixed};
 use super::settings::{ConnectionSettings, RedisMode, ResolvedSettings, SettingsError};
 use super::tls::Tls;
 
-/// The thread on which connections live, but for those of threads that [keep their own](crate::keep_connections_here). Were they on the runtime of whoever called first, they would
-/// end with it (an HTTP worker that is stopped at shutdown, say) while an actor elsewhere waits for its
-/// commit, and answers would wait while that caller computes.
+/// The dedicated runtime that drives shared connections.
+///
+/// A connection driven by its first caller's runtime would stall while that caller is busy, and
+/// would close when that runtime stops, even with another thread's commit in flight.
 #[derive(Debug)]
 pub struct IoRuntime(Option<Runtime>);
 
@@ -36,42 +37,42 @@ impl IoRuntime {
 
 impl Drop for IoRuntime {
     fn drop(&mut self) {
-        // Waiting for the thread is forbidden where other tasks run.
+        // A blocking shutdown would panic in an async context.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
     }
 }
 
-/// Servers, and the thread of their connections.
+/// A Redis client together with the resources that it depends on.
 #[derive(Debug)]
 pub struct Deployment {
-    /// The servers that hold the data.
+    /// The client for the data servers.
     pub client: RedisClient,
-    /// Who knows the master, in mode `sentinel`.
+    /// The sentinels, in sentinel mode.
     pub sentinels: Option<Arc<Sentinels>>,
-    /// For a look at any server, whatever it is.
+    /// Connects to any server without checking its mode. Used for diagnostics.
     pub inspection_dialer: Arc<Dialer>,
-    /// What the URLs name.
+    /// The endpoints of the configured URLs.
     pub endpoints: Vec<Endpoint>,
-    /// Ends all connections with it.
+    /// Dropping this closes all shared connections.
     pub io_runtime: IoRuntime,
-    /// See [`Dialer::is_quiet`].
+    /// See [`Dialer::suppress_warnings`].
     pub suppress_warnings: Arc<AtomicBool>,
 }
 
 impl Deployment {
-    /// Nothing is connected yet.
+    /// Creates a client that connects on first use.
     ///
     /// # Errors
-    /// When the settings cannot work with any server.
+    /// Fails if the settings are invalid or the I/O thread cannot be started.
     pub fn new(settings: &ConnectionSettings) -> Result<Self, SettingsError> {
         let ResolvedSettings { servers: configured, login, tls, mappings } = settings.resolve()?;
         let (io_runtime, runtime) = IoRuntime::start()?;
         let suppress_warnings = Arc::<AtomicBool>::default();
         let dialer = |login: RedisConnectionInfo, kind: ServerKind, tls: Option<Tls>| {
             Arc::new(Dialer {
-                // `CLIENT SETINFO` (Redis 7.2) is of no use to us, and one right more that its log would miss.
+                // Skip `CLIENT SETINFO` (Redis 7.2), which would need another ACL permission.
                 login: login.set_skip_set_lib_name(),
                 client_name: client_name(&settings.client_name),
                 tls,
@@ -138,7 +139,7 @@ impl Deployment {
     }
 }
 
-/// Nodes of a cluster and sentinels tell of each other by address.
+/// Rejects Unix sockets: cluster nodes and sentinels announce each other by TCP address.
 fn tcp(endpoint: Endpoint) -> Result<Address, SettingsError> {
     match endpoint {
         Endpoint::Tcp(address) => Ok(address),
@@ -148,7 +149,7 @@ fn tcp(endpoint: Endpoint) -> Result<Address, SettingsError> {
     }
 }
 
-/// A name that `CLIENT SETNAME` takes: printable ASCII without spaces.
+/// Replaces the characters that `CLIENT SETNAME` rejects.
 fn client_name(name: &str) -> String {
     let printable = |character: char| if character.is_ascii_graphic() { character } else { '-' };
     name.chars().map(printable).collect()

@@ -1,4 +1,4 @@
-//! Opening one connection: socket, TLS, login, and a look at whether the server is of the configured kind.
+//! Opens a connection: socket, TLS, authentication and a check of the server's mode.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -24,14 +24,14 @@ use super::values::text;
 use crate::error::RedisClientError;
 use crate::words::SettingNameStyle;
 
-/// How many requests may wait for the socket. redis-rs' default of 50 is less than the groups that share a
+/// Send queue capacity. The redis-rs default of 50 is too small when many groups share a
 /// connection.
 const MAX_QUEUED_REQUESTS: usize = 1024;
 
-/// Where a server listens.
+/// The socket address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Endpoint {
-    /// A TCP port, with TLS or without as the [`Dialer`] says.
+    /// A TCP address, with or without TLS.
     Tcp(Address),
     /// A Unix socket.
     Unix(PathBuf),
@@ -46,65 +46,61 @@ impl std::fmt::Display for Endpoint {
     }
 }
 
-/// What a server has to be.
+/// The kind of server that a dialer accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerKind {
-    /// One that holds data, and no part of a cluster.
+    /// A data server outside a cluster.
     Standalone,
-    /// The same, and a master.
+    /// A standalone server in the master role, as announced by sentinels.
     Master,
     /// A node of a cluster.
     ClusterNode,
     /// A sentinel.
     Sentinel,
-    /// Whatever it is: somebody wants to look at it.
+    /// Any server.
     Any,
 }
 
-/// How connections to servers of one sort are opened.
+/// Opens connections to one kind of server.
 #[derive(Debug)]
 pub struct Dialer {
     /// User, password and database.
     pub login: RedisConnectionInfo,
-    /// What `CLIENT LIST` shows.
+    /// The name shown by `CLIENT LIST`.
     pub client_name: String,
-    /// `None`: in clear.
+    /// `None` for plaintext connections.
     pub tls: Option<Tls>,
-    /// How long one attempt may take.
+    /// Time limit for one connection attempt.
     pub connect_timeout: Duration,
-    /// Where connections live, whoever asked for them first.
+    /// The runtime that drives shared connections.
     pub runtime: Handle,
-    /// What the servers have to be.
+    /// Servers of any other kind are rejected.
     pub kind: ServerKind,
-    /// What servers that hold data are given, so that the first call of a script is sent once, as a hash.
+    /// Lua scripts to preload on data servers.
     pub scripts: Vec<&'static str>,
-    /// Every connection asks what the server calls it, so that what blocks on it can be ended ([`Servers::unblock`]).
-    ///
-    /// [`Servers::unblock`]: crate::Servers::unblock
+    /// Whether to fetch `CLIENT ID`, which `CLIENT UNBLOCK` needs.
     pub fetch_client_id: bool,
-    /// Failures to connect are told by whoever asks for the connection, and not on the log: while somebody looks whether
-    /// everything is there, one sentence is enough.
+    /// Suppresses the warning for failed attempts while the caller reports them itself.
     pub suppress_warnings: Arc<AtomicBool>,
-    /// How settings are called in what people are told.
+    /// How errors spell setting names.
     pub name_style: SettingNameStyle,
-    /// Who was found where a server hung up on us, by address, until a connection comes about there.
+    /// Recent probe results. A successful connection clears the entry for its address.
     pub(crate) probe_cache: Mutex<HashMap<Address, CachedProbe>>,
 }
 
-/// A connection that was opened.
+/// A newly opened connection.
 pub(crate) struct Established {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) driver: Driver,
-    /// What the server calls it (`CLIENT ID`); unknown to a user who may not ask.
+    /// `None` if `CLIENT ID` was not requested or was denied.
     pub(crate) client_id: Option<i64>,
 }
 
-/// The task that reads and writes a connection's socket; ends with the last user of the connection.
+/// The task that performs a connection's socket I/O. Aborted on drop.
 #[derive(Debug)]
 pub(crate) struct Driver(JoinHandle<()>);
 
 impl Driver {
-    /// Whether the connection is over.
     pub(crate) fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
@@ -117,7 +113,7 @@ impl Drop for Driver {
 }
 
 impl Dialer {
-    /// Opens a connection. The caller bounds the time.
+    /// Opens a connection. The caller must apply a timeout.
     pub(crate) async fn dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
         self.try_to_dial(endpoint).await.map_err(|error| match error {
             RedisClientError::Misconfigured(what) => {
@@ -135,7 +131,8 @@ impl Dialer {
                 self.probe_cache().remove(address);
                 Ok(established)
             }
-            // redis-rs hangs up on an answer that it does not understand, and does not always say so.
+            // redis-rs closes the connection on a reply that it cannot parse, sometimes without
+            // saying so.
             Err(RedisClientError::Unavailable(reason)) if reason.contains(HUNG_UP) => Err(self
                 .diagnose_peer(address, endpoint)
                 .await
@@ -148,13 +145,13 @@ impl Dialer {
         }
     }
 
-    /// Looks who it is that hangs up on us; `None`: nobody who could be told from a Redis.
+    /// Probes the peer to explain a failed attempt. Returns `None` if the probe is inconclusive.
     async fn diagnose_peer(&self, address: &Address, endpoint: &Endpoint) -> Option<RedisClientError> {
         let cached = self.probe_cache().get(address).filter(|probed| probed.is_fresh()).cloned();
         let result = match cached {
             Some(probed) => probed.result,
             None => {
-                // The rest is for the way there.
+                // A quarter of the limit is reserved for connecting.
                 let time_limit = self.connect_timeout / 4;
                 let probed = timeout(time_limit, self.probe(address, endpoint, time_limit * 3 / 4)).await;
                 let result = match probed {
@@ -191,8 +188,8 @@ impl Dialer {
         let Some(tls) = &self.tls else {
             return Ok(stranger::probe(socket, time_limit).await.unwrap_or(ProbeResult::Inconclusive));
         };
-        // With TLS 1.3 a server refuses our certificate after the handshake, while we are writing already: the alert that
-        // says so is lost with the failed write, and is heard by reading alone, which this begins with.
+        // A TLS 1.3 server rejects a client certificate after the handshake, and a failed write
+        // loses the alert. The probe reads first, so it receives the alert.
         let stream = tls.wrap(&address.host, socket, endpoint).await?;
         match stranger::probe(stream, time_limit).await.map_err(RedisError::from) {
             Ok(result) => Ok(result),
@@ -225,8 +222,9 @@ impl Dialer {
         Ok(Established { connection, driver, client_id })
     }
 
-    /// A Redis without TLS takes our greeting for the beginning of a command and waits for its end. While nothing comes it is
-    /// looked at in clear.
+    /// Performs the TLS handshake, probing for a plaintext server if it is slow.
+    ///
+    /// A plaintext Redis treats the `ClientHello` as an incomplete command and never replies.
     async fn handshake(
         &self,
         tls: &Tls,
@@ -266,7 +264,7 @@ impl Dialer {
     where
         S: Unpin + AsyncRead + AsyncWrite + Send + 'static,
     {
-        // Timeouts are set per request; redis-rs' own default would cut every answer at 500 ms.
+        // This timeout covers connection setup only. Requests have their own deadlines.
         let config = AsyncConnectionConfig::new()
             .set_response_timeout(Some(self.connect_timeout))
             .set_connection_timeout(None)
@@ -276,12 +274,10 @@ impl Dialer {
         Ok((connection, Driver(tokio::spawn(driver))))
     }
 
-    /// Gives the connection its name and the server the scripts, so that the first commit after a restart of
-    /// either is sent once, as a hash and arguments; and looks whether the server is what it has to be. What the
-    /// server refuses here (it may be loading, or the user not be allowed to) shows again, and clearer, in the
-    /// first call that needs it.
+    /// Names the connection, preloads scripts and checks the server's mode. Returns the client ID.
     ///
-    /// Returns what the server calls the connection, if it tells.
+    /// Most error replies (`LOADING`, `NOPERM`) are ignored here. The first command that is
+    /// affected reports them with more context.
     async fn initialize(
         &self,
         connection: &mut MultiplexedConnection,
@@ -306,7 +302,7 @@ impl Dialer {
             .query_async(connection)
             .await
             .map_err(|error| connect_error(&error, endpoint, self))?;
-        // A greeting that begins like Redis' OK is taken for the answer to something, and what follows knows no command at all.
+        // Protocols such as POP3 greet with `+OK` and reply `-ERR` to everything else.
         let is_generic_error = |reply: &RedisResult<Value>| {
             reply.as_ref().is_err_and(|error| {
                 server_code(error).as_deref() == Some("ERR")
@@ -344,7 +340,7 @@ impl Dialer {
         Ok(client_id)
     }
 
-    /// Refuses a server of another kind than the configuration says.
+    /// Rejects a server whose mode differs from the configured one.
     fn check_mode(&self, info: &str, endpoint: &Endpoint) -> Result<(), RedisClientError> {
         let field = |name: &str| {
             info.lines().find_map(|line| line.strip_prefix(name)).and_then(|rest| rest.strip_prefix(':'))
@@ -386,13 +382,13 @@ impl Dialer {
 /// What is said of a connection that ended before anything was understood.
 const HUNG_UP: &str = ": it hung up";
 
-/// What a Redis says that has reached `maxclients`.
+/// Part of the error reply of a server that has reached `maxclients`.
 const MAX_CLIENTS_MESSAGE: &str = "max number of clients";
 
 /// What is said of whoever does not answer like a Redis.
 const NOT_REDIS: &str = "not in the language of Redis";
 
-/// What somebody says to a command that Redis answers with `OK`: an echo of our own words, or a greeting that begins like it.
+/// Flattens a reply to text for an error message.
 fn reply_text(reply: &Value) -> String {
     match reply {
         Value::Array(items) => items.iter().map(reply_text).collect::<Vec<_>>().join(" "),
@@ -412,7 +408,7 @@ fn another_service(endpoint: &Endpoint, message: Option<&str>) -> RedisClientErr
     ))
 }
 
-/// Why no connection came about.
+/// Classifies a failed connection attempt.
 fn connect_error(error: &RedisError, endpoint: &Endpoint, dialer: &Dialer) -> RedisClientError {
     let code = server_code(error);
     if code.is_none() && error.kind() != ErrorKind::AuthenticationFailed {

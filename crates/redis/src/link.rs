@@ -1,11 +1,10 @@
-//! One connection to Redis that comes back by itself, and says of every failure whether the request can
-//! have been carried out.
+//! A reconnecting connection that reports whether a failed command may have been executed.
 //!
-//! It stands on redis-rs' [`MultiplexedConnection`], not on its `ConnectionManager`, for three reasons
-//! (redis 1.8.1): the manager's errors do not tell a failed attempt to connect (certainly not sent) from a
-//! failed request (perhaps carried out); an attempt that failed for another reason than I/O, such as a wrong
-//! password, is kept and returned for ever; and a connection on which requests time out is kept until TCP
-//! gives up on it, a quarter of an hour after a host vanished. Neither of the two sends a request again.
+//! It wraps [`MultiplexedConnection`] instead of the redis-rs `ConnectionManager`, which in version
+//! 1.8.1 (ADR 0009):
+//! - does not distinguish a failed connect (not sent) from a failed request (outcome unknown),
+//! - caches non-I/O connect errors, such as a wrong password, forever, and
+//! - keeps an unresponsive connection until TCP times out after about 15 minutes.
 
 use std::fmt;
 use std::io;
@@ -30,20 +29,19 @@ use crate::error::RedisClientError;
 use crate::meter;
 use crate::words::SettingNameStyle;
 
-/// What has less time left is not sent: its answer would come too late, and count as a broken connection for everybody.
+/// Commands with less time left are not sent: their timeout would close a shared connection.
 const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);
 
-/// How long an answer is looked for that has not been found in time: where the thread of the connection stood still, it may lie there unread.
+/// Extra wait after a deadline. If the I/O thread was paused, the reply may already have arrived.
 const REPLY_GRACE: Duration = Duration::from_millis(5);
 
-/// redis-rs' own limit, which would not look again: [`in_time`] sets the one that counts.
+/// Disables the redis-rs response timeout in favour of [`await_reply`].
 const DISABLED_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long a failed attempt to connect stands for the next ones, give or take half of it: a server that is
-/// away or refuses must not get a connection for every request, nor all coordinators' at the same moment.
+/// How long a connect error is cached. Jittered by 50% so that clients do not reconnect together.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Waits for an answer until `deadline`, and looks for it once more.
+/// Awaits `request` until `deadline` plus [`REPLY_GRACE`].
 async fn await_reply<T>(deadline: Instant, request: impl Future<Output = RedisResult<T>>) -> RedisResult<T> {
     let mut request = pin!(request);
     if let Ok(reply) = timeout_at(deadline, &mut request).await {
@@ -115,7 +113,7 @@ impl CommandError {
     }
 }
 
-/// How long a request may take until it leaves, and how long its answer is waited for.
+/// The deadlines for sending a request and for receiving its reply.
 #[derive(Clone, Copy)]
 pub struct Deadlines<'a> {
     deadline: Instant,
@@ -123,9 +121,11 @@ pub struct Deadlines<'a> {
 }
 
 impl<'a> Deadlines<'a> {
-    /// What has not left while `leaves_within` tells more than zero is not sent; answers are waited for until `deadline`.
-    /// It is asked again at the last moment, so that it may go by another clock than ours, one that goes on while the machine
-    /// sleeps.
+    /// Sends only while `send_budget` returns more than zero, and awaits the reply until
+    /// `deadline`.
+    ///
+    /// The budget is checked again just before sending, so it can use a clock that keeps running
+    /// while the machine is suspended.
     pub fn with_send_budget(
         send_budget: &'a (dyn Fn() -> Duration + Send + Sync),
         deadline: Instant,
@@ -133,13 +133,13 @@ impl<'a> Deadlines<'a> {
         Deadlines { deadline, send_budget: Some(send_budget) }
     }
 
-    /// Until when answers are waited for.
+    /// Returns the deadline for the reply.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
 
-    /// Until when it has to have left, as things are now; `None`: it must not any more.
+    /// Returns the deadline for sending, or `None` if the send budget is exhausted.
     fn send_deadline(&self) -> Option<Instant> {
         let Some(send_budget) = self.send_budget else { return Some(self.deadline) };
         let remaining = send_budget();
@@ -159,12 +159,12 @@ impl fmt::Debug for Deadlines<'_> {
     }
 }
 
-/// Which server a link leads to.
+/// The server to connect to.
 #[derive(Clone, Debug)]
 pub enum Target {
-    /// Always this one.
+    /// A fixed endpoint.
     Server(Endpoint),
-    /// Whichever is the master when a connection is made.
+    /// The current master, resolved on every connection attempt.
     Master(Arc<Sentinels>),
 }
 
@@ -177,9 +177,8 @@ impl fmt::Display for Target {
     }
 }
 
-/// One connection, made when it is first needed and made anew when it broke.
+/// A connection that is opened on first use and reopened after a failure.
 pub struct Connection {
-    /// Where its connection lives.
     runtime: Handle,
     dialer: Arc<Dialer>,
     target: Target,
@@ -189,9 +188,9 @@ pub struct Connection {
 #[derive(Default)]
 struct Inner {
     state: State,
-    /// Connections made so far; numbers them.
+    /// Number of connections opened so far.
     generation: u64,
-    /// The failure to connect has been logged; the next ones are the same news.
+    /// Limits the warning to one per outage.
     failure_logged: bool,
 }
 
@@ -199,12 +198,12 @@ struct Inner {
 enum State {
     #[default]
     Unconnected,
-    /// The last attempt failed; until then it answers for everybody who comes.
+    /// The last attempt failed. Callers receive its error until the backoff ends.
     Failed {
         error: RedisClientError,
         until: Instant,
     },
-    /// One attempt for everybody who waits; it goes on when a caller's time is up.
+    /// All callers share one attempt, which continues if they time out.
     Connecting(Attempt),
     Connected(Active),
 }
@@ -214,13 +213,10 @@ type Attempt = Shared<BoxFuture<'static, Result<Active, RedisClientError>>>;
 #[derive(Clone)]
 struct Active {
     connection: MultiplexedConnection,
-    /// Shared by the slot and every request under way: a connection that was given up ends with its last
-    /// request, also when the server never answers.
+    /// Shared with in-flight requests, so a discarded connection closes after the last of them.
     driver: Arc<Driver>,
-    /// Where it leads.
     endpoint: Endpoint,
     generation: u64,
-    /// What the server calls it.
     client_id: Option<i64>,
 }
 
@@ -231,32 +227,30 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// A link that is not connected yet.
+    /// Creates a connection without opening it.
     pub fn new(dialer: Arc<Dialer>, target: Target) -> Self {
         Connection { runtime: dialer.runtime.clone(), dialer, target, inner: Mutex::default() }
     }
 
-    /// The same, on a runtime of its own.
+    /// Like [`Connection::new`], but driven by `runtime`.
     pub(crate) fn on_runtime(runtime: Handle, dialer: Arc<Dialer>, target: Target) -> Self {
         Connection { runtime, ..Connection::new(dialer, target) }
     }
 
-    /// Where it leads.
     pub(crate) fn target(&self) -> &Target {
         &self.target
     }
 
-    /// How settings are called in what people are told.
     pub(crate) fn name_style(&self) -> SettingNameStyle {
         self.dialer.name_style
     }
 
-    /// Makes sure that there is a connection, or says why there is none.
+    /// Opens the connection unless it is already open.
     pub async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
         self.ready(deadline.into()).await.map(|_| ()).map_err(CommandError::into_error)
     }
 
-    /// A failure to connect no longer stands for the next request.
+    /// Lets the next request reconnect immediately after a failed attempt.
     pub fn reset_backoff(&self) {
         let mut inner = self.inner();
         if matches!(inner.state, State::Failed { .. }) {
@@ -264,7 +258,7 @@ impl Connection {
         }
     }
 
-    /// Gives up a connection that leads elsewhere than to `endpoint`; `true` if there was one.
+    /// Disconnects if connected to anything but `endpoint`. Returns whether it disconnected.
     pub fn disconnect_unless(&self, endpoint: &Endpoint) -> bool {
         let mut inner = self.inner();
         let elsewhere = matches!(&inner.state, State::Connected(active) if active.endpoint != *endpoint);
@@ -274,15 +268,14 @@ impl Connection {
         elsewhere
     }
 
-    /// Sends one command and waits for its answer until `deadline`.
+    /// Sends one command and awaits its reply until `deadline`.
     pub async fn command(self: &Arc<Self>, command: &Cmd, deadline: Instant) -> Result<Value, CommandError> {
         let (active, mut connection) = self.ready(deadline.into()).await?;
         let reply = await_reply(deadline, command.query_async::<Value>(&mut connection)).await;
         self.classify(&active, reply)
     }
 
-    /// Sends several commands at once and waits for all answers as long as is asked. One that the server refuses is in
-    /// its place in the list.
+    /// Sends a pipeline and returns one reply or server error per command.
     pub async fn pipeline(
         self: &Arc<Self>,
         commands: &[Cmd],
@@ -303,10 +296,11 @@ impl Connection {
             .collect())
     }
 
-    /// What the server calls the connection that there is now, if there is one.
+    /// Returns the `CLIENT ID` of the open connection.
     pub(crate) fn client_id(&self) -> Option<i64> {
         match &self.inner().state {
-            // Ids begin anew when a server does.
+            // A restarted server reuses IDs, so a closed connection's ID may belong to another
+            // client.
             State::Connected(active) if !active.driver.is_finished() => active.client_id,
             _ => None,
         }
@@ -350,7 +344,7 @@ impl Connection {
     }
 
     fn server_error(&self, active: &Active, error: &RedisError) -> ServerError {
-        // A master that became a replica: the address may lead to the new one by now.
+        // The master was demoted. Reconnecting may reach the new one.
         if is_read_only(error) {
             self.disconnect(active);
         }
@@ -358,7 +352,7 @@ impl Connection {
         ServerError { code, message: server_text(error), name_style: self.name_style() }
     }
 
-    /// The connection, made if there is none.
+    /// Returns the open connection, connecting first if necessary.
     async fn active(self: &Arc<Self>) -> Result<Active, RedisClientError> {
         let attempt = {
             let mut inner = self.inner();
@@ -380,7 +374,7 @@ impl Connection {
         attempt.await
     }
 
-    /// Boxed, because sentinels are asked through a link too.
+    /// Boxed because it is recursive: resolving the master uses connections to the sentinels.
     fn attempt(self: Arc<Self>) -> BoxFuture<'static, Result<Active, RedisClientError>> {
         async move { self.connect_once().await }.boxed()
     }
@@ -417,7 +411,7 @@ impl Connection {
         }
     }
 
-    /// `named`: the master that the sentinels have named for this attempt.
+    /// Stores the resolved master in `named`, so that it is known even if the attempt times out.
     async fn dial(&self, named: &mut Option<Address>) -> Result<(Established, Endpoint), RedisClientError> {
         let endpoint = match &self.target {
             Target::Server(endpoint) => endpoint.clone(),
@@ -430,11 +424,11 @@ impl Connection {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the next request use a new connection; those under way on this one run to their end.
+    /// Makes the next request reconnect. In-flight requests are unaffected.
     fn disconnect(&self, active: &Active) {
         let mut inner = self.inner();
         if matches!(&inner.state, State::Connected(current) if current.generation == active.generation) {
-            tracing::debug!(address = %active.endpoint, "gives up a connection");
+            tracing::debug!(address = %active.endpoint, "discarding redis connection");
             inner.state = State::Unconnected;
         }
     }
@@ -463,7 +457,7 @@ fn perhaps_mapped(error: RedisClientError, named: Option<Address>) -> RedisClien
     }
 }
 
-/// The end of an attempt whose runtime ended under it, with the store.
+/// Handles a connection attempt that was cancelled by the shutdown of its runtime.
 fn runtime_stopped(connection: &Weak<Connection>) -> Result<Active, RedisClientError> {
     if let Some(connection) = connection.upgrade() {
         connection.inner().state = State::Unconnected;

@@ -1,4 +1,4 @@
-//! Finding the master through sentinels (protocol 12, `redis.mode = sentinel`).
+//! Master discovery through Redis Sentinel.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -16,8 +16,7 @@ use super::servers::Node;
 use super::values::text;
 use crate::error::RedisClientError;
 
-/// How often a connected store asks whether its master is still the master: a server that was replaced while nobody
-/// could reach it goes on taking writes until it hears of it.
+/// How often to poll for a failover. A replaced master accepts writes until it learns of it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The sentinels of one master.
@@ -25,13 +24,12 @@ pub struct Sentinels {
     connections: Vec<Arc<Connection>>,
     master: String,
     mappings: NodeMappings,
-    /// How long one sentinel's answer is waited for.
     query_timeout: Duration,
-    /// The master that was named last, for people.
+    /// Only used in error messages.
     last_master: Mutex<Option<Address>>,
 }
 
-/// What one sentinel says.
+/// One sentinel's reply to the query for the master's address.
 enum Vote {
     Master(Address),
     Unknown,
@@ -55,7 +53,7 @@ impl fmt::Display for Sentinels {
 }
 
 impl Sentinels {
-    /// Sentinels that are asked through `links` for the master of this name.
+    /// Creates a resolver for the master named `master`.
     pub fn new(
         connections: Vec<Arc<Connection>>,
         master: String,
@@ -65,9 +63,11 @@ impl Sentinels {
         Sentinels { connections, master, mappings, query_timeout, last_master: Mutex::default() }
     }
 
-    /// Where the master is reached. All sentinels are asked at once, and the address that more than half of them name is
-    /// taken as soon as they do: one that was cut off with a replaced master must not lead us there. If no more
-    /// answer, what most of those name that did.
+    /// Returns the address of the current master.
+    ///
+    /// All sentinels are queried concurrently, because a partitioned one may report a former
+    /// master. An absolute majority decides immediately. Otherwise the most frequent reply wins, so
+    /// this is not a quorum guarantee.
     pub async fn master(&self) -> Result<Address, RedisClientError> {
         let mut pending: FuturesUnordered<_> =
             self.connections.iter().map(|connection| self.query(connection)).collect();
@@ -89,7 +89,7 @@ impl Sentinels {
                 Vote::Failed(error) => last_error = worse(last_error, error),
             }
         }
-        // The first one of several with the same number of votes.
+        // On a tie, the address reported first wins.
         let elected = votes.into_iter().rev().max_by_key(|(_, count)| *count).map(|(address, _)| address);
         match (elected, last_error) {
             (Some(address), _) => {
@@ -111,7 +111,7 @@ impl Sentinels {
         }
     }
 
-    /// What each of them answers to `SENTINEL question` about the master, by its address. All are asked at once.
+    /// Sends `SENTINEL <subcommand> <master>` to all sentinels. Returns each address and reply.
     pub async fn query_all(&self, subcommand: &str) -> Vec<(String, Result<Value, RedisClientError>)> {
         let mut command = ::redis::cmd("SENTINEL");
         command.arg(subcommand).arg(&self.master);
@@ -123,7 +123,7 @@ impl Sentinels {
         join_all(self.connections.iter().map(query)).await
     }
 
-    /// Where a server that a replica's master knows by this address is reached from here.
+    /// Applies the node mappings to an announced address.
     pub fn map_address(&self, announced: Address) -> Address {
         self.mappings.map_address(announced)
     }
@@ -150,8 +150,7 @@ impl Sentinels {
         }
     }
 
-    /// Looks from time to time whether the master has changed, and gives up connections to the former one. Ends
-    /// when the connections are gone.
+    /// Closes connections to the former master after a failover. Runs until `master` is dropped.
     pub(crate) async fn watch(sentinels: Weak<Self>, master: Weak<Node>) {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
@@ -162,7 +161,7 @@ impl Sentinels {
             let moved =
                 node.connections().filter(|connection| connection.disconnect_unless(&elected)).count();
             if moved > 0 {
-                tracing::info!(address = %elected, "redis has another master");
+                tracing::info!(address = %elected, "redis master changed");
             }
         }
     }
@@ -172,7 +171,7 @@ fn not_understood() -> RedisClientError {
     RedisClientError::Unexpected("a sentinel's answer was not understood".to_owned())
 }
 
-/// Of two errors the one that somebody has to do something about.
+/// Prefers a configuration error, because it needs the operator's attention.
 fn worse(last_master: Option<RedisClientError>, other: RedisClientError) -> Option<RedisClientError> {
     match last_master {
         Some(last_master @ RedisClientError::Misconfigured(_)) => Some(last_master),

@@ -1,4 +1,4 @@
-//! The servers behind the store: one, or the nodes of a cluster. Whoever sends a command names its key and nothing else.
+//! The client, which routes commands by key in any deployment mode.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,20 +14,20 @@ use super::home::{self, LocalRuntime};
 use super::link::{CommandError, Connection, Deadlines, Reply, Target};
 use crate::error::RedisClientError;
 
-/// Connections for commits that wait for replicas: each is blocked while one of them waits.
+/// Minimum pool size for [`ConnectionRole::Durable`].
 const DURABLE_CONNECTIONS: usize = 8;
 
-/// Which connection of a server a command goes through.
+/// Selects which of a server's connections carries a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionRole {
-    /// Critical sections and what belongs to them.
+    /// Short, latency-sensitive commands.
     Default,
-    /// What people read: a large answer delays no commit.
+    /// Reads whose large replies must not delay other commands.
     Monitoring,
-    /// Commits that wait for replicas; a wait blocks its connection.
+    /// Writes followed by `WAIT`, which blocks the connection.
     Durable,
-    /// Commands that block, such as `XREADGROUP … BLOCK`: every key has a connection of its own, made when it is first
-    /// needed and closed by [`Servers::end_blocking`].
+    /// Blocking commands such as `XREADGROUP BLOCK`. Each key has its own connection until
+    /// [`close_blocking`](crate::RedisClient::close_blocking) is called.
     Blocking,
 }
 
@@ -35,20 +35,19 @@ pub enum ConnectionRole {
 #[derive(Debug)]
 pub struct Node {
     pool: Vec<Arc<Connection>>,
-    /// Of threads that keep connections, by their number.
+    /// Indexed by thread ID.
     thread_local: Mutex<HashMap<usize, Arc<Connection>>>,
     monitoring: Arc<Connection>,
     durable: Vec<Arc<Connection>>,
-    /// By key.
+    /// Indexed by Redis key.
     blocking: Mutex<HashMap<String, Arc<Connection>>>,
     dialer: Arc<Dialer>,
     target: Target,
-    /// The last wait for replicas of this server came short: the next ones only look whether they are back.
     replicas_lagging: AtomicBool,
 }
 
 impl Node {
-    /// Connections that are made when they are first needed.
+    /// Creates a pool whose connections open on first use.
     pub fn new(dialer: &Arc<Dialer>, target: &Target, connections: usize) -> Self {
         let connection = || Arc::new(Connection::new(Arc::clone(dialer), target.clone()));
         let create_pool = |count| (0..count).map(|_| connection()).collect();
@@ -64,7 +63,7 @@ impl Node {
         }
     }
 
-    /// All calls of one thread that concern one key go through one connection of a lane.
+    /// Picks a connection. The choice is stable for a given thread, role and key.
     pub fn connection(&self, role: ConnectionRole, key: &str) -> Arc<Connection> {
         let connections = match role {
             ConnectionRole::Default => match home::local_runtime() {
@@ -101,7 +100,7 @@ impl Node {
         self.blocking.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends the command that blocks on a key's connection of [`Lane::Blocking`], if one does.
+    /// Interrupts the blocking command on `key`. Returns whether there was one.
     pub(crate) async fn unblock(&self, key: &str, deadline: Instant) -> Result<bool, CommandError> {
         let blocked = self.blocking().get(key).and_then(|connection| connection.client_id());
         let Some(id) = blocked else { return Ok(false) };
@@ -111,17 +110,16 @@ impl Node {
         Ok(reply == Value::Int(1))
     }
 
-    /// Forgets the connection of [`Lane::Blocking`] that a key has.
     pub(crate) fn close_blocking(&self, key: &str) {
         self.blocking().remove(key);
     }
 
-    /// Whether the last wait for its replicas came short.
+    /// Whether too few replicas confirmed the last `WAIT` on this server.
     pub fn replicas_lagging(&self) -> &AtomicBool {
         &self.replicas_lagging
     }
 
-    /// All of them.
+    /// Returns the connections of all roles.
     pub fn connections(&self) -> impl Iterator<Item = Arc<Connection>> {
         let mut others: Vec<_> = self.blocking().values().cloned().collect();
         others.extend(self.thread_local.lock().unwrap_or_else(PoisonError::into_inner).values().cloned());
@@ -129,18 +127,17 @@ impl Node {
     }
 }
 
-/// The servers behind the store.
+/// Sends commands to the server that owns their key.
 #[derive(Debug)]
 pub enum RedisClient {
-    /// One server, or whichever is the master.
+    /// A standalone server or the master behind sentinels.
     Single(Arc<Node>),
     /// The nodes of a cluster.
     Cluster(Arc<Cluster>),
 }
 
 impl RedisClient {
-    /// Sends commands that concern one key at once, and waits for their answers until `deadline`. One that the server
-    /// refuses is in its place in the list.
+    /// Sends a pipeline on one key and returns one reply or server error per command.
     pub async fn pipeline(
         &self,
         role: ConnectionRole,
@@ -154,9 +151,10 @@ impl RedisClient {
         }
     }
 
-    /// Sends commands about one key that each stand for themselves, at once; in their order, what became of each. Only what
-    /// was certainly not carried out is sent again elsewhere, and never behind a later one that was carried out: the order
-    /// stays.
+    /// Pipelines independent commands on one key and returns the result of each.
+    ///
+    /// A command is resent only if it and all later ones were certainly not executed, so the
+    /// execution order is preserved.
     pub async fn send_independent(
         &self,
         role: ConnectionRole,
@@ -174,7 +172,7 @@ impl RedisClient {
         }
     }
 
-    /// Sends one command and waits for its answer until `deadline`.
+    /// Sends one command and awaits its reply until `deadline`.
     pub async fn command(
         &self,
         role: ConnectionRole,
@@ -192,8 +190,7 @@ impl RedisClient {
         }
     }
 
-    /// Sends commands that each concern a key of their own, and waits for all answers until `deadline`; in the order
-    /// of the commands. One that a server refuses is in its place in the list.
+    /// Pipelines `(key, command)` pairs and returns the replies in the same order.
     pub async fn multi_key_pipeline(
         &self,
         role: ConnectionRole,
@@ -210,7 +207,7 @@ impl RedisClient {
         }
     }
 
-    /// Of `keys` one for every master that is known, and that holds it; the first one if there is one server.
+    /// Picks one of `keys` for each known master.
     pub fn one_key_per_master(&self, keys: impl Iterator<Item = String>) -> Vec<String> {
         match self {
             RedisClient::Single(_) => keys.take(1).collect(),
@@ -218,7 +215,7 @@ impl RedisClient {
         }
     }
 
-    /// Whether the last wait for replicas of a key's server came short.
+    /// Returns whether too few replicas confirmed the last `WAIT` on the server that owns `key`.
     pub fn replicas_lagging(&self, key: &str) -> bool {
         match self {
             RedisClient::Single(node) => node.replicas_lagging().load(Ordering::Relaxed),
@@ -228,7 +225,7 @@ impl RedisClient {
         }
     }
 
-    /// Remembers what the last wait for replicas of a key's server has come to.
+    /// Records the result of a `WAIT` on the server that owns `key`.
     pub fn set_replicas_lagging(&self, key: &str, lagging: bool) {
         match self {
             RedisClient::Single(node) => node.replicas_lagging().store(lagging, Ordering::Relaxed),
@@ -240,16 +237,17 @@ impl RedisClient {
         }
     }
 
-    /// Ends the command that blocks on a key's connection of [`Lane::Blocking`], as if its time were over; `false` if none
-    /// does (yet: a command may be on its way).
+    /// Interrupts the blocking command on `key` as if it had timed out.
+    ///
+    /// Returns `false` if no command is blocked, which includes one that is still in transit.
     ///
     /// # Errors
-    /// When a server does not answer, or does not let this user do it (`CLIENT|UNBLOCK`); the command ends in its own time.
+    /// Fails if the server is unavailable or denies `CLIENT UNBLOCK`.
     pub async fn unblock(&self, key: &str, deadline: Instant) -> Result<bool, CommandError> {
         match self {
             RedisClient::Single(node) => node.unblock(key, deadline).await,
             RedisClient::Cluster(cluster) => {
-                // A node that is away must not keep the others from being asked.
+                // Try every node even if one is down.
                 let (mut unblocked, mut last_error) = (false, None);
                 for node in cluster.cached_nodes() {
                     match node.unblock(key, deadline).await {
@@ -265,7 +263,7 @@ impl RedisClient {
         }
     }
 
-    /// Closes the connection of [`Lane::Blocking`] that a key has, as soon as no command is under way on it.
+    /// Closes the blocking connection for `key` once its in-flight command completes.
     pub fn close_blocking(&self, key: &str) {
         match self {
             RedisClient::Single(node) => node.close_blocking(key),
@@ -275,14 +273,14 @@ impl RedisClient {
         }
     }
 
-    /// Failures to connect no longer stand for the next requests.
+    /// Lets the next requests reconnect immediately after failed attempts.
     pub fn reset_backoff(&self) {
         if let RedisClient::Single(node) = self {
             node.connections().for_each(|connection| connection.reset_backoff());
         }
     }
 
-    /// Connects to every master, or says what keeps it from that.
+    /// Connects to every master.
     pub async fn connect(&self, deadline: Instant) -> Result<(), RedisClientError> {
         match self {
             RedisClient::Single(node) => node.connection(ConnectionRole::Default, "").connect(deadline).await,
@@ -291,7 +289,7 @@ impl RedisClient {
     }
 }
 
-/// The answers to so many commands; those that lack are unknown.
+/// Returns exactly `count` results, treating missing replies as unknown outcomes.
 pub(crate) fn pad_replies(replies: Vec<Reply>, count: usize) -> Vec<Result<Value, CommandError>> {
     let missing =
         || Err(CommandError::Unknown(RedisClientError::Unexpected("fewer answers than commands".to_owned())));
@@ -299,7 +297,6 @@ pub(crate) fn pad_replies(replies: Vec<Reply>, count: usize) -> Vec<Result<Value
     replies.chain(std::iter::repeat_with(missing)).take(count).collect()
 }
 
-/// The answer to the only command of a pipeline.
 fn single_reply(replies: Vec<Reply>) -> Result<Value, CommandError> {
     match replies.into_iter().next() {
         Some(Ok(value)) => Ok(value),
@@ -310,7 +307,7 @@ fn single_reply(replies: Vec<Reply>) -> Result<Value, CommandError> {
     }
 }
 
-/// The node of a fixed address.
+/// Creates the pool for a fixed endpoint.
 pub(crate) fn fixed(dialer: &Arc<Dialer>, endpoint: Endpoint, connections: usize) -> Node {
     Node::new(dialer, &Target::Server(endpoint), connections)
 }

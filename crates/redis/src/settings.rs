@@ -1,4 +1,4 @@
-//! How to reach Redis, checked before anything is connected.
+//! Connection settings and their validation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,56 +12,58 @@ use super::dial::Endpoint;
 use super::tls::{Tls, TlsSettings};
 use super::words::SettingNameStyle;
 
-/// Kind of deployment (protocol 12, `redis.mode`).
+/// The kind of Redis deployment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RedisMode {
-    /// One server, possibly with replicas behind it.
+    /// A single master, optionally with replicas.
     Standalone,
-    /// Redis Cluster; the URLs are some of its nodes.
+    /// Redis Cluster. The URLs are seed nodes.
     Cluster,
-    /// The URLs are sentinels.
+    /// Redis Sentinel. The URLs are the sentinels.
     Sentinel {
-        /// The name under which they know the master.
+        /// The master's name in the sentinel configuration.
         master: String,
     },
 }
 
-/// How servers are reached.
+/// Settings for connecting to Redis.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ConnectionSettings {
     /// Kind of deployment.
     pub mode: RedisMode,
-    /// `redis://[user:password@]host[:port][/database]`, `rediss://` for TLS, or `unix:///path`. One; in a cluster some
-    /// of its nodes; or the sentinels, whose user and password are for themselves alone.
+    /// `redis://[user:password@]host[:port][/database]`, `rediss://` for TLS, or `unix:///path`.
+    ///
+    /// Standalone mode takes exactly one. Credentials in a sentinel's URL apply to that sentinel
+    /// only.
     pub urls: Vec<String>,
-    /// The ACL user; goes before the one in the URL.
+    /// The ACL user. Overrides the URL.
     pub username: Option<String>,
-    /// The password; goes before the one in the URL.
+    /// The password. Overrides the URL.
     pub password: Option<String>,
-    /// The database, 0 or more; goes before the one in the URL. A cluster has no other than 0.
+    /// The database number. Overrides the URL. Must be 0 in a cluster.
     pub database: Option<i64>,
-    /// How servers are known, for `rediss://`.
+    /// TLS settings for `rediss://` URLs.
     pub tls: TlsSettings,
-    /// Addresses (`host:port`) that cluster nodes and sentinels announce → where they are reached from here.
+    /// Maps each `host:port` announced by cluster nodes or sentinels to a reachable one.
     pub node_mappings: BTreeMap<String, String>,
-    /// This process, as `CLIENT LIST` shows it.
+    /// The name shown by `CLIENT LIST`.
     pub client_name: String,
-    /// How long one attempt to connect may take; more than 0.
+    /// Time limit for one connection attempt. At least 1 ms.
     pub connect_timeout: Duration,
-    /// How many connections are held for [`Lane::Work`](crate::Lane::Work), at least 1; all commands for one key go
-    /// through the same one. Threads that [keep their own](crate::keep_connections_here) have one more each.
+    /// Number of shared [default](crate::ConnectionRole::Default) connections per server. At least
+    /// 1.
     pub connections: usize,
-    /// Scripts that every server that holds data is given when a connection is made.
+    /// Lua scripts to preload when connecting to a data server.
     pub scripts: Vec<&'static str>,
-    /// Commands that block are to be ended early ([`Servers::unblock`](crate::Servers::unblock)). Needs the rights `CLIENT|ID` and
-    /// `CLIENT|UNBLOCK`; without them they end in their own time.
+    /// Enables [`unblock`](crate::RedisClient::unblock), which needs the `CLIENT|ID` and
+    /// `CLIENT|UNBLOCK` permissions.
     pub enable_unblock: bool,
-    /// How settings are called in what people are told: these fields, unless somebody else than a programmer reads it.
+    /// How errors spell setting names.
     pub name_style: SettingNameStyle,
 }
 
 impl ConnectionSettings {
-    /// The defaults for a server at `url`: connect timeout 1 s, one connection, no scripts.
+    /// Creates settings for a standalone server with one connection and a 1 s connect timeout.
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
         ConnectionSettings {
@@ -81,15 +83,15 @@ impl ConnectionSettings {
         }
     }
 
-    /// Checks everything that needs no server, files included.
+    /// Validates the settings and the TLS files without connecting.
     ///
     /// # Errors
-    /// What cannot work with any server.
+    /// Returns the first invalid setting.
     pub fn check(&self) -> Result<(), SettingsError> {
         self.resolve().map(|_| ())
     }
 
-    /// Checks everything that needs no server, and takes it apart.
+    /// Validates the settings, parses the URLs and loads the TLS files.
     pub fn resolve(&self) -> Result<ResolvedSettings, SettingsError> {
         let addresses: Vec<(bool, ConnectionInfo)> =
             self.urls.iter().map(|url| parse_url(url)).collect::<Result<_, _>>()?;
@@ -101,7 +103,7 @@ impl ConnectionSettings {
             return Err(SettingsError::MixedTls);
         }
         let tls = is_tls.then(|| Tls::new(&self.tls)).transpose()?;
-        // What a sentinel's URL says is for the sentinel.
+        // A sentinel's credentials do not apply to the data servers.
         let from_url = match self.mode {
             RedisMode::Sentinel { .. } => RedisConnectionInfo::default(),
             RedisMode::Standalone | RedisMode::Cluster => first.redis_settings().clone(),
@@ -145,18 +147,18 @@ impl ConnectionSettings {
     }
 }
 
-/// Settings that can work with some server.
+/// Validated and parsed [`ConnectionSettings`].
 #[derive(Debug)]
 pub struct ResolvedSettings {
-    /// What the URLs name, and what each says about the login.
+    /// The endpoint and credentials of each URL.
     pub servers: Vec<(Endpoint, RedisConnectionInfo)>,
-    /// How to log in where the data is.
+    /// The credentials for the data servers.
     pub login: RedisConnectionInfo,
     pub tls: Option<Tls>,
     pub mappings: NodeMappings,
 }
 
-/// Reads one URL, and whether it asks for TLS.
+/// Parses a URL. The flag is `true` for a TLS scheme.
 fn parse_url(url: &str) -> Result<(bool, ConnectionInfo), SettingsError> {
     let plain = ["rediss://", "valkeys://"].iter().find_map(|scheme| url.strip_prefix(scheme));
     let (is_tls, url) = match plain {
@@ -178,7 +180,7 @@ fn endpoint(info: &ConnectionInfo) -> Result<Endpoint, SettingsError> {
     }
 }
 
-/// Secrets masked: neither password nor URL (which may carry one) is shown.
+/// Omits the password and the URLs, which may contain one.
 impl fmt::Debug for ConnectionSettings {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
@@ -239,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn url_and_fields_make_one_login() {
+    fn fields_override_url_credentials() {
         let mut settings = ConnectionSettings::new("redis://anna:from-url@127.0.0.1:7000/3");
         let resolved = settings.resolve().unwrap();
         let info = &resolved.login;
@@ -258,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_the_key_that_is_wrong() {
+    fn errors_name_the_invalid_setting() {
         let broken = |change: fn(&mut ConnectionSettings)| {
             let mut settings = ConnectionSettings::new("redis://127.0.0.1");
             change(&mut settings);

@@ -1,37 +1,34 @@
-//! Which node of a cluster holds which slot, as `CLUSTER SLOTS` tells it.
+//! The cluster slot map and parsers for the `CLUSTER` commands.
 
 use ::redis::Value;
 
 use super::address::{Address, NodeMappings};
 use super::values::text;
 
-/// How many slots there are.
 const SLOTS: u16 = 16_384;
 
-/// The slot of a key: of what stands between its first `{` and the next `}`, unless that is empty.
+/// Returns the cluster slot of `key`, honouring hash tags.
 pub fn key_slot(key: &str) -> u16 {
     let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map(|(tag, _)| tag);
     rsc_protocol::hash::redis_slot(tag.filter(|tag| !tag.is_empty()).unwrap_or(key))
 }
 
-/// Slots in one piece, and who has them.
+/// An inclusive range of slots and the nodes that serve it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SlotRange {
     first: u16,
     last: u16,
-    /// The node that serves them.
     pub master: Address,
-    /// Its replicas.
     pub replicas: Vec<Address>,
 }
 
-/// A whole layout.
+/// Slot ranges in ascending order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SlotMap(Vec<SlotRange>);
 
 impl SlotMap {
-    /// Reads an answer to `CLUSTER SLOTS` by the node at `from`; `None` when it is none. A node that does not know its
-    /// own address leaves it out, and means the one it was asked at.
+    /// Parses the `CLUSTER SLOTS` reply of the node at `from`. Returns `None` if it is malformed or
+    /// empty.
     pub(crate) fn parse(reply: Value, from: &Address, mappings: &NodeMappings) -> Option<Self> {
         let mut ranges = Vec::new();
         for range in reply.into_sequence().ok()? {
@@ -40,7 +37,7 @@ impl SlotMap {
             if first > last {
                 return None;
             }
-            // Without an address of its master nobody serves them, whatever its replicas are called.
+            // A range whose master has no address counts as unserved.
             let Some(master) = parts.next().and_then(|node| address(node, from)) else { continue };
             let nodes = parts.filter_map(|node| address(node, from));
             let mut replicas: Vec<Address> = nodes.map(|node| mappings.map_address(node)).collect();
@@ -51,26 +48,25 @@ impl SlotMap {
         (!ranges.is_empty()).then_some(SlotMap(ranges))
     }
 
-    /// Who serves a slot.
     pub(crate) fn owner(&self, slot: u16) -> Option<&Address> {
         let at = self.0.partition_point(|range| range.last < slot);
         self.0.get(at).filter(|range| range.first <= slot).map(|range| &range.master)
     }
 
-    /// Every range.
     pub(crate) fn ranges(&self) -> &[SlotRange] {
         &self.0
     }
 
-    /// Slots that nobody serves.
+    /// Returns the number of slots without a master.
     pub(crate) fn unserved(&self) -> u32 {
         let served: u32 = self.0.iter().map(|range| u32::from(range.last - range.first) + 1).sum();
         u32::from(SLOTS).saturating_sub(served)
     }
 }
 
-/// Who has no slots of his own in an answer to `CLUSTER SHARDS` (Redis 7) by the node at `from`, as announced: replicas, also
-/// those that `CLUSTER SLOTS` leaves out, which have just come, or do not answer; and failed masters that were replaced.
+/// Extracts replicas and failed masters from a `CLUSTER SHARDS` reply (Redis 7).
+///
+/// This includes new and unreachable nodes that `CLUSTER SLOTS` omits. Addresses are not mapped.
 pub fn parse_slotless_shards(reply: Value, from: &Address, tls: bool) -> Option<Vec<Address>> {
     let mut slotless = Vec::new();
     for shard in reply.into_sequence().ok()? {
@@ -96,14 +92,14 @@ pub fn parse_slotless_shards(reply: Value, from: &Address, tls: bool) -> Option<
     Some(slotless)
 }
 
-/// The same in an answer to `CLUSTER NODES`; what Redis 6.2 has instead of `CLUSTER SHARDS`.
+/// Like [`parse_slotless_shards`], but for `CLUSTER NODES`, which Redis 6.2 also supports.
 pub fn parse_slotless_nodes(reply: Value, from: &Address) -> Option<Vec<Address>> {
     let lines = text(reply).ok()?;
     let slotless = |line: &str| {
         let mut columns = line.split(' ').skip(1);
         let (at, flags) = (columns.next()?, columns.next()?);
         let is_flagged = |wanted: &str| flags.split(',').any(|flag| flag == wanted);
-        // What follows the state of the connection are slots.
+        // The columns after the link state are slots.
         if !is_flagged("slave") && (!is_flagged("fail") || columns.nth(5).is_some()) {
             return None;
         }
@@ -136,7 +132,7 @@ fn address(node: Value, from: &Address) -> Option<Address> {
     let Value::Int(port) = parts.next()? else { return None };
     let port = u16::try_from(port).ok().filter(|port| *port != 0)?;
     match host.as_str() {
-        // "Nobody told me a host name": no address at all.
+        // `?` is an unknown hostname. An empty host means the node that replied.
         "?" => None,
         "" => Some(Address::new(&from.host, port)),
         host => Some(Address::new(host, port)),
@@ -156,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_tag_decides_alone() {
+    fn hash_tag_determines_slot() {
         assert_eq!(key_slot("P:{a:b}:metadata"), key_slot("{a:b}"));
         assert_eq!(key_slot("{a:b}"), rsc_protocol::hash::redis_slot("a:b"));
         assert_eq!(key_slot("{}x"), rsc_protocol::hash::redis_slot("{}x"));
@@ -165,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_is_read_and_asked() {
+    fn parses_slot_map() {
         let from = Address::new("localhost", 7000);
         let mappings =
             NodeMappings::parse(&[("10.0.0.2:6379".to_owned(), "localhost:7002".to_owned())].into()).unwrap();
@@ -189,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_and_masters_that_were_replaced_have_no_slots() {
+    fn finds_replicas_and_failed_masters() {
         let from = Address::new("a", 1);
         let node = |port: i64, role: &str, health: &str| {
             let attributes = [("port", Value::Int(port)), ("endpoint", bulk("a")), ("role", bulk(role))];
@@ -217,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_layout_is_none() {
+    fn rejects_malformed_slot_map() {
         let from = Address::new("a", 1);
         for reply in [
             Value::Nil,

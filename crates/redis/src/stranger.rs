@@ -1,4 +1,6 @@
-//! Who hangs up on us: redis-rs drops a connection whose answers it does not understand, and does not say what they were.
+//! Identifies a peer by its first bytes after a failed connection attempt.
+//!
+//! redis-rs closes a connection whose replies it cannot parse, without reporting their content.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -6,36 +8,31 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// How much is read of what somebody says.
 const MAX_READ_BYTES: usize = 64;
-/// How much of it is shown.
 const MAX_BANNER_LEN: usize = 48;
-/// So many printable bytes in a row are taken for words.
+/// Shortest run of printable bytes that counts as text.
 const MIN_BANNER_LEN: usize = 4;
-/// An inline command that every Redis answers, with or without a login; and the empty line at which a web server stops waiting
-/// for more.
+/// An inline command that gets a reply even without authentication. The blank line makes an HTTP
+/// server respond too.
 const PING: &[u8] = b"PING\r\n\r\n";
-/// For how long the same server is not looked at again: who refuses gets no second connection per attempt.
+/// Limits probing, so that failing attempts do not each open a second connection.
 const CACHE_TTL: Duration = Duration::from_secs(5);
 
-/// Who is there, by the first bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeResult {
-    /// It said nothing, or what a Redis says.
+    /// The peer was silent or replied like Redis.
     Inconclusive,
-    /// A Redis that lets nobody in: what it says.
+    /// A Redis server rejected the connection with this message.
     Rejected(String),
-    /// It complains in TLS about what is not TLS.
+    /// The peer sent a TLS alert.
     RequiresTls,
-    /// Something else; its printable bytes.
+    /// Another service replied with this banner.
     NotRedis(String),
 }
 
-/// A look at a server, and when it was taken.
 #[derive(Clone, Debug)]
 pub(crate) struct CachedProbe {
     at: Instant,
-    /// Who was there.
     pub(crate) result: ProbeResult,
 }
 
@@ -49,7 +46,7 @@ impl CachedProbe {
     }
 }
 
-/// Whether somebody answers an inline command in the words of a Redis, whoever is let in. The caller bounds the time.
+/// Returns whether the peer replies to `PING` like Redis. The caller must apply a timeout.
 pub(crate) async fn is_plaintext_redis<S>(mut stream: S) -> bool
 where
     S: Unpin + AsyncRead + AsyncWrite,
@@ -68,10 +65,10 @@ where
     [&b"+PONG"[..], b"-NOAUTH", b"-LOADING", b"-DENIED"].iter().any(|word| bytes.starts_with(word))
 }
 
-/// Waits a third of `patience` for a greeting, then asks, and listens for the rest of it.
+/// Waits a third of `time_limit` for a greeting, then sends `PING` and classifies the reply.
 ///
 /// # Errors
-/// What the first read failed with: over TLS it may say that our certificate is refused.
+/// Returns the error of the first read, which over TLS may be a rejected client certificate.
 pub(crate) async fn probe<S>(mut stream: S, time_limit: Duration) -> io::Result<ProbeResult>
 where
     S: Unpin + AsyncRead + AsyncWrite,
@@ -85,7 +82,7 @@ where
         return Ok(classify(&bytes, true));
     }
     if stream.write_all(PING).await.is_ok() {
-        // What was said until the time is over, or the connection fails, counts.
+        // On a timeout or error, classify the bytes received so far.
         while bytes.len() < MAX_READ_BYTES && !bytes.contains(&b'\n') {
             let mut more = (&mut stream).take((MAX_READ_BYTES - bytes.len()) as u64);
             match tokio::time::timeout_at(until, more.read_buf(&mut bytes)).await {
@@ -97,7 +94,7 @@ where
     Ok(classify(&bytes, false))
 }
 
-/// `unasked`: it spoke first. A Redis does that only to turn somebody away.
+/// `unsolicited` means that the peer sent first, which Redis only does to reject a connection.
 fn classify(bytes: &[u8], unsolicited: bool) -> ProbeResult {
     match bytes {
         [] => ProbeResult::Inconclusive,
@@ -120,7 +117,7 @@ fn starts_like_redis(bytes: &[u8]) -> bool {
     }
 }
 
-/// The first piece of it that can be shown and is worth it; else the longest.
+/// Returns the first printable run of at least [`MIN_BANNER_LEN`] bytes, or else the longest.
 fn printable(bytes: &[u8]) -> String {
     let pieces = || bytes.split(|byte| !matches!(byte, b' '..=b'~')).map(<[u8]>::trim_ascii);
     let banner = pieces().find(|piece| piece.len() >= MIN_BANNER_LEN);
@@ -133,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_it_is_by_the_first_bytes() {
+    fn classifies_peer_by_first_bytes() {
         let other = |text: &str| ProbeResult::NotRedis(text.to_owned());
         let rejected = |text: &str| ProbeResult::Rejected(text.to_owned());
         for (bytes, unsolicited, result) in [

@@ -1,13 +1,13 @@
-//! Reading what servers answer.
+//! Helpers for decoding replies.
 
 use ::redis::Value;
 
 use crate::error::RedisClientError;
 
-/// A text; bytes that are no UTF-8 are replaced.
+/// Converts a reply to a string, replacing invalid UTF-8.
 ///
 /// # Errors
-/// When the answer is of a kind that has no text.
+/// Fails if the reply is not a string, status or integer.
 pub fn text(value: Value) -> Result<String, RedisClientError> {
     match value {
         Value::BulkString(bytes) => Ok(String::from_utf8(bytes)
@@ -15,11 +15,11 @@ pub fn text(value: Value) -> Result<String, RedisClientError> {
         Value::SimpleString(text) => Ok(text),
         Value::Int(number) => Ok(number.to_string()),
         Value::Okay => Ok("OK".to_owned()),
-        _ => Err(unexpected("an answer has no text where one belongs")),
+        _ => Err(unexpected("expected a string")),
     }
 }
 
-/// An answer that this version does not understand.
+/// Creates the error for a malformed reply.
 #[must_use]
 pub fn unexpected(what: &str) -> RedisClientError {
     RedisClientError::Unexpected(what.to_owned())

@@ -1,4 +1,4 @@
-//! During an outage of a cluster everybody waits for the same look at its layout.
+//! Slot map refreshes during a cluster outage.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,8 +10,8 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn looks_do_not_pile_up() {
-    // A node that takes connections and answers nothing.
+async fn concurrent_requests_share_one_refresh() {
+    // A node that accepts connections and never replies.
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let accepted = Arc::new(AtomicUsize::new(0));
@@ -39,14 +39,14 @@ async fn looks_do_not_pile_up() {
     for reply in join_all((0..20).map(&request)).await {
         assert!(matches!(reply, Err(CommandError::NotSent(RedisClientError::Unavailable(_)))), "{reply:?}");
     }
-    // Each look would make a connection of its own: the attempts before it are over by then.
+    // Each refresh opens a new connection, because the previous attempt has timed out.
     let refreshes = accepted.load(Ordering::SeqCst) - before;
-    assert!((1..=3).contains(&refreshes), "20 requests have made {refreshes} looks");
+    assert!((1..=3).contains(&refreshes), "20 requests caused {refreshes} refreshes");
 
-    // A look that has failed is over: the next request has another.
+    // A failed refresh does not prevent the next one.
     let (before, until) = (accepted.load(Ordering::SeqCst), Instant::now() + Duration::from_secs(10));
     while accepted.load(Ordering::SeqCst) == before {
-        assert!(Instant::now() < until, "nobody looks any more");
+        assert!(Instant::now() < until, "no further refresh was started");
         request(0).await.unwrap_err();
     }
 }

@@ -1,6 +1,5 @@
-//! What listens where a Redis should be is told by what it says. The listeners here are no Redis and do not pretend to be: they
-//! behave like the services that people mistake for one.
-#![expect(clippy::unwrap_used, reason = "the helpers of a test fail like the test")]
+//! Errors for URLs that point to something other than a usable Redis server.
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -9,7 +8,7 @@ use std::time::Duration;
 use rsc_redis::{ConnectionSettings, Deployment, RedisClientError, SettingNameStyle};
 use tokio::time::Instant;
 
-/// Listens, and lets `talk` speak with everybody who comes.
+/// Starts a server that runs `handler` for each connection.
 fn listen(handler: impl Fn(TcpStream) + Clone + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = listener.local_addr().unwrap();
@@ -23,7 +22,7 @@ fn listen(handler: impl Fn(TcpStream) + Clone + Send + 'static) -> SocketAddr {
     address
 }
 
-/// Reads one line, or what there is of it.
+/// Reads up to a newline or the end of the stream.
 fn read_line(client: &mut TcpStream) -> Vec<u8> {
     let (mut line, mut byte) = (Vec::new(), [0]);
     while !line.ends_with(b"\n") && client.read(&mut byte).is_ok_and(|read| read == 1) {
@@ -32,14 +31,14 @@ fn read_line(client: &mut TcpStream) -> Vec<u8> {
     line
 }
 
-/// Says `greeting`, waits for a line, says `complaint` and hangs up.
+/// Starts a server that sends `greeting`, reads a line, sends `response` and closes.
 fn service(greeting: &'static [u8], response: &'static [u8]) -> SocketAddr {
     listen(move |mut client| {
         let _ = client.write_all(greeting);
         read_line(&mut client);
         let _ = client.write_all(response);
         let _ = client.shutdown(Shutdown::Write);
-        // What is still sent must not turn the answer into a reset.
+        // Unread input would cause a TCP reset that discards the response.
         let _ = client.read_to_end(&mut Vec::new());
     })
 }
@@ -53,8 +52,9 @@ async fn connect_error(scheme: &str, address: SocketAddr) -> RedisClientError {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_service_is_told_by_what_it_says() {
-    // python3 -m http.server takes a line of one word for HTTP/0.9 and answers without a status line.
+async fn reports_banner_of_other_service() {
+    // Like `python3 -m http.server`, which treats a one-word line as HTTP/0.9 and sends no status
+    // line.
     let web = listen(|mut client| {
         let line = read_line(&mut client);
         if line.split(|byte| *byte == b' ').count() < 2 {
@@ -79,7 +79,7 @@ async fn another_service_is_told_by_what_it_says() {
             assert!(reason.contains(part), "{part}: {reason}");
         }
     }
-    // An echo of our own words is no answer; nor is a greeting that begins like OK.
+    // An echo server and a POP3 server both send valid RESP.
     let echo = listen(|mut client| {
         let mut message = [0; 4096];
         while let Ok(read @ 1..) = client.read(&mut message) {
@@ -100,13 +100,13 @@ async fn another_service_is_told_by_what_it_says() {
             "{reason}"
         );
     }
-    // MySQL's own lines end nowhere: bytes that cannot be shown are not.
+    // Unprintable bytes are not included in the message.
     let error = connect_error("redis", service(b"\x01\x02\x1b", b"")).await;
     assert!(error.to_string().contains("bytes that are no text"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redis_that_turns_us_away_stays_one() {
+async fn full_or_silent_server_is_not_reported_as_other_service() {
     let full = service(b"-ERR max number of clients reached\r\n", b"");
     let error = connect_error("redis", full).await.to_string();
     assert!(error.contains("max number of clients") && !error.contains("language"), "{error}");
@@ -117,15 +117,15 @@ async fn a_redis_that_turns_us_away_stays_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_and_no_tls_are_not_confused() {
-    // What complains in TLS about a line that is none.
+async fn reports_tls_mismatch() {
+    // A TLS server replies to plaintext with an alert.
     let error = connect_error("redis", service(b"", b"\x15\x03\x01\x00\x02\x02\x46")).await;
     let RedisClientError::Misconfigured(reason) = &error else { panic!("{error:?}") };
     assert!(reason.contains("wants TLS") && reason.contains("rediss://"), "{reason}");
 
-    // Over TLS nobody is told to use TLS, and everybody asked whether it is spoken there.
+    // Over TLS, the hint must question the port instead of suggesting TLS.
     let plain = service(b"-ERR unknown command\r\n", b"");
-    // Redis itself waits for the rest of a handshake that it takes for a long command.
+    // Like a plaintext Redis, which treats the handshake as an incomplete command.
     let waits = listen(|mut client| {
         let _ = client.read_to_end(&mut Vec::new());
     });
@@ -146,7 +146,7 @@ async fn tls_and_no_tls_are_not_confused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_hangs_up_gets_one_look_in_a_while() {
+async fn caches_probe_result() {
     let accepted = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let counted = accepted.clone();
     let address = listen(move |mut client| {
@@ -159,9 +159,9 @@ async fn who_hangs_up_gets_one_look_in_a_while() {
     let deployment = Deployment::new(&settings).unwrap();
     for _ in 0..3 {
         let error = deployment.client.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err();
-        assert!(error.to_string().contains("220 mx.example"), "the sentence stays: {error}");
+        assert!(error.to_string().contains("220 mx.example"), "{error}");
         deployment.client.reset_backoff();
     }
     let accepted = accepted.load(std::sync::atomic::Ordering::SeqCst);
-    assert_eq!(accepted, 4, "three attempts and one look");
+    assert_eq!(accepted, 4, "three attempts and one probe");
 }

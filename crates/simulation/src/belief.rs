@@ -1,4 +1,7 @@
-//! The main invariant, on what consumers believe: no shard is read by two of them, but as documented.
+//! The main invariant: no two consumers believe they may read the same shard.
+//!
+//! The specification lists a few cases in which a bounded overlap cannot be prevented (protocol:
+//! "Metadata correction"). This module recognises them and checks the bounds.
 
 use crate::check::{self, AllowedOverlap, Grant, WriteLoss};
 use crate::coordinator::Job;
@@ -6,7 +9,7 @@ use crate::process::Process;
 use crate::world::World;
 
 impl World {
-    /// No shard is read by two processes that believe in their lease.
+    /// Reports any new overlap that is not one of the documented cases.
     pub(crate) fn check_single_reader(&mut self) {
         for (shard, one, other, _) in check::overlaps(&self.processes, self.now) {
             let is_allowed = self
@@ -20,7 +23,7 @@ impl World {
                 Some(until) => {
                     self.allowed_overlap_count += 1;
                     self.log(|_| {
-                        format!("shard {shard} is read by {one} and {other}: excused until {until}")
+                        format!("shard {shard} is read by {one} and {other}: allowed until {until}")
                     });
                     let since = self.now;
                     self.allowed_overlaps.push(AllowedOverlap { shard, pair: (one, other), since, until });
@@ -32,8 +35,7 @@ impl World {
         }
     }
 
-    /// Until when two may read one shard, if that is one of the cases that remain (protocol 5, *What
-    /// remains*).
+    /// Returns when the overlap must end, or `None` if it is not allowed at all.
     fn overlap_deadline(&self, shard: u32, one: usize, other: usize) -> Option<i64> {
         let (first, second) = (&self.processes[one], &self.processes[other]);
         let lease = self.timing.lease;
@@ -44,11 +46,11 @@ impl World {
         {
             return Some(i64::MAX);
         }
-        // What its twin says is taken for its own word: that it left, that it gave a shard back.
+        // The coordinator attributes a duplicate's leave or release to the other process.
         if self.has_ambiguous_duplicate(one) || self.has_ambiguous_duplicate(other) {
             return Some(self.now + lease);
         }
-        // A grant made between a loss and its first sign, for at most one lease of the party that was lost.
+        // A grant between a loss and its detection may overlap for one lease after the loss.
         let latest = |member: &str| {
             self.grants.iter().rev().find(|grant| grant.shard == shard && grant.member == member)
         };
@@ -59,19 +61,19 @@ impl World {
             };
             self.losses.iter().filter(is_undetected).map(|loss| loss.at + lease).max()
         });
-        // The same by an answer that repeats a grant which the record has again.
+        // So may a response that repeats a grant which the rollback restored.
         let started = [first, second].into_iter().filter_map(|process| process.started.get(&shard));
         let by_repetition = started.filter_map(|at| {
             let is_undetected =
                 |loss: &&WriteLoss| *at >= loss.at && loss.detected_at.is_none_or(|detected| *at <= detected);
             self.losses.iter().filter(is_undetected).map(|loss| loss.at + lease).max()
         });
-        // A grant by an instance that cannot know that time has jumped.
+        // So may a grant by an instance that started too late to see a clock jump.
         let by_jump = grants.iter().filter(|grant| grant.missed_clock_jump).filter_map(|grant| {
             self.jumps.iter().filter(|jump| grant.at >= jump.at).map(|jump| jump.at + lease).max()
         });
         let by_small_jumps = self.small_jump_deadline(shard, first, second);
-        // What a message of a lost history gave back is read on until the lease of who had sent it is over.
+        // A stale heartbeat may release a shard that its sender reads until its lease ends.
         let stale_heartbeats = self
             .stale_heartbeats
             .iter()
@@ -86,8 +88,10 @@ impl World {
         deadlines.max().filter(|until| *until > self.now)
     }
 
-    /// A message that was sent before Redis lost writes and arrives when the record has reached its version again looks
-    /// like a present one, unless it carries a sequence: nothing else tells how old it is.
+    /// Tracks heartbeats that were sent before the last write loss and have no sequence number.
+    ///
+    /// Once the metadata reaches their version again, the coordinator cannot tell that they are
+    /// stale.
     pub(crate) fn track_stale_heartbeats(&mut self, jobs: &[Job]) {
         let Some(last) = self.losses.last().map(|loss| loss.at) else { return };
         let stale_heartbeats = jobs.iter().filter(|job| job.sent_at < last);
@@ -97,9 +101,10 @@ impl World {
         self.stale_heartbeats.extend(stale_heartbeats);
     }
 
-    /// Who counts the whole lease by its own configuration reads so much longer than its recorded lease as Redis
-    /// time has gained unnoticed, a tenth of a lease at most (ADR 0012). Who counts the lease that it was told
-    /// does not.
+    /// Allows for undetected clock jumps of up to a tenth of a lease (ADR 0012).
+    ///
+    /// They only affect clients that use their configured lease instead of the shorter one in the
+    /// response.
     fn small_jump_deadline(&self, shard: u32, first: &Process, second: &Process) -> Option<i64> {
         let since = |process: &Process| process.started.get(&shard).copied();
         let former = if since(first) < since(second) { first } else { second };
@@ -108,7 +113,7 @@ impl World {
         (former.uses_configured_lease() && unnoticed > 0).then_some(self.now + unnoticed)
     }
 
-    /// Whether a process shares its id with another that cannot be told from it (protocol 5, *What remains*).
+    /// Whether another process has the same member ID and cannot be distinguished from this one.
     fn has_ambiguous_duplicate(&self, index: usize) -> bool {
         let process = &self.processes[index];
         let is_duplicate = |(other, duplicate): (usize, &Process)| {
@@ -121,14 +126,14 @@ impl World {
         !process.kind.has_instance() && self.processes.iter().enumerate().any(is_duplicate)
     }
 
-    /// An excused overlap of two readers ends in time. (Who only drains any more has been told to stop, and
-    /// reads nothing new: protocol 5.)
+    /// Checks that allowed overlaps end in time. A process that is only draining does not count,
+    /// because it reads no new messages.
     pub(crate) fn check_overlap_deadlines(&mut self) {
         if self.allowed_overlaps.is_empty() {
             return;
         }
         let now = check::overlaps(&self.processes, self.now);
-        // A loss in the middle of such an overlap makes one of the two a party of a lost future.
+        // Another loss during an overlap extends its deadline.
         let lease = self.timing.lease;
         for overlap in &mut self.allowed_overlaps {
             let lost = self.losses.iter().filter(|loss| loss.at >= overlap.since && loss.at <= overlap.until);

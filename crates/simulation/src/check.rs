@@ -1,4 +1,6 @@
-//! What must hold after every step.
+//! Invariants checked on every commit and heartbeat response.
+//!
+//! Each violation message starts with the name of the invariant.
 
 use rsc_core::group::Correction;
 use rsc_core::member::Termination;
@@ -10,51 +12,44 @@ use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
 use crate::process::Process;
 
-/// When Redis lost writes, and when the record first showed that somebody knows.
+/// A rollback or key loss in Redis.
 #[derive(Clone, Debug)]
 pub(crate) struct WriteLoss {
-    /// Nothing decided from here on knew what was lost.
     pub(crate) at: i64,
-    /// A round was begun, or begun anew.
+    /// When a metadata correction next started or restarted.
     pub(crate) detected_at: Option<i64>,
 }
 
 /// A forward jump of Redis time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockJump {
-    /// When.
     pub(crate) at: i64,
-    /// By so many milliseconds.
+    /// Size of the jump in milliseconds.
     pub(crate) by: i64,
 }
 
-/// A grant as it was recorded.
+/// A committed grant.
 #[derive(Clone, Debug)]
 pub(crate) struct Grant {
-    /// The shard.
     pub(crate) shard: u32,
-    /// Whose.
     pub(crate) member: String,
-    /// When it was written.
     pub(crate) at: i64,
-    /// By an instance that could not know that time had jumped.
+    /// The granting instance could not have detected a recent clock jump.
     pub(crate) missed_clock_jump: bool,
 }
 
-/// Two processes that read one shard, as far as that is documented to remain.
+/// Two processes reading one shard in a case that the specification allows.
 #[derive(Clone, Debug)]
 pub(crate) struct AllowedOverlap {
-    /// The shard.
     pub(crate) shard: u32,
-    /// The processes.
+    /// The process indexes.
     pub(crate) pair: (usize, usize),
-    /// When it began.
     pub(crate) since: i64,
-    /// The overlap must be over by then.
+    /// The time by which the overlap must end.
     pub(crate) until: i64,
 }
 
-/// The invariants of one commit, and of the step to it from what was stored.
+/// Checks the committed state and the transition from `before`.
 #[must_use]
 pub(crate) fn commit(before: &Group, decision: &Decision, now: Timestamp, lease: i64) -> Vec<String> {
     let after = &decision.group;
@@ -66,7 +61,7 @@ pub(crate) fn commit(before: &Group, decision: &Decision, now: Timestamp, lease:
     correction_ends_synchronised(before, decision, &mut violations);
     claims_stay_on_hold(before, after, now.max(before.updated_at), &mut violations);
     let now = now.max(before.updated_at);
-    // What its reader claims is stamped when it is its own already, or nobody's: taken over, not granted.
+    // Adopting a shard that the member already owns or reports does not count as a new grant.
     let is_new = |(shard, id): &(u32, String)| {
         let owned = before.members.get(id).is_some_and(|former| former.is_live() && former.owns(*shard));
         let claims = |member: &rsc_core::Member| {
@@ -77,12 +72,13 @@ pub(crate) fn commit(before: &Group, decision: &Decision, now: Timestamp, lease:
     if in_grace_period(before.metadata_correction.as_ref(), now, lease)
         && new_grants(before, after).iter().any(is_new)
     {
-        violations.push("young-round-grants-nothing: a grant in the first lease of a round".to_owned());
+        violations
+            .push("no-grant-in-grace-period: shard granted in the first lease of a correction".to_owned());
     }
     violations
 }
 
-/// Grants that `after` has and `before` has not: (shard, member).
+/// Returns the (shard, member) grants that are in `after` but not in `before`.
 #[must_use]
 pub(crate) fn new_grants(before: &Group, after: &Group) -> Vec<(u32, String)> {
     let mut grants = Vec::new();
@@ -97,7 +93,7 @@ pub(crate) fn new_grants(before: &Group, after: &Group) -> Vec<(u32, String)> {
     grants
 }
 
-/// A newer target does not restart a drain's clock (protocol 4.2).
+/// A new target assignment does not restart the rebalance timeout (protocol: "Shard handoff").
 fn drain_deadline_is_fixed(before: &Group, after: &Group, violations: &mut Vec<String>) {
     for (id, member) in after.live_members() {
         let same = before.members.get(id).filter(|former| {
@@ -107,7 +103,7 @@ fn drain_deadline_is_fixed(before: &Group, after: &Group, violations: &mut Vec<S
             && let (Some(then), Some(now)) = (former.rebalance_deadline_at, member.rebalance_deadline_at)
             && then != now
         {
-            violations.push(format!("drain-clock-stands: {id} had until {then}, now until {now}"));
+            violations.push(format!("fixed-drain-deadline: the deadline of {id} moved from {then} to {now}"));
         }
     }
 }
@@ -116,7 +112,8 @@ fn in_grace_period(correction: Option<&Correction>, now: Timestamp, lease: i64) 
     correction.is_some_and(|correction| correction.requested_at.plus(lease) > now)
 }
 
-/// While a round is younger than a lease nobody is expired and nothing is granted (protocol 4.1.1, 5).
+/// A correction lasts at least one lease, during which no member expires (protocol: "Metadata
+/// correction").
 fn grace_period_suspends_expiry(
     before: &Group,
     after: &Group,
@@ -129,7 +126,7 @@ fn grace_period_suspends_expiry(
         return;
     }
     if after.metadata_correction.is_none() {
-        violations.push("young-round-goes-on: a round ended before it was one lease old".to_owned());
+        violations.push("correction-lasts-one-lease: a correction ended early".to_owned());
     }
     for (id, _) in before.live_members() {
         let expired = after
@@ -137,12 +134,14 @@ fn grace_period_suspends_expiry(
             .get(id)
             .is_none_or(|later| later.termination == Some(Termination::LeaseExpired) && !later.is_live());
         if expired {
-            violations.push(format!("young-round-spares: {id} expired in the first lease of a round"));
+            violations
+                .push(format!("no-expiry-in-grace-period: {id} expired in the first lease of a correction"));
         }
     }
 }
 
-/// A round ends when every live member has synchronised in it (protocol 5).
+/// A correction ends only after every active member has synchronised (protocol: "Metadata
+/// correction").
 fn correction_ends_synchronised(before: &Group, decision: &Decision, violations: &mut Vec<String>) {
     let Some(correction) = &before.metadata_correction else { return };
     if decision.group.metadata_correction.is_some() || decision.stats.corrections_started > 0 {
@@ -153,12 +152,12 @@ fn correction_ends_synchronised(before: &Group, decision: &Decision, violations:
             !former.is_live() || former.join_metadata_version != member.join_metadata_version
         });
         if !joined_since && member.lease.synchronised_at_round != Some(correction.requested_at) {
-            violations.push(format!("round-ends-synchronised: {id} has not"));
+            violations.push(format!("correction-ends-synchronised: {id} has not synchronised"));
         }
     }
 }
 
-/// The dead do not win: a superseded incarnation does not get its place back from a living successor.
+/// A superseded incarnation never replaces its active successor.
 fn superseded_stays_fenced(before: &Group, decision: &Decision, violations: &mut Vec<String>) {
     let after = &decision.group;
     let was_terminated = |id: &str| {
@@ -170,12 +169,12 @@ fn superseded_stays_fenced(before: &Group, decision: &Decision, violations: &mut
         let back =
             member.superseded.iter().any(|former| Some(&former.instance_id) == later.instance_id.as_ref());
         if back && later.instance_id != member.instance_id {
-            violations.push(format!("superseded-stays-so: {id} is {:?} again", later.instance_id));
+            violations.push(format!("superseded-stays-fenced: {id} is {:?} again", later.instance_id));
         }
     }
 }
 
-/// What is stored loads as what was decided.
+/// Checks that the stored fields load as the group that was decided.
 #[must_use]
 pub(crate) fn stored(
     decision: &Decision,
@@ -184,12 +183,12 @@ pub(crate) fn stored(
 ) -> Option<String> {
     match rsc_core::load(&decision.group.key, fields, settings) {
         Ok(loaded) if loaded.group == decision.group => None,
-        Ok(_) => Some("stored-is-decided: the record loads as another group".to_owned()),
-        Err(error) => Some(format!("stored-is-decided: the record does not load: {error}")),
+        Ok(_) => Some("storage-round-trip: the loaded group differs from the committed one".to_owned()),
+        Err(error) => Some(format!("storage-round-trip: failed to load the metadata: {error}")),
     }
 }
 
-/// What a single heartbeat was answered, against what was stored before and is decided now.
+/// Checks the response to a single heartbeat against the states before and after it.
 #[must_use]
 pub(crate) fn heartbeat(
     before: &Group,
@@ -213,8 +212,8 @@ pub(crate) fn heartbeat(
         .collect()
 }
 
-/// A living process, the accepted incarnation, whose newest message this is, is not turned away; and only a
-/// duplicate of somebody who was heard is refused for good (protocol 4.1.6, 4.1.8).
+/// The newest heartbeat of the current incarnation is never fenced. A join is permanently rejected
+/// only if the current incarnation has confirmed its own join (protocol: "Heartbeat processing").
 fn no_spurious_rejection(
     before: &Group,
     after: &Group,
@@ -227,17 +226,17 @@ fn no_spurious_rejection(
         Status::FencedMemberEpoch | Status::UnknownMemberId => {
             let is_accepted = request.instance_id.is_some() && member.instance_id == request.instance_id;
             let is_newest = request.sequence > member.lease.sequence && request.sequence.is_some();
-            // It has heard of the join that is on record: no late copy of an older one was taken for it. (A broken client
-            // says more than anybody can have heard.)
+            // The sender has seen the stored join, so that join was not a delayed duplicate. The
+            // upper bound excludes broken clients.
             let is_its_own = request.metadata_version >= member.join_metadata_version
                 && request.metadata_version <= before.metadata_version;
             let untouched = later.is_live() && later.join_metadata_version == member.join_metadata_version;
             (member.is_live() && is_accepted && is_newest && is_its_own && untouched)
-                .then(|| format!("innocent-not-fenced: {} {:?}", request.request_id, response.status))
+                .then(|| format!("no-spurious-fencing: {} {:?}", request.request_id, response.status))
         }
         Status::InvalidRequest if request.member_epoch == 0 && member.is_live() && !member.has_heartbeat => {
             Some(format!(
-                "refused-only-beside-a-living: {} although its successor was never heard",
+                "no-spurious-rejection: {} was rejected although its successor is unconfirmed",
                 request.request_id
             ))
         }
@@ -245,7 +244,7 @@ fn no_spurious_rejection(
     }
 }
 
-/// Whether the request is the newest one of the accepted incarnation of a live member, which has an order.
+/// Returns the sender if the request is the newest one from an active member's current incarnation.
 fn sender_if_newest<'g>(before: &'g Group, request: &HeartbeatRequest) -> Option<&'g Member> {
     before.members.get(&request.member_id).filter(|member| {
         member.is_live()
@@ -255,7 +254,7 @@ fn sender_if_newest<'g>(before: &'g Group, request: &HeartbeatRequest) -> Option
     })
 }
 
-/// Whether its report shows that Redis lost writes (protocol 5, *Evidence*).
+/// Whether the request shows that Redis lost writes (protocol: "Metadata correction").
 fn is_evidence(before: &Group, request: &HeartbeatRequest, member: &Member) -> bool {
     let token = request.metadata_token.as_deref().filter(|token| !token.is_empty());
     let is_fork = request.metadata_version == before.metadata_version
@@ -264,8 +263,8 @@ fn is_evidence(before: &Group, request: &HeartbeatRequest, member: &Member) -> b
     request.metadata_version > before.metadata_version || is_fork || epoch > member.lease.member_epoch
 }
 
-/// Evidence begins a round, or begins the running one anew, unless this incarnation is known not to be
-/// trusted (protocol 5).
+/// Evidence of lost writes starts or restarts a correction, unless this incarnation has already
+/// started one (protocol: "Metadata correction").
 fn evidence_starts_correction(
     before: &Group,
     after: &Group,
@@ -280,10 +279,12 @@ fn evidence_starts_correction(
     let counts = !is_starter && response.status != Status::Retry && is_evidence(before, request, member);
     let name = |group: &Group| group.metadata_correction.as_ref().map(|correction| correction.requested_at);
     let starts = name(after).is_some() && name(after) != name(before);
-    (counts && !starts).then(|| format!("evidence-is-acted-upon: {} shows a loss", request.request_id))
+    (counts && !starts)
+        .then(|| format!("evidence-starts-correction: {} shows lost writes", request.request_id))
 }
 
-/// Who has synchronised in a round stays so whatever others move, unless it shows another loss (protocol 5).
+/// A member synchronises once per correction, unless it shows another loss (protocol: "Metadata
+/// correction").
 fn sync_is_not_repeated(
     before: &Group,
     after: &Group,
@@ -298,10 +299,11 @@ fn sync_is_not_repeated(
         && member.lease.synchronised_at_round == Some(correction)
         && !is_evidence(before, request, member)
         && response.status == Status::SyncMetadata;
-    undone.then(|| format!("acknowledged-stays-so: {} is told to synchronise again", request.request_id))
+    undone.then(|| format!("sync-once: {} must synchronise again", request.request_id))
 }
 
-/// Who has synchronised gives back what its report no longer names, whatever others move (protocol 5).
+/// A synchronised member releases the shards that it no longer reports (protocol: "Metadata
+/// correction").
 fn omitted_shard_is_released(
     before: &Group,
     after: &Group,
@@ -324,10 +326,10 @@ fn omitted_shard_is_released(
     };
     let kept =
         member.ownership().iter().find(|shard| !named(*shard) && is_older(*shard) && later.owns(*shard))?;
-    counts.then(|| format!("absence-releases: {} gave shard {kept} back", request.request_id))
+    counts.then(|| format!("omitted-shard-is-released: {} still owns shard {kept}", request.request_id))
 }
 
-/// Another incarnation than the accepted one is answered by nothing that could make it a member (rule 3a).
+/// A non-join heartbeat from any incarnation but the current one is rejected.
 fn other_incarnation_is_fenced(
     before: &Group,
     request: &HeartbeatRequest,
@@ -339,10 +341,10 @@ fn other_incarnation_is_fenced(
         && request.member_epoch != 0;
     let is_accepted = matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending);
     (is_other_incarnation && is_accepted)
-        .then(|| format!("stranger-is-fenced: {} {:?}", request.request_id, response.status))
+        .then(|| format!("other-incarnation-is-fenced: {} {:?}", request.request_id, response.status))
 }
 
-/// A late message changes nothing (protocol 4.1.2), and lifts no hold (4.3).
+/// An out-of-order heartbeat gets `RETRY` and lifts no hold (protocol: "Heartbeat processing").
 fn stale_heartbeat_is_ignored(
     before: &Group,
     after: &Group,
@@ -358,7 +360,7 @@ fn stale_heartbeat_is_ignored(
             && member.lease.sequence.is_some_and(|applied| sequence < applied)
     });
     if is_late && response.status != Status::Retry {
-        return Some(format!("late-changes-nothing: {} {:?}", request.request_id, response.status));
+        return Some(format!("stale-heartbeat-is-ignored: {} {:?}", request.request_id, response.status));
     }
     let lifted = before.holds.iter().find(|hold| {
         hold.member_id == request.member_id
@@ -370,11 +372,11 @@ fn stale_heartbeat_is_ignored(
                 .iter()
                 .any(|later| later.shard_index == hold.shard_index && later.cause == hold.cause)
     })?;
-    Some(format!("late-changes-nothing: {} lifts {lifted:?}", request.request_id))
+    Some(format!("stale-heartbeat-is-ignored: {} lifts {lifted:?}", request.request_id))
 }
 
-/// While a live member's reports name a shard of a lost future, its hold reaches to the end of its lease; for
-/// its rebalance timeout at most (protocol 4.3).
+/// While a member reports a shard whose grant was lost, the hold covers the member's lease
+/// (protocol: "Holds").
 fn claims_stay_on_hold(before: &Group, after: &Group, now: Timestamp, violations: &mut Vec<String>) {
     for (id, member) in after.live_members() {
         for shard in member.lease.lost_claims.iter() {
@@ -382,13 +384,14 @@ fn claims_stay_on_hold(before: &Group, after: &Group, now: Timestamp, violations
             let covers = |hold: &Hold| after.hold_end(hold) >= member.lease.member_lease_expires_at;
             let was = before.holds.iter().any(|hold| mine(&hold) && before.hold_end(hold) > now);
             if was && after.holds.iter().filter(mine).any(|hold| !covers(hold)) {
-                violations.push(format!("claims-stay-on-hold: {id} still names shard {shard}"));
+                violations.push(format!("claims-stay-on-hold: {id} still reports shard {shard}"));
             }
         }
     }
 }
 
-/// What a member reads, is its target, held by no other and on no hold, a round leaves to it (protocol 5).
+/// A correction lets a member keep a reported shard that is in its target and has no other owner or
+/// hold (protocol: "Metadata correction").
 fn correction_keeps_owned_shard(
     before: &Group,
     after: &Group,
@@ -410,21 +413,22 @@ fn correction_keeps_owned_shard(
             && !before.is_on_hold(*shard, now)
             && !named
     })?;
-    Some(format!("own-is-kept: {} loses shard {taken}, which is its own", request.request_id))
+    Some(format!("correction-keeps-owned-shard: {} loses shard {taken}", request.request_id))
 }
 
-/// An actor that found Redis to have lost writes expires nobody for a lease (protocol 4.1.1).
+/// An actor that detected lost writes expires no member for one lease (protocol: "Heartbeat
+/// processing").
 #[must_use]
 pub(crate) fn no_expiry(decision: &Decision) -> Option<String> {
     decision.transitions.iter().find_map(|transition| match transition {
         Transition::MemberGone { member_id, cause: Termination::LeaseExpired, .. } => {
-            Some(format!("loss-expires-nobody: {member_id} expired"))
+            Some(format!("no-expiry-after-loss: {member_id} expired"))
         }
         _ => None,
     })
 }
 
-/// Every pair of processes that believe in one shard at `at`: (shard, one, other, both are reading it).
+/// Returns (shard, process, process, neither is draining) for each shard in use by two processes.
 #[must_use]
 pub(crate) fn overlaps(processes: &[Process], at: i64) -> Vec<(u32, usize, usize, bool)> {
     let mut readers: Vec<(u32, usize, bool)> = Vec::new();
@@ -442,7 +446,8 @@ pub(crate) fn overlaps(processes: &[Process], at: i64) -> Vec<(u32, usize, usize
     overlaps
 }
 
-/// Whether the group has healed: stable, no round, and each shard read by the member whose target it is.
+/// Whether the group is stable, has no correction, and each shard is read only by its target
+/// member.
 #[must_use]
 pub(crate) fn has_converged(group: &Group, processes: &[Process], at: i64) -> bool {
     if group.state != GroupState::Stable || group.metadata_correction.is_some() {
@@ -464,7 +469,6 @@ pub(crate) fn has_converged(group: &Group, processes: &[Process], at: i64) -> bo
     readers == wanted && wanted.len() == group.read_set().len()
 }
 
-/// Whether the counts tell of a round begun.
 #[must_use]
 pub(crate) fn starts_correction(counts: &DecisionStats) -> bool {
     counts.corrections_started > 0

@@ -1,4 +1,4 @@
-//! One coordinator's actor of the group: the turn of `rsc-actors`, its round trips as separate events.
+//! The state of a simulated group actor.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -10,110 +10,89 @@ use crate::plan::Timing;
 use crate::waits::LongPolls;
 use crate::watch::GraceTracker;
 
-/// A heartbeat that waits for its turn.
+/// A queued heartbeat.
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
-    /// The message.
     pub(crate) request: Rc<HeartbeatRequest>,
-    /// The process that sent it.
+    /// Index of the sending process.
     pub(crate) process: usize,
-    /// When.
     pub(crate) sent_at: i64,
 }
 
-/// A decision whose commit is on its way, or got no answer.
+/// A decision that is being committed.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingCommit {
-    /// What was decided.
     pub(crate) decision: Rc<Decision>,
-    /// The stamp it was decided on.
+    /// The store version on which the decision is based.
     pub(crate) expected: StoreVersion,
-    /// When it was decided.
     pub(crate) decided_at: i64,
-    /// Redis time as *enter* returned it.
+    /// Redis time when the lock was acquired.
     pub(crate) now: rsc_protocol::Timestamp,
-    /// Heartbeats that it answers.
     pub(crate) jobs: Vec<Job>,
-    /// Whether the first command was the actor's own evidence of a loss.
+    /// Whether the batch starts with `Command::LostWrites`.
     pub(crate) reports_loss: bool,
-    /// The actor cannot know that time has jumped.
+    /// The actor could not have detected a recent clock jump.
     pub(crate) missed_clock_jump: bool,
 }
 
-/// Where a turn is.
+/// The Redis call that a transaction is waiting for.
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
-    /// *enter* is on its way.
     Locking {
-        /// When it was sent.
         sent_at: i64,
     },
-    /// *commit* is on its way.
     Committing(Box<PendingCommit>),
-    /// The decision waits to be sent, or its answers to leave.
+    /// No call is in flight; the next step is scheduled.
     Waiting,
 }
 
-/// A turn under way.
+/// A running transaction: lock and load, decide, commit, reply.
 #[derive(Clone, Debug)]
 pub(crate) struct Txn {
-    /// Heartbeats to be answered.
     pub(crate) jobs: Vec<Job>,
-    /// Where it is.
     pub(crate) stage: Stage,
-    /// A commit without an answer.
+    /// A commit that timed out and may have been applied.
     pub(crate) in_doubt: Option<Box<PendingCommit>>,
-    /// Conflicts so far.
     pub(crate) conflicts: u32,
-    /// Lost answers so far.
     pub(crate) timeouts: u32,
-    /// Until when the mutex may be waited for.
+    /// Deadline for acquiring the mutex.
     pub(crate) deadline: i64,
-    /// The round trip under way, 0 for none: an answer to an older one is late.
+    /// ID of the in-flight Redis call, or 0. Replies to other calls are ignored.
     pub(crate) rpc: u64,
     /// The mutex token in use.
     pub(crate) token: String,
 }
 
-/// The actor of the group on one instance.
+/// A coordinator instance with its single group actor.
 #[derive(Debug)]
 pub(crate) struct Coordinator {
-    /// Which run of the process this is; what was meant for an earlier one is lost.
+    /// Changes on every crash and restart. Events for older generations are dropped.
     pub(crate) generation: u64,
-    /// Runs.
     pub(crate) alive: bool,
-    /// Stands still until then.
     pub(crate) paused_until: i64,
-    /// Waiting heartbeats.
     pub(crate) queue: VecDeque<Job>,
-    /// The turn under way.
     pub(crate) txn: Option<Txn>,
-    /// Members that an operator wants to be evicted; asked for together with the next batch.
+    /// Members to evict with the next batch.
     pub(crate) evictions: Vec<String>,
-    /// The remembered state.
     pub(crate) cached: Option<Loaded>,
-    /// No member of it is due before.
+    /// No member deadline in the cached group is earlier than this.
     pub(crate) next_member_deadline: Option<rsc_protocol::Timestamp>,
-    /// The highest version it has seen.
+    /// The highest metadata version seen.
     pub(crate) seen_version: u64,
-    /// Tokens that may hold the mutex although nobody works under them.
+    /// Tokens of timed-out calls, which may still hold the mutex.
     pub(crate) stale_tokens: Vec<String>,
-    /// May it judge?
     pub(crate) grace: GraceTracker,
-    /// It found that Redis lost writes, and has not recorded that yet.
+    /// Lost writes were detected, and the correction is not yet committed.
     pub(crate) loss_to_report: bool,
-    /// When it found so last.
     pub(crate) loss_detected_at: Option<i64>,
-    /// Heartbeats whose answers it holds back.
     pub(crate) long_polls: LongPolls,
-    /// Numbers its timers.
+    /// ID of the current timer. Older timers are ignored.
     pub(crate) timer: u64,
     tokens: u64,
     rpc_count: u64,
 }
 
 impl Coordinator {
-    /// A process that has just started.
     #[must_use]
     pub(crate) fn new(generation: u64, now: i64, timing: &Timing) -> Self {
         Coordinator {
@@ -137,19 +116,16 @@ impl Coordinator {
         }
     }
 
-    /// A mutex token nobody has used.
     pub(crate) fn next_token(&mut self, index: usize) -> String {
         self.tokens += 1;
         format!("c{index}.{}.{}", self.generation, self.tokens)
     }
 
-    /// The number of the next round trip.
     pub(crate) fn next_rpc(&mut self) -> u64 {
         self.rpc_count += 1;
         self.rpc_count
     }
 
-    /// Remembers a token whose message got no answer.
     pub(crate) fn mark_token_stale(&mut self, token: String) {
         if self.stale_tokens.len() == 8 {
             self.stale_tokens.remove(0);
@@ -157,7 +133,6 @@ impl Coordinator {
         self.stale_tokens.push(token);
     }
 
-    /// The commands of a batch.
     #[must_use]
     pub(crate) fn commands(&self, jobs: &[Job]) -> Vec<Command> {
         let loss = self
@@ -176,8 +151,9 @@ impl Coordinator {
     }
 }
 
-/// Takes the older ones of several heartbeats of one member out: before a batch is applied to a state that may
-/// already contain it.
+/// Removes and returns all but the newest heartbeat of each member.
+///
+/// Needed before reapplying a batch to a state that may already include it.
 pub(crate) fn keep_newest_of_each_member(jobs: &mut Vec<Job>) -> Vec<Job> {
     let mut seen = BTreeSet::new();
     let (mut kept, mut older) = (Vec::new(), Vec::new());
@@ -189,7 +165,7 @@ pub(crate) fn keep_newest_of_each_member(jobs: &mut Vec<Job>) -> Vec<Job> {
     older
 }
 
-/// Whether what is stored is exactly what was decided, written once.
+/// Whether the stored state is exactly the result of `pending`.
 #[must_use]
 pub(crate) fn is_stored(pending: &PendingCommit, group: &Group, version: &StoreVersion) -> bool {
     version.live_revision == pending.expected.live_revision + 1

@@ -1,14 +1,12 @@
-//! The one source of chance.
+//! The seeded random number generator, the simulation's only source of randomness.
 
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
-/// A generator that one seed decides completely.
 #[derive(Debug)]
 pub(crate) struct Rng(Pcg64Mcg);
 
 impl Rng {
-    /// The generator of `seed`.
     #[must_use]
     pub(crate) fn new(seed: u64) -> Self {
         Rng(Pcg64Mcg::seed_from_u64(seed))
@@ -19,17 +17,17 @@ impl Rng {
         self.0.random_range(0.0..1.0) < probability
     }
 
-    /// A number of `low..high`; `low` where that is empty.
+    /// Returns a number in `low..high`, or `low` if the range is empty.
     pub(crate) fn between(&mut self, low: i64, high: i64) -> i64 {
         if low >= high { low } else { self.0.random_range(low..high) }
     }
 
-    /// An index below `length`, which is at least 1.
+    /// Returns an index below `length`, or 0 if `length` is 0.
     pub(crate) fn below(&mut self, length: usize) -> usize {
         self.0.random_range(0..length.max(1))
     }
 
-    /// One of the weighted choices; the weights are not all 0.
+    /// Picks a choice by weight. Returns `None` if all weights are 0.
     pub(crate) fn weighted<T: Copy>(&mut self, choices: &[(u32, T)]) -> Option<T> {
         let total: u32 = choices.iter().map(|(weight, _)| weight).sum();
         if total == 0 {

@@ -1,4 +1,4 @@
-//! What goes wrong, and when; and that it ends.
+//! Fault injection for the group world.
 
 use std::rc::Rc;
 
@@ -31,7 +31,7 @@ enum Disruption {
 use Disruption as D;
 
 impl World {
-    /// One thing goes wrong; the next one follows.
+    /// Injects a random fault and schedules the next one.
     pub(crate) fn disrupt(&mut self) {
         if !self.faults_enabled {
             return;
@@ -64,7 +64,6 @@ impl World {
         self.schedule(self.now + pause, Event::Disrupt);
     }
 
-    /// A process that runs, if any.
     fn random_process(&mut self) -> Option<usize> {
         let running: Vec<usize> =
             (0..self.processes.len()).filter(|index| !self.processes[*index].is_stopped()).collect();
@@ -159,7 +158,7 @@ impl World {
         }
     }
 
-    /// `false`: everybody is there.
+    /// Starts a member that has no running process. Returns `false` if there is none.
     fn start_missing_member(&mut self) -> bool {
         let missing: Vec<usize> = (0..MEMBERS.len())
             .filter(|member| {
@@ -186,14 +185,14 @@ impl World {
             });
             self.losses.push(WriteLoss { at: self.now, detected_at: None });
             self.mark_indistinguishable();
-            // Often what kills the server kills who served from it too.
+            // A Redis failure often takes a coordinator down too.
             if self.rng.chance(0.2) {
                 self.crash_first_coordinator();
             }
         }
     }
 
-    /// The key goes; it comes back as it was, or as it was some time ago.
+    /// Deletes the metadata key and schedules a restore of its current or an older state.
     fn lose_key(&mut self, old_dump: bool) {
         let Some(lost) = self.redis.lose_key() else { return };
         let downtime = if old_dump { 0 } else { self.rng.between(1, 2 * self.timing.lease) };
@@ -213,17 +212,18 @@ impl World {
 
     pub(crate) fn restore(&mut self, snapshot: Rc<Snapshot>) {
         if self.redis.stored.is_none() {
-            self.log(|_| format!("the key comes back with v{}", snapshot.group.metadata_version));
-            // What was stored after the restored state is no past of it.
+            self.log(|_| format!("the key is restored with v{}", snapshot.group.metadata_version));
+            // Drop the states that came after the restored one.
             self.redis.history.retain(|one| one.version.live_revision < snapshot.version.live_revision);
             self.redis.restore(snapshot);
             self.mark_indistinguishable();
         }
     }
 
-    /// Two processes of one id without `instanceId` cannot be told apart while one of them speaks from a lost
-    /// future: its join may be lost, and its epoch looks like a later one of whoever Redis knows. It is
-    /// answered as that one until it joins anew (protocol 5, *What remains*).
+    /// Marks processes without `instanceId` as ambiguous until they rejoin.
+    ///
+    /// Their join may have been lost, so the coordinator can mistake them for another process with
+    /// the same member ID (protocol: "Metadata correction").
     fn mark_indistinguishable(&mut self) {
         for process in self.processes.iter_mut().filter(|process| process.alive) {
             process.is_ambiguous |= !process.kind.has_instance() && process.has_joined;
@@ -233,7 +233,7 @@ impl World {
     fn jump(&mut self, how: Disruption) {
         let tenth = self.timing.lease / 10;
         let by = match how {
-            // Alone it goes unnoticed: nobody can tell it from drift.
+            // A single jump of this size is indistinguishable from drift.
             D::SmallJump if self.rng.chance(0.5) => self.rng.between(1, tenth + 1),
             D::SmallJump => self.rng.between(tenth * 4 / 5, tenth + 1),
             _ => self.rng.between(tenth + 10, 6 * self.timing.lease),
@@ -244,7 +244,7 @@ impl World {
             self.jumps.push(ClockJump { at: self.now, by });
         }
         self.redis.clock_offset += by;
-        // What moves a clock rarely moves it alone.
+        // Clock jumps often coincide with network faults.
         if self.plan.faults.network()
             && self.rng.chance(0.5)
             && let Some(index) = self.random_process()
@@ -253,22 +253,24 @@ impl World {
         }
     }
 
-    /// What Redis time has gained by such jumps within the last lease: so much early a lease may end in the record.
+    /// Sums the matching forward jumps within the last lease. Stored leases may expire this much
+    /// early.
     pub(crate) fn recent_clock_gain(&self, counts: impl Fn(&ClockJump) -> bool) -> i64 {
         let recent = self.jumps.iter().filter(|jump| jump.at + self.timing.lease > self.now);
         recent.filter(|jump| counts(jump)).map(|jump| jump.by).sum()
     }
 
-    /// Whether an instance that looked at Redis first at `first_look` cannot know that time has gained more than
-    /// a tenth of a lease within the last one.
+    /// Whether Redis time recently gained more than a tenth of a lease, and an instance that first
+    /// sampled it at `first_sample` missed some of that.
     pub(crate) fn missed_clock_jump(&self, first_sample: i64) -> bool {
         let lease = self.timing.lease;
         self.recent_clock_gain(|_| true) > lease / 10
             && self.jumps.iter().any(|jump| first_sample >= jump.at && self.now < jump.at + lease)
     }
 
-    /// The faults stop: everybody runs, the key is there, one process per id, messages arrive.
-    /// Returns when the last one that stands still runs again.
+    /// Stops injecting faults, repairs all components, and leaves at most one process per member.
+    ///
+    /// Returns the time at which the last paused process resumes.
     pub(crate) fn stop_faults(&mut self) -> i64 {
         self.faults_enabled = false;
         self.cancel_starts();
@@ -300,8 +302,9 @@ impl World {
         of_processes.chain(of_coordinators).max().unwrap_or(0).max(self.now)
     }
 
-    /// A person starts again what was refused for good, once nothing else of its id runs; and somebody stays.
-    /// `true` if anybody was started.
+    /// Restarts permanently rejected members and ensures that the group has a working member.
+    ///
+    /// Returns whether a process was started.
     pub(crate) fn restart_members(&mut self) -> bool {
         let mut starts = false;
         let stays = |process: &crate::process::Process| {

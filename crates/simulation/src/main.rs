@@ -1,4 +1,4 @@
-//! `rsc-simulation`: many seeds, one seed again, and the proof that planted faults are found.
+//! Command line for running seeds, replaying a seed, and mutation testing.
 #![expect(clippy::print_stdout, reason = "a command line tool")]
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use rsc_simulation::stream::run::run_stream;
 use serde::{Deserialize, Serialize};
 
 #[derive(Parser)]
-#[command(about = "The coordinator's state machine under one seed that decides everything.")]
+#[command(about = "Deterministic simulation of the coordinator protocol.")]
 struct Cli {
     #[command(subcommand)]
     command: Sub,
@@ -26,16 +26,15 @@ struct Cli {
 enum Sub {
     /// Run many seeds.
     Run(Run),
-    /// Run one seed again, with its trace.
+    /// Replay one seed and print its trace.
     Replay(Replay),
-    /// Plant every fault, one at a time, and count the seeds until each is found.
+    /// Enable each mutant in turn and count the seeds needed to catch it.
     Faults(Faults),
 }
 
-/// What is simulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum World {
-    /// One group: its members and its record.
+    /// One group with changing membership.
     Group,
     /// One stream with several groups, whose shard count changes.
     Stream,
@@ -43,27 +42,27 @@ enum World {
 
 #[derive(Args)]
 struct Run {
-    /// What is simulated.
+    /// The world to simulate.
     #[arg(long, value_enum, default_value = "group")]
     world: World,
-    /// Seeds, the second one excluded: 0..1000.
+    /// Half-open seed range, e.g. 0..1000.
     #[arg(long, value_parser = seeds)]
     seeds: (u64, u64),
     #[arg(long, value_enum, default_value = "all")]
     mix: ClientMix,
     #[arg(long, value_enum, default_value = "all")]
     faults: FaultMix,
-    /// A file to note progress in, and to go on from.
+    /// File in which to save progress and from which to resume.
     #[arg(long)]
     resume: Option<PathBuf>,
-    /// Stop after so many seconds, whatever is left.
+    /// Time limit in seconds.
     #[arg(long)]
     seconds: Option<u64>,
 }
 
 #[derive(Args)]
 struct Replay {
-    /// What is simulated.
+    /// The world to simulate.
     #[arg(long, value_enum, default_value = "group")]
     world: World,
     #[arg(long)]
@@ -72,20 +71,20 @@ struct Replay {
     mix: ClientMix,
     #[arg(long, value_enum, default_value = "all")]
     faults: FaultMix,
-    /// The rule that is missing.
+    /// The mutant to enable.
     #[arg(long)]
     fault: Option<String>,
 }
 
 #[derive(Args)]
 struct Faults {
-    /// What is simulated.
+    /// The world to simulate.
     #[arg(long, value_enum, default_value = "group")]
     world: World,
-    /// Seeds to try at most, for each fault.
+    /// Maximum number of seeds per mutant.
     #[arg(long, default_value_t = 20_000)]
     at_most: u64,
-    /// Only these.
+    /// Test only these mutants.
     #[arg(long)]
     only: Vec<String>,
     #[arg(long, value_enum, default_value = "all")]
@@ -93,12 +92,12 @@ struct Faults {
 }
 
 fn seeds(text: &str) -> Result<(u64, u64), String> {
-    let (from, to) = text.split_once("..").ok_or("write FROM..TO")?;
+    let (from, to) = text.split_once("..").ok_or("expected FROM..TO")?;
     let number = |text: &str| text.replace('_', "").parse::<u64>().map_err(|error| error.to_string());
     Ok((number(from)?, number(to)?))
 }
 
-/// What a long run has done so far.
+/// The saved state of a resumable run.
 #[derive(Default, Serialize, Deserialize)]
 struct Progress {
     next: u64,
@@ -122,7 +121,7 @@ fn main() -> anyhow::Result<()> {
     }
 }
 
-/// The fault mixes that `all` stands for when many seeds are run: each seed gets one of them.
+/// Spreads the seeds over the fault mixes if `all` was requested.
 fn faults_of(seed: u64, faults: FaultMix) -> FaultMix {
     match (faults, seed % 8) {
         (FaultMix::All, 0) => FaultMix::None,
@@ -133,7 +132,7 @@ fn faults_of(seed: u64, faults: FaultMix) -> FaultMix {
     }
 }
 
-/// The client mixes that `all` stands for when many seeds are run.
+/// Spreads the seeds over the client mixes if `all` was requested.
 fn mix_of(seed: u64, mix: ClientMix) -> ClientMix {
     match (mix, seed / 8 % 3) {
         (ClientMix::All, 0) => ClientMix::Modern,
@@ -157,9 +156,9 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
         && path.exists()
     {
         let text = std::fs::read_to_string(path)?;
-        progress =
-            serde_json::from_str(&text).with_context(|| format!("{} is no progress", path.display()))?;
-        println!("going on from seed {}", progress.next);
+        progress = serde_json::from_str(&text)
+            .with_context(|| format!("invalid progress file {}", path.display()))?;
+        println!("resuming from seed {}", progress.next);
     }
     let (started, before) = (Instant::now(), progress.seconds);
     let limit = arguments.seconds.map_or(Duration::MAX, Duration::from_secs);
@@ -203,7 +202,7 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
         save(path, &progress)?;
     }
     let (runs, took) = (progress.next - first, started.elapsed().as_secs_f64());
-    #[expect(clippy::cast_precision_loss, reason = "for people")]
+    #[expect(clippy::cast_precision_loss, reason = "display only")]
     let rate = runs as f64 / took.max(0.001);
     let figures = match arguments.world {
         World::Group => table(&progress.figures),
@@ -217,7 +216,7 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
 }
 
 fn replay(arguments: &Replay) -> anyhow::Result<()> {
-    let no_such = |name: &String| format!("there is no fault {name} in this world");
+    let no_such = |name: &String| format!("this world has no mutant named {name}");
     let (seed, faults) = (arguments.seed, arguments.faults);
     let (violation, trace) = match arguments.world {
         World::Group => {
@@ -243,7 +242,7 @@ fn replay(arguments: &Replay) -> anyhow::Result<()> {
     }
 }
 
-/// A planted fault that was found: by which seed, in which kind of run, as what.
+/// The seed, run kind and invariant that caught a mutant.
 type Found = Option<(u64, String, String)>;
 
 fn find(at_most: u64, violation: impl Fn(u64) -> (Option<String>, String)) -> Found {
@@ -254,7 +253,7 @@ fn find(at_most: u64, violation: impl Fn(u64) -> (Option<String>, String)) -> Fo
 }
 
 fn find_mutants(arguments: &Faults) -> anyhow::Result<()> {
-    println!("| fault | seeds until found | clients, faults | found as |\n| --- | ---: | --- | --- |");
+    println!("| mutant | seeds until caught | clients, faults | invariant |\n| --- | ---: | --- | --- |");
     let of_group = |mutant: Mutant| {
         find(arguments.at_most, |seed| {
             let (mix, faults) = (mix_of(seed, ClientMix::All), faults_of(seed, arguments.faults));
@@ -288,5 +287,5 @@ fn find_mutants(arguments: &Faults) -> anyhow::Result<()> {
             .filter(|mutant| is_wanted(&mutant.name()))
             .for_each(|mutant| report(mutant.name(), of_stream(mutant))),
     }
-    if missed.is_empty() { Ok(()) } else { bail!("not found: {}", missed.join(", ")) }
+    if missed.is_empty() { Ok(()) } else { bail!("not caught: {}", missed.join(", ")) }
 }

@@ -1,4 +1,4 @@
-//! Messages between processes and coordinators, and how they read in a trace.
+//! The network between consumers and coordinators, and the trace format of its messages.
 
 use std::rc::Rc;
 
@@ -9,7 +9,6 @@ use crate::coordinator::{Job, PendingCommit};
 use crate::world::{Event, World};
 
 impl World {
-    /// How long a message of a member takes.
     fn network_delay(&mut self) -> i64 {
         if !self.faults_enabled || !self.plan.faults.network() {
             return self.rng.between(1, 20);
@@ -30,7 +29,7 @@ impl World {
         if self.faults_enabled && self.plan.faults.network() && self.rng.chance(0.06) { 2 } else { 1 }
     }
 
-    /// The coordinator that the load balancer picks: any, or as long as it lives always the first.
+    /// Models the load balancer: random, or sticky to the first running coordinator.
     fn pick_coordinator(&mut self) -> usize {
         let any = self.rng.below(self.coordinators.len());
         if !self.is_sticky {
@@ -39,7 +38,7 @@ impl World {
         self.coordinators.iter().position(|coordinator| coordinator.alive).unwrap_or(any)
     }
 
-    /// A process sends a heartbeat to whichever coordinator the load balancer picks.
+    /// Sends a heartbeat, which may be lost, delayed or duplicated.
     pub(crate) fn send(&mut self, process: usize, request: HeartbeatRequest) {
         self.log(|world| format_request(world, process, &request));
         if self.is_lost(process) {
@@ -56,7 +55,6 @@ impl World {
         }
     }
 
-    /// A heartbeat arrives.
     pub(crate) fn receive_heartbeat(
         &mut self,
         coordinator: usize,
@@ -74,7 +72,7 @@ impl World {
         }
     }
 
-    /// An answer leaves for a process.
+    /// Sends a response. `None` stands for an HTTP or connection error.
     pub(crate) fn respond(
         &mut self,
         process: usize,
@@ -83,7 +81,7 @@ impl World {
         decided_at: i64,
     ) {
         if self.is_lost(process) {
-            self.log(|_| format!("         the answer to {request_id} is lost"));
+            self.log(|_| format!("         the response to {request_id} is lost"));
             return;
         }
         for _ in 0..self.copies() {
@@ -124,7 +122,7 @@ fn format_request(world: &World, process: usize, request: &HeartbeatRequest) -> 
         .map(|report| format!("{}:{:?}", report.shard.shard_index, report.state))
         .collect();
     format!(
-        "{} ({}) > {} epoch {} v{} {} seq {} owns {} gives back [{}]",
+        "{} ({}) > {} epoch {} v{} {} seq {} owns {} revoking [{}]",
         request.member_id,
         world.processes[process].instance,
         request.request_id,
@@ -156,5 +154,5 @@ pub(crate) fn format_commit(pending: &PendingCommit) -> String {
     let group = &pending.decision.group;
     let transitions: Vec<String> =
         pending.decision.transitions.iter().map(|one| format!("{one:?}")).collect();
-    format!("recorded r{} v{} {}", group.store_revision, group.metadata_version, transitions.join(", "))
+    format!("committed r{} v{} {}", group.store_revision, group.metadata_version, transitions.join(", "))
 }

@@ -1,6 +1,8 @@
-//! A client of the same protocol that knows none of our additions: no `revokingShards`, `instanceId`,
-//! `sequence`, `metadataToken`. It replaces its set on `OK` and intersects it on `SYNC_METADATA` and
-//! `REVOKE_PENDING`; what it loses it stops at once.
+//! A client without protocol extensions: no `revokingShards`, `instanceId`, `sequence` or
+//! `metadataToken`.
+//!
+//! It replaces its shard set on `OK` and intersects it on `SYNC_METADATA` and `REVOKE_PENDING`. It
+//! stops revoked shards immediately.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +10,7 @@ use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, ShardRef
 
 use crate::plan::{ModelMutant, Plan, Timing};
 
-/// Its state. Instants are microseconds of its own clock.
+/// Times are microseconds on the client's own clock.
 #[derive(Debug)]
 pub(crate) struct LegacyClient {
     member_id: String,
@@ -30,7 +32,7 @@ pub(crate) struct LegacyClient {
 }
 
 impl LegacyClient {
-    /// A process named `name` (unique) of the member.
+    /// `name` must be unique per process; it prefixes the request IDs.
     #[must_use]
     pub(crate) fn new(member_id: &str, name: String, timing: &Timing, plan: &Plan) -> Self {
         LegacyClient {
@@ -53,19 +55,17 @@ impl LegacyClient {
         }
     }
 
-    /// Shards it reads at `now`, as it believes.
+    /// Returns the shards that the client reads at `now`.
     pub(crate) fn reads(&self, now: i64) -> impl Iterator<Item = u32> + '_ {
         let runs = self.lease_until.is_some_and(|until| now < until) || self.ignores_lease_end;
         self.reading.iter().copied().filter(move |_| runs && !self.ended)
     }
 
-    /// Whether it has stopped for good.
     #[must_use]
     pub(crate) fn has_ended(&self) -> bool {
         self.ended
     }
 
-    /// When it wants to be woken.
     #[must_use]
     pub(crate) fn wakes_at(&self) -> Option<i64> {
         if self.ended {
@@ -91,7 +91,7 @@ impl LegacyClient {
         self.ended |= self.leaving;
     }
 
-    /// Time has passed: the next request, if one is due.
+    /// Returns the next request, if one is due.
     pub(crate) fn on_timer(&mut self, now: i64) -> Option<HeartbeatRequest> {
         if self.ended {
             return None;
@@ -128,11 +128,11 @@ impl LegacyClient {
         })
     }
 
-    /// It wants to stop: it stops reading and says −1.
+    /// Stops reading and sends epoch −1 next.
     pub(crate) fn leave(&mut self, now: i64) {
         self.check_lease(now);
-        // Only a member leaves: without `instanceId` a −1 before the answer to its join would be taken for the
-        // leave of whoever is accepted.
+        // Without `instanceId`, a leave sent before the join succeeds could remove another process
+        // with the same member ID.
         if self.epoch == 0 {
             self.ended = true;
             return;
@@ -142,7 +142,6 @@ impl LegacyClient {
         self.due_at = self.due_at.min(now);
     }
 
-    /// A request got no answer and never will.
     pub(crate) fn on_failure(&mut self, now: i64, request_id: &str) {
         if self.in_flight.as_ref().is_some_and(|(id, _)| id == request_id) {
             self.in_flight = None;
@@ -150,7 +149,6 @@ impl LegacyClient {
         }
     }
 
-    /// An answer arrived.
     pub(crate) fn on_response(&mut self, now: i64, response: &HeartbeatResponse) {
         self.check_lease(now);
         let is_mine = |(id, _): &mut (String, i64)| *id == response.response_to;

@@ -1,4 +1,4 @@
-//! What a run is made of: which clients, which faults, which timing, which rule is missing.
+//! The inputs of a run: seed, clients, faults, timing and mutant.
 
 use clap::ValueEnum;
 use rsc_core::Settings;
@@ -7,50 +7,50 @@ use rsc_core::settings::PartialWrites;
 
 use crate::dice::Rng;
 
-/// Which clients take part.
+/// The kinds of client in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum ClientMix {
     /// The seed picks one of the others.
     All,
-    /// Clients with every addition; some without `sequence`.
+    /// Clients with all protocol extensions, some without `sequence`.
     Modern,
-    /// Clients that know none of the additions.
+    /// Clients without protocol extensions.
     Old,
-    /// Everything side by side, broken clients among them.
+    /// All kinds, including broken clients.
     Mixed,
 }
 
-/// Which faults happen.
+/// The kinds of fault in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum FaultMix {
-    /// Members only come and go.
+    /// Members only join and leave.
     None,
-    /// Messages are lost, copied, late; the way to Redis breaks.
+    /// Messages are lost, duplicated or delayed, and Redis connections fail.
     Network,
-    /// Processes crash, stall, start twice.
+    /// Processes crash, pause or start twice.
     Crash,
-    /// Redis loses writes, its key, its time.
+    /// Redis loses writes or keys, and its clock jumps.
     Rollback,
-    /// All of it.
+    /// Network, crash and rollback faults.
     All,
-    /// All of it, and an operator who evicts members.
+    /// All faults, plus evictions by an operator.
     Evictions,
 }
 
 impl FaultMix {
-    /// Whether messages suffer.
+    /// Whether network faults are injected.
     #[must_use]
     pub fn network(self) -> bool {
         matches!(self, FaultMix::Network | FaultMix::All | FaultMix::Evictions)
     }
 
-    /// Whether processes suffer.
+    /// Whether processes crash and pause.
     #[must_use]
     pub fn crash(self) -> bool {
         matches!(self, FaultMix::Crash | FaultMix::All | FaultMix::Evictions)
     }
 
-    /// Whether Redis forgets.
+    /// Whether Redis loses writes.
     #[must_use]
     pub fn rollback(self) -> bool {
         matches!(self, FaultMix::Rollback | FaultMix::All | FaultMix::Evictions)
@@ -63,31 +63,31 @@ impl FaultMix {
     }
 }
 
-/// A rule outside of the core that is left out: the actor's turn, the store, an old client.
+/// A disabled safety rule in the simulated actor, store or legacy client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ModelMutant {
-    /// 2 (same-number-other-history): `writeId` is not compared, neither on entering nor on committing.
+    /// Neither load nor commit compares `writeId`.
     WriteIdNotCompared,
-    /// 2: the commit does not ask whether the mutex is still held and the record still the same.
+    /// The commit checks neither the mutex nor the store version.
     CommitUnchecked,
-    /// Answers leave before the commit is known to be recorded.
+    /// Responses are sent before the commit is confirmed.
     RespondsBeforeCommit,
-    /// A commit without an answer is taken for done.
+    /// A timed-out commit is assumed to have succeeded.
     TimeoutTreatedAsCommitted,
-    /// 4.1.1 (rollback-expires-everybody): the actor stays in service when it finds a record that is older.
+    /// The actor keeps expiring members after it detects lost writes.
     NoGracePeriodAfterLoss,
-    /// 4.1.1: an actor that only watches another one serve judges as if it had served itself.
+    /// A standby actor ignores that another instance is serving the group.
     OnlyOwnCommitsSeen,
-    /// 2 (time-jumps-forward): a jump of Redis time is not noticed.
+    /// The actor does not detect Redis clock jumps.
     TimeJumpUnnoticed,
-    /// 11 (lease-from-receipt): an old client counts its lease from the answer.
+    /// A legacy client measures its lease from the response instead of the request.
     LeaseFromReceipt,
-    /// 11: an old client does not stop when its lease is over.
+    /// A legacy client keeps reading after its lease expires.
     OldClientIgnoresLeaseEnd,
 }
 
 impl ModelMutant {
-    /// Every one of them.
+    /// All variants.
     pub const ALL: &[ModelMutant] = &[
         ModelMutant::WriteIdNotCompared,
         ModelMutant::CommitUnchecked,
@@ -101,17 +101,17 @@ impl ModelMutant {
     ];
 }
 
-/// A rule that is left out.
+/// A deliberately disabled safety rule that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutant {
-    /// In the core.
+    /// A rule in `rsc-core`.
     Core(CoreFault),
-    /// In what this crate models.
+    /// A rule in a simulated component.
     Model(ModelMutant),
 }
 
 impl Mutant {
-    /// Every fault that shows in the world of one group.
+    /// Returns all mutants of the group world.
     #[must_use]
     pub fn all() -> Vec<Mutant> {
         let of_streams = crate::stream::plan::StreamModelMutant::CORE_MUTANTS;
@@ -120,7 +120,7 @@ impl Mutant {
         core.chain(ModelMutant::ALL.iter().copied().map(Mutant::Model)).collect()
     }
 
-    /// Its name on the command line.
+    /// Returns the name used on the command line.
     #[must_use]
     pub fn name(self) -> String {
         match self {
@@ -129,38 +129,38 @@ impl Mutant {
         }
     }
 
-    /// The fault of that name.
+    /// Looks up a mutant by name.
     #[must_use]
     pub fn named(name: &str) -> Option<Mutant> {
         Self::all().into_iter().find(|mutant| mutant.name() == name)
     }
 }
 
-/// One run, decided completely.
+/// The inputs that fully determine a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Decides everything that chance decides.
+    /// The random seed.
     pub seed: u64,
-    /// Which clients.
+    /// The kinds of client.
     pub mix: ClientMix,
-    /// Which faults.
+    /// The kinds of fault.
     pub faults: FaultMix,
-    /// Which rule is missing.
+    /// The enabled mutant, if any.
     pub mutant: Option<Mutant>,
 }
 
 impl Plan {
-    /// Whether that rule of the model is missing.
+    /// Whether the given mutant is enabled.
     #[must_use]
     pub fn has_mutant(&self, mutant: ModelMutant) -> bool {
         self.mutant == Some(Mutant::Model(mutant))
     }
 }
 
-/// Times of a run, in milliseconds.
+/// The timing of a run, in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Timing {
-    /// What the core is configured with.
+    /// Settings passed to `rsc-core`.
     pub core: Settings,
     /// Heartbeat interval.
     pub heartbeat: i64,
@@ -168,20 +168,20 @@ pub struct Timing {
     pub lease: i64,
     /// Rebalance timeout.
     pub rebalance: i64,
-    /// How long the mutex lives.
+    /// Mutex TTL.
     pub mutex_ttl: i64,
-    /// How long an actor tries to get it.
+    /// Timeout for acquiring the mutex.
     pub acquire_timeout: i64,
-    /// How long an actor waits for Redis.
+    /// Timeout of a Redis call.
     pub redis_timeout: i64,
-    /// How long a client waits for an answer.
+    /// Timeout of a client request.
     pub request_timeout: i64,
-    /// How long faults happen.
+    /// Duration of the fault injection phase.
     pub fault_period: i64,
 }
 
 impl Timing {
-    /// The timing of a run: mostly a third of the real one, sometimes the real one.
+    /// Picks the production defaults or, more often, a faster timing.
     pub(crate) fn random(rng: &mut Rng) -> Self {
         let (heartbeat, lease, rebalance) =
             if rng.chance(0.15) { (3_000, 15_000, 60_000) } else { (1_000, 5_000, 8_000) };
@@ -207,16 +207,18 @@ impl Timing {
         }
     }
 
-    /// Three of four seeds write what has changed and not the whole group, from the first, second or third member on. No dice: the
-    /// same seed makes the same decisions either way.
+    /// Enables partial writes for three seeds out of four, starting at one to three members.
+    ///
+    /// Does not use the RNG, so the setting does not affect the schedule.
     pub(crate) fn configure_partial_writes(&mut self, seed: u64) {
         let from_members = usize::try_from(seed % 4).unwrap_or(0);
         self.core.partial_writes = PartialWrites { from_members, one_in: 1 };
     }
 
-    /// Within this time after the last fault a group must have healed: whoever drains for ever is fenced
-    /// after two rebalance timeouts at the latest (a lost future's claims are counted from their hold), every
-    /// lease and hold that a fault left behind is over after that, and the hand-over takes a few heartbeats.
+    /// The time after the last fault within which a group must converge.
+    ///
+    /// A member that never finishes draining is fenced within two rebalance timeouts. The rest
+    /// covers outstanding leases, holds and the final handoff.
     #[must_use]
     pub fn convergence_bound(&self) -> i64 {
         2 * self.rebalance + 6 * self.lease

@@ -1,4 +1,4 @@
-//! One consumer process: its decisions, its clock, and what it believes.
+//! A simulated consumer process with its own drifting clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,29 +9,27 @@ use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
 use crate::old_client::LegacyClient;
 use crate::plan::{Plan, Timing};
 
-/// Which of the additions a client sends.
+/// The protocol extensions that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClientKind {
-    /// All of them.
+    /// All extensions.
     Full,
     /// `instanceId` and `metadataToken`, no `sequence`.
     NoSequence,
     /// `revokingShards` only.
     Bare,
-    /// None at all.
+    /// No extensions.
     Old,
-    /// All of them, and it reports ever higher versions.
+    /// All extensions, but reports ever-increasing bogus metadata versions.
     Broken,
 }
 
 impl ClientKind {
-    /// Whether it sends `sequence`, which tells its messages' order.
     #[must_use]
     pub(crate) fn has_sequence(self) -> bool {
         matches!(self, ClientKind::Full | ClientKind::Broken)
     }
 
-    /// Whether it sends `instanceId`.
     #[must_use]
     pub(crate) fn has_instance(self) -> bool {
         matches!(self, ClientKind::Full | ClientKind::NoSequence | ClientKind::Broken)
@@ -44,58 +42,51 @@ enum Machine {
     Legacy(Box<LegacyClient>),
 }
 
-/// What a process wants done.
+/// An action that the world performs for a process.
 #[derive(Debug)]
 pub(crate) enum Effect {
-    /// Send this.
     Send(Box<HeartbeatRequest>),
-    /// A shard is to be drained: tell when it is.
+    /// Drain the shard, then call [`Process::drained`].
     Drain(u32),
-    /// A shard is read from now on.
+    /// The process started reading the shard.
     Started(u32),
 }
 
-/// A consumer process.
 #[derive(Debug)]
 pub(crate) struct Process {
-    /// The member's id.
     pub(crate) member: &'static str,
-    /// What it sends.
     pub(crate) kind: ClientKind,
-    /// Its `instanceId`, sent or not.
+    /// The `instanceId`, even if this kind of client does not send it.
     pub(crate) instance: String,
     machine: Machine,
-    /// It has not crashed.
+    /// False after a crash.
     pub(crate) alive: bool,
-    /// It does not run until then.
     pub(crate) paused_until: i64,
-    /// Its messages do not pass until then.
     pub(crate) partitioned_until: i64,
     started_at: i64,
-    /// How much faster its clock runs, in millionths.
+    /// Clock drift in parts per million.
     fast_ppm: i64,
-    /// For each shard that it has been reading without a break: since when, by which answer's decision.
+    /// For each shard in use, when the response that started it was decided.
     pub(crate) started: BTreeMap<u32, i64>,
-    /// It drains until it is told to stop, or for ever.
+    /// Models a stuck message handler.
     pub(crate) never_drains: bool,
     version_offset: u64,
-    /// Numbers its timers: only the newest one counts.
+    /// ID of the current timer. Older timers are ignored.
     pub(crate) timer: u64,
-    /// It has sent a join.
+    /// Whether a join was sent.
     pub(crate) has_joined: bool,
-    /// It sends no `instanceId`, and Redis lost writes since it joined: it cannot be told from another process of
-    /// its id (protocol 5, *What remains*).
+    /// The process sends no `instanceId` and Redis lost writes since it joined, so the coordinator
+    /// may confuse it with a duplicate.
     pub(crate) is_ambiguous: bool,
-    /// It was asked to leave.
     pub(crate) is_leaving: bool,
-    /// It was refused for good.
+    /// The coordinator rejected the process permanently.
     pub(crate) rejected: bool,
 }
 
 impl Process {
-    /// A process that starts at `born_at`. Its wall clock is `wall_ahead` ms ahead of the true time.
+    /// Creates a process whose wall clock is `wall_ahead` ms ahead of simulated time.
     #[must_use]
-    #[expect(clippy::too_many_arguments, reason = "everything that tells one process from another")]
+    #[expect(clippy::too_many_arguments, reason = "independent parameters of a process")]
     pub(crate) fn new(
         member: &'static str,
         kind: ClientKind,
@@ -148,7 +139,7 @@ impl Process {
         }
     }
 
-    /// Its own clock, in microseconds since it started.
+    /// Returns the local time in microseconds since the process started.
     fn clock(&self, at: i64) -> i64 {
         (at - self.started_at) * (1_000_000 + self.fast_ppm) / 1_000
     }
@@ -157,18 +148,18 @@ impl Process {
         Duration::from_micros(u64::try_from(self.clock(at)).unwrap_or(0))
     }
 
-    /// The simulated instant at which its clock shows `micros`, rounded up.
+    /// Converts local microseconds to simulated time, rounding up.
     fn instant(&self, micros: i64) -> i64 {
         self.started_at + micros * 1_000 / (1_000_000 + self.fast_ppm) + 1
     }
 
-    /// The simulated instant at which its clock has reached `due`. Nothing of it may be cut off: who is woken a part of a microsecond
-    /// too early wants to be woken again at the same instant, for ever.
+    /// Returns the simulated time at which the local clock reaches `due`.
+    ///
+    /// Must round up: a process woken too early would request the same wake-up forever.
     fn reaches(&self, due: Duration) -> i64 {
         self.instant(i64::try_from(due.as_nanos().div_ceil(1_000)).unwrap_or(i64::MAX / 2_000))
     }
 
-    /// When it wants to be woken.
     #[must_use]
     pub(crate) fn wakes_at(&self) -> Option<i64> {
         match &self.machine {
@@ -177,13 +168,13 @@ impl Process {
         }
     }
 
-    /// Whether it reads for a lease of its own, and not for the one that it is told.
+    /// Whether the client ignores `assignmentLeaseMs`.
     #[must_use]
     pub(crate) fn uses_configured_lease(&self) -> bool {
         matches!(self.machine, Machine::Legacy(_))
     }
 
-    /// Whether it has stopped, crashed or was told to.
+    /// Whether the process has crashed or exited.
     #[must_use]
     pub(crate) fn is_stopped(&self) -> bool {
         !self.alive
@@ -193,7 +184,7 @@ impl Process {
             }
     }
 
-    /// Shards that it may be touching at `at` as it believes: read, or with records still in flight.
+    /// Returns the shards in use at `at`, with `true` if reading and `false` if only draining.
     #[must_use]
     pub(crate) fn active_shards(&self, at: i64) -> Vec<(u32, bool)> {
         if !self.alive {
@@ -210,12 +201,11 @@ impl Process {
         }
     }
 
-    /// Time has passed.
     pub(crate) fn on_timer(&mut self, at: i64) -> Vec<Effect> {
         self.event(at, |_| Event::Tick, |client, now| client.on_timer(now))
     }
 
-    /// An answer, or the certainty that none will come.
+    /// Handles a response, or a failed request if `response` is `None`.
     pub(crate) fn on_response(
         &mut self,
         at: i64,
@@ -239,19 +229,18 @@ impl Process {
         effects
     }
 
-    /// A drain has come to its end.
+    /// Reports that the shard's in-flight work has finished.
     pub(crate) fn drained(&mut self, at: i64, shard: u32) -> Vec<Effect> {
         self.event(at, |_| Event::Drain { shard, in_flight: 0 }, |client, now| client.on_timer(now))
     }
 
-    /// It wants to leave.
     pub(crate) fn leave(&mut self, at: i64) -> Vec<Effect> {
         let now = self.duration(at);
         if let Machine::Current(consumer) = &self.machine
             && self.kind == ClientKind::Bare
             && !consumer.may_read(now)
         {
-            // As the old client: only a member leaves.
+            // Like the legacy client, exit silently when not a member.
             self.alive = false;
             return Vec::new();
         }
@@ -306,7 +295,7 @@ impl Process {
         effects
     }
 
-    /// Takes away what this kind of client does not send.
+    /// Adapts a request to this kind of client.
     fn adapt_request(&mut self, request: &mut HeartbeatRequest) {
         if request.member_epoch == 0 {
             self.has_joined = true;
@@ -336,7 +325,7 @@ mod tests {
     use crate::plan::{ClientMix, FaultMix};
 
     #[test]
-    fn who_is_woken_finds_due_what_it_was_woken_for() {
+    fn never_wakes_before_timer_is_due() {
         let plan = Plan { seed: 1, mix: ClientMix::Modern, faults: FaultMix::None, mutant: None };
         let timing = Timing::random(&mut Rng::new(1));
         for fast_ppm in -50..5_000 {

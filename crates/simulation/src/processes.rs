@@ -1,11 +1,11 @@
-//! Coordinator processes come and go.
+//! Crashes, restarts and pauses of coordinators.
 
 use crate::coordinator::Coordinator;
 use crate::plan::{ModelMutant, Mutant};
 use crate::world::{Event, World};
 
 impl World {
-    /// A coordinator process dies; what it was doing is lost.
+    /// Crashes a coordinator, dropping its work, and schedules its restart.
     pub(crate) fn crash_coordinator(&mut self, index: usize) {
         self.generations += 1;
         let coordinator = &mut self.coordinators[index];
@@ -17,16 +17,15 @@ impl World {
         self.schedule(self.now + delay, Event::StartCoordinator { coordinator: index });
     }
 
-    /// The first coordinator that lives dies, if another one is left.
+    /// Crashes the first running coordinator, unless it is the only one.
     pub(crate) fn crash_first_coordinator(&mut self) {
         let mut living = (0..self.coordinators.len()).filter(|index| self.coordinators[*index].alive);
         if let (Some(index), Some(_)) = (living.next(), living.next()) {
-            self.log(|_| format!("coordinator {index} crashes with it"));
+            self.log(|_| format!("coordinator {index} crashes together with Redis"));
             self.crash_coordinator(index);
         }
     }
 
-    /// A new coordinator process starts in its place.
     pub(crate) fn start_coordinator(&mut self, index: usize) {
         if self.coordinators[index].alive {
             return;
@@ -35,11 +34,11 @@ impl World {
         self.log(|_| format!("coordinator {index} starts"));
         self.coordinators[index] = Coordinator::new(self.generations, self.now, &self.timing);
         self.start_polling(index);
-        // A new actor loads its group at once.
+        // A new actor loads its group immediately.
         self.start_txn(index);
     }
 
-    /// The first look of a coordinator's supervisor.
+    /// Schedules the supervisor's first poll.
     pub(crate) fn start_polling(&mut self, index: usize) {
         let generation = self.coordinators[index].generation;
         self.coordinators[index].grace.ignores_other_commits =
@@ -47,7 +46,6 @@ impl World {
         self.schedule(self.now + self.timing.lease / 3, Event::Poll { coordinator: index, generation });
     }
 
-    /// A coordinator stands still for so long.
     pub(crate) fn pause_coordinator(&mut self, index: usize, length: i64) {
         let until = self.now + length;
         let coordinator = &mut self.coordinators[index];
@@ -55,7 +53,6 @@ impl World {
         coordinator.grace.stalled(length, until);
     }
 
-    /// Whether the planted fault, if any, is one of the core.
     #[must_use]
     pub(crate) fn core_mutant(&self) -> Option<rsc_core::fault::Mutant> {
         match self.plan.mutant {

@@ -1,4 +1,4 @@
-//! Redis as far as a group sees it: one hash of texts, one mutex, one clock, and a past to fall back to.
+//! A model of one group's Redis state: metadata hash, mutex, clock, and a history for rollbacks.
 
 use std::rc::Rc;
 
@@ -11,46 +11,38 @@ pub(crate) const EPOCH: i64 = 1_800_000_000_000;
 /// One stored state.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
-    /// The hash.
     pub(crate) fields: RawFields,
-    /// Its stamp.
     pub(crate) version: StoreVersion,
-    /// What was decided, to compare with what loads.
+    /// The group that was committed, for comparison with what loads.
     pub(crate) group: Group,
 }
 
-/// What *enter* returns.
 #[derive(Clone, Debug)]
 pub(crate) enum LockResult {
-    /// Somebody else holds the mutex.
+    /// Another token holds the mutex.
     Busy,
-    /// The record is the remembered one.
+    /// The caller's cached version is current.
     Unchanged,
-    /// Another record.
     Loaded(Rc<Snapshot>),
-    /// No key.
     Missing,
 }
 
-/// What *commit* returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CommitResult {
-    /// Written.
     Applied(StoreVersion),
-    /// Certainly not written.
+    /// Nothing was written, for the given reason.
     Conflict(&'static str),
 }
 
-/// The server.
 #[derive(Debug, Default)]
 pub(crate) struct Redis {
-    /// What is stored; `None`: there is no key.
+    /// `None` if the key does not exist.
     pub(crate) stored: Option<Rc<Snapshot>>,
-    /// Every state that was ever stored, oldest first, the present one excluded.
+    /// All previous states, oldest first.
     pub(crate) history: Vec<Rc<Snapshot>>,
-    /// Token and end (Redis time).
+    /// The holder's token and the expiry in Redis time.
     mutex: Option<(String, i64)>,
-    /// What Redis time is ahead of the time of the simulation.
+    /// The sum of all clock jumps, in milliseconds.
     pub(crate) clock_offset: i64,
     writes: u64,
 }
@@ -62,7 +54,7 @@ impl Redis {
         EPOCH + at + self.clock_offset
     }
 
-    /// The script *enter*.
+    /// Models the lock-and-load script. The mutex may be taken over from a token in `takeover`.
     pub(crate) fn lock_and_load(
         &mut self,
         at: i64,
@@ -92,8 +84,8 @@ impl Redis {
         }
     }
 
-    /// The script *commit*. `decided` is the group that `write` was made of.
-    #[expect(clippy::too_many_arguments, reason = "what the script is given, and what is left out")]
+    /// Models the commit script. `decided` is the group from which `write` was derived.
+    #[expect(clippy::too_many_arguments, reason = "the script's arguments plus two mutant switches")]
     pub(crate) fn commit(
         &mut self,
         at: i64,
@@ -115,7 +107,7 @@ impl Redis {
         };
         if checked && !same(expected, &before.version, compare_write_id) {
             self.release(token);
-            return CommitResult::Conflict("moved");
+            return CommitResult::Conflict("version mismatch");
         }
         let mut fields = before.fields.clone();
         let version = self.write(&mut fields, &before.version, write);
@@ -137,14 +129,14 @@ impl Redis {
         self.stored = Some(Rc::new(Snapshot { fields, version, group: group.clone() }));
     }
 
-    /// Gives the mutex back if `token` holds it.
+    /// Releases the mutex if `token` holds it.
     pub(crate) fn release(&mut self, token: &str) {
         if self.mutex.as_ref().is_some_and(|(holder, _)| holder == token) {
             self.mutex = None;
         }
     }
 
-    /// Falls back to the state `writes` writes ago; mutexes are lost with it. `None`: there is no such past.
+    /// Undoes up to `writes` writes and drops the mutex. Returns the replaced state, if any.
     pub(crate) fn roll_back(&mut self, writes: usize) -> Option<Rc<Snapshot>> {
         if self.history.is_empty() || self.stored.is_none() {
             return None;
@@ -155,18 +147,16 @@ impl Redis {
         self.stored.replace(found)
     }
 
-    /// The key is gone; returns what it held.
+    /// Deletes the key and returns its content.
     pub(crate) fn lose_key(&mut self) -> Option<Rc<Snapshot>> {
         self.mutex = None;
         self.stored.take()
     }
 
-    /// The key comes back with `snapshot`.
     pub(crate) fn restore(&mut self, snapshot: Rc<Snapshot>) {
         self.stored = Some(snapshot);
     }
 
-    /// Redis time as a timestamp.
     #[must_use]
     pub(crate) fn timestamp(&self, at: i64) -> Timestamp {
         Timestamp::from_millis(self.time(at))

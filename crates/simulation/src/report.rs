@@ -1,4 +1,4 @@
-//! Figures over many runs.
+//! Statistics over many runs of the group world.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -12,15 +12,15 @@ use crate::run::Outcome;
 pub struct Summary {
     /// Runs without a violation.
     pub runs: u64,
-    /// Simulated milliseconds in them.
+    /// Total simulated time.
     pub simulated_ms: i64,
-    /// Decisions of coordinators in them.
+    /// Number of engine decisions.
     pub decisions: u64,
-    /// Losses of Redis in them.
+    /// Number of times Redis lost writes.
     pub losses: u64,
-    /// Overlaps of the documented kind in them.
+    /// Number of overlaps that the specification allows.
     pub excused: u64,
-    /// The longest healing, in simulated milliseconds.
+    /// The longest time to converge.
     pub longest_healing_ms: i64,
 }
 
@@ -35,7 +35,7 @@ impl Summary {
         self.longest_healing_ms = self.longest_healing_ms.max(outcome.convergence_ms);
     }
 
-    /// Adds another sum.
+    /// Adds another summary.
     pub fn merge(&mut self, other: &Summary) {
         self.runs += other.runs;
         self.simulated_ms += other.simulated_ms;
@@ -46,7 +46,7 @@ impl Summary {
     }
 }
 
-/// Figures by client mix and fault mix, as a table.
+/// Formats a Markdown table with one row per client mix and fault mix.
 #[must_use]
 pub fn table(figures: &BTreeMap<String, Summary>) -> String {
     let mut text = String::from(

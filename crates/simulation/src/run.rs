@@ -1,25 +1,25 @@
-//! One run from its first event to its end.
+//! Runs the group world: inject faults, wait for convergence, then check the steady state.
 
 use crate::check::has_converged;
 use crate::plan::{FaultMix, Plan};
 use crate::world::World;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What was wrong, first.
+    /// The first invariant violation.
     pub violation: Option<String>,
-    /// What happened, if it was asked for.
+    /// The event trace, if requested.
     pub trace: Vec<String>,
     /// Simulated milliseconds.
     pub simulated_ms: i64,
-    /// From the last fault until the group had healed, in simulated milliseconds.
+    /// Simulated time from the last fault to convergence.
     pub convergence_ms: i64,
-    /// Decisions of coordinators.
+    /// Number of engine decisions.
     pub decisions: u64,
-    /// Losses of Redis.
+    /// Number of times Redis lost writes.
     pub losses: usize,
-    /// Overlaps of the documented kind.
+    /// Number of overlaps that the specification allows.
     pub allowed_overlaps: u64,
 }
 
@@ -51,18 +51,18 @@ pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     }
 }
 
-/// Lets everything happen that happens before `until`.
+/// Processes all events before `until`.
 fn advance(world: &mut World, until: i64) {
     while world.violation.is_none() && world.next_at().is_some_and(|at| at < until) {
         world.step();
     }
 }
 
-/// Within its bound the group becomes stable with every shard read.
+/// Runs until the group converges or exceeds its bound. Returns the elapsed time.
 fn converge(world: &mut World, started: i64) -> i64 {
-    // The last messages of the faulty time arrive two leases later.
+    // Delayed messages can arrive up to two leases after the faults stop.
     let late = if world.plan.faults == FaultMix::None { 0 } else { 2 * world.timing.lease };
-    // Where Redis time fell back behind the record, nothing is due before it has caught up.
+    // After a backward clock jump, no deadline is due until Redis time catches up.
     let behind = world
         .redis
         .stored
@@ -87,7 +87,7 @@ fn converge(world: &mut World, started: i64) -> i64 {
             let group = world.redis.stored.as_ref().map(|stored| stored.group.clone());
             world.log(|_| format!("{group:#?}"));
             world.report_violation(format!(
-                "converges: not healed {} ms after the last fault",
+                "converges: not stable {} ms after the last fault",
                 bound - started
             ));
         }
@@ -95,9 +95,10 @@ fn converge(world: &mut World, started: i64) -> i64 {
     world.now - started
 }
 
-/// A group that has healed stays so: steady heartbeats move nothing (protocol 4.1).
+/// Checks that steady-state heartbeats do not change the metadata version (protocol: "Heartbeat
+/// processing").
 fn check_steady_state(world: &mut World) {
-    // What a round left in somebody's hands, or an answer of it left out, is granted anew by the next heartbeat.
+    // After a correction, the next heartbeat may still grant shards again.
     let settled = world.now + 2 * world.timing.heartbeat + world.timing.request_timeout;
     advance(world, settled);
     world.now = settled;
@@ -106,7 +107,6 @@ fn check_steady_state(world: &mut World) {
     advance(world, until);
     let stored = world.redis.stored.as_ref().map(|stored| stored.group.metadata_version);
     if world.violation.is_none() && stored != version {
-        world
-            .report_violation(format!("steady-moves-nothing: {version:?} became {stored:?} without a cause"));
+        world.report_violation(format!("steady-state: the version changed from {version:?} to {stored:?}"));
     }
 }

@@ -1,4 +1,6 @@
-//! The coordinators' turns: their round trips to Redis and what each outcome means.
+//! The transaction loop of the simulated group actor. Every Redis call can fail or time out.
+//!
+//! This models the locked path of `rsc-actors`. It does not model the lease fast path.
 
 use std::rc::Rc;
 
@@ -11,7 +13,6 @@ use crate::plan::ModelMutant;
 use crate::redis::{CommitResult, LockResult};
 use crate::world::{Event, Step, World};
 
-/// How often a batch is applied anew because the state had moved, and because an answer was lost.
 const MAX_CONFLICT_RETRIES: u32 = 5;
 const MAX_TIMEOUT_RETRIES: u32 = 3;
 
@@ -41,7 +42,7 @@ impl World {
         self.schedule(self.now + after, Event::Continue { coordinator, generation, step });
     }
 
-    /// A named boundary of a turn: here the process may crash or stand still. `false`: it is gone.
+    /// May crash or pause the coordinator. Returns `false` if it crashed.
     fn crash_point(&mut self, index: usize, name: &'static str) -> bool {
         if !self.faults_enabled || !self.plan.faults.crash() {
             return true;
@@ -60,7 +61,6 @@ impl World {
         true
     }
 
-    /// Events of a coordinator's turn.
     pub(crate) fn handle_txn_event(&mut self, event: Event) {
         match event {
             Event::LockAndLoad { coordinator, generation, rpc, token, sent_at } => {
@@ -138,7 +138,7 @@ impl World {
         }
     }
 
-    /// The supervisor looks at what is stored, also while the actor has nothing to do.
+    /// Models the supervisor, which polls the store version even while the actor is idle.
     fn poll_version(&mut self, index: usize) {
         let (at, every) = (self.now, self.timing.lease / 3);
         let stored = self.redis.stored.as_ref().map(|stored| stored.version.clone());
@@ -166,8 +166,7 @@ impl World {
         coordinator.generation == generation && coordinator.txn.as_ref().is_some_and(|txn| txn.rpc == rpc)
     }
 
-    /// The way to Redis breaks now and then: the message never arrives, arrives very late, or its answer is
-    /// lost.
+    /// Decides whether a Redis request or reply is lost or delayed.
     fn connection_fails(&mut self) -> bool {
         self.faults_enabled && self.plan.faults != crate::plan::FaultMix::None && self.rng.chance(0.012)
     }
@@ -182,7 +181,7 @@ impl World {
         self.schedule(arrives, event);
     }
 
-    /// Sends a message to Redis and waits for the answer for so long.
+    /// Sends a call to Redis and schedules its timeout.
     fn send_to_redis(&mut self, coordinator: usize, event: Event) {
         let timeout = self.timing.redis_timeout;
         let state = &mut self.coordinators[coordinator];
@@ -228,7 +227,7 @@ impl World {
         self.send_to_redis(index, Event::Commit { coordinator: index, generation, rpc, token, pending });
     }
 
-    /// The commit script, and every invariant of what it wrote.
+    /// Runs the commit script and checks the invariants.
     fn apply(&mut self, token: &str, pending: &PendingCommit) -> CommitResult {
         let Some(write) = &pending.decision.write else { return CommitResult::Conflict("nothing to write") };
         let before = self.redis.stored.clone();
@@ -345,7 +344,7 @@ impl World {
         let coordinator = &mut self.coordinators[index];
         let first_sample = coordinator.grace.first_sample.unwrap_or(now);
         let missed_clock_jump = self.missed_clock_jump(first_sample);
-        self.reject(older, "a newer heartbeat of this member came with it");
+        self.reject(older, "superseded by a newer heartbeat");
         let decided_on = rsc_protocol::Timestamp::from_millis(redis_time);
         let next_member_deadline = self.coordinators[index].next_member_deadline;
         let context =
@@ -357,7 +356,7 @@ impl World {
         let waiting = &waits.parked;
         let decision = decide_with_long_polls(&cached, before.clone(), &commands, waiting, &context);
         self.decisions += 1;
-        // Several messages of one batch are applied one after the other.
+        // Only single-heartbeat batches are checked, because intermediate states are not visible.
         let heartbeats = decision.replies.iter().skip(commands.len() - jobs.len());
         let violations: Vec<String> = match (jobs.as_slice(), heartbeats.last()) {
             ([job], Some(reply)) => {
@@ -436,7 +435,6 @@ impl World {
         }
     }
 
-    /// No answer from Redis in time.
     fn on_timeout(&mut self, index: usize) {
         let (now, acquire) = (self.now, self.timing.acquire_timeout);
         let assume_committed = self.plan.has_mutant(ModelMutant::TimeoutTreatedAsCommitted);
@@ -447,7 +445,7 @@ impl World {
         match std::mem::replace(&mut txn.stage, Stage::Waiting) {
             Stage::Locking { .. } => {
                 coordinator.mark_token_stale(token);
-                self.log(|_| format!("coordinator {index}: redis does not answer"));
+                self.log(|_| format!("coordinator {index}: lock call timed out"));
                 self.fail(index, None);
             }
             Stage::Committing(pending) => {
@@ -457,7 +455,7 @@ impl World {
                 let exhausted = txn.timeouts > MAX_TIMEOUT_RETRIES;
                 txn.in_doubt = Some(pending.clone());
                 coordinator.mark_token_stale(token);
-                self.log(|_| format!("coordinator {index}: no answer to its commit, looks what is stored"));
+                self.log(|_| format!("coordinator {index}: commit timed out, reloading"));
                 if assume_committed {
                     self.schedule_step(index, 0, Step::Reply(pending));
                 } else if exhausted {
@@ -470,7 +468,7 @@ impl World {
         }
     }
 
-    /// Nothing came of a turn: `RETRY` with a reason, or an error.
+    /// Fails the batch with `RETRY` if a reason is given, otherwise with an error.
     fn fail(&mut self, index: usize, retry: Option<&str>) {
         let now = self.now;
         let Some(mut txn) = self.coordinators[index].txn.take() else { return };
@@ -503,7 +501,7 @@ impl World {
         self.set_tick(index);
     }
 
-    /// The tick comes when a deadline is due and the actor may act on it.
+    /// Schedules a tick for the next deadline that the actor may enforce.
     fn set_tick(&mut self, index: usize) {
         let now = self.now;
         let redis_ahead = self.redis.time(0);
@@ -517,7 +515,7 @@ impl World {
                 .max(coordinator.grace.grace_period_end())
                 .max(now + self.timing.heartbeat / 3),
             (Some(_), None) => i64::MAX,
-            // Nothing is known: the actor looks again.
+            // Nothing is cached, so reload soon.
             (None, _) => now + self.timing.heartbeat,
         };
         let at = coordinator.long_polls.next_deadline().map_or(at, |end| at.min(end.max(now + 1)));

@@ -1,4 +1,4 @@
-//! Heartbeats that wait with one coordinator for what they are answered with (protocol 4.5).
+//! Heartbeats parked until their assignment changes (protocol: "Long polling").
 
 use std::collections::BTreeMap;
 
@@ -9,28 +9,27 @@ use rsc_protocol::HeartbeatResponse;
 use crate::coordinator::{Job, PendingCommit};
 use crate::world::World;
 
-/// Who waits with one coordinator.
+/// The parked heartbeats of one coordinator.
 #[derive(Debug, Default)]
 pub(crate) struct LongPolls {
-    /// What the state machine compares.
+    /// The engine's view of the parked heartbeats.
     pub(crate) parked: rsc_core::LongPolls,
     jobs: BTreeMap<String, (Job, i64)>,
 }
 
 impl LongPolls {
-    /// When the first of them has waited long enough.
     pub(crate) fn next_deadline(&self) -> Option<i64> {
         self.jobs.values().map(|(_, until)| *until).min()
     }
 
-    /// Those that have are answered by the next decision.
+    /// Marks expired long polls, so that the next decision responds to them.
     pub(crate) fn mark_due(&mut self, now: i64) {
         for (id, _) in self.jobs.iter().filter(|(_, (_, until))| *until <= now) {
             self.parked.mark_due(id);
         }
     }
 
-    /// Those that have, taken out.
+    /// Removes and returns the expired long polls.
     pub(crate) fn take_due(&mut self, now: i64) -> Vec<Job> {
         let is_due = |(_, (_, until)): &(&String, &(Job, i64))| *until <= now;
         let due: Vec<String> = self.jobs.iter().filter(is_due).map(|(id, _)| id.clone()).collect();
@@ -50,11 +49,12 @@ impl LongPolls {
 }
 
 impl World {
-    /// Answers what a recorded decision lets go, and holds back what has no news.
+    /// After a commit, responds to released long polls, then responds to or parks each new
+    /// heartbeat.
     pub(crate) fn respond_or_park_all(&mut self, index: usize, pending: &PendingCommit) {
         for response in &pending.decision.long_poll_responses {
             if let Some(job) = self.coordinators[index].long_polls.take(&response.member_id) {
-                self.log(|_| format!("         {} waits no longer", response.member_id));
+                self.log(|_| format!("         {} is unparked", response.member_id));
                 let response = Some(response.clone());
                 self.respond(job.process, &job.request.request_id, response, pending.decided_at);
             }
@@ -85,7 +85,7 @@ impl World {
         };
         let wait = job.request.wait_ms.unwrap_or(0).min(max_wait_ms(&self.timing.core));
         let until = self.now + i64::try_from(wait).unwrap_or(i64::MAX / 4);
-        self.log(|_| format!("         {} waits", job.request.member_id));
+        self.log(|_| format!("         {} is parked", job.request.member_id));
         self.coordinators[index].long_polls.park(parked, job.clone(), until);
     }
 }

@@ -1,9 +1,9 @@
-//! Whether an actor may judge and grant (protocol 4.1.1, 2): the rules of `rsc-actors`' service watch and
-//! Redis clock, on simulated milliseconds.
+//! Decides when an actor may expire members and grant shards (protocol: "Heartbeat processing").
+//!
+//! Mirrors the grace period and clock jump rules of `rsc-actors` in simulated milliseconds.
 
 use rsc_core::{StoreVersion, is_successor};
 
-/// What one actor knows about its own right to judge.
 #[derive(Clone, Debug)]
 pub(crate) struct GraceTracker {
     lease: i64,
@@ -13,16 +13,15 @@ pub(crate) struct GraceTracker {
     own_commit: Option<(StoreVersion, i64)>,
     seen: Option<StoreVersion>,
     key_was_missing: bool,
-    /// Planted: only its own commits tell an actor what was lost.
+    /// Enables the `OnlyOwnCommitsSeen` mutant.
     pub(crate) ignores_other_commits: bool,
-    /// First seen at, and how far Redis time was ahead at most.
+    /// Pairs of sample time and upper bound of the Redis clock offset.
     samples: Vec<(i64, i64)>,
     /// When the first sample was taken.
     pub(crate) first_sample: Option<i64>,
 }
 
 impl GraceTracker {
-    /// An actor that has just started.
     #[must_use]
     pub(crate) fn new(lease: i64, now: i64) -> Self {
         GraceTracker {
@@ -43,17 +42,15 @@ impl GraceTracker {
         self.expires_from = self.expires_from.max(now + self.lease);
     }
 
-    /// A turn begins.
     pub(crate) fn txn_started(&mut self, now: i64) {
         self.trying_since.get_or_insert(now);
     }
 
-    /// A turn came to its end at the store.
     pub(crate) fn txn_finished(&mut self) {
         self.trying_since = None;
     }
 
-    /// The store answered, in a round trip from `before` to `now`, that Redis time is `redis`.
+    /// Samples Redis time from a call sent at `before` whose reply arrived at `now`.
     pub(crate) fn observe_clock(&mut self, before: i64, now: i64, redis: i64, detects_jumps: bool) {
         if self.trying_since.is_some_and(|since| now - since >= self.lease / 2) {
             self.trying_since = Some(now);
@@ -79,14 +76,14 @@ impl GraceTracker {
         }
     }
 
-    /// The process did not run for `length` until `now`.
+    /// Reports a process pause of `length` that ends at `now`.
     pub(crate) fn stalled(&mut self, length: i64, now: i64) {
         if length > self.lease / 4 {
             self.start_grace_period(now);
         }
     }
 
-    /// The record was found with this stamp; `true`: it is no successor of what this actor has committed or seen.
+    /// Observes a loaded version. Returns `true` if it shows that Redis lost writes.
     pub(crate) fn observe_loaded(
         &mut self,
         now: i64,
@@ -109,7 +106,7 @@ impl GraceTracker {
         lost
     }
 
-    /// The supervisor saw this state stored.
+    /// Observes a version polled by the supervisor.
     pub(crate) fn observe_polled(&mut self, at: i64, version: &StoreVersion) {
         if self.seen.as_ref().is_some_and(|seen| is_successor(version, seen)) {
             self.observe(at, version);
@@ -127,30 +124,27 @@ impl GraceTracker {
         self.seen = Some(version.clone());
     }
 
-    /// There is no key.
     pub(crate) fn key_missing(&mut self) {
         self.key_was_missing = true;
     }
 
-    /// This actor's own write was applied.
+    /// Observes this actor's own commit.
     pub(crate) fn committed(&mut self, now: i64, version: &StoreVersion) {
         self.own_commit = Some((version.clone(), now));
         self.seen = Some(version.clone());
     }
 
-    /// Whether members may be expired, fenced for slowness and pruned.
+    /// Whether the actor may expire, fence or prune members.
     #[must_use]
     pub(crate) fn may_expire(&self, now: i64) -> bool {
         now >= self.expires_from
     }
 
-    /// Whether something new may be granted.
     #[must_use]
     pub(crate) fn may_grant(&self, now: i64) -> bool {
         now >= self.grants_from
     }
 
-    /// From when on members may be expired.
     #[must_use]
     pub(crate) fn grace_period_end(&self) -> i64 {
         self.expires_from

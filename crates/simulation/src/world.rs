@@ -1,4 +1,4 @@
-//! Everything that is simulated, and the queue of what happens next.
+//! The state and event loop of the group world.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -14,111 +14,91 @@ use crate::plan::{ClientMix, Plan, Timing};
 use crate::process::{ClientKind, Effect, Process};
 use crate::redis::{CommitResult, LockResult, Redis, Snapshot};
 
-/// The members' ids.
 pub(crate) const MEMBERS: [&str; 4] = ["a", "b", "c", "d"];
-/// The shards of the stream.
 pub(crate) const SHARDS: u32 = 4;
 
-/// Something that happens at an instant.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A heartbeat reaches a coordinator.
     Request { coordinator: usize, process: usize, request: Rc<HeartbeatRequest>, sent_at: i64 },
-    /// An answer, or the certainty that there is none, reaches a process.
+    /// A response reaches a process. `None` means that the request failed.
     Response { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>>, decided_at: i64 },
-    /// A process wakes.
+    /// A process's timer fires.
     Wake { process: usize, timer: u64 },
-    /// A drain is done.
+    /// A process finishes its in-flight work on a shard.
     Drained { process: usize, shard: u32 },
-    /// *enter* reaches Redis.
+    /// A lock-and-load call reaches Redis.
     LockAndLoad { coordinator: usize, generation: u64, rpc: u64, token: String, sent_at: i64 },
-    /// Its answer comes back.
+    /// The lock-and-load reply reaches the coordinator.
     Locked { coordinator: usize, generation: u64, rpc: u64, redis_time: i64, lock_result: LockResult },
-    /// *commit* reaches Redis.
+    /// A commit reaches Redis.
     Commit { coordinator: usize, generation: u64, rpc: u64, token: String, pending: Box<PendingCommit> },
-    /// Its answer comes back.
+    /// The commit reply reaches the coordinator.
     Committed { coordinator: usize, generation: u64, rpc: u64, committed: CommitResult },
-    /// The mutex is given back.
+    /// An unlock call reaches Redis.
     Release { token: String },
-    /// A round trip has taken too long.
+    /// A Redis call times out.
     TimedOut { coordinator: usize, generation: u64, rpc: u64 },
-    /// A turn goes on after a boundary or a pause.
+    /// A transaction runs its next step.
     Continue { coordinator: usize, generation: u64, step: Step },
     /// A coordinator's tick is due.
     Tick { coordinator: usize, generation: u64, timer: u64 },
-    /// The supervisor of a coordinator looks at what is stored.
+    /// A supervisor polls the store version.
     Poll { coordinator: usize, generation: u64 },
-    /// A process starts anew after a crash.
+    /// A coordinator restarts after a crash.
     StartCoordinator { coordinator: usize },
-    /// A process of a member starts.
+    /// A consumer process starts.
     StartProcess { member: usize, kind: ClientKind },
-    /// The next disruption.
+    /// The next fault is injected.
     Disrupt,
-    /// The key comes back.
+    /// The lost metadata key is restored.
     Restore { snapshot: Rc<Snapshot> },
 }
 
-/// Where a turn goes on.
+/// The next step of a transaction.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// *enter* is sent (again).
     LockAndLoad,
-    /// *commit* is sent.
     Commit(Box<PendingCommit>),
-    /// The answers leave.
     Reply(Box<PendingCommit>),
 }
 
-/// A world under one seed.
 #[derive(Debug)]
 pub(crate) struct World {
-    /// What is simulated.
     pub(crate) plan: Plan,
-    /// Its times.
     pub(crate) timing: Timing,
-    /// Chance.
     pub(crate) rng: Rng,
-    /// The simulated instant, in milliseconds.
+    /// Simulated time in milliseconds.
     pub(crate) now: i64,
     queue: BinaryHeap<Reverse<(i64, u64)>>,
     events: std::collections::HashMap<u64, Event>,
     event_count: u64,
-    /// The group.
     pub(crate) key: GroupKey,
-    /// The server.
     pub(crate) redis: Redis,
-    /// The coordinators.
     pub(crate) coordinators: Vec<Coordinator>,
-    /// Every consumer process there ever was.
+    /// All consumer processes, including stopped ones.
     pub(crate) processes: Vec<Process>,
-    /// Losses so far.
     pub(crate) losses: Vec<WriteLoss>,
-    /// Forward jumps of Redis time so far.
     pub(crate) jumps: Vec<ClockJump>,
-    /// Messages of a lost history that were taken for present ones: whose, and when.
+    /// The member and processing time of each undetectably stale heartbeat.
     pub(crate) stale_heartbeats: Vec<(&'static str, i64)>,
-    /// Grants so far.
     pub(crate) grants: Vec<Grant>,
-    /// Overlaps that are documented to remain, while they last.
+    /// Allowed overlaps that are still ongoing.
     pub(crate) allowed_overlaps: Vec<AllowedOverlap>,
-    /// How many overlaps were excused.
     pub(crate) allowed_overlap_count: u64,
-    /// Whether heartbeats go to one coordinator as long as it lives.
+    /// Whether all heartbeats go to the first running coordinator.
     pub(crate) is_sticky: bool,
-    /// Faults happen.
     pub(crate) faults_enabled: bool,
-    /// What is wrong.
+    /// The first invariant violation.
     pub(crate) violation: Option<String>,
-    /// What happened, for people; only kept when asked for.
+    /// `None` unless tracing is enabled.
     pub(crate) trace: Option<Vec<String>>,
-    /// Turns decided.
     pub(crate) decisions: u64,
     pub(crate) generations: u64,
     tokens: u64,
 }
 
 impl World {
-    /// The world of a plan before anything happened.
     #[must_use]
     pub(crate) fn new(plan: Plan, with_trace: bool) -> Self {
         let mut rng = Rng::new(plan.seed);
@@ -195,7 +175,6 @@ impl World {
         self.schedule(first, Event::Disrupt);
     }
 
-    /// A kind of client of the mix.
     pub(crate) fn random_kind(&mut self) -> ClientKind {
         let weights: &[(u32, ClientKind)] = match self.plan.mix {
             ClientMix::Modern => &[(4, ClientKind::Full), (1, ClientKind::NoSequence)],
@@ -211,7 +190,6 @@ impl World {
         self.rng.weighted(weights).unwrap_or(ClientKind::Full)
     }
 
-    /// Puts an event into the future.
     pub(crate) fn schedule(&mut self, at: i64, event: Event) {
         self.event_count += 1;
         self.queue.push(Reverse((at.max(self.now), self.event_count)));
@@ -228,13 +206,12 @@ impl World {
         }
     }
 
-    /// Something is wrong; the first thing counts.
+    /// Logs a violation and keeps the first one.
     pub(crate) fn report_violation(&mut self, message: String) {
         self.log(|_| format!("VIOLATION {message}"));
         self.violation.get_or_insert(message);
     }
 
-    /// What the core is told about the world.
     pub(crate) fn context(
         &mut self,
         now: rsc_protocol::Timestamp,
@@ -254,18 +231,16 @@ impl World {
         }
     }
 
-    /// Processes that were still to start do not.
     pub(crate) fn cancel_starts(&mut self) {
         self.events.retain(|_, event| !matches!(event, Event::StartProcess { .. }));
     }
 
-    /// When the next event is due.
     #[must_use]
     pub(crate) fn next_at(&self) -> Option<i64> {
         self.queue.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// Takes the next event and lets it happen. `false`: nothing is left to happen.
+    /// Processes the next event.
     pub(crate) fn step(&mut self) -> bool {
         let Some(Reverse((at, number))) = self.queue.pop() else { return false };
         let Some(event) = self.events.remove(&number) else { return true };
@@ -279,7 +254,7 @@ impl World {
         true
     }
 
-    /// Whoever stands still takes nothing in.
+    /// If the event's target is paused, returns when it resumes.
     fn resume_time(&self, event: &Event) -> Option<i64> {
         let paused_until = match event {
             Event::Response { process, .. }
@@ -331,7 +306,7 @@ impl World {
     fn start_process(&mut self, member: usize, kind: ClientKind) {
         let number = self.processes.len();
         let wall = self.rng.between(-60_000, 60_000);
-        // A clock that runs slow by more than the way of a message would take is outside of the promise.
+        // The protocol's guarantees do not cover clocks that run much slower.
         let fast = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
         let mut process =
             Process::new(MEMBERS[member], kind, number, self.now, wall, fast, &self.timing, &self.plan);
@@ -342,12 +317,11 @@ impl World {
         self.apply_effects(number, effects);
     }
 
-    /// Does what a process wants, and sets its timer.
+    /// Applies a process's effects and resets its timer.
     pub(crate) fn apply_effects(&mut self, process: usize, effects: Vec<Effect>) {
         self.apply_effects_decided_at(process, effects, self.now);
     }
 
-    /// The same, by an answer that was decided at that instant.
     fn apply_effects_decided_at(&mut self, process: usize, effects: Vec<Effect>, decided_at: i64) {
         let mut has_started = false;
         for effect in effects {
@@ -364,7 +338,7 @@ impl World {
                     let member = self.processes[process].member;
                     if !self.grants.iter().any(|grant| grant.shard == shard && grant.member == member) {
                         self.report_violation(format!(
-                            "recorded-before-answered: {member} reads shard {shard}"
+                            "commit-before-response: {member} reads shard {shard}"
                         ));
                     }
                 }

@@ -1,5 +1,5 @@
-//! Every schedule of a small world: two members, two shards, one hand-over, one rollback, over the real core and
-//! the real consumer decisions, explored exhaustively.
+//! Model checks one handoff between two members with two shards and at most one rollback, using the
+//! production engine and consumer state machine.
 #![expect(clippy::expect_used, reason = "a test's helpers may fail the test")]
 
 use std::hash::{Hash, Hasher};
@@ -20,7 +20,7 @@ const STEP: i64 = 1_000;
 const LEASE: i64 = 2 * STEP;
 const EPOCH: i64 = 1_800_000_000_000;
 
-/// A member's process and what is under way between it and the coordinator.
+/// A consumer and its in-flight messages.
 #[derive(Clone, Debug)]
 struct Client {
     consumer: ConsumerState,
@@ -33,24 +33,24 @@ struct State {
     /// Steps of time since the beginning.
     steps: i64,
     fields: RawFields,
-    /// Every former state of the record, oldest first.
+    /// Previous states of the metadata, oldest first.
     history: Vec<RawFields>,
     clients: Vec<Client>,
-    /// The stamp of the coordinator's own last commit.
+    /// The version of the coordinator's last commit.
     own: StoreVersion,
-    /// It expires nobody before.
+    /// The step at which the expiry grace period ends.
     expires_from: i64,
-    /// When Redis lost writes, and when the record first showed it.
+    /// The step at which Redis lost writes.
     lost_at: Option<i64>,
     detected_at: Option<i64>,
-    /// Shard, side and step of each shard's last grant to each.
+    /// The latest grant of each shard to each client: (shard, client, step).
     grants: Vec<(u32, usize, i64)>,
     writes: u64,
     violation: Option<String>,
 }
 
 impl State {
-    /// Two states are the same if they look the same.
+    /// States are compared and hashed by their debug output.
     fn text(&self) -> String {
         format!("{self:?}")
     }
@@ -70,15 +70,15 @@ impl PartialEq for State {
 
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
-    /// The request of a member is decided on and recorded.
+    /// The coordinator processes and commits a client's request.
     Decide(usize),
-    /// The answer reaches its member.
+    /// A client receives its response.
     Receive(usize),
     /// A drain ends.
     Drained(usize, u32),
-    /// Redis falls back by so many writes.
+    /// Redis loses this many writes.
     RollBack(usize),
-    /// Time goes on; what was not delivered is late.
+    /// Time advances, delaying any in-flight messages.
     AdvanceTime,
 }
 
@@ -94,7 +94,7 @@ impl World {
         let settings = Settings {
             heartbeat_interval_ms: STEP.unsigned_abs(),
             member_lease_ttl_ms: LEASE.unsigned_abs(),
-            // Longer than any schedule here: nobody is fenced for slowness.
+            // Longer than any schedule, so that no member is fenced for draining slowly.
             rebalance_timeout_ms: 2 * LEASE.unsigned_abs(),
             stale_member_retention_ms: 20 * LEASE.unsigned_abs(),
             ..Settings::default()
@@ -103,7 +103,7 @@ impl World {
     }
 
     fn group(&self, state: &State) -> Group {
-        load(&self.key, &state.fields, &self.settings).expect("what was written loads").group
+        load(&self.key, &state.fields, &self.settings).expect("stored metadata loads").group
     }
 
     fn store(&self, state: &mut State, write: &rsc_core::Write) {
@@ -113,10 +113,10 @@ impl World {
         state.own = write.apply(&mut state.fields, &before, &format!("w{}", state.writes));
     }
 
-    /// One turn of the coordinator.
+    /// Runs one coordinator transaction.
     fn txn(&self, state: &mut State, command: Command, client: Option<usize>) {
         let now = Timestamp::from_millis(EPOCH + state.steps * STEP);
-        let loaded = load(&self.key, &state.fields, &self.settings).expect("what was written loads");
+        let loaded = load(&self.key, &state.fields, &self.settings).expect("stored metadata loads");
         let mut commands = vec![command];
         if !is_successor(&loaded.store_version, &state.own) {
             state.expires_from = state.steps + LEASE / STEP;
@@ -169,13 +169,14 @@ impl World {
         for effect in state.clients[client].consumer.handle(now, event) {
             if let Wish::Send(request) = effect {
                 state.clients[client].request = Some(*request);
-                // The answer to an older request would be dropped.
+                // The client would ignore a response to an older request.
                 state.clients[client].response = None;
             }
         }
     }
 
-    /// No shard is read or drained by both, but by a grant between the loss and its first sign, for one lease.
+    /// Checks that the clients share no shard, except for one lease after a grant during an
+    /// undetected loss.
     fn one_reader(&self, state: &State) -> Option<String> {
         let now = Duration::from_millis((state.steps * STEP).unsigned_abs());
         let active_shards = |client: &Client| -> Vec<u32> {
@@ -200,7 +201,7 @@ impl Model for World {
     type State = State;
     type Action = Step;
 
-    /// `a` owns both shards and has been told to drain one of them: `b` has joined.
+    /// `a` owns both shards and `b` has just joined.
     fn init_states(&self) -> Vec<State> {
         let now = Timestamp::from_millis(EPOCH);
         let creation = lifecycle::create(&self.key, 2, now, "t", None, &self.settings);
@@ -216,7 +217,7 @@ impl Model for World {
                 request_timeout: Duration::from_millis(STEP.unsigned_abs()),
                 retry_backoff: Duration::from_millis(STEP.unsigned_abs()),
                 assumed_lease: Duration::from_millis(LEASE.unsigned_abs()),
-                // What an answer does that is held back (protocol 4.5), one that is late does, too; with both the schedules are too many.
+                // Long polls behave like delayed responses, and would only enlarge the state space.
                 max_wait: Duration::ZERO,
             };
             let capacity = CapacityReport { runtime_max_concurrency: 1, available_concurrency: 1 };
@@ -245,7 +246,7 @@ impl Model for World {
             Self::apply_effects(&mut state, client, Event::Tick);
             state = self.next_state(&state, Step::Decide(client)).expect("a join");
             if client == 0 {
-                state = self.next_state(&state, Step::Receive(client)).expect("its answer");
+                state = self.next_state(&state, Step::Receive(client)).expect("a response");
             }
         }
         state.history.clear();
@@ -308,7 +309,7 @@ impl Model for World {
         if state.violation.is_none() {
             state.violation = self.one_reader(&state);
         }
-        // The past beyond what a rollback reaches does not tell states apart; after the loss none does.
+        // Drop history that no rollback can reach, so that equivalent states compare equal.
         let reach = if state.lost_at.is_some() { 0 } else { 3 };
         let beyond = state.history.len().saturating_sub(reach);
         state.history.drain(..beyond);
@@ -318,7 +319,7 @@ impl Model for World {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("every invariant holds", |_: &World, state: &State| state.violation.is_none()),
-            Property::sometimes("the hand-over comes to its end", |world: &World, state: &State| {
+            Property::sometimes("the handoff completes", |world: &World, state: &State| {
                 let group = world.group(state);
                 let readers: usize =
                     state.clients.iter().map(|client| client.consumer.shards().count()).sum();
@@ -337,23 +338,23 @@ fn explore(world: World) -> usize {
 }
 
 #[test]
-fn a_hand_over_without_loss() {
+fn handoff_is_safe() {
     let states = explore(World::new(3, false));
     println!("{states} states");
     assert!(states > 100);
 }
 
 #[test]
-fn a_hand_over_with_one_rollback_at_any_moment() {
+fn handoff_is_safe_with_one_rollback() {
     let states = explore(World::new(2, true));
     println!("{states} states");
     assert!(states > 100);
 }
 
 #[test]
-fn the_model_bites() {
+fn model_catches_mutants() {
     use rsc_core::fault::{Mutant, activate};
-    // One thread: faults are planted per thread.
+    // Search on this thread, because mutants are thread-local.
     let found = |mutant: Mutant, steps: i64| {
         activate(Some(mutant));
         let world = World::new(steps, false);

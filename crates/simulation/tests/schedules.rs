@@ -1,5 +1,5 @@
-//! A fixed number of schedules without a violation, and the proof that the simulation would notice: each planted
-//! fault is found within a bounded number of seeds, which are clean without it.
+//! Runs fixed seeds of the group world, and checks that each mutant causes a violation in a run
+//! that passes without it.
 #![expect(clippy::panic, reason = "a test's helpers may fail the test")]
 
 use rsc_simulation::plan::{ClientMix, FaultMix, Mutant, Plan};
@@ -15,9 +15,9 @@ const FAULTS: [FaultMix; 6] = [
     FaultMix::Evictions,
 ];
 
-/// Seeds of each kind that CI runs.
+/// Seeds per combination of client mix and fault mix.
 const SEEDS: u64 = 20;
-/// Seeds tried at most for a planted fault, per kind.
+/// Seeds to try per mutant and combination.
 const MAX_SEEDS: u64 = 100;
 
 fn replay_hint(plan: Plan) -> String {
@@ -54,34 +54,32 @@ fn no_violation_with_rollbacks() {
 }
 
 #[test]
-fn no_violation_with_everything() {
+fn no_violation_with_all_faults() {
     assert_no_violations(FaultMix::All);
 }
 
 #[test]
-fn no_violation_with_evictions_besides() {
+fn no_violation_with_evictions() {
     assert_no_violations(FaultMix::Evictions);
 }
 
-/// What is checked is checked of members that wait, too (protocol 4.5): some to the end, some until there is news.
 #[test]
-fn heartbeats_wait() {
+fn runs_exercise_long_polling() {
     let plan = Plan { seed: 1, mix: ClientMix::Modern, faults: FaultMix::None, mutant: None };
     let trace = run(plan, true).trace;
     let count = |label: &str| trace.iter().filter(|line| line.ends_with(label)).count();
-    assert!(count(" waits") > 20 && count(" waits no longer") > 20, "{}", trace.join("\n"));
+    assert!(count(" is parked") > 20 && count(" is unparked") > 20, "{}", trace.join("\n"));
 }
 
-/// One seed decides everything: the same plan gives the same trace.
 #[test]
-fn a_seed_replays() {
+fn same_seed_gives_same_trace() {
     let plan = Plan { seed: 5, mix: ClientMix::Mixed, faults: FaultMix::All, mutant: None };
     let (one, other) = (run(plan, true), run(plan, true));
     assert!(one.trace.len() > 50);
     assert_eq!(one.trace, other.trace);
 }
 
-/// Where a fault shows: the kind of run that has what it takes, so that few seeds do.
+/// Returns the mixes that are most likely to expose a mutant.
 fn fault_mix_for(mutant: Mutant) -> Vec<(ClientMix, FaultMix)> {
     match mutant.name().as_str() {
         "LeaseToldWhole" => vec![(ClientMix::Mixed, FaultMix::All)],
@@ -94,7 +92,7 @@ fn fault_mix_for(mutant: Mutant) -> Vec<(ClientMix, FaultMix)> {
     }
 }
 
-/// Where the rarest were found the last time: looked at first, so that nearly always one run does.
+/// Returns a run known to catch a rare mutant. It is tried first to save time.
 fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
     Some(match mutant.name().as_str() {
         "LeaseToldWhole" => (ClientMix::Mixed, FaultMix::All, 386),
@@ -110,7 +108,7 @@ fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
     })
 }
 
-/// Faults that have not been found yet, and why (docs/simulation.md).
+/// Mutants that these tests do not catch; see `docs/simulation.md`.
 const SURVIVING_MUTANTS: [&str; 2] = ["LeftOutGrantKeepsItsStamp", "OnlyOwnCommitsSeen"];
 
 fn find(part: usize, parts: usize) {
@@ -124,28 +122,28 @@ fn find(part: usize, parts: usize) {
             let plan = Plan { seed, mix, faults, mutant: Some(*mutant) };
             run(plan, false).violation.map(|_| plan)
         });
-        let Some(plan) = found else { panic!("{} is not found", mutant.name()) };
+        let Some(plan) = found else { panic!("mutant {} survived", mutant.name()) };
         let without = Plan { mutant: None, ..plan };
         assert_eq!(run(without, false).violation, None, "{}", replay_hint(without));
     }
 }
 
 #[test]
-fn planted_faults_are_found_one() {
+fn catches_mutants_part_1() {
     find(0, 4);
 }
 
 #[test]
-fn planted_faults_are_found_two() {
+fn catches_mutants_part_2() {
     find(1, 4);
 }
 
 #[test]
-fn planted_faults_are_found_three() {
+fn catches_mutants_part_3() {
     find(2, 4);
 }
 
 #[test]
-fn planted_faults_are_found_four() {
+fn catches_mutants_part_4() {
     find(3, 4);
 }

@@ -1,13 +1,13 @@
-//! The world of one stream with several groups: a fixed number of schedules without a violation, and the proof that it
-//! would notice.
+//! Runs fixed seeds of the stream world, and checks that each mutant causes a violation in a run
+//! that passes without it.
 
 use rsc_simulation::plan::FaultMix;
 use rsc_simulation::stream::plan::{StreamMutant, StreamPlan};
 use rsc_simulation::stream::run::run_stream;
 
-/// Seeds of each kind that CI runs.
+/// Seeds per fault mix.
 const SEEDS: u64 = 40;
-/// Seeds tried at most for a planted fault.
+/// Seeds to try per mutant.
 const MAX_SEEDS: u64 = 800;
 
 fn replay_hint(plan: StreamPlan) -> String {
@@ -22,34 +22,32 @@ fn assert_no_violations(faults: FaultMix) {
 }
 
 #[test]
-fn no_record_is_lost_without_faults() {
+fn no_violation_without_faults() {
     assert_no_violations(FaultMix::None);
 }
 
 #[test]
-fn no_record_is_lost_with_a_bad_network() {
+fn no_violation_with_a_bad_network() {
     assert_no_violations(FaultMix::Network);
 }
 
 #[test]
-fn no_record_is_lost_with_crashes() {
+fn no_violation_with_crashes() {
     assert_no_violations(FaultMix::Crash);
 }
 
 #[test]
-fn no_record_is_lost_with_rollbacks() {
+fn no_violation_with_rollbacks() {
     assert_no_violations(FaultMix::Rollback);
 }
 
 #[test]
-fn no_record_is_lost_with_everything() {
+fn no_violation_with_all_faults() {
     assert_no_violations(FaultMix::All);
 }
 
-/// The schedules do what they are for: counts change, migrations end and are taken back, keys are deleted, records are
-/// published through all of it, and what is documented to remain does remain.
 #[test]
-fn the_schedules_reshard() {
+fn runs_exercise_resharding() {
     let mut sum = rsc_simulation::stream::run::Counters::default();
     for seed in 0..SEEDS {
         for faults in [FaultMix::None, FaultMix::Rollback] {
@@ -57,30 +55,29 @@ fn the_schedules_reshard() {
         }
     }
     for (label, count) in [
-        ("changes begun", sum.scales),
-        ("refusals", sum.refused),
+        ("migrations started", sum.scales),
+        ("requests rejected", sum.refused),
         ("migrations finished", sum.finished),
-        ("taken back", sum.rolled_back),
+        ("rollbacks", sum.rolled_back),
         ("keys deleted", sum.deletions),
-        ("records", sum.published),
+        ("messages", sum.published),
         ("losses", sum.losses),
     ] {
         assert!(count >= SEEDS / 4, "{label}: {count} in {sum:?}");
     }
-    // Few seeds leave any, and those leave many at once: how many is chance.
-    assert!(sum.forgotten > 0, "no records left as documented in {sum:?}");
+    // Few seeds lose an activation, so any count will do.
+    assert!(sum.forgotten > 0, "no lost activation in {sum:?}");
 }
 
-/// One seed decides everything: the same plan gives the same trace.
 #[test]
-fn a_seed_replays() {
+fn same_seed_gives_same_trace() {
     let plan = StreamPlan { seed: 5, faults: FaultMix::All, mutant: None };
     let (one, other) = (run_stream(plan, true), run_stream(plan, true));
     assert!(one.trace.len() > 50);
     assert_eq!(one.trace, other.trace);
 }
 
-/// Where a fault shows: the kind of run that has what it takes, so that few seeds do.
+/// Returns the mix that is most likely to expose a mutant.
 fn fault_mix_for(name: &str) -> FaultMix {
     match name {
         "CountsNotCompared" | "MissingRecordLeftOut" => FaultMix::Rollback,
@@ -97,18 +94,18 @@ fn find(part: usize, parts: usize) {
         let faults = fault_mix_for(&mutant.name());
         let plan = |seed| StreamPlan { seed, faults, mutant: Some(mutant) };
         let found = (0..MAX_SEEDS).find(|seed| run_stream(plan(*seed), false).violation.is_some());
-        assert!(found.is_some(), "{} is not found", mutant.name());
+        assert!(found.is_some(), "mutant {} survived", mutant.name());
         let without = StreamPlan { mutant: None, ..plan(found.unwrap_or(0)) };
         assert_eq!(run_stream(without, false).violation, None, "{}", replay_hint(without));
     }
 }
 
 #[test]
-fn planted_faults_are_found_one() {
+fn catches_mutants_part_1() {
     find(0, 2);
 }
 
 #[test]
-fn planted_faults_are_found_two() {
+fn catches_mutants_part_2() {
     find(1, 2);
 }

@@ -1,4 +1,4 @@
-//! The audit trail in Redis: one capped stream for all groups (protocol 8, `audit.sink = "redis"`).
+//! The audit trail: one capped stream for all groups (`audit.sink = "redis"`).
 
 use async_trait::async_trait;
 use rsc_protocol::monitoring::EntryId;
@@ -6,19 +6,18 @@ use rsc_protocol::monitoring::EntryId;
 use crate::stream_reads::HistoryPage;
 use crate::types::StoreError;
 
-/// Where entries of the audit trail are kept together, for all instances.
+/// An audit log shared by all coordinator instances.
 #[async_trait]
 pub trait AuditTrail: Send + Sync + 'static {
-    /// Adds an entry, and forgets the oldest ones beyond about `most` (Redis trims whole nodes of a stream, so that some
-    /// more may stay).
+    /// Appends an entry and trims the log to approximately `max_len` entries.
     ///
     /// # Errors
-    /// When the store does not answer or refuses; the entry may be there all the same after no answer.
+    /// Fails if Redis is unavailable or rejects the write. After a timeout the entry may exist.
     async fn append_audit(&self, entry: &str, max_len: u32) -> Result<(), StoreError>;
 
-    /// At most `limit` entries below `before`, newest first, as they were written.
+    /// Returns up to `limit` entries older than `before`, newest first.
     ///
     /// # Errors
-    /// When the store does not answer or refuses.
+    /// Fails if Redis is unavailable or rejects the read.
     async fn audit(&self, before: Option<EntryId>, limit: usize) -> Result<HistoryPage, StoreError>;
 }

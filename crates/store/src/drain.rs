@@ -1,79 +1,79 @@
-//! What the proof that a shard is read to its end says (protocol 6, *Drain*).
+//! Results of checking whether a removed shard is drained (protocol: "Resharding").
+//!
+//! A *dangling* entry is a pending entry whose message was deleted or trimmed.
 
-/// Whether a shard is proven empty.
+/// The result of a drain check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DrainStatus {
-    /// It is: no consumer group has anything to read or to acknowledge on it.
+    /// No consumer group has undelivered or unacknowledged messages.
     Empty {
-        /// Whether the shard's key exists; one that does not is proven too.
+        /// Whether the stream exists. A missing stream counts as drained.
         key_exists: bool,
-        /// Pending entries of all groups whose record no longer exists; not in the way.
+        /// Number of dangling entries in all groups. They do not block the drain.
         dangling: u64,
     },
-    /// It is not, or not yet known to be.
+    /// Messages remain, or the check was inconclusive.
     NotEmpty {
-        /// Who waits for what, at least one; groups as Redis lists them, missing ones last.
+        /// At least one blocker, in `XINFO GROUPS` order with missing groups last.
         blockers: Vec<DrainBlocker>,
     },
 }
 
-/// What became of the deletion of a shard.
+/// The result of deleting a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShardDeletion {
-    /// Proven empty and deleted in the same breath.
+    /// The shard was drained and has been deleted.
     Deleted,
-    /// There was no such key.
+    /// The stream did not exist.
     Absent,
-    /// The call reached the server after the instant it was given: nothing was looked at, nothing deleted.
+    /// The command arrived after its deadline and had no effect.
     TooLate,
-    /// Not proven empty, nothing was deleted.
+    /// The shard is not drained and was kept.
     NotEmpty {
-        /// Who waits for what, at least one.
+        /// At least one blocker.
         blockers: Vec<DrainBlocker>,
     },
 }
 
-/// One consumer group that keeps a shard from being empty.
+/// A consumer group that has not finished consuming a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DrainBlocker {
-    /// The Redis consumer group, coordinated or not; what is no UTF-8 in its name is replaced. Empty for
-    /// [`WaitReason::WrongType`].
+    /// The Redis consumer group, coordinated or not. Empty for [`BlockReason::WrongType`].
     pub consumer_group: String,
-    /// What it waits for first.
+    /// The first reason found.
     pub reason: BlockReason,
-    /// Records behind the group's last delivered id; for a missing group all records of the stream.
-    /// Counted up to 100, or up to 256 KiB of content.
+    /// Messages after the group's last delivered ID, or all messages if the group is missing.
+    /// Counting stops at 100 messages or 256 KiB.
     pub undelivered: u64,
-    /// There may be more undelivered ones.
+    /// Counting stopped early.
     pub undelivered_is_lower_bound: bool,
-    /// Pending entries whose record exists.
+    /// Pending entries whose message still exists.
     pub pending: u64,
-    /// Not all pending entries were looked at (the first 100 real ones are): some of `pending` may be
-    /// ghosts.
+    /// Not all pending entries were inspected, so `pending` may include dangling ones.
     pub pending_is_upper_bound: bool,
-    /// Pending entries whose record no longer exists (deleted or trimmed); 0 if not all were looked at.
+    /// Dangling entries, or 0 if not all pending entries were inspected.
     pub dangling: u64,
-    /// The id of the oldest undelivered record, or where `reason` is `Pending`, of the oldest pending one.
+    /// The oldest undelivered message, or the oldest pending one for [`BlockReason::Pending`].
     pub oldest_id: Option<String>,
 }
 
-/// Why a shard is not proven empty.
+/// The reason why a shard is not drained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum BlockReason {
-    /// A coordinated group does not exist on the key; it is to be provisioned again.
+    /// A coordinated group is missing from the stream and must be provisioned again.
     GroupMissing,
-    /// Records that were never delivered to the group.
+    /// Some messages have not been delivered to the group.
     Undelivered,
-    /// Nothing is undelivered, but delivered records are not acknowledged.
+    /// All messages are delivered, but some are not acknowledged.
     Pending,
-    /// The key holds something else than a stream.
+    /// The key is not a stream.
     WrongType,
-    /// Nothing real is found, but the pending entries are too many and too scattered to look at all.
+    /// Only dangling entries were found, but there are too many to inspect them all.
     PendingUndecided,
 }
 
 impl BlockReason {
-    /// The name in answers and on the log, e.g. `GROUP_MISSING`.
+    /// Returns the name used in responses and logs, such as `GROUP_MISSING`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -99,7 +99,6 @@ impl BlockReason {
 }
 
 impl DrainBlocker {
-    /// What is said of a key that holds no stream.
     pub(crate) fn wrong_type() -> Self {
         DrainBlocker {
             consumer_group: String::new(),

@@ -1,5 +1,4 @@
-//! The field names and texts of the hashes under a group's keys (protocol 2), the same for both stores, so
-//! that the same loading code reads what either wrote.
+//! Encoding of the metadata and tombstone hashes, shared by both stores (protocol: "Redis layout").
 
 use rsc_core::write::Field;
 use rsc_core::{RawFields, StoreVersion, Tombstone, Write};
@@ -10,29 +9,29 @@ use serde::de::value::Error as ValueError;
 
 use crate::types::StoreError;
 
-/// `revision`: structural writes so far.
+/// Counts metadata changes, excluding lease renewals.
 pub(crate) const REVISION: &str = "revision";
-/// `liveRevision`: writes of either kind so far; absent counts as 0.
+/// Counts all writes. Defaults to 0.
 pub(crate) const LIVE_REVISION: &str = "liveRevision";
-/// `writeId`: random per write; absent counts as empty.
+/// A random value for each write. Defaults to the empty string.
 pub(crate) const WRITE_ID: &str = "writeId";
 
-/// What one commit does to the hash.
+/// The changes that one commit makes to the metadata hash.
 #[derive(Debug)]
 pub(crate) struct HashUpdate<'a> {
-    /// Fields to set, in this order. The stamp comes before the members' fields, so that it is part of the
-    /// first of several calls.
+    /// Fields to set. The version precedes the member fields so that it is in the first `HSET`.
     pub(crate) set: Vec<Field<'a>>,
-    /// Fields to remove, after those were set.
+    /// Fields to remove afterwards.
     pub(crate) remove: Vec<String>,
-    /// The stamp that the hash has afterwards.
+    /// The resulting version.
     pub(crate) version: StoreVersion,
 }
 
 impl<'a> HashUpdate<'a> {
-    /// The change that `write` makes to a hash whose stamp is `expected`. Every kind of write draws a new
-    /// write id, counts the live revision up, and sets the layout: a hash with live fields must not pass for
-    /// one of layout 1.
+    /// Encodes `write` for a hash at version `expected`.
+    ///
+    /// Every write gets a new write ID, increments the live revision and sets `layoutVersion`, so
+    /// that a hash with lease fields is never read as layout 1.
     pub(crate) fn new(expected: &StoreVersion, write: &'a Write) -> Self {
         let version = StoreVersion {
             revision: write.revision().unwrap_or(expected.revision),
@@ -49,7 +48,7 @@ impl<'a> HashUpdate<'a> {
     }
 }
 
-/// The hash of a tombstone. The first six fields are what tells one tombstone from another.
+/// Encodes a tombstone as hash fields.
 pub(crate) fn tombstone_fields(tombstone: &Tombstone) -> [(&'static str, String); 8] {
     [
         ("streamPrefix", tombstone.stream_prefix.clone()),
@@ -63,11 +62,11 @@ pub(crate) fn tombstone_fields(tombstone: &Tombstone) -> [(&'static str, String)
     ]
 }
 
-/// How many of [`tombstone_fields`] tell one tombstone from another.
+/// Number of leading [`tombstone_fields`] that identify a tombstone.
 pub(crate) const TOMBSTONE_IDENTITY_LEN: usize = 6;
 
-/// The stamp that a group to be created is said to have had: live revisions go on above the tombstone, so
-/// that they never go back under one name.
+/// Returns the base version of a new group. The live revision continues from the tombstone, so it
+/// never decreases for a given name.
 pub(crate) fn initial_version(tombstone: Option<&Tombstone>) -> StoreVersion {
     StoreVersion {
         live_revision: tombstone.map_or(0, |tombstone| tombstone.live_revision),
@@ -75,13 +74,14 @@ pub(crate) fn initial_version(tombstone: Option<&Tombstone>) -> StoreVersion {
     }
 }
 
-/// Why *create* refuses a write that has no aggregate.
+/// The error for a `create` call without a full snapshot.
 pub(crate) fn partial_create() -> StoreError {
-    StoreError::Unexpected("a group can only be created by a write of all of it".to_owned())
+    StoreError::Unexpected("creating a group requires a full write".to_owned())
 }
 
-/// Reads a tombstone; `None` when there are no fields. What is missing or unreadable in it counts as empty
-/// or 0: a damaged tombstone must not keep a group from being created.
+/// Decodes a tombstone, or returns `None` for an empty hash.
+///
+/// Invalid fields get default values: a corrupt tombstone must not prevent recreating the group.
 pub(crate) fn parse_tombstone(fields: &RawFields) -> Option<Tombstone> {
     if fields.is_empty() {
         return None;
@@ -100,7 +100,7 @@ pub(crate) fn parse_tombstone(fields: &RawFields) -> Option<Tombstone> {
     })
 }
 
-/// A plain decimal: no sign, no leading zero, at most 19 digits. `create.lua` has the same rule.
+/// Parses up to 19 digits without a sign or leading zero. Must match `create.lua`.
 fn parse_decimal(text: &str) -> Option<u64> {
     let plain = text.len() <= 19
         && text.bytes().all(|byte| byte.is_ascii_digit())
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_survives_its_own_fields() {
+    fn tombstone_round_trips() {
         let tombstone = Tombstone {
             stream_prefix: "주문🙂".into(),
             consumer_group: "a:b%c".into(),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_tombstone_is_still_one() {
+    fn corrupt_tombstone_uses_defaults() {
         let damaged = raw(&[("groupEpoch", "007"), ("storeRevision", "-1"), ("deletedAt", "yesterday")]);
         assert_eq!(parse_tombstone(&damaged), Some(Tombstone::default()));
         assert_eq!(parse_tombstone(&RawFields::new()), None);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_only_change_leaves_aggregate_and_revision_alone() {
+    fn lease_only_write_keeps_snapshot_and_revision() {
         let expected = StoreVersion { revision: 4, live_revision: 9, write_id: "w".into() };
         let write = Write {
             leases: vec![("m".into(), "{}".into())],

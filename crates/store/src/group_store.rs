@@ -1,4 +1,8 @@
-//! The trait behind which Redis and memory stand.
+//! The storage traits.
+//!
+//! Every round trip is bounded by the command timeout. Methods fail with a [`StoreError`] if Redis
+//! is unavailable or rejects a command. Callers must derive deadlines from the returned Redis time,
+//! never from a local clock (protocol: "Redis layout").
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -14,18 +18,16 @@ use crate::types::{
     StoreError, WriteOutcome,
 };
 
-/// Group metadata, the mutexes around it, the index of groups, and the streams of shards.
-///
-/// Every method ends by itself within the store's command timeout. Deadlines are computed from the Redis
-/// time that is returned, never from a process clock (protocol 2).
+/// Group metadata and the mutex that protects it.
 #[async_trait]
 pub trait GroupStore: StreamReads {
-    /// Takes the group's mutex and returns what is stored (protocol 2, *enter*). `takeover`: a token of an
-    /// earlier attempt of the same turn whose outcome is unknown; if that one still holds the mutex, the
-    /// fresh token replaces it, so that a delayed commit of the earlier attempt can no longer pass.
+    /// Acquires the group mutex and loads the metadata unless it is still at version `cached`.
+    ///
+    /// `takeover` is the token of an earlier attempt with an unknown outcome. If it still holds the
+    /// mutex, `token` replaces it, which fences a delayed commit from that attempt.
     ///
     /// # Errors
-    /// When the store does not answer or refuses. The mutex may be held then; it expires by itself.
+    /// After an error the mutex may be held until its TTL expires.
     async fn lock_and_load(
         &self,
         group: &GroupKey,
@@ -34,8 +36,10 @@ pub trait GroupStore: StreamReads {
         cached: Option<&StoreVersion>,
     ) -> Result<LockResult, StoreError>;
 
-    /// Writes if `token` holds the mutex and the stored stamp is `expected`; removes a TTL on the key;
-    /// appends to the history; releases the mutex, on a conflict too (protocol 2, *commit*).
+    /// Applies `write` if `token` holds the mutex and the stored version is `expected`.
+    ///
+    /// Also removes any TTL from the metadata key and appends to the history. Releases the mutex,
+    /// even on a conflict.
     async fn commit(
         &self,
         group: &GroupKey,
@@ -44,9 +48,15 @@ pub trait GroupStore: StreamReads {
         write: &Write,
     ) -> WriteOutcome;
 
-    /// *Enter* and *commit* in one breath, for what was decided on from memory and renews leases at most: done if nobody holds the mutex,
-    /// the stored stamp is `expected`, the key is as it should be, and Redis time is within `times`, both ends included. Without a write it
-    /// only tells whether all this is so. Not asked of a store that does not [renew at once](GroupStore::renews_at_once).
+    /// Renews member leases in one round trip, without taking the group mutex.
+    ///
+    /// The write is applied atomically, and only if:
+    /// - the group is unlocked and has no tombstone,
+    /// - the metadata key exists, has no TTL and is at version `expected`, and
+    /// - Redis `TIME` is within `times`.
+    ///
+    /// Otherwise returns `Declined`; retry on the locked path. Without a write, only checks the
+    /// conditions.
     async fn try_renew_leases(
         &self,
         _group: &GroupKey,
@@ -57,14 +67,14 @@ pub trait GroupStore: StreamReads {
         RenewOutcome::Declined
     }
 
-    /// Whether [`GroupStore::commit_at_once`] ever does anything: where a critical section costs nothing it need not.
+    /// Returns whether the store implements [`Self::try_renew_leases`].
     fn supports_fast_path(&self) -> bool {
         false
     }
 
-    /// As [`GroupStore::commit`], and then waits, within the command timeout, until as many replicas as are configured
-    /// have it and everything that was written before it. What they have not is told, and is written all the same. A
-    /// store without replicas waits for none.
+    /// Like [`Self::commit`], but also waits for the configured number of replicas.
+    ///
+    /// A shortfall is reported but does not undo the write.
     async fn commit_replicated(
         &self,
         group: &GroupKey,
@@ -75,21 +85,17 @@ pub trait GroupStore: StreamReads {
         (self.commit(group, token, expected, write).await, None)
     }
 
-    /// Gives the mutex back without writing. Does nothing if another token holds it.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses; the mutex then expires by itself.
+    /// Releases the group mutex if `token` holds it. After an error the mutex expires by its TTL.
     async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError>;
 
-    /// Extends the mutex for another TTL. `false`: the token no longer holds it.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Resets the TTL of the group mutex. Returns `false` if `token` no longer holds it.
     async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError>;
 
-    /// Creates the key if neither key nor mutex exist and the tombstone is still `tombstone`, which it
-    /// removes; **keeps** the mutex under `token`, so that nobody enters before provisioning is over. A
-    /// mutex held by another token: `Conflict(MutexLost)`. `write` is structural.
+    /// Creates the metadata key from a full `write` and removes the tombstone.
+    ///
+    /// Conflicts if the key exists, another token holds the mutex, or the stored tombstone is not
+    /// `tombstone`. On success `token` **keeps** the mutex, so that the group stays locked until
+    /// its shards are provisioned.
     async fn create(
         &self,
         group: &GroupKey,
@@ -98,11 +104,12 @@ pub trait GroupStore: StreamReads {
         write: &Write,
     ) -> WriteOutcome;
 
-    /// Deletes key and history, writes the tombstone with its TTL of one day, and releases the mutex.
-    /// `expected`: the stamp the caller decided on; `None` deletes whatever is there or is not there (an
-    /// unreadable or missing record; a key of another type is removed too).
-    /// A history or tombstone key that holds something else is somebody else's: nothing is deleted then.
-    /// `tombstone: None` leaves none behind (an undone creation that nobody saw).
+    /// Deletes the metadata and history, writes `tombstone` with a one-day TTL and releases the
+    /// mutex.
+    ///
+    /// Without `expected`, the metadata key is deleted even if it is corrupt or of the wrong type.
+    /// Nothing is deleted if the history or tombstone key has the wrong type, because it may belong
+    /// to another application. Pass no tombstone to roll back a creation.
     async fn delete(
         &self,
         group: &GroupKey,
@@ -111,17 +118,11 @@ pub trait GroupStore: StreamReads {
         tombstone: Option<&Tombstone>,
     ) -> WriteOutcome;
 
-    /// Reads a group without the mutex and without writing (protocol 8: reads never take the mutex).
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Reads a group without taking the mutex.
     async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError>;
 
-    /// What identifies the stored state of a group, without reading the rest; `None` where there is no record to
-    /// identify.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Reads only the stored version. Returns `None` if the metadata is missing or has no valid
+    /// version.
     async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
         Ok(match self.read(group).await? {
             ReadResult::Metadata { fields, .. } => rsc_core::record::read_version(&fields).ok(),
@@ -129,58 +130,37 @@ pub trait GroupStore: StreamReads {
         })
     }
 
-    /// Every member of the index: metadata keys, unordered.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Returns the metadata keys in the index, in no particular order.
     async fn index(&self) -> Result<Vec<String>, StoreError>;
 
-    /// Whether the group's metadata key is in the index.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Returns whether the group is in the index.
     async fn index_contains(&self, group: &GroupKey) -> Result<bool, StoreError>;
 
-    /// Adds the group's metadata key to the index.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Adds the group to the index.
     async fn index_add(&self, group: &GroupKey) -> Result<(), StoreError>;
 
-    /// Removes the group's metadata key from the index.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Removes the group from the index.
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError>;
 
-    /// Takes the mutex that serialises creation of groups on one stream prefix; `Some(holder)` when another
-    /// token holds it.
+    /// Acquires the stream mutex, which serializes group creation on one stream prefix.
     ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Returns the holder if another token has it.
     async fn lock_stream(
         &self,
         stream_prefix: &str,
         token: &MutexToken,
     ) -> Result<Option<String>, StoreError>;
 
-    /// Extends the stream mutex for another TTL. `false`: the token no longer holds it.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Resets the TTL of the stream mutex. Returns `false` if `token` no longer holds it.
     async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError>;
 
-    /// Gives the stream mutex back; does nothing if another token holds it.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses; the mutex then expires by itself.
+    /// Releases the stream mutex if `token` holds it. After an error the mutex expires by its TTL.
     async fn unlock_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError>;
 
-    /// `XGROUP CREATE key group 0 MKSTREAM` for each of the shards and one consumer group; a group
-    /// that exists already is fine (protocol 6). The memory store has no streams and provisions nothing.
+    /// Runs `XGROUP CREATE <shard> <group> 0 MKSTREAM` for each shard. Idempotent.
     ///
     /// # Errors
-    /// A key of another type, or the store failing. Asking again is safe.
+    /// Also fails if a shard key is not a stream.
     async fn provision(
         &self,
         stream_prefix: &str,
@@ -188,19 +168,14 @@ pub trait GroupStore: StreamReads {
         shards: &ShardSet,
     ) -> Result<(), ProvisionError>;
 
-    /// Asks of each shard whether it is proven empty (protocol 6, *Drain*): the key does not exist, or
-    /// every group of `coordinated` exists on it, and for every Redis consumer group on it, coordinated or
-    /// not, no record is behind its last delivered id and no pending entry has a record any more. Every
-    /// shard of `shards` is a key of the answer. The memory store has no streams: everything is proven.
+    /// Checks whether each shard is drained (protocol: "Resharding").
     ///
-    /// Each shard is read by one script at one instant, the shards at different ones. Only where records
-    /// and ghosts (pending entries without a record) alternate some 1,000 times before anything real is
-    /// found, the script is called again from where it stopped. Such a proof is put together from several
-    /// instants: an entry that somebody moves meanwhile (`XCLAIM … FORCE`, `XGROUP SETID`) to where the
-    /// proof has passed escapes it. [`GroupStore::delete_shard`] never accepts one.
+    /// A shard is drained if its stream does not exist, or if all `coordinated` groups exist on it
+    /// and no Redis consumer group, coordinated or not, has undelivered or pending messages.
     ///
-    /// # Errors
-    /// When the store does not answer or refuses about any of the shards. Asking again is safe.
+    /// Each shard is checked atomically, unless messages and dangling entries alternate more than
+    /// about 1,000 times. The check then takes several calls and can miss an entry moved by `XCLAIM
+    /// FORCE` or `XGROUP SETID` in between. [`Self::delete_shard`] never relies on such a result.
     async fn check_drained(
         &self,
         stream_prefix: &str,
@@ -208,28 +183,24 @@ pub trait GroupStore: StreamReads {
         coordinated: &[String],
     ) -> Result<BTreeMap<u32, DrainStatus>, StoreError>;
 
-    /// The time of the server that holds each of these shards: what [`GroupStore::delete_shard`] measures its
-    /// `not_after` by. In a cluster it is another one than the group's. Every shard of `shards` is a key of the answer.
-    ///
-    /// # Errors
-    /// When a server does not answer or refuses.
+    /// Returns the time of the server that owns each shard, for [`Self::delete_shard`].
     async fn shard_times(
         &self,
         stream_prefix: &str,
         shards: &ShardSet,
     ) -> Result<BTreeMap<u32, Timestamp>, StoreError>;
 
-    /// Deletes the shard's key if the proof of [`GroupStore::prove_empty`] holds at that very instant, in
-    /// one script. What the proof cannot decide within one call (records and ghosts that alternate some 5,000
-    /// times) stays: `NotEmpty` with [`PendingUndecided`](crate::WaitReason::PendingUndecided), until somebody
-    /// acknowledges the ghosts. The memory store has no streams: `Absent`.
+    /// Atomically checks that a shard is drained and deletes its stream. Idempotent.
     ///
-    /// Not after `not_after`, in time of the shard's server ([`GroupStore::shard_times`]): a call that was held up on its way must not meet a stream that
-    /// was made anew since, by a migration that has come and gone.
+    /// If messages and dangling entries alternate more than about 5,000 times, the result is
+    /// [`PendingUndecided`](crate::BlockReason::PendingUndecided) until those entries are
+    /// acknowledged.
+    ///
+    /// `not_after` is a deadline on the shard server's clock. It prevents a delayed command from
+    /// deleting a stream that a later resharding has recreated.
     ///
     /// # Errors
-    /// When the store does not answer or refuses; the key may be deleted then. Asking again is safe: it
-    /// says `Absent`.
+    /// After an error the stream may have been deleted.
     async fn delete_shard(
         &self,
         stream_prefix: &str,
@@ -238,27 +209,21 @@ pub trait GroupStore: StreamReads {
         not_after: Timestamp,
     ) -> Result<ShardDeletion, StoreError>;
 
-    /// Redis `TIME`; shows that the store answers.
-    ///
-    /// # Errors
-    /// When it does not.
+    /// Returns Redis `TIME`.
     async fn ping(&self) -> Result<Timestamp, StoreError>;
 
-    /// Whether the store can work as configured, as far as that can be known before anything is done: which servers
-    /// are there, of which kind, and what the user may do. The memory store always can.
+    /// Checks connectivity, server mode and permissions at startup.
     ///
     /// # Errors
-    /// [`StoreError::Misconfigured`] when trying again will not help; anything else may pass.
+    /// [`StoreError::Misconfigured`] is permanent. Other errors may be transient.
     async fn preflight(&self) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// What the user may not do and would have to, and what keeps a server from writing anything: on the store's own keys, by their names for these groups, and on
-    /// the shards of their streams. `provisions`: consumer groups are created there too. Changes nothing that is anybody's. Nobody forbids the memory
-    /// store anything.
+    /// Finds missing ACL permissions and server conditions that block writes.
     ///
-    /// # Errors
-    /// When the store does not answer, or refuses for another reason.
+    /// Covers the keys and shards of `groups`, including `XGROUP CREATE` if `provisioning` is set.
+    /// Writes only to a temporary probe key.
     async fn check_access(
         &self,
         _groups: &[GroupKey],

@@ -1,4 +1,4 @@
-//! The metrics that the crate's documentation lists, counted in one place for both stores.
+//! Metrics and tracing spans shared by both stores.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -8,23 +8,17 @@ use rsc_core::WriteKind;
 
 use crate::types::{Conflict, LockResult, RenewOutcome, StoreError, WriteOutcome};
 
-/// Which write is counted.
+/// The `operation` label of a write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operation {
-    /// A commit of the whole aggregate.
     Full,
-    /// A commit of what has changed of a large group.
     Partial,
-    /// A commit of live fields.
     LeaseOnly,
-    /// The creation of a group.
     Create,
-    /// The deletion of a group.
     Delete,
 }
 
 impl Operation {
-    /// The operation of a commit of this kind.
     pub(crate) fn of(kind: &WriteKind) -> Self {
         match kind {
             WriteKind::Full { .. } => Operation::Full,
@@ -44,7 +38,7 @@ impl Operation {
     }
 }
 
-/// The span around a call of Redis.
+/// Creates the span for a Redis command.
 pub(crate) fn span(command: &'static str, key: &str) -> tracing::Span {
     tracing::trace_span!(
         target: crate::TRACE_TARGET,
@@ -57,7 +51,6 @@ pub(crate) fn span(command: &'static str, key: &str) -> tracing::Span {
     )
 }
 
-/// Counts one *enter*.
 pub(crate) fn record_lock(result: &Result<LockResult, StoreError>) {
     let outcome = match result {
         Ok(LockResult::Busy { .. }) => "busy",
@@ -73,7 +66,6 @@ pub(crate) fn record_lock(result: &Result<LockResult, StoreError>) {
     counter!("rsc_store_enter_total", "outcome" => outcome).increment(1);
 }
 
-/// Counts one write.
 pub(crate) fn record_write(operation: Operation, outcome: &WriteOutcome) {
     let outcome = match outcome {
         WriteOutcome::Applied(_) => "applied",
@@ -89,7 +81,7 @@ pub(crate) fn record_write(operation: Operation, outcome: &WriteOutcome) {
     counter!("rsc_store_commit_total", "operation" => operation.label(), "outcome" => outcome).increment(1);
 }
 
-/// Counts a write without a critical section of its own. One that was declined comes again within one.
+/// Counts a fast-path renewal. A declined one is counted again when it is retried under the mutex.
 pub(crate) fn record_fast_path(outcome: &RenewOutcome) {
     static APPLIED: LazyLock<Counter> = LazyLock::new(
         || counter!("rsc_store_commit_total", "operation" => "at_once", "outcome" => "applied"),
@@ -118,7 +110,7 @@ pub(crate) fn script_resent(command: &'static str) {
     counter!("rsc_store_script_resent_total", "command" => command).increment(1);
 }
 
-/// Records how long a script took. The series of nearly every turn is looked up once.
+/// Records a command's latency. The fast path's histogram is cached because most heartbeats use it.
 pub(crate) fn record_latency(script: &'static str, elapsed: Duration) {
     static FAST_PATH: LazyLock<Histogram> =
         LazyLock::new(|| histogram!("rsc_store_command_seconds", "command" => "at_once"));

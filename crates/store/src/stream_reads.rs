@@ -1,4 +1,4 @@
-//! What people are shown of Redis streams (protocol 8): read without any mutex, never written.
+//! Read-only views of Redis streams for monitoring (protocol: "HTTP API").
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,19 +11,16 @@ use rsc_protocol::monitoring::EntryId;
 use crate::drain::DrainBlocker;
 use crate::types::StoreError;
 
-/// Reads of the streams of shards and of histories. Nothing here decides anything, takes a mutex or writes,
-/// and on Redis it goes through a connection of its own, so that a large answer delays no commit.
+/// Lock-free reads of shard streams and group histories.
 ///
-/// The memory store has no streams of shards, but histories.
+/// The Redis store uses a separate connection, so large replies do not delay commits. Methods fail
+/// with a [`StoreError`] if Redis is unavailable or rejects a command.
 #[async_trait]
 pub trait StreamReads: Send + Sync + 'static {
-    /// What the streams of these shards hold, and how far they have been read; each shard at one instant, the
-    /// shards at different ones. Every shard of `shards` is a key of the answer. Of `consumer_group`
-    /// the undelivered records are counted too; for the shards that are in `judged` too, everything that is
-    /// unread is listed.
+    /// Returns a view of each shard. Each view is atomic, but the set of views is not.
     ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Undelivered messages are counted for `consumer_group`. Shards in `check_backlog` also get a
+    /// [`StreamView::backlog`].
     async fn shard_views(
         &self,
         stream_prefix: &str,
@@ -32,18 +29,11 @@ pub trait StreamReads: Send + Sync + 'static {
         check_backlog: &ShardSet,
     ) -> Result<BTreeMap<u32, ShardView>, StoreError>;
 
-    /// Those of the shards whose keys exist and hold streams.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Returns the shards whose keys are streams.
     async fn existing_streams(&self, stream_prefix: &str, shards: Range<u32>)
     -> Result<ShardSet, StoreError>;
 
-    /// The pending entries of a group by Redis consumer, for each of the shards; `None` where there is no
-    /// such stream or group.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Returns each shard's pending count by consumer, or `None` if the stream or group is missing.
     async fn pending_by_consumer(
         &self,
         stream_prefix: &str,
@@ -51,10 +41,7 @@ pub trait StreamReads: Send + Sync + 'static {
         shards: &ShardSet,
     ) -> Result<BTreeMap<u32, Option<Vec<(String, u64)>>>, StoreError>;
 
-    /// Records of one shard's stream. A page ends early, with `more`, once it has some 4 MiB.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Reads messages from a shard. A page ends early at about 4 MiB.
     async fn messages(
         &self,
         stream_prefix: &str,
@@ -62,11 +49,7 @@ pub trait StreamReads: Send + Sync + 'static {
         range: &MessageRange,
     ) -> Result<MessagePage, StoreError>;
 
-    /// At most `limit` entries of a group's history below `before`, newest first, as they were written. None
-    /// where there is no history, or something else under its key.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Returns up to `limit` history entries older than `before`, newest first.
     async fn history(
         &self,
         group: &GroupKey,
@@ -74,10 +57,7 @@ pub trait StreamReads: Send + Sync + 'static {
         limit: usize,
     ) -> Result<HistoryPage, StoreError>;
 
-    /// For each of the groups the oldest `limit` entries of its history above the id beside it, oldest first.
-    ///
-    /// # Errors
-    /// When the store does not answer or refuses.
+    /// Returns up to `limit` history entries after the given ID for each group, oldest first.
     async fn history_after(
         &self,
         groups: &[(GroupKey, EntryId)],
@@ -95,14 +75,14 @@ pub trait StreamReads: Send + Sync + 'static {
     }
 }
 
-/// What the key of a shard holds.
+/// The state of a shard's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShardView {
     /// There is no such key.
     Absent,
-    /// Something else than a stream.
+    /// The key is not a stream.
     OtherType {
-        /// What `TYPE` says.
+        /// The actual Redis type.
         found: String,
     },
     /// A stream.
@@ -112,83 +92,82 @@ pub enum ShardView {
 /// A shard's stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamView {
-    /// Records in it.
+    /// Number of messages.
     pub length: u64,
-    /// The oldest record.
+    /// ID of the oldest message.
     pub first_id: Option<EntryId>,
-    /// The newest record.
+    /// ID of the newest message.
     pub last_id: Option<EntryId>,
-    /// The newest record there has ever been.
+    /// The highest ID ever added.
     pub last_generated_id: EntryId,
-    /// Records that were ever added; `None` before Redis 7.
+    /// Number of messages ever added. `None` before Redis 7.
     pub entries_added: Option<u64>,
-    /// Bytes of memory; `None` where the user may not ask.
+    /// `None` if `MEMORY USAGE` is denied.
     pub memory_bytes: Option<u64>,
-    /// Every Redis consumer group on it.
+    /// All Redis consumer groups on the stream.
     pub groups: Vec<GroupView>,
-    /// What is unread, if that was asked for this shard; the group that was asked about counts also where it
-    /// does not exist.
+    /// Groups with unconsumed messages, if requested. Includes the queried group if it is missing.
     pub backlog: Vec<DrainBlocker>,
 }
 
 /// One Redis consumer group on a shard's stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupView {
-    /// Its name; what is no UTF-8 in it is replaced.
+    /// The group name, with invalid UTF-8 replaced.
     pub consumer_group: String,
-    /// Consumers that it remembers.
+    /// Number of registered consumers.
     pub consumers: u64,
-    /// Its pending entries, with and without a record.
+    /// Number of pending entries, including those whose message was deleted.
     pub pending: u64,
-    /// Its last delivered id.
+    /// The last delivered ID.
     pub cursor: EntryId,
-    /// What Redis says of its lag; `None` where it does not know.
+    /// The `lag` of `XINFO GROUPS`, if known.
     pub lag: Option<u64>,
-    /// How many records it has been given, as Redis counts; `None` where it does not know.
+    /// The `entries-read` of `XINFO GROUPS`, if known.
     pub entries_read: Option<u64>,
-    /// Records behind the cursor; only for the group that was asked about.
+    /// Set only for the queried group.
     pub undelivered: Option<Undelivered>,
 }
 
-/// How many records are behind a cursor.
+/// The number of messages after a group's last delivered ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Undelivered {
-    /// Counted up to 100, or up to 256 KiB of content.
+    /// Counting stops at 100 messages or 256 KiB.
     pub count: u64,
-    /// There may be more.
+    /// Counting stopped early.
     pub is_lower_bound: bool,
 }
 
-/// Which records are asked for.
+/// A range of messages to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct MessageRange {
     /// The lowest id, inclusive.
     pub lowest: EntryId,
     /// The highest id, inclusive.
     pub highest: EntryId,
-    /// From the highest downwards.
+    /// Whether to read in descending order.
     pub newest_first: bool,
-    /// How many at most, at least 1.
+    /// Maximum number of messages. At least 1.
     pub limit: usize,
 }
 
-/// One page of records.
+/// One page of messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MessagePage {
-    /// What `TYPE` says of the key; `None`: there is no such key.
+    /// The Redis type of the key, or `None` if it does not exist.
     pub key_type: Option<String>,
-    /// The records, in the order that was asked for.
+    /// The messages in the requested order.
     pub messages: Vec<StreamMessage>,
-    /// There may be more behind the last one.
+    /// Whether another page may follow.
     pub more: bool,
 }
 
-/// One record.
+/// A stream entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamMessage {
-    /// Its id.
+    /// The entry ID.
     pub id: EntryId,
-    /// Names and values, in the record's order.
+    /// Field names and values in stored order.
     pub fields: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -197,6 +176,6 @@ pub struct StreamMessage {
 pub struct HistoryPage {
     /// Ids and texts, newest first.
     pub entries: Vec<(EntryId, String)>,
-    /// There are more below the last one.
+    /// Whether older entries exist.
     pub more: bool,
 }

@@ -1,34 +1,36 @@
-//! What the store is asked and what it answers: tokens, states found, conflicts, outcomes, errors.
+//! Mutex tokens and the results of store operations.
 
 use std::fmt;
 
 use rsc_core::recent::Changes;
 use rsc_core::{RawFields, StoreVersion, Tombstone};
 use rsc_protocol::Timestamp;
-/// What went wrong between us and the store.
+/// A failed store operation.
 pub use rsc_redis::RedisClientError as StoreError;
 use thiserror::Error;
 
-/// Who holds a mutex: `instance:uuid`, drawn anew for every attempt.
+/// Identifies a mutex holder as `instance:uuid`. Every attempt uses a new token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MutexToken(String);
 
 impl MutexToken {
-    /// A fresh token of `instance`.
+    /// Generates a random token for `instance`.
     #[must_use]
     pub fn generate(instance: &str) -> Self {
         MutexToken(format!("{instance}:{}", uuid::Uuid::new_v4()))
     }
 
-    /// The text stored in the mutex key.
+    /// Returns the value stored in the mutex key.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// The tokens of one who works under one mutex at a time. The first half of their uuids is the same: so he knows any of them
-/// again, however many answers were lost, and remembers none.
+/// Generates the tokens of one task that holds at most one mutex at a time.
+///
+/// The tokens share the first half of their UUID. After lost replies, the task can therefore
+/// recognize a mutex as its own without tracking the tokens that it has used.
 #[derive(Clone, Debug)]
 pub struct MutexTokens {
     instance: String,
@@ -36,13 +38,13 @@ pub struct MutexTokens {
 }
 
 impl MutexTokens {
-    /// A new series for somebody in `instance`.
+    /// Starts a new series for `instance`.
     #[must_use]
     pub fn new(instance: &str) -> Self {
         MutexTokens { instance: instance.to_owned(), series: *uuid::Uuid::new_v4().as_bytes() }
     }
 
-    /// A fresh token.
+    /// Generates a token in this series.
     #[must_use]
     pub fn generate(&self) -> MutexToken {
         let mut bytes = *uuid::Uuid::new_v4().as_bytes();
@@ -51,7 +53,7 @@ impl MutexTokens {
         MutexToken(format!("{}:{id}", self.instance))
     }
 
-    /// The token that this text of a mutex key is, if it is one of this series.
+    /// Returns `holder` as a token if it belongs to this series.
     #[must_use]
     pub fn recognize(&self, holder: &str) -> Option<MutexToken> {
         let id = holder.strip_prefix(self.instance.as_str())?.strip_prefix(':')?;
@@ -63,32 +65,33 @@ impl MutexTokens {
     }
 }
 
-/// What *enter* found. Every variant but `Busy` means: the caller holds the mutex now and must commit,
-/// delete or release.
+/// The result of locking and loading a group.
+///
+/// Unless it is `Busy`, the caller holds the mutex and must commit, delete or unlock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockResult {
-    /// Another token holds the mutex; nothing was taken.
+    /// Another token holds the mutex.
     Busy {
         /// The token that holds it.
         holder: String,
     },
-    /// The stored state is the remembered one.
+    /// The cached version is current.
     Unchanged {
         /// Redis `TIME`.
         now: Timestamp,
         /// The key carries a TTL, which the next commit removes.
         has_ttl: bool,
     },
-    /// The stored state is another one, and the last writes tell what has changed (large groups only).
+    /// The cache is stale and can be updated incrementally (large groups only).
     Changed {
         /// Redis `TIME`.
         now: Timestamp,
-        /// What was written since the remembered state.
+        /// The fields written since the cached version.
         changes: Changes,
         /// The key carries a TTL, which the next commit removes.
         has_ttl: bool,
     },
-    /// The stored state is another one.
+    /// The metadata was loaded in full.
     Loaded {
         /// Redis `TIME`.
         now: Timestamp,
@@ -101,22 +104,22 @@ pub enum LockResult {
     Missing {
         /// Redis `TIME`.
         now: Timestamp,
-        /// The tombstone under the group's name, if there is one.
+        /// The tombstone, if one exists.
         tombstone: Option<Tombstone>,
     },
-    /// The key holds something else than a hash; it is never touched.
+    /// The metadata key is not a hash.
     WrongType {
         /// Redis `TIME`.
         now: Timestamp,
-        /// What `TYPE` says.
+        /// The actual Redis type.
         found: String,
     },
 }
 
-/// What a read without the mutex found.
+/// The result of reading a group without the mutex.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadResult {
-    /// The hash.
+    /// The metadata hash exists.
     Metadata {
         /// Redis `TIME`.
         now: Timestamp,
@@ -124,107 +127,107 @@ pub enum ReadResult {
         fields: RawFields,
         /// The key carries a TTL, which the next commit removes.
         has_ttl: bool,
-        /// What the mutex key holds, if that is no mutex: nobody can enter.
+        /// The type of the mutex key if it is not a string, in which case the group cannot be
+        /// locked.
         invalid_mutex_type: Option<String>,
     },
     /// There is no metadata key.
     Missing {
         /// Redis `TIME`.
         now: Timestamp,
-        /// The tombstone under the group's name, if there is one.
+        /// The tombstone, if one exists.
         tombstone: Option<Tombstone>,
     },
-    /// The key holds something else than a hash.
+    /// The metadata key is not a hash.
     WrongType {
         /// Redis `TIME`.
         now: Timestamp,
-        /// What `TYPE` says.
+        /// The actual Redis type.
         found: String,
     },
 }
 
-/// Why nothing was written although the server answered.
+/// A failed precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflict {
-    /// Revision, live revision or write id are not the expected ones.
+    /// The stored version is not the expected one.
     VersionMismatch,
     /// The token no longer holds the mutex.
     MutexLost,
-    /// The key vanished since *enter*; it is never recreated.
+    /// The key disappeared after it was loaded. A commit never recreates it.
     Missing,
     /// The key is no longer a hash.
     WrongType,
-    /// *create* only: the key exists already.
+    /// The group to create already exists.
     Exists,
-    /// *create* only: the tombstone is not the one that the caller had read.
+    /// The tombstone changed after the creator read it.
     TombstoneMismatch,
 }
 
-/// The four things that can have happened to a write. Matched everywhere, never guessed.
+/// The outcome of a write.
 #[derive(Clone, Debug)]
 pub enum WriteOutcome {
-    /// Written, and this is the new stamp. The mutex is free again (after *create* it is still held).
+    /// Written, with the new version. The mutex is released, except after `create`.
     Applied(StoreVersion),
-    /// Certainly not written. The mutex, if it was ours, is free again.
+    /// Not written. The caller no longer holds the mutex.
     Conflict(Conflict),
-    /// The connection broke or the answer timed out after sending: written or not, nobody knows. Forget,
-    /// reload, and only then decide.
+    /// The request was sent but no valid reply arrived. The caller must discard its cache and
+    /// reload.
     Unknown(StoreError),
-    /// Certainly not written: the request never left, or the server refused it.
+    /// Not written: the request was never sent or the server rejected it.
     NotApplied(StoreError),
 }
 
-/// What became of leases that were to be renewed at once, without a critical section of their own.
+/// The outcome of a lock-free lease renewal.
 #[derive(Clone, Debug)]
 pub enum RenewOutcome {
     /// Written.
     Applied {
-        /// The new stamp.
+        /// The new version.
         version: StoreVersion,
         /// Redis `TIME`.
         now: Timestamp,
     },
-    /// Certainly not written, for any reason that a critical section will show: somebody is in one, the state is another one, it is
-    /// earlier or later than was thought.
+    /// Not written because a precondition failed. Retry under the mutex.
     Declined,
-    /// See [`Outcome::Unknown`].
+    /// See [`WriteOutcome::Unknown`].
     Unknown(StoreError),
-    /// See [`Outcome::NotApplied`].
+    /// See [`WriteOutcome::NotApplied`].
     NotApplied(StoreError),
 }
 
-/// A write that is on the master, and on fewer replicas than it should be: a failover may lose it.
+/// Too few replicas confirmed a write, so a failover may lose it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaShortfall {
-    /// How many replicas should have it.
+    /// The configured number of replicas.
     pub required: u32,
-    /// How many have said that they do.
+    /// The number of replicas that confirmed the write.
     pub confirmed: u32,
 }
 
-/// What keeps the store from being worked with although it answers.
+/// Problems that make a reachable store unusable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessCheck {
-    /// What the user may not do.
+    /// ACL permissions that the user needs but lacks.
     pub missing_permissions: Vec<MissingPermissions>,
-    /// What a server refuses everybody's writes with, with what to do about it.
+    /// The reason why a master rejects all writes.
     pub write_error: Option<String>,
-    /// No server takes writes. Of a cluster's masters one alone may refuse them: the groups on the others work.
+    /// Whether every master rejects writes. Otherwise groups on the other masters still work.
     pub all_masters_affected: bool,
 }
 
-/// Commands that the user may not run on some keys, and has to. Shown, it says what to do.
+/// Required commands that the Redis user may not run. The message includes the ACL rules to add.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingPermissions {
-    /// The key that was tried, or a pattern of keys.
+    /// The key or key pattern that was checked.
     pub key: String,
-    /// The pattern that has to be granted.
+    /// The key pattern to grant.
     pub pattern: String,
-    /// The stream whose keys are concerned; `None`: all of them.
+    /// The affected stream, or `None` for all streams.
     pub stream_prefix: Option<String>,
-    /// What was refused.
+    /// The denied commands.
     pub commands: Vec<String>,
-    /// It is not the commands that are forbidden, but the keys.
+    /// Access to the key itself is denied, regardless of the command.
     pub key_denied: bool,
 }
 
@@ -243,25 +246,25 @@ impl fmt::Display for MissingPermissions {
             .collect();
         write!(
             formatter,
-            "ACL SETUSER with {} {} gives it back; docs/operations.md lists all rights)",
+            "grant with ACL SETUSER <user> {} {}; see docs/operations.md)",
             grants.join(" "),
             rsc_protocol::shell_quote(&format!("~{pattern}"))
         )
     }
 }
 
-/// Why shards could not be provisioned.
+/// A failure to provision shards.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProvisionError {
-    /// The shard's key holds something else than a stream.
+    /// A shard key is not a stream.
     #[error("key {key} holds a {found}, not a stream: rename or remove it, or choose another stream prefix")]
     WrongType {
         /// The shard key.
         key: String,
-        /// What `TYPE` says.
+        /// The actual Redis type.
         found: String,
     },
-    /// The store failed on the way; what was created stays, provisioning again is safe.
+    /// The store failed. Some shards may have been created; retrying is safe.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -271,14 +274,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_series_knows_all_its_tokens_and_no_other() {
+    fn series_recognizes_only_its_own_tokens() {
         let (ours, theirs) = (MutexTokens::new("a:b"), MutexTokens::new("a:b"));
         let (one, other) = (ours.generate(), ours.generate());
         assert_ne!(one, other);
         assert_eq!(ours.recognize(one.as_str()), Some(one.clone()));
         assert_eq!(ours.recognize(other.as_str()), Some(other));
         for foreign in
-            [theirs.generate().as_str(), MutexToken::generate("a:b").as_str(), "a:b:", "a:b", "", "somebody"]
+            [theirs.generate().as_str(), MutexToken::generate("a:b").as_str(), "a:b:", "a:b", "", "other"]
         {
             assert_eq!(ours.recognize(foreign), None, "{foreign}");
         }

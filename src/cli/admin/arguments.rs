@@ -1,4 +1,4 @@
-//! Flags that the operators' commands share.
+//! Flags shared by the admin commands.
 
 use std::io::{self, IsTerminal};
 
@@ -9,27 +9,28 @@ use super::api::failure::CommandError;
 use crate::cli::maintenance::Output;
 use crate::cli::stream::connection::CoordinatorArguments;
 
-/// Where coordinators are, and who asks.
+/// Coordinator addresses and credentials.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ServerArguments {
     #[command(flatten)]
     pub(super) coordinator: CoordinatorArguments,
-    /// User; the password comes from RSC_PASSWORD, or is asked for [default: the user of rsc login]
+    /// User name; the password is read from RSC_PASSWORD or prompted for [default: the logged-in
+    /// user]
     #[arg(long, value_name = "NAME")]
     pub(super) user: Option<String>,
 }
 
-/// What every command takes.
+/// Flags of every command that queries a coordinator.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CommonArguments {
     #[command(flatten)]
     pub(super) server: ServerArguments,
-    /// Text for people, or the API's own answer (/openapi.json describes it)
+    /// Output format; json prints the API response (see /openapi.json)
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
     pub(super) output: Output,
 }
 
-/// One group.
+/// Identifies a group.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GroupArguments {
     /// The stream prefix, such as orders
@@ -40,13 +41,13 @@ pub(crate) struct GroupArguments {
     pub(super) group: String,
 }
 
-/// A page of something that happened, newest first.
+/// Pagination flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PageArguments {
-    /// How many at most, 1 to 1000 [default: 100]
+    /// Maximum number of entries, 1 to 1000 [default: 100]
     #[arg(long, value_name = "N")]
     limit: Option<u32>,
-    /// Only what was before this entry
+    /// Show only entries older than this one
     #[arg(long, value_name = "ID")]
     before: Option<String>,
 }
@@ -59,22 +60,21 @@ impl PageArguments {
     }
 }
 
-/// Who changes something, and how.
+/// Flags of commands that modify state.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ChangeArguments {
-    /// On whose behalf, for the record [default: the user of rsc login or --user, else the one of the operating system]
+    /// Requester name for the audit log [default: the logged-in user, --user, or the OS user]
     #[arg(long, value_name = "NAME")]
     requested_by: Option<String>,
-    /// Say what would be done, and change nothing
+    /// Show the plan without changing anything
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Do not ask; without a terminal nobody is asked
+    /// Skip the confirmation prompt (implied without a terminal)
     #[arg(long, short = 'y')]
     pub(super) yes: bool,
 }
 
 impl ChangeArguments {
-    /// Whether somebody is there who is asked whether it is meant.
     pub(super) fn needs_confirmation(&self) -> bool {
         !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
     }
@@ -84,7 +84,7 @@ impl ChangeArguments {
         match named {
             Some(name) => Ok(name),
             None => whoami::username().ok().filter(|name| !name.trim().is_empty()).ok_or_else(|| {
-                CommandError::usage("the operating system does not say who you are: give --requested-by NAME")
+                CommandError::usage("cannot determine the current user: pass --requested-by NAME")
             }),
         }
     }

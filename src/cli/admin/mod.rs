@@ -1,4 +1,4 @@
-//! The operators' commands that talk to a coordinator (protocol 12). What is decided and why: docs/decisions/0023-command-line.md.
+//! Admin commands that use the coordinator's HTTP API (ADR 0023).
 
 pub(crate) mod api;
 mod arguments;
@@ -14,31 +14,30 @@ use api::failure::{CommandError, EXIT_CODES, Exit};
 use arguments::CommonArguments;
 use output::screen::{Screen, escaped};
 
-/// What operators look at and change.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
-    /// Show all groups at a glance
+    /// List all groups
     #[command(after_long_help = EXIT_CODES)]
     Groups(commands::reads::GroupsArguments),
-    /// Show everything about one group at a glance
+    /// Show a group's status
     #[command(after_long_help = EXIT_CODES)]
     Group(commands::reads::ShowGroupArguments),
-    /// Show the members of a group
+    /// List a group's members
     #[command(after_long_help = EXIT_CODES)]
     Members(commands::reads::ShowGroupArguments),
-    /// Show who should own each shard, who holds it, and what it waits for
+    /// Show the owner and state of each shard
     #[command(after_long_help = EXIT_CODES)]
     Assignments(commands::reads::ShowGroupArguments),
-    /// Show the changes of a stream's shard count
+    /// List a stream's shard count changes
     #[command(after_long_help = EXIT_CODES)]
     Migrations(commands::migrations::MigrationsArguments),
-    /// Show what happened to a group
+    /// Show a group's event history
     #[command(after_long_help = EXIT_CODES)]
     History(commands::trails::HistoryArguments),
-    /// Show who changed what
+    /// Show the audit log
     #[command(after_long_help = EXIT_CODES)]
     Audit(commands::trails::AuditArguments),
-    // Those without a line here say more of themselves.
+    // Variants without a doc comment take their help text from the argument struct.
     #[command(after_long_help = EXIT_CODES)]
     Watch(commands::watch::WatchArguments),
     #[command(after_long_help = EXIT_CODES)]
@@ -84,12 +83,12 @@ impl AdminCommand {
     }
 }
 
-/// Runs a command to its end.
+/// Runs `command`, printing any error to standard error.
 pub(crate) fn run(command: &AdminCommand) -> ExitCode {
     let done = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| CommandError::failed(format!("no runtime: {error}")))
+        .map_err(|error| CommandError::failed(format!("failed to start the async runtime: {error}")))
         .and_then(|runtime| runtime.block_on(execute(command)));
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,39 +1,31 @@
-//! Who reads what, as the consumers themselves say: what the screen shows. Pure.
+//! Tracks shard ownership as reported by the demo consumers. Performs no I/O.
 
 use std::time::Instant;
 
 use super::consumer::{DemoEvent, Report, Shards};
 
-/// What the screen says about one shard.
+/// Display state of one shard. The payload is a consumer index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cell {
-    /// This consumer reads it.
     Reading(usize),
-    /// This consumer has stopped new reads and finishes what is in flight.
+    /// The consumer has stopped reading and is finishing in-flight work.
     Draining(usize),
-    /// Its reader crashed; nobody else may read before that lease has run out.
+    /// The owner crashed. The shard is unavailable until its lease expires.
     Crashed(usize),
-    /// Nobody has it.
     Unowned,
-    /// Two consumers have it. The coordinator exists so that this never shows.
+    /// Two consumers own the shard, which would be a coordinator bug.
     Conflict,
 }
 
-/// How a line about an event is to be read at a glance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EventKind {
-    /// Somebody came.
     Joined,
-    /// Somebody went.
     Left,
-    /// A step of a hand-over.
     Handoff,
-    /// Something that nobody announced.
     Failure,
 }
 
 impl EventKind {
-    /// The mark as it is printed.
     pub(crate) fn symbol(self) -> char {
         match self {
             EventKind::Joined => '+',
@@ -44,17 +36,14 @@ impl EventKind {
     }
 }
 
-/// One line about one event.
+/// An event, formatted for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EventLine {
-    /// Its kind.
     pub(crate) kind: EventKind,
-    /// Its sentence.
     pub(crate) text: String,
 }
 
 impl EventLine {
-    /// A line.
     pub(crate) fn new(kind: EventKind, text: impl Into<String>) -> Self {
         EventLine { kind, text: text.into() }
     }
@@ -83,7 +72,7 @@ impl ConsumerState {
         self.reading.contains(&shard) || self.draining.contains(&shard)
     }
 
-    /// Whether this consumer may be reading `shard`. One that hangs stops by its lease, whatever it last said.
+    /// Returns whether the consumer owns `shard` and its lease is still valid.
     fn may_read(&self, shard: u32, now: Instant) -> bool {
         self.owns(shard) && self.lease_ends.is_some_and(|ends| ends > now)
     }
@@ -98,7 +87,6 @@ pub(crate) struct Board {
 }
 
 impl Board {
-    /// A board with nobody there.
     pub(crate) fn new(names: &[&str], shards: u32) -> Self {
         let consumer = |name: &&str| ConsumerState { name: (*name).to_owned(), ..ConsumerState::default() };
         Board {
@@ -108,7 +96,7 @@ impl Board {
         }
     }
 
-    /// A consumer was started; returns which of its starts this is.
+    /// Records a consumer start and returns its new generation.
     pub(crate) fn started(&mut self, index: usize) -> u64 {
         let consumer = &mut self.consumers[index];
         consumer.state = RunState::Running;
@@ -116,29 +104,25 @@ impl Board {
         consumer.generation
     }
 
-    /// A consumer was killed; what it had stays shown until somebody else reads it.
+    /// Records a crash. The consumer's shards stay marked until another consumer reads them.
     pub(crate) fn crashed(&mut self, index: usize, now: Instant) -> EventLine {
         let consumer = &mut self.consumers[index];
         consumer.state = RunState::Crashed;
         let remaining = consumer.lease_ends.map(|ends| ends.saturating_duration_since(now).as_secs_f64());
         let text = match remaining {
             Some(remaining) => {
-                format!(
-                    "{} crashed without a word: its lease must run out first ({remaining:.1} s)",
-                    consumer.name
-                )
+                format!("{} crashed; its lease expires in {remaining:.1}s", consumer.name)
             }
-            None => format!("{} crashed without a word, and without a lease", consumer.name),
+            None => format!("{} crashed without a lease", consumer.name),
         };
         EventLine::new(EventKind::Failure, text)
     }
 
-    /// Whether nobody is there any more.
     pub(crate) fn all_stopped(&self) -> bool {
         self.consumers.iter().all(|consumer| consumer.state != RunState::Running)
     }
 
-    /// Takes in what a consumer says; what a dead one had still said is dropped.
+    /// Applies a consumer's report, ignoring reports queued before a crash.
     pub(crate) fn apply(&mut self, report: &Report, now: Instant) -> Vec<EventLine> {
         let consumer = &mut self.consumers[report.index];
         if consumer.generation != report.generation || consumer.state == RunState::Crashed {
@@ -160,23 +144,21 @@ impl Board {
             DemoEvent::Joined(epoch) => line(EventKind::Joined, format!("{name} joined with epoch {epoch}")),
             DemoEvent::Started(shards) => self.record_started(index, shards, now),
             DemoEvent::Revoking(shards) => {
-                line(EventKind::Handoff, format!("{name} is asked to drain {}", list(shards)))
+                line(EventKind::Handoff, format!("{name} is draining {}", list(shards)))
             }
             DemoEvent::Released(shards) => {
-                line(EventKind::Handoff, format!("{name} has drained and given back {}", list(shards)))
+                line(EventKind::Handoff, format!("{name} released {}", list(shards)))
             }
-            DemoEvent::Fenced(reason) => {
-                line(EventKind::Failure, format!("{name} was fenced and stops: {reason}"))
-            }
+            DemoEvent::Fenced(reason) => line(EventKind::Failure, format!("{name} was fenced: {reason}")),
             DemoEvent::LeaseExpired => {
-                line(EventKind::Failure, format!("{name} heard nothing for a lease: it stops reading"))
+                line(EventKind::Failure, format!("{name} stopped reading: lease expired"))
             }
-            DemoEvent::Left => line(EventKind::Left, format!("{name} left, with everything given back")),
-            DemoEvent::Rejected(reason) => line(EventKind::Failure, format!("{name} gives up: {reason}")),
+            DemoEvent::Left => line(EventKind::Left, format!("{name} left gracefully")),
+            DemoEvent::Rejected(reason) => line(EventKind::Failure, format!("{name} was rejected: {reason}")),
         }
     }
 
-    /// One line for each consumer that the shards come from.
+    /// Records the new owner of `shards` and returns one line per previous owner.
     fn record_started(&mut self, index: usize, shards: &Shards, now: Instant) -> Vec<EventLine> {
         let mut lines = Vec::new();
         let conflicts: Shards = shards
@@ -201,8 +183,8 @@ impl Board {
                 continue;
             }
             let text = match previous {
-                None => format!("{name} starts to read {}", list(&moved)),
-                Some(previous) if previous == index => format!("{name} reads {} again", list(&moved)),
+                None => format!("{name} started reading {}", list(&moved)),
+                Some(previous) if previous == index => format!("{name} resumed reading {}", list(&moved)),
                 Some(previous) => {
                     format!("{} moved from {} to {name}", list(&moved), self.consumers[previous].name)
                 }
@@ -227,7 +209,6 @@ impl Board {
         self.last_reader.get(shard as usize).copied().flatten()
     }
 
-    /// What to show for each shard.
     pub(crate) fn cells(&self, now: Instant) -> Vec<Cell> {
         (0..self.shards).map(|shard| self.cell(shard, now)).collect()
     }
@@ -250,7 +231,7 @@ impl Board {
         }
     }
 
-    /// How many shards each consumer reads; `None` for one that is not there.
+    /// Returns the number of shards per consumer, or `None` if the consumer is not running.
     pub(crate) fn counts(&self) -> Vec<Option<usize>> {
         let count = |consumer: &ConsumerState| {
             (consumer.state == RunState::Running).then_some(consumer.reading.len())

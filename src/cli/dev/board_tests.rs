@@ -44,10 +44,10 @@ impl Fixture {
 }
 
 #[test]
-fn a_hand_over_shows_who_drains_and_then_who_reads() {
+fn shows_each_handoff_step() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.cells(), [Cell::Unowned, Cell::Unowned]);
-    assert_eq!(fixture.start_reading(0, &[0, 1]), ["a starts to read 0 1"]);
+    assert_eq!(fixture.start_reading(0, &[0, 1]), ["a started reading 0 1"]);
     fixture.report(0, &[0], &[1], &[]);
     assert_eq!(fixture.cells(), [Cell::Reading(0), Cell::Draining(0)]);
     fixture.report(0, &[0], &[], &[]);
@@ -58,12 +58,12 @@ fn a_hand_over_shows_who_drains_and_then_who_reads() {
 }
 
 #[test]
-fn what_a_crashed_consumer_had_is_shown_until_somebody_else_reads_it() {
+fn marks_crashed_shards_until_reassigned() {
     let mut fixture = Fixture::new();
     fixture.start_reading(0, &[0, 1]);
     let line = fixture.board.crashed(0, fixture.now).text;
-    assert!(line.contains("its lease must run out first (6.0 s)"), "{line}");
-    assert_eq!(fixture.report(0, &[], &[], &[DemoEvent::Left]), [""; 0], "its last words are dropped");
+    assert!(line.contains("its lease expires in 6.0s"), "{line}");
+    assert_eq!(fixture.report(0, &[], &[], &[DemoEvent::Left]), [""; 0], "reports after a crash are ignored");
     fixture.now += Duration::from_secs(6);
     assert_eq!(fixture.cells(), [Cell::Crashed(0), Cell::Crashed(0)]);
     assert_eq!(fixture.start_reading(1, &[0]), ["0 moved from a to b"]);
@@ -72,7 +72,7 @@ fn what_a_crashed_consumer_had_is_shown_until_somebody_else_reads_it() {
 }
 
 #[test]
-fn two_readers_show_even_if_one_of_them_crashed() {
+fn detects_conflict_even_with_crashed_owner() {
     let mut fixture = Fixture::new();
     fixture.start_reading(0, &[0]);
     assert_eq!(fixture.start_reading(1, &[0])[0], "TWO consumers may read 0");
@@ -84,7 +84,7 @@ fn two_readers_show_even_if_one_of_them_crashed() {
 }
 
 #[test]
-fn a_consumer_that_hangs_stops_by_its_lease() {
+fn hung_consumer_loses_shards_at_lease_expiry() {
     let mut fixture = Fixture::new();
     fixture.start_reading(0, &[0]);
     fixture.now += Duration::from_secs(6);

@@ -1,5 +1,4 @@
-//! The three consumers and what happens to them: one leaves and returns, one crashes and returns, then the
-//! next two, for ever.
+//! Starts, stops and crashes the demo consumers on a repeating schedule.
 
 use std::time::Instant;
 
@@ -11,29 +10,26 @@ use super::board::{Board, EventKind, EventLine};
 use super::consumer::{Consumer, Report};
 use super::records::Traffic;
 
-/// The consumers of the demo by name.
+/// Member ids of the demo consumers.
 pub(crate) const NAMES: [&str; 3] = ["consumer-a", "consumer-b", "consumer-c"];
 
-/// What can happen to a consumer.
+/// A scheduled action on a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// It is started.
     Start,
-    /// It is asked to leave, and does so in good order.
+    /// Leave the group gracefully.
     Leave,
-    /// It is killed.
+    /// Abort without notifying the coordinator.
     Crash,
 }
 
-/// Second, what, to whom: how the consumers come in.
+/// Entries are `(second, step, consumer index)`.
 const STARTUP_STEPS: [(u64, Step, usize); 3] =
     [(0, Step::Start, 0), (2, Step::Start, 1), (4, Step::Start, 2)];
-/// When the first round begins, and how long a round is, in seconds. A crash leaves time for the lease to
-/// run out before the consumer returns.
 const FIRST_CYCLE_SECS: u64 = 8;
 const CYCLE_SECS: u64 = 24;
 
-/// What happens in second `second` of the demo.
+/// Returns the steps due at `second`. A crashed consumer restarts only after its lease expires.
 pub(crate) fn steps_at(second: u64) -> Vec<(Step, usize)> {
     let startup =
         STARTUP_STEPS.iter().filter(|(at, ..)| *at == second).map(|(_, step, index)| (*step, *index));
@@ -68,8 +64,7 @@ pub(crate) struct ConsumerPool {
 }
 
 impl ConsumerPool {
-    /// Nobody runs yet. `group_url`: where the group is found; `records`: what there is to read, if anything;
-    /// `reports`: where consumers speak.
+    /// Creates an empty pool. `traffic` is `None` when the demo runs without Redis.
     pub(crate) fn new(
         group_url: String,
         http: reqwest::Client,
@@ -80,7 +75,7 @@ impl ConsumerPool {
         ConsumerPool { group_url, http, settings, traffic, reports, running: [const { None }; NAMES.len()] }
     }
 
-    /// Does `act` to a consumer; what cannot be done to it now is passed over.
+    /// Applies `step` to a consumer, unless the consumer is already in the resulting state.
     pub(crate) fn perform(&mut self, step: Step, index: usize, board: &mut Board) -> Option<EventLine> {
         match step {
             Step::Start => self.start(index, board),
@@ -115,7 +110,7 @@ impl ConsumerPool {
     fn leave(&mut self, index: usize) -> Option<EventLine> {
         let running = self.running[index].as_ref().filter(|running| !running.task.is_finished())?;
         running.leave.send_replace(true);
-        let text = format!("{} wants to leave: it drains what it reads", NAMES[index]);
+        let text = format!("{} is leaving and draining its shards", NAMES[index]);
         Some(EventLine::new(EventKind::Left, text))
     }
 
@@ -125,7 +120,6 @@ impl ConsumerPool {
         Some(board.crashed(index, Instant::now()))
     }
 
-    /// Asks everybody to leave.
     pub(crate) fn leave_all(&mut self) {
         for running in self.running.iter().flatten() {
             running.leave.send_replace(true);

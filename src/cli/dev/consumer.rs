@@ -1,5 +1,6 @@
-//! A demo consumer: the decisions of the client crate (protocol 11) with a shell around them that sends real
-//! heartbeats over HTTP, and reads real records where there are any.
+//! A demo consumer that drives the client crate's state machine over HTTP.
+//!
+//! It cannot use the public consumer API, because the demo must also run without Redis.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -17,86 +18,70 @@ use super::records::Traffic;
 /// A set of shard indexes.
 pub(crate) type Shards = BTreeSet<u32>;
 
-/// How long a demo consumer takes to finish what it has in flight on a shard, so that a hand-over can be
-/// watched.
+/// Simulated time to finish in-flight work, long enough to make a handoff visible.
 const DRAIN_TIME: Duration = Duration::from_millis(1_200);
-/// How often records are read between heartbeats.
 const READ_INTERVAL: Duration = Duration::from_millis(200);
-/// Workers that a demo consumer claims to have.
+/// Concurrency reported in heartbeats.
 const WORKERS: u32 = 4;
 
-/// What happened to a consumer, for people.
+/// A consumer event shown in the demo output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DemoEvent {
-    /// Accepted with this epoch.
+    /// Joined with this member epoch.
     Joined(i64),
-    /// These shards are read from now on.
     Started(Shards),
-    /// These shards are to be given back: no new reads, finish what is in flight.
+    /// Stopped reading these shards and started draining in-flight work.
     Revoking(Shards),
-    /// These shards were reported `REVOKED`, and the coordinator has recorded it.
+    /// The coordinator acknowledged the `REVOKED` report for these shards.
     Released(Shards),
-    /// Everything was stopped at the coordinator's word; the sentence says why.
     Fenced(String),
-    /// Everything was stopped because no answer came in time.
     LeaseExpired,
-    /// Gone with everything given back.
     Left,
-    /// The coordinator refuses for good; a person has to look.
+    /// The coordinator returned a non-retryable error.
     Rejected(String),
 }
 
-/// What a consumer says about itself after every step.
+/// A consumer's state after handling an event.
 #[derive(Clone, Debug)]
 pub(crate) struct Report {
-    /// Which consumer of the demo, 0-based.
     pub(crate) index: usize,
-    /// Which of its starts, so that the last words of a crashed one are told from its successor's.
+    /// Distinguishes reports of a crashed consumer from those of its replacement.
     pub(crate) generation: u64,
-    /// What just happened.
     pub(crate) demo_events: Vec<DemoEvent>,
-    /// What it reads now.
     pub(crate) reading: Shards,
-    /// What it has stopped reading and still has in flight.
     pub(crate) draining: Shards,
-    /// When it will have stopped reading unless it hears from the coordinator.
     pub(crate) lease_ends: Option<Instant>,
-    /// It has nothing more to say.
+    /// Whether this is the final report.
     pub(crate) stopped: bool,
 }
 
-/// Everything a consumer needs besides its decisions.
+/// Identity and I/O handles of a demo consumer.
 pub(crate) struct Consumer {
-    /// Which consumer of the demo, 0-based.
     pub(crate) index: usize,
-    /// Which of its starts.
+    /// Number of times the consumer with this index has been started.
     pub(crate) generation: u64,
-    /// Its id.
     pub(crate) member_id: &'static str,
-    /// Where its heartbeats go.
+    /// Heartbeat endpoint.
     pub(crate) url: String,
-    /// The client that sends them.
     pub(crate) http: reqwest::Client,
-    /// What it reads, where there is something to read.
+    /// `None` when the demo runs without Redis.
     pub(crate) traffic: Option<Traffic>,
-    /// Where its reports go.
     pub(crate) reports: mpsc::UnboundedSender<Report>,
 }
 
-/// One run of a consumer.
+/// Protocol state of a running consumer.
 struct Session {
     started_at: Instant,
     state: decision::ConsumerState,
-    /// Shards that are being drained, and when nothing of them is in flight any more.
+    /// Completion time of each simulated drain, relative to `started_at`.
     drains: BTreeMap<u32, Duration>,
-    /// The heartbeat on its way.
+    /// The in-flight heartbeat, if any.
     request: JoinSet<Event>,
     sent_epoch: i64,
 }
 
 impl Consumer {
-    /// Runs until it is over. `leave` turns true when it shall leave. A crash is the end of this task at any
-    /// point: silence.
+    /// Runs until the consumer has left or is rejected. Aborting the task simulates a crash.
     pub(crate) async fn run(mut self, settings: Settings, mut leave: watch::Receiver<bool>) {
         let mut session = Session::new(self.member_id, settings);
         let mut is_leaving = false;
@@ -126,7 +111,7 @@ impl Consumer {
 
     fn report(&self, session: &Session, demo_events: Vec<DemoEvent>) {
         let shards = |filter: fn(ShardState) -> bool| session.shards(filter);
-        // Nobody listens any more when the demo ends.
+        // The receiver is dropped when the demo ends.
         let _ = self.reports.send(Report {
             index: self.index,
             generation: self.generation,
@@ -144,7 +129,7 @@ impl Consumer {
             && let Err(error) =
                 traffic.read(self.member_id, &session.shards(|work| work == ShardState::Reading)).await
         {
-            tracing::debug!(self.member_id, %error, "records could not be read");
+            tracing::debug!(self.member_id, %error, "failed to read messages");
         }
     }
 
@@ -152,7 +137,7 @@ impl Consumer {
         if let Some(traffic) = &mut self.traffic
             && let Err(error) = traffic.claim_pending(self.member_id, started).await
         {
-            tracing::debug!(self.member_id, %error, "pending records could not be taken over");
+            tracing::debug!(self.member_id, %error, "failed to claim pending messages");
         }
     }
 }
@@ -179,7 +164,7 @@ impl Session {
         self.state.shards().filter(|(_, work)| filter(*work)).map(|(shard, _)| shard).collect()
     }
 
-    /// Waits for what happens next; `None`: it is time to read.
+    /// Waits for the next event. Returns `None` when it is time to read messages.
     async fn next(&mut self, leave: &mut watch::Receiver<bool>, is_leaving: bool) -> Option<Event> {
         let instant = |at: Duration| Timer::from_std(self.started_at + at);
         let wake = instant(self.state.next_wakeup().unwrap_or_default());
@@ -187,7 +172,7 @@ impl Session {
         tokio::select! {
             biased;
             () = sleep_until(wake) => Some(Event::Tick),
-            // An error means that whoever could ask is gone: a reason to leave as well.
+            // A dropped sender also counts as a request to leave.
             _ = leave.wait_for(|leave| *leave), if !is_leaving => Some(Event::Leave),
             Some(Ok(event)) = self.request.join_next() => Some(event),
             () = sleep_until(instant(drained.unwrap_or_default().0)), if drained.is_some() => {
@@ -199,7 +184,7 @@ impl Session {
         }
     }
 
-    /// Takes an event in, carries the actions out, and says what happened.
+    /// Feeds `event` to the state machine and performs the resulting actions.
     fn handle(&mut self, event: Event, http: &reqwest::Client, url: &str) -> Vec<DemoEvent> {
         let now = self.started_at.elapsed();
         let reported = self.shards(|work| work == ShardState::Drained);
@@ -256,7 +241,7 @@ impl Session {
         }
     }
 
-    /// Sends a heartbeat; one that is still on its way has been given up.
+    /// Sends a heartbeat, cancelling any that is still in flight.
     fn send(&mut self, request: HeartbeatRequest, http: &reqwest::Client, url: &str) {
         self.sent_epoch = request.member_epoch;
         self.request = JoinSet::new();
@@ -265,7 +250,11 @@ impl Session {
             match send_heartbeat(post).await {
                 Ok(response) => Event::Response(Box::new(response)),
                 Err(error) => {
-                    tracing::debug!(member_id = request.member_id, error = format!("{error:#}"), "no answer");
+                    tracing::debug!(
+                        member_id = request.member_id,
+                        error = format!("{error:#}"),
+                        "heartbeat failed"
+                    );
                     Event::Failed { request_id: request.request_id, retry_after: None }
                 }
             }
@@ -282,7 +271,7 @@ async fn send_heartbeat(post: reqwest::RequestBuilder) -> anyhow::Result<Heartbe
     bail!("{}: {}", error.error_code.as_str(), error.message)
 }
 
-/// Milliseconds since 1970: where a consumer's sequence begins.
+/// Returns Unix time in milliseconds, used as the initial heartbeat sequence number.
 fn wall_clock_millis() -> u64 {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_1970.as_millis()).unwrap_or(0)

@@ -1,5 +1,7 @@
-//! `rsc dev`: a first look with nothing installed. The coordinator of `rsc serve`, a demo stream, and three
-//! consumers that come, leave and crash; the terminal shows who owns what.
+//! `rsc dev`: a self-contained demo.
+//!
+//! Runs a coordinator, a stream and three consumers that join, leave and crash, and prints shard
+//! ownership once per second.
 
 mod board;
 mod cast;
@@ -34,10 +36,10 @@ use stage::Demo;
 const STREAM: &str = "demo";
 const GROUP: &str = "workers";
 const SHARDS: u32 = 12;
-/// How long the coordinator may take until it can create the demo stream.
+/// Time allowed for the coordinator to become ready and create the demo stream.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Timing that makes a first look lively, checked like anybody's (protocol 10).
+/// Short timings that make rebalances quick to observe (protocol: "Timing").
 const TIMING: [(&str, &str); 4] = [
     ("coordination.heartbeat-interval", "1s"),
     ("coordination.member-lease-ttl", "6s"),
@@ -48,37 +50,38 @@ const TIMING: [(&str, &str); 4] = [
 /// Arguments of `rsc dev`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DevArguments {
-    /// Loopback address and port of the coordinator; port 0 takes any free one
+    /// Loopback address to listen on; port 0 picks a free port
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080", value_parser = loopback_address)]
     listen: SocketAddr,
-    /// End by itself after so many seconds
+    /// Exit after this many seconds
     #[arg(long, value_name = "N")]
     seconds: Option<u64>,
-    /// Which log lines of the coordinator are written, to standard error (try info 2>rsc.log)
+    /// Filter for coordinator logs on standard error (try info 2>rsc.log)
     #[arg(long, value_name = "FILTER", default_value = "error")]
     log_filter: String,
 }
 
 fn loopback_address(text: &str) -> Result<SocketAddr, &'static str> {
-    let address: SocketAddr = text.parse().map_err(|_| "write it as 127.0.0.1:8080 or [::1]:8080")?;
+    let address: SocketAddr =
+        text.parse().map_err(|_| "expected an address such as 127.0.0.1:8080 or [::1]:8080")?;
     if address.ip().is_loopback() {
         return Ok(address);
     }
-    Err("there is no authentication yet, so only loopback addresses are served")
+    Err("the demo has no authentication, so it requires a loopback address")
 }
 
-/// Runs everything that a first look needs, until it is told to stop.
+/// Runs the demo until it is interrupted or `--seconds` has elapsed.
 ///
 /// # Errors
-/// When the address is taken, or the coordinator does not start.
+/// Fails if the address is in use or the coordinator does not start.
 pub(crate) fn run(arguments: DevArguments) -> anyhow::Result<ExitCode> {
     check_address_free(arguments.listen)?;
     actix_rt::System::new().block_on(async {
-        // First of all, so that a signal during the start leaves nothing behind.
+        // Install the handlers first, so that a signal during startup still cleans up.
         let mut signals = Signals::listen()?;
         let (mut redis, store) = start_redis().await;
         let result = run_demo(&arguments, redis.as_mut(), &store, &mut signals).await;
-        // Last, so that what the coordinator still has to record can be recorded.
+        // Stop Redis last, because the coordinator writes to it during shutdown.
         if let Some(redis) = redis {
             redis.stop().await;
         }
@@ -86,18 +89,17 @@ pub(crate) fn run(arguments: DevArguments) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Says so before anything is started. Binding for real happens later, and fails too if somebody is faster.
+/// Fails early if the address is in use. The later bind still reports any race.
 fn check_address_free(listen: SocketAddr) -> anyhow::Result<()> {
     match TcpListener::bind(listen) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => bail!(
-            "{listen} is taken by another process: stop that one, or name another address with --listen \
-             (127.0.0.1:0 takes any free port)"
+            "{listen} is already in use: choose another address with --listen (127.0.0.1:0 picks a free port)"
         ),
         _ => Ok(()),
     }
 }
 
-/// The private server, if there can be one, and a line that says where metadata is kept.
+/// Starts a private Redis if possible. Also returns the store description for the banner.
 async fn start_redis() -> (Option<PrivateRedis>, String) {
     let Some(program) = private_redis::find() else {
         let line = "memory, because there is no redis-server on the PATH: no streams are created";
@@ -106,14 +108,15 @@ async fn start_redis() -> (Option<PrivateRedis>, String) {
     match PrivateRedis::start(&program).await {
         Ok(redis) => {
             let port = redis.port();
-            let line = format!("redis, a private server that ends with this: redis-cli -p {port}");
+            let line = format!("redis, a private server removed on exit: redis-cli -p {port}");
             (Some(redis), line)
         }
         Err(error) => (None, format!("memory, because {error:#}")),
     }
 }
 
-/// The configuration of the demo. Files and environment have no say: a demo must never find somebody's Redis.
+/// Builds the configuration, ignoring files and the environment so that the demo cannot connect to
+/// a real deployment.
 fn configuration(arguments: &DevArguments, redis_port: Option<u16>) -> anyhow::Result<Config> {
     let flag = |key, value| Flag { name: "rsc dev", key, value };
     let mut flags: Vec<Flag> = TIMING.iter().map(|(key, value)| flag(key, (*value).into())).collect();
@@ -144,7 +147,9 @@ async fn run_demo(
     let result = async {
         create_stream(&http, &api).await?;
         let traffic = match port {
-            Some(port) => Some(Traffic::connect(port).await.context("the private redis-server")?),
+            Some(port) => {
+                Some(Traffic::connect(port).await.context("failed to connect to the private redis-server")?)
+            }
             None => None,
         };
         let mut screen = Screen::new();
@@ -172,7 +177,7 @@ async fn create_stream(http: &reqwest::Client, api: &str) -> anyhow::Result<()> 
     let request = CreateStreamRequest {
         initial_shard_count: Some(SHARDS.into()),
         requested_by: "rsc dev".to_owned(),
-        reason: Some("first look".to_owned()),
+        reason: Some("demo".to_owned()),
         consumer_groups: Some(vec![GROUP.to_owned()]),
     };
     let deadline = Instant::now() + SETUP_TIMEOUT;
@@ -182,9 +187,9 @@ async fn create_stream(http: &reqwest::Client, api: &str) -> anyhow::Result<()> 
         if status.is_success() {
             return Ok(());
         }
-        let message = response.text().await.context("the answer to the creation of the demo stream")?;
+        let message = response.text().await.context("failed to read the create-stream response")?;
         if status != StatusCode::SERVICE_UNAVAILABLE || Instant::now() > deadline {
-            bail!("the demo stream could not be created: {message}");
+            bail!("failed to create the demo stream: {message}");
         }
         sleep(Duration::from_millis(100)).await;
     }

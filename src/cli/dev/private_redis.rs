@@ -1,5 +1,4 @@
-//! A `redis-server` of the demo's own: on a loopback port of its own, in a directory of its own, keeping
-//! nothing, gone with this process.
+//! A temporary, loopback-only `redis-server` that exits with this process.
 
 use std::ffi::OsStr;
 use std::net::TcpListener;
@@ -14,16 +13,16 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a server may take until it answers.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a server may take to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// A free port can be taken by somebody else before the server binds it.
+/// Another process may take the chosen port before the server binds it.
 const MAX_START_ATTEMPTS: usize = 3;
 
-/// Runs the server given as `$0 $@` for as long as standard input is open. The pipe closes when this
-/// process ends in whatever way, `kill -9` included, so that no server is ever left behind. The server is
-/// not in the terminal's process group: a Ctrl-C must not end it before the coordinator has.
+/// Runs `$0 $@` until standard input closes.
+///
+/// The pipe closes however this process exits, including `kill -9`, so the server is never
+/// orphaned. The script gets its own process group so that Ctrl-C does not stop Redis before the
+/// coordinator.
 const WRAPPER_SCRIPT: &str = r#"
 exec 3<&0
 "$0" "$@" 3<&- &
@@ -37,13 +36,13 @@ wait "$server"
 #[derive(Debug)]
 pub(crate) struct PrivateRedis {
     wrapper: Child,
-    /// Held open, and not by the guard itself: waiting for a child closes the pipe that it holds.
+    /// Stored separately because `Child::wait` closes the child's standard input.
     pipe: Option<ChildStdin>,
     port: u16,
     directory: TempDir,
 }
 
-/// The `redis-server` that `PATH` leads to, if there is one.
+/// Searches `PATH` for `redis-server`.
 pub(crate) fn find() -> Option<PathBuf> {
     find_in(std::env::var_os("PATH").as_deref())
 }
@@ -61,10 +60,10 @@ fn is_executable(program: &Path) -> bool {
 }
 
 impl PrivateRedis {
-    /// Starts `program` and waits until it answers.
+    /// Starts `program` and waits until it replies to `PING`.
     ///
     /// # Errors
-    /// When it cannot be started or does not answer in time; the sentence carries its last log lines.
+    /// Fails, with the server's last log line, if it exits or does not reply in time.
     pub(crate) async fn start(program: &Path) -> anyhow::Result<Self> {
         let deadline = Instant::now() + START_TIMEOUT;
         let mut attempts = 1;
@@ -91,19 +90,19 @@ impl PrivateRedis {
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()
-            .context("a shell to run redis-server under")?;
+            .context("failed to spawn /bin/sh")?;
         let pipe = wrapper.stdin.take();
         let mut server = PrivateRedis { wrapper, pipe, port, directory };
         if server.wait_until_ready(deadline).await {
             return Ok(server);
         }
         let log = std::fs::read_to_string(server.directory.path().join("redis.log")).unwrap_or_default();
-        let last = log.lines().last().unwrap_or("it logged nothing").to_owned();
+        let last = log.lines().last().unwrap_or("no log output").to_owned();
         server.stop().await;
-        bail!("{} does not run: {last}", program.display())
+        bail!("{} failed to start: {last}", program.display())
     }
 
-    /// Waits until the server answers; `false` if it ends before, or takes too long.
+    /// Returns `false` if the server exits or the deadline passes first.
     async fn wait_until_ready(&mut self, deadline: Instant) -> bool {
         while Instant::now() < deadline {
             if self.wrapper.try_wait().ok().flatten().is_some() {
@@ -117,12 +116,11 @@ impl PrivateRedis {
         false
     }
 
-    /// Its port on 127.0.0.1.
     pub(crate) fn port(&self) -> u16 {
         self.port
     }
 
-    /// Resolves when the server ends by itself, or somebody ends it.
+    /// Waits for the server to exit and describes its exit status.
     pub(crate) async fn wait_for_exit(&mut self) -> String {
         match self.wrapper.wait().await {
             Ok(status) => describe(status),
@@ -130,10 +128,10 @@ impl PrivateRedis {
         }
     }
 
-    /// Ends the server and removes its directory.
+    /// Stops the server and removes its directory.
     pub(crate) async fn stop(mut self) {
         drop(self.pipe.take());
-        // The guard waits for the server; what does not end in time ends when the guard's pipe is gone.
+        // A timeout is harmless: the closed pipe has already triggered the shutdown.
         let _ = timeout(STOP_TIMEOUT, self.wrapper.wait()).await;
     }
 }
@@ -160,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_executable_file_in_an_absolute_directory_of_the_path_is_found() {
+    fn finds_only_executables_in_absolute_directories() {
         use std::os::unix::fs::PermissionsExt;
         let (empty, full) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let program = full.path().join("redis-server");

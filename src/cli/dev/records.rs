@@ -1,5 +1,4 @@
-//! Records that really flow, where there is a Redis: a producer that routes as protocol 7 and 11 want it, and
-//! what a consumer does with the shards it may read.
+//! Publishes and consumes the demo's messages when Redis is available.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,12 +15,11 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::consumer::Shards;
 use super::{GROUP, STREAM};
 
-/// One record in so long.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-/// Records that one command reads of each shard, or takes over.
+/// Maximum number of messages read or claimed per shard and command.
 const BATCH_SIZE: usize = 1_000;
 
-/// The way to the demo's records, and how many there were.
+/// A Redis connection with shared message counters.
 #[derive(Clone)]
 pub(crate) struct Traffic {
     connection: MultiplexedConnection,
@@ -29,7 +27,7 @@ pub(crate) struct Traffic {
     read: Arc<AtomicU64>,
 }
 
-/// What producers were told, and until when it may be used.
+/// Cached routing (protocol: "Producer routing").
 struct Route {
     shard_count: u32,
     expires_at: Instant,
@@ -38,21 +36,18 @@ struct Route {
 
 impl Traffic {
     /// Connects to the private server.
-    ///
-    /// # Errors
-    /// When it does not answer.
     pub(crate) async fn connect(port: u16) -> RedisResult<Self> {
         let client = redis::Client::open(format!("redis://127.0.0.1:{port}"))?;
         let connection = client.get_multiplexed_async_connection().await?;
         Ok(Traffic { connection, sent: Arc::default(), read: Arc::default() })
     }
 
-    /// Records read and acknowledged, and records sent.
+    /// Returns the number of messages acknowledged and sent.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.read.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed))
     }
 
-    /// Publishes for ever. Without a route that is still good nothing is sent.
+    /// Publishes until cancelled, pausing whenever the cached routing has expired.
     pub(crate) async fn publish(mut self, http: reqwest::Client, group_url: String) {
         let url = format!("{group_url}/producer-routing");
         let mut route: Option<Route> = None;
@@ -68,7 +63,7 @@ impl Traffic {
             let Some(shard) = valid.and_then(|route| shard_of(key.as_bytes(), route.shard_count)) else {
                 continue;
             };
-            // NOMKSTREAM: a shard that is gone must not come back because a producer has not heard of it.
+            // NOMKSTREAM prevents a stale producer from recreating a removed shard.
             let mut add = cmd("XADD");
             add.arg(shard_key(STREAM, shard)).arg("NOMKSTREAM").arg("*").arg("key").arg(key);
             let added: RedisResult<Option<String>> = add.query_async(&mut self.connection).await;
@@ -78,7 +73,7 @@ impl Traffic {
         }
     }
 
-    /// Reads what is new in `shards`, and acknowledges it. What fails is pending, and somebody's later.
+    /// Reads and acknowledges new messages. After an error they stay pending for the next owner.
     pub(crate) async fn read(&mut self, consumer: &str, shards: &Shards) -> RedisResult<()> {
         if shards.is_empty() {
             return Ok(());
@@ -94,8 +89,9 @@ impl Traffic {
         Ok(())
     }
 
-    /// Takes over what former readers of `shards` left pending. Only for shards that may be read now: then
-    /// nobody else works on them, however short their idle time.
+    /// Claims and acknowledges messages left pending by previous owners.
+    ///
+    /// The caller must own `shards`; this makes a minimum idle time of zero safe.
     pub(crate) async fn claim_pending(&mut self, consumer: &str, shards: &Shards) -> RedisResult<()> {
         for shard in shards {
             let key = shard_key(STREAM, *shard);
@@ -118,7 +114,7 @@ impl Traffic {
     }
 }
 
-/// Asks what to route with. Its time counts from when it was asked for.
+/// Fetches the routing. Its TTL counts from the time of the request.
 async fn fetch_route(http: &reqwest::Client, url: &str) -> Option<Route> {
     let requested_at = Instant::now();
     let response = http.get(url).timeout(Duration::from_secs(1)).send().await.ok()?;

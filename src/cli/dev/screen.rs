@@ -1,11 +1,10 @@
-//! What is printed: one line a second, never wider than 80 columns, and one for every event.
+//! Demo output: a status row per second and a line per event, at most 80 columns wide.
 
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::time::Instant;
 
 use super::board::{Board, Cell, EventKind, EventLine};
 
-/// Rows after which the head of the columns is printed again.
 const ROWS_PER_HEADER: u32 = 20;
 /// The letter and colour of each consumer.
 const LETTERS: [char; 3] = ['A', 'B', 'C'];
@@ -13,7 +12,6 @@ const COLOURS: [&str; 3] = ["32", "36", "35"];
 const RED: &str = "31";
 const DIM: &str = "2";
 
-/// Standard output as the demo uses it.
 pub(crate) struct Screen {
     started_at: Instant,
     colour: bool,
@@ -22,26 +20,24 @@ pub(crate) struct Screen {
 }
 
 impl Screen {
-    /// Standard output, in colour on a terminal unless `NO_COLOR` is set.
+    /// Enables colour on a terminal unless `NO_COLOR` is set.
     pub(crate) fn new() -> Self {
         let wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         let colour = wanted && std::io::stdout().is_terminal();
         Screen { started_at: Instant::now(), colour, rows: 0, closed: false }
     }
 
-    /// Whether nobody reads standard output any more (`rsc dev | head`).
+    /// Returns whether standard output was closed, as in `rsc dev | head`.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed
     }
 
-    /// Text as it is.
     pub(crate) fn print(&mut self, text: &str) {
         let mut out = std::io::stdout().lock();
         let written = writeln!(out, "{text}").and_then(|()| out.flush());
         self.closed |= written.is_err_and(|error| error.kind() == ErrorKind::BrokenPipe);
     }
 
-    /// A line about an event.
     pub(crate) fn event(&mut self, line: &EventLine) {
         let text = format!("{} {} {}", self.time(), line.kind.symbol(), line.text);
         let text = match line.kind {
@@ -51,8 +47,7 @@ impl Screen {
         self.print(&text);
     }
 
-    /// The line of this second. `state`: what the coordinator calls the group's state; `records`: how many
-    /// were read and sent, where there are any.
+    /// Prints a status row. `messages` is the number of messages read and sent.
     pub(crate) fn row(&mut self, board: &Board, state: &str, messages: Option<(u64, u64)>) {
         let cells = board.cells(Instant::now());
         if self.rows.is_multiple_of(ROWS_PER_HEADER) {

@@ -1,4 +1,4 @@
-//! The demo as it goes: seconds pass, consumers act, lines are printed, until somebody or something ends it.
+//! The demo's event loop.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -18,12 +18,11 @@ use super::records::Traffic;
 use super::screen::Screen;
 use crate::signals::Signals;
 
-/// Everybody gets this long to leave at the end.
+/// Time allowed for consumers to leave at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(4);
-/// How often the group's state is asked for.
+/// Interval between requests for the group state.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Everything that plays.
 pub(crate) struct Demo {
     screen: Screen,
     board: Board,
@@ -31,13 +30,12 @@ pub(crate) struct Demo {
     reports: mpsc::UnboundedReceiver<Report>,
     group_state: watch::Receiver<String>,
     traffic: Option<Traffic>,
-    /// What goes on beside: asking for the group's state, publishing. Ends with this.
+    /// The state poller and the producer. Dropping the set cancels them.
     _background: JoinSet<()>,
 }
 
 impl Demo {
-    /// The demo before its first second. `group_url`: where the group is found over HTTP; `records`: the way
-    /// to the streams, where there are any.
+    /// Starts the background tasks. `traffic` is `None` when the demo runs without Redis.
     pub(crate) fn new(
         screen: Screen,
         http: reqwest::Client,
@@ -63,8 +61,7 @@ impl Demo {
         }
     }
 
-    /// Plays until a signal comes, `seconds` are over, or nobody reads standard output any more; then
-    /// everybody leaves.
+    /// Runs until a signal arrives, `seconds` elapse or standard output closes, then shuts down.
     pub(crate) async fn run(
         &mut self,
         seconds: Option<u64>,
@@ -92,7 +89,7 @@ impl Demo {
         self.shut_down(signals).await;
     }
 
-    /// What happens in second `second`, and its line.
+    /// Performs the steps due at `second` and prints the status row.
     fn tick(&mut self, second: u64) {
         for (step, index) in cast::steps_at(second) {
             self.perform(step, index);
@@ -102,7 +99,7 @@ impl Demo {
     }
 
     fn perform(&mut self, step: Step, index: usize) {
-        // What was said before it happened is shown before it.
+        // Print queued reports first to keep the output in order.
         while let Ok(report) = self.reports.try_recv() {
             self.handle_report(&report);
         }
@@ -118,15 +115,15 @@ impl Demo {
     }
 
     fn report_redis_exit(&mut self, status: &str) {
-        let text = format!("redis-server has died ({status}): nothing can be recorded any more,");
+        let text = format!("redis-server exited ({status}); leases cannot be renewed");
         self.screen.event(&EventLine::new(EventKind::Failure, text));
-        let text = "so nothing is promised: the consumers stop when their leases end";
+        let text = "consumers will stop reading when their leases expire";
         self.screen.event(&EventLine::new(EventKind::Failure, text));
     }
 
-    /// Consumers leave in good order, unless a second signal has no time for that.
+    /// Lets the consumers leave gracefully. A second signal skips the wait.
     async fn shut_down(&mut self, signals: &mut Signals) {
-        let text = "the demo ends, everybody leaves first (Ctrl-C: at once)";
+        let text = "stopping consumers (press Ctrl-C to exit immediately)";
         self.screen.event(&EventLine::new(EventKind::Left, text));
         self.pool.leave_all();
         let all_left = async {
@@ -143,7 +140,7 @@ impl Demo {
     }
 }
 
-/// Resolves when the private server dies, once; never if there is none.
+/// Resolves once when the private server exits. Stays pending if there is no server.
 async fn redis_exit(redis: &mut Option<&mut PrivateRedis>) -> String {
     let Some(running) = redis else { return pending().await };
     let status = running.wait_for_exit().await;
@@ -151,12 +148,11 @@ async fn redis_exit(redis: &mut Option<&mut PrivateRedis>) -> String {
     status
 }
 
-/// Keeps `tell` at what the coordinator calls the group's state.
 async fn poll_group_state(http: reqwest::Client, group_url: String, state_tx: watch::Sender<String>) {
     loop {
         let response = http.get(&group_url).timeout(Duration::from_secs(1)).send().await;
         let state = match response {
-            Err(_) => "NO ANSWER".to_owned(),
+            Err(_) => "UNREACHABLE".to_owned(),
             Ok(response) if response.status().is_success() => match response.json::<GroupResponse>().await {
                 Ok(group) if group.healthy => state_text(&group),
                 _ => "UNHEALTHY".to_owned(),
@@ -168,7 +164,7 @@ async fn poll_group_state(http: reqwest::Client, group_url: String, state_tx: wa
     }
 }
 
-/// The state as it stands on the wire.
+/// Returns the wire name of the group's state.
 fn state_text(group: &GroupResponse) -> String {
     let text = serde_json::to_value(group.state).ok();
     text.as_ref().and_then(serde_json::Value::as_str).unwrap_or_default().to_owned()

@@ -1,4 +1,4 @@
-//! `rsc backup`: the records of all groups in a file, each as it was stored at one instant.
+//! `rsc backup`: writes group metadata to a file. Each group is read atomically.
 
 mod unfinished;
 
@@ -20,7 +20,7 @@ use super::{GroupFilter, RedisContext, one_line};
 use crate::cli::StoreArguments;
 use crate::config::LoadedConfig;
 
-/// Entries of a history that are asked for at a time.
+/// History entries fetched per request.
 const HISTORY_PAGE: usize = 500;
 
 /// Arguments of `rsc backup`.
@@ -28,26 +28,26 @@ const HISTORY_PAGE: usize = 500;
 pub(crate) struct BackupArguments {
     #[command(flatten)]
     pub(crate) config: StoreArguments,
-    /// Where to write to; - is standard output
+    /// Output file, or - for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Replace the file if it exists
     #[arg(long)]
     force: bool,
-    /// Also what happened to the groups
+    /// Include each group's history
     #[arg(long)]
     history: bool,
-    /// Also what deleted groups had reached
+    /// Include the tombstones of deleted groups
     #[arg(long)]
     tombstones: bool,
     #[command(flatten)]
     filter: GroupFilter,
 }
 
-/// Writes the backup. The code is 1 when a group that should be in it is not: what could be read is written.
+/// Writes the backup. Exits with 1 if it is incomplete, keeping the groups that could be read.
 ///
 /// # Errors
-/// When Redis does not answer, or the file cannot be written; no file is left behind then.
+/// Fails, leaving no file, if Redis is unavailable or the file cannot be written.
 pub(crate) fn run(loaded: LoadedConfig, arguments: &BackupArguments) -> anyhow::Result<ExitCode> {
     super::run(loaded, async |redis| {
         let warnings = if arguments.file == Path::new("-") {
@@ -66,10 +66,9 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &BackupArguments) -> anyhow::
     })
 }
 
-/// Something about the backup that people should know.
 struct Warning {
     text: String,
-    /// Something that should be in the backup is not.
+    /// Requested data is missing from the backup.
     is_incomplete: bool,
 }
 
@@ -78,14 +77,13 @@ impl Warning {
         Warning { text, is_incomplete: true }
     }
 
-    /// Nothing was found to save: fine where there are no groups at all, and a gap where some were named.
+    /// An empty backup only counts as incomplete if a filter was given.
     fn empty_backup(filter: &GroupFilter) -> Self {
         if filter.is_empty() {
             return Warning::notice("there are no groups: the backup is empty".to_owned());
         }
         Warning::incomplete(
-            "no group is of the names asked for (--stream-prefix, --consumer-group): the backup is empty"
-                .to_owned(),
+            "no group matches --stream-prefix and --consumer-group: the backup is empty".to_owned(),
         )
     }
 
@@ -95,17 +93,17 @@ impl Warning {
 }
 
 fn warn(warning: &Warning) {
-    // When even that cannot be written, the exit code remains.
+    // If stderr is closed, the exit code still reports the problem.
     let _ = writeln!(io::stderr(), "warning: {}", one_line(&warning.text));
 }
 
-/// The file is there under its name only once it is whole.
+/// Writes to a temporary file and renames it when complete.
 async fn to_file(redis: &RedisContext, arguments: &BackupArguments) -> anyhow::Result<Vec<Warning>> {
     let path = &arguments.file;
     let display = path.display();
     let existing = std::fs::symlink_metadata(path).ok();
     if existing.as_ref().is_some_and(|existing| !existing.file_type().is_file()) {
-        bail!("{display} is no ordinary file and is left alone: name a file, or - for standard output");
+        bail!("{display} is not a regular file: specify a file, or - for standard output");
     }
     if existing.is_some() && !arguments.force {
         bail!("{display} exists: choose another name, or replace it with --force");
@@ -119,22 +117,24 @@ async fn to_file(redis: &RedisContext, arguments: &BackupArguments) -> anyhow::R
         let (writer, warnings, groups) = write_to(redis, arguments, BufWriter::new(file)).await?;
         (writer.into_inner().map_err(io::IntoInnerError::into_error)?, warnings, groups)
     };
-    // An emptied Redis, or another one, is when the last good backup is needed most.
+    // Never replace the last good backup with that of an emptied or wrong Redis.
     if groups == 0 && existing.is_some() {
         warnings.iter().for_each(warn);
         bail!(
-            "no group was found, and {display} stays as it is: is this the right redis, and database? An empty backup takes another name"
+            "no group was found, so {display} was not replaced: check the redis URL and database, or choose another file name"
         );
     }
     file.as_file().sync_all().with_context(|| format!("cannot write to {display}"))?;
     let persisted = if arguments.force { file.persist(path) } else { file.persist_noclobber(path) };
     if persisted.as_ref().is_err_and(|error| error.error.kind() == io::ErrorKind::AlreadyExists) {
         bail!(
-            "{display} has come into being meanwhile, perhaps by another backup, and is left alone: choose another name, or replace it with --force"
+            "{display} was created by another process during the backup: choose another name, or replace it with --force"
         );
     }
-    persisted.map_err(|error| error.error).with_context(|| format!("cannot name the file {display}"))?;
-    // The name is in the directory, which has to reach the disk too.
+    persisted
+        .map_err(|error| error.error)
+        .with_context(|| format!("cannot rename the backup to {display}"))?;
+    // Sync the directory to make the rename durable.
     std::fs::File::open(directory).and_then(|directory| directory.sync_all())?;
     crate::print(&format!("{} written to {display}\n", pluralize(groups, "group")))?;
     Ok(warnings)
@@ -152,21 +152,19 @@ async fn write_to<W: Write>(
         Err(error @ (StoreError::Rejected(_) | StoreError::WrongType(_))) => (BTreeSet::new(), Some(error)),
         Err(error) => return Err(error.into()),
     };
-    // A group that the index has lost is a group.
+    // Also scan, to include groups that are missing from the index.
     let scanned = match scan_group_keys(redis, ScanOptions::DEFAULT).await {
         Ok(keys) => {
             if let Some(error) = index_error {
-                let text = format!(
-                    "the index cannot be read, the groups that a scan of all keys finds are in the backup: {error}"
-                );
+                let text = format!("the index cannot be read, so groups were found by scanning: {error}");
                 warnings.push(Warning::notice(text));
             }
             keys
         }
-        // Without either nobody knows which groups there are.
+        // Neither the index nor the scan can list the groups.
         Err(error) if index_error.is_some() => return Err(index_error.unwrap_or(error).into()),
         Err(error) => {
-            let text = format!("groups that are not in the index are not in the backup either: {error}");
+            let text = format!("the key scan failed, so only indexed groups are included: {error}");
             warnings.push(Warning::notice(text));
             BTreeSet::new()
         }
@@ -197,7 +195,7 @@ async fn write_to<W: Write>(
     Ok((writer.finish()?, warnings, groups))
 }
 
-/// The record that a key leads to, if it belongs into this backup.
+/// Reads the group at `key`. Returns `None` if it is filtered out or has no metadata.
 async fn read_group(
     redis: &RedisContext,
     arguments: &BackupArguments,
@@ -220,7 +218,7 @@ async fn read_group(
         KeyState::Unreadable { owner, error, fields, now } => {
             let group = owner.or_else(|| redis.keys.candidate_groups(key).into_iter().next());
             let Some(group) = group.filter(|_| may_match()) else { return Ok(None) };
-            let text = format!("{key} is saved as it is, but cannot be restored: {error}");
+            let text = format!("{key} was saved, but cannot be restored: {error}");
             warnings.push(Warning::incomplete(text));
             let mut saved = SavedGroup::new(group.stream_prefix(), group.consumer_group(), now, fields);
             saved.unusable = Some(error.to_string());
@@ -228,16 +226,18 @@ async fn read_group(
         }
         KeyState::WrongType { found } => {
             if may_match() {
-                warnings.push(Warning::incomplete(format!("{key} holds a {found}, not a record: not saved")));
+                warnings.push(Warning::incomplete(format!(
+                    "skipped {key}: it holds a {found}, not group metadata"
+                )));
             }
             return Ok(None);
         }
-        // Found by the scan, and deleted since.
+        // Deleted after the scan.
         KeyState::Missing { .. } if !is_indexed => return Ok(None),
         KeyState::Missing { deleted: None } => {
             if may_match() {
                 let text =
-                    format!("{key} is in the index and has no record (GROUP_METADATA_MISSING): not saved");
+                    format!("skipped {key}: it is indexed but does not exist (GROUP_METADATA_MISSING)");
                 warnings.push(Warning::incomplete(text));
             }
             return Ok(None);
@@ -245,8 +245,8 @@ async fn read_group(
         KeyState::Missing { deleted: Some(_) } => return Ok(None),
         KeyState::InvalidKey => {
             if arguments.filter.is_empty() {
-                let place = if is_indexed { "is in the index and" } else { "looks like a record and" };
-                warnings.push(Warning::notice(format!("{key} {place} is no group's key")));
+                let place = if is_indexed { "index entry" } else { "key" };
+                warnings.push(Warning::notice(format!("skipped {place} {key}: not a valid metadata key")));
             }
             return Ok(None);
         }
@@ -257,7 +257,7 @@ async fn read_group(
         match history(redis, &group).await {
             Ok(lines) => saved.history = lines,
             Err(StoreError::WrongType(what)) => {
-                warnings.push(Warning::incomplete(format!("{what}: the group is saved without one")));
+                warnings.push(Warning::incomplete(format!("group saved without its history: {what}")));
             }
             Err(error) => return Err(error.into()),
         }
@@ -265,7 +265,7 @@ async fn read_group(
     Ok(Some(saved))
 }
 
-/// All of a group's history, oldest first.
+/// Reads a group's full history, oldest first.
 async fn history(redis: &RedisContext, group: &GroupKey) -> Result<Vec<HistoryLine>, StoreError> {
     let mut lines = Vec::new();
     let mut before: Option<EntryId> = None;

@@ -1,5 +1,4 @@
-//! The file that `rsc backup` writes and `rsc restore` reads: a JSON document on each line, the first one says what
-//! the file is, the last one that it is whole.
+//! The backup format: JSON Lines with a header, and a trailer that detects truncation.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -10,12 +9,10 @@ use rsc_protocol::{Timestamp, pluralize};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// What the first line calls the file.
 const FORMAT: &str = "rsc-backup";
-/// The version of the format that is written, and the highest that is read.
+/// The format version that is written, and the highest that can be read.
 const VERSION: u64 = 1;
 
-/// One line.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]
 enum Line {
@@ -23,28 +20,26 @@ enum Line {
     Group(Box<SavedGroup>),
     Tombstone(Tombstone),
     End {
-        /// `group` lines before.
+        /// Number of `group` lines.
         groups: u64,
-        /// `tombstone` lines before.
+        /// Number of `tombstone` lines.
         tombstones: u64,
     },
 }
 
-/// What the file is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Header {
     format: String,
     version: u64,
-    /// Redis time when the backup began.
+    /// Redis time at the start of the backup.
     pub(super) created_at: Timestamp,
     /// `store.key-prefix` of the keys.
     pub(super) key_prefix: String,
-    /// The `rsc` that wrote it.
     written_by: String,
 }
 
-/// One group's record, as it was stored.
+/// One group's metadata, exactly as stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct SavedGroup {
@@ -52,17 +47,16 @@ pub(super) struct SavedGroup {
     pub(super) consumer_group: String,
     /// Redis time when it was read.
     pub(super) read_at: Timestamp,
-    /// Why the record could not be used already when it was saved.
+    /// The load error, if the metadata was already corrupt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) unusable: Option<String>,
-    /// Every field of the hash; bytes that are no text as `{"base64": "…"}`.
+    /// All hash fields. Binary values are encoded as `{"base64": "..."}`.
     fields: BTreeMap<String, FieldText>,
-    /// What happened to the group, oldest first, if that was asked for.
+    /// Oldest first. Empty without `--history`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) history: Vec<HistoryLine>,
 }
 
-/// One entry of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HistoryLine {
     pub(super) id: EntryId,
@@ -87,7 +81,6 @@ impl SavedGroup {
         }
     }
 
-    /// Every field of the hash.
     pub(super) fn fields(&self) -> RawFields {
         self.fields.iter().map(|(name, value)| (name.clone(), value.0.clone())).collect()
     }
@@ -123,7 +116,7 @@ impl<W: Write> Writer<W> {
         self.line(&Line::Tombstone(tombstone))
     }
 
-    /// Says that the file is whole, and gives back what was written to.
+    /// Writes the trailer, flushes and returns the underlying writer.
     pub(super) fn finish(mut self) -> io::Result<W> {
         let (groups, tombstones) = (self.groups, self.tombstones);
         self.line(&Line::End { groups, tombstones })?;
@@ -137,52 +130,32 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Why a file is no backup that this version reads.
+/// An invalid backup file. Line numbers start at 1.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(super) enum FileError {
-    /// Not even its first line.
-    #[error("not a file of rsc backup: {0}")]
+    #[error("not an rsc backup: {0}")]
     NotABackup(String),
-    /// Written by a later version.
-    #[error("the file has format version {0}, this rsc reads up to {VERSION}: use a newer one")]
+    #[error("format version {0} is not supported (maximum: {VERSION}): upgrade rsc")]
     Version(u64),
-    /// A line in it.
     #[error("line {line}: {problem}")]
-    Line {
-        /// From 1.
-        line: usize,
-        /// What is wrong with it.
-        problem: String,
-    },
-    /// Which of the two would be the right one?
+    Line { line: usize, problem: String },
     #[error(
-        "the group {stream_prefix}:{consumer_group} is in it twice, on lines {first} and {second}: remove one of them and \
-         count anew in the last line; nothing of it was restored"
+        "duplicate group {stream_prefix}:{consumer_group} on lines {first} and {second}: remove one and update the count in the last line; nothing was restored"
     )]
-    Duplicate {
-        /// Its stream.
-        stream_prefix: String,
-        /// Its name.
-        consumer_group: String,
-        /// The line that it is on first.
-        first: usize,
-        /// The other one.
-        second: usize,
-    },
-    /// The last line is missing, or does not count what is before it.
-    #[error("the file is not whole: {0}; nothing of it was restored")]
+    Duplicate { stream_prefix: String, consumer_group: String, first: usize, second: usize },
+    /// The trailer is missing or its counts are wrong.
+    #[error("incomplete backup: {0}; nothing was restored")]
     Incomplete(String),
 }
 
-/// A file that was read to its end once: every line can be read, and it is whole.
+/// A backup that has been validated in full.
 #[derive(Debug)]
 pub(super) struct BackupFile<'t> {
     pub(super) header: Header,
-    /// The lines between the first and the last.
+    /// The numbered lines between the header and the trailer.
     lines: Vec<(usize, &'t str)>,
 }
 
-/// What a file holds.
 #[derive(Debug)]
 pub(super) enum Entry {
     Group(Box<SavedGroup>),
@@ -231,13 +204,13 @@ impl<'t> BackupFile<'t> {
         Ok(file)
     }
 
-    /// Everything in it, in its order.
+    /// Parses the entries in file order.
     pub(super) fn entries(&self) -> impl Iterator<Item = Result<Entry, FileError>> + '_ {
         self.lines.iter().map(|(line, text)| match serde_json::from_str(text) {
             Ok(Line::Group(group)) => Ok(Entry::Group(group)),
             Ok(Line::Tombstone(tombstone)) => Ok(Entry::Tombstone(tombstone)),
             Ok(Line::Header(_) | Line::End { .. }) => {
-                Err(FileError::Line { line: *line, problem: "a first or last line in the middle".to_owned() })
+                Err(FileError::Line { line: *line, problem: "unexpected header or trailer".to_owned() })
             }
             Err(error) => Err(FileError::Line { line: *line, problem: error.to_string() }),
         })
@@ -245,7 +218,7 @@ impl<'t> BackupFile<'t> {
 }
 
 fn header(line: &str) -> Result<Header, FileError> {
-    // A later version's header may well have another shape.
+    // Check the version first, because newer headers may have other fields.
     #[derive(Deserialize)]
     struct HeaderPrefix {
         #[serde(rename = "type")]
@@ -262,7 +235,7 @@ fn header(line: &str) -> Result<Header, FileError> {
         return Err(FileError::Version(prefix.version));
     }
     if prefix.kind != "header" {
-        return Err(FileError::NotABackup(format!("its first line is of the type {:?}", prefix.kind)));
+        return Err(FileError::NotABackup(format!("its first line has type {:?}", prefix.kind)));
     }
     serde_json::from_str(line).map_err(not_a_backup)
 }
@@ -284,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_byte_for_byte() {
+    fn round_trips_binary_fields() {
         let text = written();
         assert_eq!(text.lines().count(), 4, "{text}");
         let file = BackupFile::read(&text).unwrap();
@@ -297,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_or_none_of_ours_is_refused_before_anything_is_done() {
+    fn rejects_truncated_and_invalid_files() {
         let text = written();
         for end in 0..text.len() - 1 {
             let Some(cut) = text.get(..end) else { continue };

@@ -1,4 +1,4 @@
-//! `rsc hash-password`: a password as `security.users` may hold it.
+//! `rsc hash-password`: hashes a password for `security.users`.
 
 use std::io::{BufRead, IsTerminal, Read, Write};
 use std::process::ExitCode;
@@ -7,21 +7,19 @@ use anyhow::{Context, bail};
 
 use crate::auth::passwords;
 
-/// Longest password, bytes.
 const MAX_PASSWORD_BYTES: u64 = 1024;
 
-/// Reads one line, and prints its Argon2 hash.
+/// Reads a password from standard input and prints its Argon2 hash.
 ///
 /// # Errors
-/// When there is no line, or it is blank.
+/// Fails if the password is blank, too long or contains unsupported characters.
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
     let input = std::io::stdin();
     if input.is_terminal() {
-        // What is typed is seen: whoever does not want that pipes it in.
-        write!(std::io::stderr(), "password (it is shown as you type): ").context("standard error")?;
+        write!(std::io::stderr(), "password (input is visible): ").context("standard error")?;
     }
     let mut text = String::new();
-    let unreadable = "the password cannot be read from standard input";
+    let unreadable = "cannot read the password from standard input";
     if input.is_terminal() {
         input.lock().read_line(&mut text).context(unreadable)?;
     } else {
@@ -30,16 +28,15 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
     let password = text.strip_suffix('\n').unwrap_or(&text);
     let password = password.strip_suffix('\r').unwrap_or(password);
     if password.trim().is_empty() {
-        bail!("the password is blank; give one on standard input, such as: rsc hash-password < file");
+        bail!("the password is blank; pass it on standard input: rsc hash-password < file");
     }
     if password.contains(char::is_control) || password.trim() != password {
-        bail!(
-            "the password has more than one line, a control character, or a blank at its beginning or end; nobody could send it"
-        );
+        bail!("the password must be one line without control characters or surrounding whitespace");
     }
     if password.len() as u64 > MAX_PASSWORD_BYTES {
-        bail!("the password has more than {MAX_PASSWORD_BYTES} bytes; nobody could send it");
+        bail!("the password has more than {MAX_PASSWORD_BYTES} bytes");
     }
-    let hash = passwords::hash(password).map_err(|error| anyhow::anyhow!("it cannot be hashed: {error}"))?;
+    let hash =
+        passwords::hash(password).map_err(|error| anyhow::anyhow!("cannot hash the password: {error}"))?;
     crate::print(&format!("{hash}\n"))
 }

@@ -1,5 +1,4 @@
-//! What a metadata key leads to, for tools that go through all of them. As the daemon's own look at its index, but
-//! what cannot be used is told in all detail.
+//! Reads and classifies a metadata key by name.
 
 use rsc_core::{LoadError, Loaded, RawFields, Tombstone, record};
 use rsc_protocol::{GroupKey, Timestamp};
@@ -8,37 +7,31 @@ use serde::Deserialize;
 
 use super::RedisContext;
 
-/// What a metadata key leads to.
+/// The state of a metadata key.
 #[derive(Debug)]
 pub(super) enum KeyState {
-    /// A record that can be used.
     Valid(Box<StoredGroup>),
-    /// A hash that cannot.
+    /// A hash that fails to load.
     Unreadable {
-        /// Whose it is, if it says so and the key is that group's.
+        /// The group named in the metadata, if it matches the key.
         owner: Option<GroupKey>,
-        /// Why it cannot be used.
         error: LoadError,
-        /// All of it.
         fields: RawFields,
         /// Redis time when it was read.
         now: Timestamp,
     },
-    /// Something else than a hash.
+    /// The key is not a hash.
     WrongType {
-        /// What `TYPE` says.
         found: String,
     },
-    /// Nothing.
     Missing {
-        /// Whose deletion a tombstone under the key's name tells of.
+        /// The matching tombstone, if the group was deleted.
         deleted: Option<(GroupKey, Tombstone)>,
     },
-    /// No group's metadata key has this name.
+    /// The name is not a valid metadata key.
     InvalidKey,
 }
 
-/// A record that can be used.
 #[derive(Debug)]
 pub(super) struct StoredGroup {
     pub(super) loaded: Loaded,
@@ -53,12 +46,12 @@ impl StoredGroup {
     }
 }
 
-/// Looks into one metadata key, with the store's consistent read.
+/// Reads a metadata key atomically.
 ///
 /// # Errors
-/// When the store does not answer or refuses.
+/// Fails if Redis is unavailable or rejects the read.
 pub(super) async fn lookup(redis: &RedisContext, key: &str) -> Result<KeyState, StoreError> {
-    // All pairs that the key can be of have the same key: any of them reads it.
+    // Names may contain `:`, so several groups can map to this key. Any of them can read it.
     let candidates = redis.keys.candidate_groups(key);
     let Some(first) = candidates.first() else { return Ok(KeyState::InvalidKey) };
     Ok(match redis.store.read(first).await? {
@@ -99,7 +92,7 @@ struct Names {
     consumer_group: String,
 }
 
-/// The names that a record gives itself, also one that cannot be used otherwise.
+/// Extracts the group name from a snapshot, even if the rest of it is invalid.
 pub(super) fn declared_group(fields: &RawFields) -> Option<GroupKey> {
     let names: Names = serde_json::from_slice(fields.get("aggregate")?).ok()?;
     GroupKey::new(names.stream_prefix, names.consumer_group).ok()

@@ -1,5 +1,4 @@
-//! The operator's tools that talk to Redis and not to a coordinator (protocol 12): `doctor`, `repair`, `backup`,
-//! `restore`. What is decided and why: docs/decisions/0018-operators-tools.md.
+//! Commands that access Redis directly: `doctor`, `repair`, `backup` and `restore` (ADR 0018).
 
 pub(crate) mod backup;
 mod backup_file;
@@ -23,38 +22,37 @@ use thiserror::Error;
 use crate::config::{Config, LoadedConfig, StoreType};
 use crate::server::bootstrap;
 
-/// What the tools call themselves in mutex tokens and in `CLIENT LIST`.
+/// The instance name in mutex tokens and `CLIENT LIST`.
 const INSTANCE: &str = "operator";
 
-/// A tool cannot work with this configuration or these arguments: exit code 2.
+/// Invalid configuration or arguments. Causes exit code 2.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{0}")]
 pub(crate) struct UsageError(String);
 
 impl UsageError {
-    /// With this sentence.
     pub(crate) fn new(what: String) -> Self {
         UsageError(what)
     }
 }
 
-/// How a tool prints what it found or did.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// A line each, for people
+    /// Human-readable text
     #[default]
     Text,
     /// One JSON document
     Json,
 }
 
-/// Which groups a tool works on; all of them unless it is told.
+/// Selects groups. An empty filter matches all of them.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct GroupFilter {
     /// Only groups of this stream
     #[arg(long, value_name = "PREFIX")]
     stream_prefix: Option<String>,
-    /// Only groups of this name
+    /// Only groups with this name
     #[arg(long, value_name = "GROUP")]
     consumer_group: Option<String>,
 }
@@ -65,28 +63,25 @@ impl GroupFilter {
         fits(&self.stream_prefix, group.stream_prefix()) && fits(&self.consumer_group, group.consumer_group())
     }
 
-    /// Whether everything is asked for.
     fn is_empty(&self) -> bool {
         self.stream_prefix.is_none() && self.consumer_group.is_none()
     }
 }
 
-/// A configured Redis, as the tools reach it. Nothing is connected before the first question.
+/// The configuration and Redis clients of a maintenance command. Connects on first use.
 struct RedisContext {
     config: Config,
     keys: Keys,
-    /// How records are read; the same as in the daemon.
+    /// The coordinator's settings, which are needed to load metadata.
     timing: Settings,
-    /// The daemon's own way to group metadata and streams.
     store: RedisStore,
-    /// Everything else.
     admin: RedisAdmin,
 }
 
 impl RedisContext {
     fn new(config: Config) -> anyhow::Result<Self> {
         if config.store.store_type == StoreType::Memory {
-            let problem = "store.type is memory: this tool looks into Redis, and there is none".to_owned();
+            let problem = "this command requires Redis, but store.type is memory".to_owned();
             return Err(UsageError(problem).into());
         }
         let keys = Keys::new(config.store.key_prefix.as_str()).context("store.key-prefix")?;
@@ -97,8 +92,7 @@ impl RedisContext {
     }
 }
 
-/// Runs a tool on what is configured. That Redis does not answer or refuses is a failure; only a Redis that cannot be used
-/// as it is configured is bad configuration.
+/// Runs a command against the configured Redis.
 fn run(
     loaded: LoadedConfig,
     tool: impl AsyncFnOnce(&RedisContext) -> anyhow::Result<ExitCode>,
@@ -111,7 +105,7 @@ fn run(
     })
 }
 
-/// Text that stays on its line, whatever somebody has called a key or a server has said.
+/// Escapes control characters, so that key names and server messages cannot break the output.
 pub(crate) fn one_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for character in text.chars() {
@@ -120,7 +114,7 @@ pub(crate) fn one_line(text: &str) -> String {
     line
 }
 
-/// A few of many names, and how many more there are.
+/// Joins the first few names and counts the rest.
 fn abbreviate_list(names: &[String]) -> String {
     const SHOWN: usize = 5;
     let display = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
@@ -132,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_cannot_break_a_line() {
+    fn escapes_and_abbreviates_names() {
         assert_eq!(one_line("a\nb\u{1b}[31m"), "a\\nb\\u{1b}[31m");
         let names: Vec<String> = (0..7).map(|name| name.to_string()).collect();
         assert_eq!(abbreviate_list(&names), "0, 1, 2, 3, 4 and 2 more");
@@ -140,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_takes_what_fits_both_names() {
+    fn filter_matches_both_names() {
         let group = GroupKey::new("orders", "billing").unwrap();
         let filter = |prefix: Option<&str>, name: Option<&str>| GroupFilter {
             stream_prefix: prefix.map(str::to_owned),

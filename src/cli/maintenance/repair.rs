@@ -1,5 +1,4 @@
-//! `rsc repair index`: makes the index of groups (`P:groups`) say again which groups there are. Records are never
-//! touched.
+//! `rsc repair index`: rebuilds the group index. Group metadata is never modified.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -16,15 +15,14 @@ use super::{Output, RedisContext, one_line};
 use crate::cli::StoreArguments;
 use crate::config::LoadedConfig;
 
-/// What can be repaired.
+/// Subcommands of `rsc repair`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum RepairCommand {
-    /// Rebuild the index of groups by looking through all keys
+    /// Rebuild the group index by scanning all keys
     Index(Box<RepairIndexArguments>),
 }
 
 impl RepairCommand {
-    /// What decides the configuration.
     pub(crate) fn config(&self) -> &StoreArguments {
         let RepairCommand::Index(arguments) = self;
         &arguments.config
@@ -36,40 +34,36 @@ impl RepairCommand {
 pub(crate) struct RepairIndexArguments {
     #[command(flatten)]
     config: StoreArguments,
-    /// Say what would be done, and do nothing
+    /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Also remove entries whose record is missing although nobody deleted the group: it is then as if it had never
-    /// been created
+    /// Also remove entries whose metadata was lost, as if those groups had never existed
     #[arg(long)]
     remove_missing: bool,
-    /// Keys that Redis looks at for one page
+    /// Keys examined per SCAN call
     #[arg(long, value_name = "N", default_value_t = ScanOptions::DEFAULT.count, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     scan_count: u32,
-    /// Pause between two pages
+    /// Delay between SCAN calls
     #[arg(long, value_name = "TIME", default_value = "10ms", value_parser = humantime::parse_duration)]
     scan_pause: Duration,
-    /// When the scan is given up
+    /// Time limit for the scan
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
     time_limit: Duration,
-    /// How the outcome is printed
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
-/// What is done about one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Action {
-    /// Put into the index.
     Add,
-    /// Taken out of the index.
     Remove,
-    /// Left in the index, though something is wrong with it.
+    /// Keep an invalid entry in the index.
     Keep,
-    /// Left out of the index.
+    /// Do not index an invalid key.
     LeaveOut,
-    /// The index had a TTL, which is removed.
+    /// Remove the TTL of the index.
     Persist,
 }
 
@@ -83,11 +77,11 @@ struct RepairStep {
 /// Repairs the index.
 ///
 /// # Errors
-/// When Redis does not answer or refuses, or the scan takes too long. What was done until then stays, and is right.
+/// Fails on a Redis error or if the scan times out. Changes already made remain valid.
 pub(crate) fn run(loaded: LoadedConfig, command: &RepairCommand) -> anyhow::Result<ExitCode> {
     let RepairCommand::Index(arguments) = command;
     super::run(loaded, async |redis| {
-        // What is wrong with the configuration is said in its own words.
+        // Report configuration errors before scanning.
         redis.store.ping().await?;
         let steps = repair(redis, arguments).await?;
         match arguments.output {
@@ -116,12 +110,12 @@ fn text(steps: &[RepairStep], dry_run: bool) -> String {
             (Action::Keep, _) => "kept",
             (Action::LeaveOut, _) => "left out",
             (Action::Persist, false) => "TTL removed",
-            (Action::Persist, true) => "TTL would go",
+            (Action::Persist, true) => "would remove TTL",
         };
         text.push_str(&format!("{label:<12} {}: {}\n", one_line(&step.key), one_line(&step.reason)));
     }
     if steps.is_empty() {
-        text.push_str("nothing to repair: the index names every group and nothing else\n");
+        text.push_str("nothing to repair: the index matches the stored groups\n");
     }
     text
 }
@@ -136,7 +130,7 @@ async fn repair(
         time_limit: arguments.time_limit,
     };
     let keys = scan_group_keys(redis, options).await?;
-    // Read after the scan: a group that was created meanwhile is then in both.
+    // Read the index after the scan, so that a group created in between does not look unindexed.
     let indexed: BTreeSet<String> = redis.store.index().await?.into_iter().collect();
     let mut steps = Vec::new();
     steps.extend(persist(redis, arguments).await?);
@@ -155,7 +149,7 @@ async fn repair(
     Ok(steps)
 }
 
-/// An index with a TTL would vanish with all that was repaired.
+/// Removes any TTL from the index.
 async fn persist(
     redis: &RedisContext,
     arguments: &RepairIndexArguments,
@@ -166,27 +160,27 @@ async fn persist(
     if !arguments.dry_run {
         redis.admin.send_by_key(&index, redis::cmd("PERSIST").arg(&index)).await?;
     }
-    let reason = format!("the index would have vanished in {left} ms: find out who set its TTL");
+    let reason = format!("the index was due to expire in {left} ms: find out what set its TTL");
     Ok(Some(RepairStep { action: Action::Persist, key: index, reason }))
 }
 
-/// A metadata key that the index does not name.
+/// Indexes `key` if it holds the metadata of a matching group.
 async fn repair_unindexed(
     redis: &RedisContext,
     arguments: &RepairIndexArguments,
     key: &str,
 ) -> Result<Option<RepairStep>, StoreError> {
     let (action, reason) = match lookup(redis, key).await? {
-        KeyState::Valid(stored) => (Action::Add, format!("the record of group {}", stored.group())),
-        // The group exists and is in trouble; the index has to say that it exists.
+        KeyState::Valid(stored) => (Action::Add, format!("metadata of group {}", stored.group())),
+        // A corrupt group still exists, so it belongs in the index.
         KeyState::Unreadable { owner: Some(owner), error, .. } => {
-            (Action::Add, format!("the record of group {owner}, which cannot be used: {error}"))
+            (Action::Add, format!("corrupt metadata of group {owner}: {error}"))
         }
         KeyState::Unreadable { owner: None, error, .. } => {
-            (Action::LeaveOut, format!("the record does not say that it is this key's: {error}"))
+            (Action::LeaveOut, format!("the metadata does not name a group that matches this key: {error}"))
         }
-        KeyState::WrongType { found } => (Action::LeaveOut, format!("holds a {found}, not a record")),
-        KeyState::InvalidKey => (Action::LeaveOut, "no group's names give this key".to_owned()),
+        KeyState::WrongType { found } => (Action::LeaveOut, format!("holds a {found}, not group metadata")),
+        KeyState::InvalidKey => (Action::LeaveOut, "not a valid metadata key".to_owned()),
         // Deleted since the scan.
         KeyState::Missing { .. } => return Ok(None),
     };
@@ -196,7 +190,7 @@ async fn repair_unindexed(
     Ok(Some(RepairStep { action, key: key.to_owned(), reason }))
 }
 
-/// An entry of the index.
+/// Removes an index entry if it is stale.
 async fn repair_entry(
     redis: &RedisContext,
     arguments: &RepairIndexArguments,
@@ -210,23 +204,25 @@ async fn repair_entry(
         }
         KeyState::Missing { deleted: None } => {
             let hint = if missing == Action::Keep {
-                ": restore the record, or delete the group through the API; --remove-missing forgets it"
+                ": restore or delete the group, or drop the entry with --remove-missing"
             } else {
                 ""
             };
             (
                 missing,
-                format!("the record is missing and nobody deleted the group (GROUP_METADATA_MISSING){hint}"),
+                format!(
+                    "the metadata is missing but the group was not deleted (GROUP_METADATA_MISSING){hint}"
+                ),
             )
         }
         KeyState::InvalidKey if missing == Action::Keep => {
-            (missing, "no group's key: --remove-missing removes it".to_owned())
+            (missing, "not a valid metadata key: drop the entry with --remove-missing".to_owned())
         }
-        KeyState::InvalidKey => (missing, "no group's key".to_owned()),
+        KeyState::InvalidKey => (missing, "not a valid metadata key".to_owned()),
     };
     if action == Action::Remove && !arguments.dry_run {
         update_index(redis, "SREM", key).await?;
-        // Created again in this very moment: its creator has put it into the index before we took it out.
+        // If the group was just recreated, this removed its new entry. Add it back.
         if matches!(lookup(redis, key).await?, KeyState::Valid(_)) {
             update_index(redis, "SADD", key).await?;
             return Ok(None);

@@ -1,4 +1,4 @@
-//! `rsc restore`: puts records of a backup back, each of them wholly or not at all, under its group's mutex.
+//! `rsc restore`: restores each group of a backup atomically, under its mutex.
 
 mod put_back;
 mod sound;
@@ -31,23 +31,22 @@ const RESTORE_TOMBSTONE: &str = include_str!("scripts/restore_tombstone.lua");
 pub(crate) struct RestoreArguments {
     #[command(flatten)]
     pub(crate) config: StoreArguments,
-    /// A file of `rsc backup`; - is standard input
+    /// File written by `rsc backup`, or - for standard input
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Say what would be done, and do nothing
+    /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Also over records that are newer or cannot be read, and of groups that were deleted
+    /// Overwrite newer or corrupt metadata, and restore deleted groups
     #[arg(long)]
     force: bool,
-    /// How the outcome is printed
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     filter: GroupFilter,
 }
 
-/// What became of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Outcome {
@@ -86,7 +85,7 @@ impl Outcome {
     }
 }
 
-/// One line of the outcome.
+/// One row of the output.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct GroupResult {
@@ -107,10 +106,10 @@ impl GroupResult {
     }
 }
 
-/// Restores what the file holds. The code is 1 when anything of it was refused or failed.
+/// Restores a backup. Exits with 1 if any group was not fully restored.
 ///
 /// # Errors
-/// When the file is not one of `rsc backup`, or not whole: nothing is done then.
+/// Fails without changes if the file is invalid or incomplete.
 pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow::Result<ExitCode> {
     let display = arguments.file.display().to_string();
     super::run(loaded, async |redis| {
@@ -119,11 +118,11 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
         let (configured, backed_up) = (redis.keys.prefix(), file.header.key_prefix.as_str());
         if configured != backed_up {
             let problem = format!(
-                "{display} is of the key prefix {backed_up:?}, and store.key-prefix is {configured:?}: restore with the same one"
+                "{display} has key prefix {backed_up:?}, but store.key-prefix is {configured:?}: they must match"
             );
             return Err(UsageError(problem).into());
         }
-        // What is wrong with the configuration is not wrong with each group.
+        // Report a configuration error once instead of for every group.
         if let Err(error @ StoreError::Misconfigured(_)) = redis.store.ping().await {
             return Err(error.into());
         }
@@ -151,8 +150,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
         }
         if results.is_empty() {
             anyhow::bail!(
-                "{display}: nothing in it is asked for, nothing was done: see --stream-prefix and --consumer-group, and what is \
-                 in the file"
+                "{display}: nothing to restore; check the file, --stream-prefix and --consumer-group"
             );
         }
         let has_failure = results.iter().any(|result| result.outcome.is_failure());
@@ -175,7 +173,7 @@ fn line(result: &GroupResult) -> String {
     format!("{:<13} {}: {}\n", result.outcome.label(), one_line(&group), one_line(&result.message))
 }
 
-/// A record of the file that can be put back.
+/// A group from the backup whose metadata loads successfully.
 struct Backup<'s> {
     group: GroupKey,
     saved: &'s SavedGroup,
@@ -195,7 +193,7 @@ async fn restore(
                 stream_prefix: saved.stream_prefix.clone(),
                 consumer_group: saved.consumer_group.clone(),
                 outcome: Outcome::Refused,
-                message: format!("these are no names of a group: {error}"),
+                message: format!("invalid group name: {error}"),
             });
         }
     };
@@ -206,17 +204,17 @@ async fn restore(
     let loaded = match (&saved.unusable, record::load(&group, &fields, &redis.timing)) {
         (None, Ok(loaded)) => loaded,
         (Some(unusable), _) => {
-            let message = format!("the record could not be used already when it was saved: {unusable}");
+            let message = format!("the metadata was already corrupt when it was backed up: {unusable}");
             return Some(GroupResult::new(&group, Outcome::Refused, message));
         }
         (None, Err(error)) => {
-            let message = format!("the file's record cannot be used: {error}");
+            let message = format!("invalid metadata in the backup: {error}");
             return Some(GroupResult::new(&group, Outcome::Refused, message));
         }
     };
     if loaded.store_version.live_revision >= MAX_COUNTER {
-        // The one that is written is higher by one, and nobody would read it again.
-        let message = "the file's record cannot be used: its liveRevision is the highest there is";
+        // Restoring increments the counter, which would make the metadata unreadable.
+        let message = "invalid metadata in the backup: liveRevision is at its maximum";
         return Some(GroupResult::new(&group, Outcome::Refused, message));
     }
     let backup = Backup { group, saved, fields, loaded };
@@ -227,7 +225,7 @@ async fn restore(
     Some(result.unwrap_or_else(|error| GroupResult::new(&backup.group, Outcome::Failed, error.to_string())))
 }
 
-/// Whether two records have the same content; how their JSON is written is no content.
+/// Compares two hashes, ignoring JSON formatting.
 fn is_same(one: &RawFields, other: &RawFields) -> bool {
     let json = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).ok();
     let is_same_value =
@@ -250,7 +248,6 @@ fn classify_current(redis: &RedisContext, backup: &Backup<'_>, fields: &RawField
     }
 }
 
-/// What would be done.
 async fn dry_run(
     redis: &RedisContext,
     arguments: &RestoreArguments,
@@ -275,15 +272,14 @@ async fn dry_run(
 }
 
 fn unchanged(group: &GroupKey) -> GroupResult {
-    GroupResult::new(group, Outcome::Unchanged, "what is stored is what the file has")
+    GroupResult::new(group, Outcome::Unchanged, "the stored metadata matches the backup")
 }
 
 fn reply_status(reply: Value) -> Result<String, StoreError> {
-    let nothing = || StoreError::Unexpected("the restoring script answered nothing".to_owned());
+    let nothing = || StoreError::Unexpected("empty reply from the restore script".to_owned());
     parse_reply(reply)?.into_iter().next().ok_or_else(nothing)
 }
 
-/// What a restoring script answers.
 fn parse_reply(reply: Value) -> Result<Vec<String>, StoreError> {
     let words = match reply {
         Value::Array(items) => items,
@@ -292,7 +288,7 @@ fn parse_reply(reply: Value) -> Result<Vec<String>, StoreError> {
     let word = |word| match word {
         Value::BulkString(word) => Ok(String::from_utf8_lossy(&word).into_owned()),
         Value::SimpleString(word) => Ok(word),
-        other => Err(StoreError::Unexpected(format!("the restoring script answered {other:?}"))),
+        other => Err(StoreError::Unexpected(format!("the restore script returned {other:?}"))),
     };
     words.into_iter().map(word).collect()
 }
@@ -324,21 +320,21 @@ async fn write_tombstone(
     }
     if arguments.dry_run {
         return Ok(match redis.store.read(group).await? {
-            ReadResult::Missing { tombstone: None, .. } => (Outcome::WouldBeRestored, "there is none"),
-            _ => (Outcome::Skipped, "there is a record, or a tombstone"),
+            ReadResult::Missing { tombstone: None, .. } => (Outcome::WouldBeRestored, "it was missing"),
+            _ => (Outcome::Skipped, "metadata or a tombstone already exists"),
         });
     }
     let metadata = redis.keys.metadata(group);
     let mut call = redis::cmd("EVAL");
     call.arg(RESTORE_TOMBSTONE).arg(2).arg(&metadata).arg(redis.keys.tombstone(group)).arg(left);
     let Ok(serde_json::Value::Object(fields)) = serde_json::to_value(tombstone) else {
-        return Err(StoreError::Unexpected("a tombstone is no object".to_owned()));
+        return Err(StoreError::Unexpected("the tombstone is not a JSON object".to_owned()));
     };
     for (name, value) in fields {
         call.arg(name).arg(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
     }
     Ok(match reply_status(redis.admin.send_by_key(&metadata, &call).await?)?.as_str() {
-        "restored" => (Outcome::Restored, "there was none"),
-        _ => (Outcome::Skipped, "there is a record, or a tombstone"),
+        "restored" => (Outcome::Restored, "it was missing"),
+        _ => (Outcome::Skipped, "metadata or a tombstone already exists"),
     })
 }

@@ -1,4 +1,4 @@
-//! Looking through all keys without keeping a busy Redis from its work: page by page, with a pause after each.
+//! A throttled `SCAN` for the coordinator's keys.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -8,32 +8,29 @@ use rsc_store::{NodeRole, RedisNode, StoreError};
 
 use super::RedisContext;
 
-/// How a scan goes about it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScanOptions {
-    /// Keys that Redis looks at for one page.
+    /// The `COUNT` argument of `SCAN`.
     pub(super) count: u32,
-    /// Between two pages.
+    /// Delay between calls.
     pub(super) pause: Duration,
-    /// When the scan is given up.
     pub(super) time_limit: Duration,
 }
 
 impl ScanOptions {
-    /// Some 100,000 keys a second at most, and ten minutes.
+    /// At most about 100,000 keys per second.
     pub(super) const DEFAULT: ScanOptions =
         ScanOptions { count: 1_000, pause: Duration::from_millis(10), time_limit: Duration::from_secs(600) };
-    /// The same for somebody who waits for the outcome: a minute.
     pub(super) const INTERACTIVE: ScanOptions =
         ScanOptions { time_limit: Duration::from_secs(60), ..ScanOptions::DEFAULT };
 }
 
-/// The coordinator's own keys of groups (`P:{…}:…`), of every master. Keys whose names are no text belong to nobody
-/// here and are left out. A key that is there from the beginning to the end of the scan is found; one that comes or
-/// goes meanwhile may be.
+/// Finds the `<prefix>:{...}:*` keys on all masters, skipping names that are not UTF-8.
+///
+/// Keys created or deleted during the scan may be missed.
 ///
 /// # Errors
-/// When a server does not answer or refuses, or the time is over.
+/// Fails on a Redis error or if the time limit is exceeded.
 pub(super) async fn scan_group_keys(
     redis: &RedisContext,
     options: ScanOptions,
@@ -44,8 +41,7 @@ pub(super) async fn scan_group_keys(
     }
 }
 
-/// The same for somebody who also wants what could be found when one master does not answer: the keys, and what went wrong
-/// first, if anything did.
+/// Like [`scan_group_keys`], but returns the keys found together with the first error.
 pub(super) async fn scan_group_keys_partial(
     redis: &RedisContext,
     options: ScanOptions,
@@ -78,9 +74,8 @@ async fn scan(
     loop {
         let mut command = redis::cmd("SCAN");
         command.arg(&cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(options.count);
-        let (next, keys) = page(redis.admin.send_to_node(node, &command).await?).ok_or_else(|| {
-            StoreError::Unexpected(format!("SCAN is answered with no page of keys ({})", node.address))
-        })?;
+        let (next, keys) = page(redis.admin.send_to_node(node, &command).await?)
+            .ok_or_else(|| StoreError::Unexpected(format!("invalid SCAN reply from {}", node.address)))?;
         found.extend(keys.into_iter().filter_map(|key| String::from_utf8(key).ok()));
         if next == "0" {
             return Ok(());
@@ -97,7 +92,7 @@ async fn scan(
     }
 }
 
-/// Cursor and keys.
+/// Parses a `SCAN` reply into its cursor and keys.
 fn page(reply: Value) -> Option<(String, Vec<Vec<u8>>)> {
     let [cursor, keys]: [Value; 2] = reply.into_sequence().ok()?.try_into().ok()?;
     let Value::BulkString(cursor) = cursor else { return None };
@@ -109,7 +104,6 @@ fn page(reply: Value) -> Option<(String, Vec<Vec<u8>>)> {
     Some((String::from_utf8(cursor).ok()?, keys))
 }
 
-/// Text that a pattern matches as it is.
 fn escape_glob(text: &str) -> String {
     let mut pattern = String::with_capacity(text.len());
     for character in text.chars() {
@@ -126,13 +120,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_is_matched_as_it_is() {
+    fn escapes_glob_characters() {
         assert_eq!(escape_glob("a:b"), "a:b");
         assert_eq!(escape_glob("a*[b]?\\"), "a\\*\\[b\\]\\?\\\\");
     }
 
     #[test]
-    fn what_is_no_page_is_none() {
+    fn parses_scan_reply() {
         let bulk = |text: &str| Value::BulkString(text.into());
         let keys = Value::Array(vec![bulk("k")]);
         let found = page(Value::Array(vec![bulk("17"), keys.clone()]));

@@ -1,14 +1,14 @@
-//! Flags that say where coordinators and Redis are.
+//! Flags for connecting to coordinators and Redis.
 
 use std::path::PathBuf;
 
 use clap::{Args, CommandFactory};
 use rsc_client::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};
 
-/// Where coordinators are, and the token with which they are asked.
+/// Coordinator connection flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CoordinatorArguments {
-    /// A coordinator; repeat it to name several instances. In RSC_COORDINATOR they are separated by commas
+    /// Coordinator URL; repeat the flag or separate with commas for several instances
     #[arg(
         long = "coordinator",
         value_name = "URL",
@@ -17,41 +17,41 @@ pub(crate) struct CoordinatorArguments {
         default_value = "http://127.0.0.1:8080"
     )]
     pub(crate) coordinators: Vec<String>,
-    /// PEM file with the authorities that are trusted for https:// coordinators [default: those of the operating system]
+    /// PEM file of CAs trusted for https:// coordinators [default: system roots]
     #[arg(long, value_name = "FILE", env = "RSC_COORDINATOR_CA_FILE")]
     pub(crate) coordinator_ca_file: Option<PathBuf>,
-    /// Bearer token for the coordinator, if it asks for one
+    /// Bearer token for the coordinator
     #[arg(long, value_name = "TOKEN", env = "RSC_TOKEN", hide_env_values = true)]
     pub(crate) token: Option<String>,
 }
 
-/// Where coordinators and Redis are, and who asks.
+/// Coordinator and Redis connection flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ConnectionArguments {
     #[command(flatten)]
     pub(crate) coordinator: CoordinatorArguments,
-    /// Redis server, such as redis://user:password@host:6379/0; repeat it to name several
+    /// Redis URL, such as redis://user:password@host:6379/0; repeat for several nodes
     #[arg(long = "redis-url", value_name = "URL", default_value = "redis://127.0.0.1:6379")]
     redis_urls: Vec<String>,
-    /// Kind of Redis deployment
+    /// Redis deployment mode
     #[arg(long, value_name = "MODE", default_value = "standalone", value_parser = ["standalone", "cluster", "sentinel"])]
     redis_mode: String,
-    /// User on the Redis servers; goes before the one in the URL
+    /// Redis username; overrides the one in the URL
     #[arg(long, value_name = "NAME", env = "RSC_REDIS_USERNAME")]
     redis_username: Option<String>,
-    /// Password on the Redis servers; goes before the one in the URL
+    /// Redis password; overrides the one in the URL
     #[arg(long, value_name = "PASSWORD", env = "RSC_REDIS_PASSWORD", hide_env_values = true)]
     redis_password: Option<String>,
-    /// PEM file with the authorities that are trusted for rediss:// [default: those of the operating system]
+    /// PEM file of CAs trusted for rediss:// [default: system roots]
     #[arg(long, value_name = "FILE")]
     redis_ca_file: Option<PathBuf>,
-    /// PEM file with our own certificate for rediss://
+    /// PEM file with the client certificate for rediss://
     #[arg(long, value_name = "FILE", requires = "redis_key_file")]
     redis_certificate_file: Option<PathBuf>,
-    /// PEM file with the key of that certificate
+    /// PEM file with the client certificate's private key
     #[arg(long, value_name = "FILE", requires = "redis_certificate_file")]
     redis_key_file: Option<PathBuf>,
-    /// The name under which sentinels know the master
+    /// Name of the master monitored by Sentinel
     #[arg(long, value_name = "NAME", required_if_eq("redis_mode", "sentinel"))]
     sentinel_master: Option<String>,
 }
@@ -66,33 +66,33 @@ fn conflict(text: &str) -> ! {
 }
 
 impl CoordinatorArguments {
-    /// Ends the process with a usage error when an authority is named and no address uses TLS: whoever names one believes that it does.
+    /// Rejects a CA file without an `https://` URL, because the user evidently expects TLS.
     pub(crate) fn check(&self) {
-        // The environment may keep what this start does not need.
+        // The environment variable may be set for other invocations, so it is not an error.
         let from_flag =
             self.coordinator_ca_file.is_some() && std::env::var_os("RSC_COORDINATOR_CA_FILE").is_none();
         let is_https = |url: &String| url.to_lowercase().starts_with("https://");
         if from_flag && !self.coordinators.iter().any(is_https) {
-            conflict("--coordinator-ca-file needs TLS: write https:// in --coordinator");
+            conflict("--coordinator-ca-file requires an https:// URL in --coordinator");
         }
     }
 }
 
 impl ConnectionArguments {
-    /// Ends the process with a usage error when options of TLS are given and no address uses it: whoever gives them believes that it does.
+    /// Rejects TLS flags without a TLS URL, because the user evidently expects encryption.
     pub(crate) fn check(&self) {
         let redis_tls_files = [&self.redis_ca_file, &self.redis_certificate_file, &self.redis_key_file];
         if redis_tls_files.iter().any(|file| file.is_some())
             && !self.redis_urls.iter().any(|url| url.starts_with("rediss://"))
         {
             conflict(
-                "--redis-ca-file, --redis-certificate-file and --redis-key-file need TLS: write rediss:// in --redis-url",
+                "--redis-ca-file, --redis-certificate-file and --redis-key-file require a rediss:// URL in --redis-url",
             );
         }
         self.coordinator.check();
     }
 
-    /// How Redis is reached; `client_name` is shown by `CLIENT LIST`.
+    /// Returns the Redis settings. `client_name` appears in `CLIENT LIST`.
     pub(crate) fn redis(&self, client_name: &str) -> ConnectionSettings {
         let mode = match self.redis_mode.as_str() {
             "cluster" => RedisMode::Cluster,

@@ -1,4 +1,4 @@
-//! `rsc consume`: a consumer that handles records by waiting a while.
+//! `rsc consume`: a consumer with a simulated handler.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -24,96 +24,96 @@ use crate::telemetry::log_writer::print_line;
 use crate::telemetry::logging::{init_logging, report_lost_lines};
 use crate::telemetry::panic;
 
-/// Ended as asked, but not every shard was given back, as far as is known.
+/// The exit code when shards were abandoned or their release was not confirmed.
 const EXIT_UNCLEAN: u8 = 3;
 
-/// Read a stream's shards as a member of its consumer group until told to stop.
+/// Consume and acknowledge messages as a member of a consumer group.
 ///
-/// Handles every record by waiting for --handler-delay, and acknowledges it. SIGTERM and SIGINT give every shard back first;
-/// a second one ends at once.
+/// The handler waits for --handler-delay and then acknowledges the message. SIGTERM or SIGINT
+/// releases all shards and exits; a second signal exits immediately.
 ///
-/// Exit codes: 0 ended as asked, every shard was given back; 2 bad arguments; 3 ended as asked, but not so: shards were abandoned
-/// (a handler had not ended within --drain-timeout, or the lease was over; records that were handled may come again), or no
-/// coordinator has confirmed that they were given back, and others get them only when the lease has run out; 1 anything else.
+/// Exit codes: 0 clean shutdown; 1 error; 2 invalid arguments; 3 unclean shutdown. A shutdown is
+/// unclean if shards were abandoned (messages may be redelivered) or the coordinator did not
+/// confirm their release (they are reassigned when the lease expires).
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ConsumeArguments {
-    /// The stream prefix, such as orders
+    /// Stream prefix, such as orders
     stream: String,
-    /// The consumer group
+    /// Consumer group
     group: String,
     #[command(flatten)]
     connection: ConnectionArguments,
-    /// What the members' ids begin with; no two consumers may share one. The same over restarts moves fewer shards after a crash
-    /// [default: host name and a random part, anew at each start]
+    /// Member ID prefix, unique among running consumers; a stable ID moves fewer shards after a
+    /// crash [default: host name plus a random suffix]
     #[arg(long, value_name = "ID")]
     member_id: Option<String>,
-    /// How many records are handled at once
+    /// Number of messages handled concurrently
     #[arg(long, value_name = "N", default_value_t = 1)]
     concurrency: u32,
-    /// How many records of a shard are read ahead at most; all of them are in memory, so choose fewer where they are large
+    /// Maximum number of messages prefetched into memory per shard
     #[arg(long, value_name = "N", default_value_t = 64)]
     batch: usize,
-    /// How long one read waits for new records
+    /// How long a read blocks waiting for messages
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
     block: Duration,
-    /// How long each record is handled
+    /// Simulated processing time per message
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     handler_delay: Duration,
-    /// Fail every N-th record at its first delivery [default: none]
+    /// Fail every Nth message on its first delivery [default: none]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     fail_every: Option<u64>,
-    /// How long a failed record stays pending before it comes again
+    /// Delay before a failed message is redelivered
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     redeliver_after: Duration,
-    /// How long handlers may take to finish when a shard is taken away
+    /// How long a handler may keep running after its shard is revoked
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     drain_timeout: Duration,
-    /// How records are acknowledged
+    /// How messages are acknowledged
     #[arg(long, value_enum, default_value_t = AckModeArg::Auto)]
     ack_mode: AckModeArg,
-    /// What becomes of failed records
+    /// Action for failed messages
     #[arg(long, value_enum, default_value_t = FailureModeArg::LeavePending)]
     failure_mode: FailureModeArg,
-    /// How long the coordinator may hold the answer to a heartbeat back until it has news; 0s: not at all [default: as long as it offers]
+    /// Maximum duration of a heartbeat long poll; 0s disables it [default: the coordinator's limit]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     max_wait: Option<Duration>,
-    /// Add records that failed more often than --max-deliveries to this stream
+    /// Move messages to this stream after --max-deliveries failed deliveries
     #[arg(long, value_name = "KEY")]
     dead_letter_stream: Option<String>,
-    /// How often a record is delivered before it is dead
+    /// Number of deliveries before a message is dead-lettered
     #[arg(long, value_name = "N", default_value_t = 5, requires = "dead_letter_stream")]
     max_deliveries: u64,
-    /// End after so many records were handled [default: never]
+    /// Exit after handling N messages [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Append every delivery, assignment and revocation to this file as JSON lines; - is standard output. A key that is not UTF-8 is
-    /// keyBase64
+    /// Append deliveries, assignments and revocations to this file as JSON lines (- for standard
+    /// output); keys that are not UTF-8 appear as keyBase64
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
-    /// What is logged on standard error, such as info or rsc_client=debug
+    /// Filter for logs on standard error, such as info or rsc_client=debug
     #[arg(long, value_name = "FILTER", default_value = "info", value_parser = crate::telemetry::logging::parse_filter)]
     log_filter: String,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum AckModeArg {
-    /// XACKDEL where the server has it, else XACK
+    /// XACKDEL if the server supports it, otherwise XACK
     Auto,
-    /// The record stays in the stream
+    /// Keep the message in the stream
     Xack,
-    /// The record is deleted once every group has acknowledged it
+    /// Delete the message once every group has acknowledged it
     Xackdel,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum FailureModeArg {
-    /// They stay pending under the consumer's name
+    /// Leave the message pending under this consumer's name
     LeavePending,
-    /// They are released in the group
+    /// Release the message to the group
     Xnack,
 }
 
-/// One line of the log.
+/// One line of the `--log` output.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct LogLine<'a> {
@@ -166,7 +166,7 @@ impl<'a> LogLine<'a> {
     }
 }
 
-/// Consumes until told to stop.
+/// Runs `rsc consume`.
 pub(crate) fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     arguments.connection.check();
     init_logging(&TelemetryConfig {
@@ -174,15 +174,18 @@ pub(crate) fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         ..TelemetryConfig::default()
     })?;
     panic::install_hook();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("no runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("failed to start the runtime")?;
     let code = runtime.block_on(consume(arguments));
-    // A handler that does not end must not keep the process.
+    // Do not wait for a stuck handler.
     runtime.shutdown_background();
     code
 }
 
 async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
-    let mut signals = Signals::listen().context("signals cannot be listened for")?;
+    let mut signals = Signals::listen().context("failed to install signal handlers")?;
     let log = tokio::select! {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
         () = signals.next() => return Ok(ExitCode::SUCCESS),
@@ -209,23 +212,24 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     let ended: anyhow::Result<()> = tokio::select! {
         () = signals.next() => Ok(()),
         () = handler.count_reached.notified() => Ok(()),
-        // Said at the end.
+        // The error is reported after the summary.
         _ = log.failed() => Ok(()),
         ended = consumer.terminated() => ended.map_err(Into::into),
     };
     log.begin_shutdown();
     let stopped = tokio::select! {
         stopped = consumer.stop() => stopped,
-        () = signals.next() => anyhow::bail!("ended at once by a second signal: its shards are free when the lease has run out"),
+        () = signals.next() => anyhow::bail!("aborted by a second signal; shards are reassigned when the lease expires"),
     };
     let handled = handler.handled.load(Ordering::Relaxed);
     let (drained, abandoned) = (stopped.drained.len() as u64, stopped.abandoned.len());
     report_lost_lines(0);
-    let (handled, drained) = (pluralize(handled, "record"), pluralize(drained, "shard"));
-    let mut summary = format!("handled {handled}; gave back {drained}, abandoned {abandoned}");
+    let (handled, drained) = (pluralize(handled, "message"), pluralize(drained, "shard"));
+    let mut summary = format!("handled {handled}; released {drained}, abandoned {abandoned}");
     if stopped.unconfirmed {
-        summary
-            .push_str("; no coordinator has confirmed it: others get the shards when the lease has run out");
+        summary.push_str(
+            "; release not confirmed by the coordinator, so shards are reassigned when the lease expires",
+        );
     }
     print_line(&summary);
     ended?;
@@ -235,7 +239,7 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     Ok(if abandoned == 0 && !stopped.unconfirmed { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNCLEAN) })
 }
 
-/// What is done with every record.
+/// The message handler, shared by all members.
 struct Handler {
     log: Arc<DeliveryLog>,
     delay: Duration,
@@ -244,13 +248,12 @@ struct Handler {
     attempts: AtomicU64,
     started: AtomicU64,
     handled: AtomicU64,
-    /// `count` records were handled.
     count_reached: Notify,
 }
 
 impl Handler {
     async fn handle(&self, message: &Message) -> Result<(), BoxError> {
-        // Shards are worked on at the same time: whoever comes after enough have begun leaves its record to the next run.
+        // Members run concurrently, so reserve a slot first to avoid exceeding `--count`.
         let started = self.started.fetch_add(1, Ordering::Relaxed);
         if self.count.is_some_and(|count| started >= count) {
             return Err(Declined.into());
@@ -329,7 +332,7 @@ fn callbacks(builder: ConsumerBuilder, log: &Arc<DeliveryLog>) -> ConsumerBuilde
         move |shard: Shard| {
             let log = Arc::clone(&log);
             async move {
-                // Whoever waits for the log to break is told.
+                // `consume` observes the error through `DeliveryLog::failed`.
                 let _ = log.write(&LogLine::for_shard(event, &shard)).await;
             }
         }

@@ -1,8 +1,8 @@
-//! A log of what a client did, one JSON object per line.
+//! The `--log` output: one JSON object per line.
 //!
-//! Whoever reads it may stop reading: a pipe to `less`, a fifo that nobody has opened yet. Then everything waits that has a line to
-//! write, and nothing else does: lines go through a thread of their own, which alone is held up, and are waited for asynchronously.
-//! Once the end was asked for, a reader that takes nothing for [`PATIENCE`] is given up.
+//! The output can block, for example on a pipe to `less` or an unopened FIFO. A dedicated thread
+//! writes it, so only the tasks with a line to log have to wait. During shutdown, a write fails if
+//! it makes no progress for [`STALL_TIMEOUT`].
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -20,37 +20,33 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cli::maintenance::UsageError;
 
-/// Writes under way at most; whoever has another one waits.
 const QUEUE_CAPACITY: usize = 256;
-/// Bytes that are written to a pipe at once: so many still count as progress of a slow reader, and Linux does not tear them.
+/// `PIPE_BUF` on Linux. Writes of this size are atomic, and small enough to detect slow progress.
 const PIPE_CHUNK_SIZE: usize = 4_096;
-/// How long, once the end was asked for, a reader may take nothing.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where the lines go.
+/// A handle to the log's writer thread.
 pub(crate) struct DeliveryLog {
     writes: Option<mpsc::Sender<Job>>,
     state: Arc<State>,
 }
 
-/// Lines that are to be written, and who waits for it.
+/// A write request.
 struct Job {
     text: Vec<u8>,
     written: oneshot::Sender<Result<(), LogError>>,
 }
 
-/// What the writing thread and those who wait for it share.
+/// State shared with the writer thread.
 #[derive(Default)]
 struct State {
-    /// Pieces that were written.
     chunks_written: watch::Sender<u64>,
-    /// The end was asked for.
     is_shutting_down: watch::Sender<bool>,
-    /// Nothing is written any more, and why.
+    /// The first error. Nothing is written after it.
     error: watch::Sender<Option<LogError>>,
 }
 
-/// A record's key as a line tells it: as text, or as base64 where it is none.
+/// A partition key, logged as text or, if it is not UTF-8, as base64.
 #[derive(Serialize)]
 pub(crate) enum Key<'a> {
     #[serde(rename = "key")]
@@ -68,31 +64,32 @@ impl<'a> Key<'a> {
     }
 }
 
-/// A line could not be written: the log is not what it says any more.
+/// An error that leaves the log incomplete.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum LogError {
-    #[error("the log of --log cannot be written: {0}; it does not tell everything that was done")]
+    #[error("--log output is incomplete: {0}")]
     Failed(String),
     #[error(
-        "the log of --log was given up: nobody has read it for {} s since the end was asked for; it does not tell everything that was done",
+        "--log output is incomplete: the reader stalled for {} s during shutdown",
         STALL_TIMEOUT.as_secs()
     )]
     Stalled,
 }
 
 impl DeliveryLog {
-    /// Appends to a file; `-` is standard output, nothing is nowhere. Waits for as long as nobody opens the other end of a fifo.
+    /// Opens `path` for appending. `-` is standard output and `None` disables the log.
     ///
-    /// # Errors
-    /// When it cannot be opened.
+    /// Opening a FIFO waits until it has a reader.
     pub(crate) async fn open(path: Option<&Path>) -> Result<Self, UsageError> {
         let state = Arc::<State>::default();
         let Some(path) = path else { return Ok(DeliveryLog { writes: None, state }) };
         let (writes, jobs) = mpsc::channel(QUEUE_CAPACITY);
         let (sender, opened) = oneshot::channel();
         let (path, writing) = (path.to_owned(), Arc::clone(&state));
-        let unusable = |error: &std::io::Error| UsageError::new(format!("--log: no thread: {error}"));
-        // It ends with the process, which does not wait for it.
+        let unusable = |error: &std::io::Error| {
+            UsageError::new(format!("--log: failed to spawn the writer thread: {error}"))
+        };
+        // The thread is detached, so it cannot delay process exit.
         std::thread::Builder::new()
             .name("rsc-log".to_owned())
             .spawn(move || match open(&path) {
@@ -105,22 +102,17 @@ impl DeliveryLog {
                 }
             })
             .map_err(|error| unusable(&error))?;
-        opened.await.unwrap_or_else(|_| Err(UsageError::new("--log: its thread has ended".to_owned())))?;
+        opened
+            .await
+            .unwrap_or_else(|_| Err(UsageError::new("--log: the writer thread exited".to_owned())))?;
         Ok(DeliveryLog { writes: Some(writes), state })
     }
 
-    /// Writes a line, as [`DeliveryLog::write_all`].
-    ///
-    /// # Errors
-    /// When it was not written.
     pub(crate) async fn write(&self, line: &impl Serialize) -> Result<(), LogError> {
         self.write_all(std::slice::from_ref(line)).await
     }
 
-    /// Writes lines, and waits until they are out of the process: one that is killed has told everything it did.
-    ///
-    /// # Errors
-    /// When not all of them were written.
+    /// Writes lines and waits until the OS has them, so that they survive a `kill -9`.
     pub(crate) async fn write_all(&self, lines: &[impl Serialize]) -> Result<(), LogError> {
         let Some(writes) = &self.writes else { return Ok(()) };
         let mut text = Vec::new();
@@ -131,7 +123,7 @@ impl DeliveryLog {
         }
         let (written, outcome) = oneshot::channel();
         let writing = async {
-            let ended = || self.state.error_or(LogError::Failed("its thread has ended".to_owned()));
+            let ended = || self.state.error_or(LogError::Failed("the writer thread exited".to_owned()));
             writes.send(Job { text, written }).await.map_err(|_| ended())?;
             outcome.await.map_err(|_| ended())?
         };
@@ -142,17 +134,16 @@ impl DeliveryLog {
         }
     }
 
-    /// From now on a reader that takes nothing for [`PATIENCE`] is given up.
+    /// Enables [`STALL_TIMEOUT`].
     pub(crate) fn begin_shutdown(&self) {
         self.state.is_shutting_down.send_replace(true);
     }
 
-    /// Waits until a line could not be written, and says why.
+    /// Waits until a write fails.
     pub(crate) async fn failed(&self) -> LogError {
         self.state.failed().await
     }
 
-    /// Why it does not tell everything; `None`: it does.
     pub(crate) fn error(&self) -> Option<LogError> {
         self.state.error.borrow().clone()
     }
@@ -167,11 +158,10 @@ fn open(path: &PathBuf) -> Result<File, String> {
     OpenOptions::new().create(true).append(true).open(path).map_err(|error| error.to_string())
 }
 
-const STDOUT_CLOSED: &str =
-    "standard output is closed, every line would be lost: open it, name a file, or leave --log out";
+const STDOUT_CLOSED: &str = "standard output is closed";
 
-/// Whether standard output was closed when the process began: then Rust has opened `/dev/null` in its place, for reading too, which a
-/// shell's `>/dev/null` does not.
+/// Detects a standard output that was closed at startup. The Rust runtime replaces it with
+/// `/dev/null` opened read-write, whereas a shell's `>/dev/null` is write-only.
 fn was_closed_at_startup(file: &File) -> bool {
     let device =
         |of: std::io::Result<std::fs::Metadata>| of.ok().map(|of| of.rdev()).filter(|rdev| *rdev != 0);
@@ -180,8 +170,7 @@ fn was_closed_at_startup(file: &File) -> bool {
     is_null && rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags.contains(rustix::fs::OFlags::RDWR))
 }
 
-/// In what pieces it is written. Several processes may append to one file: there whole lines go in one call, which the system does not
-/// tear apart.
+/// Regular files get a single write, so that lines appended by several processes do not interleave.
 fn chunk_size(file: &File) -> usize {
     match file.metadata() {
         Ok(metadata) if metadata.is_file() => usize::MAX,
@@ -190,7 +179,7 @@ fn chunk_size(file: &File) -> usize {
 }
 
 impl State {
-    /// The writing thread, until nobody has anything to write any more, or nothing can be written.
+    /// Runs the writer thread until the channel closes or a write fails.
     fn write_all(&self, mut file: File, mut jobs: mpsc::Receiver<Job>) {
         let size = chunk_size(&file);
         while let Some(Job { text, written }) = jobs.blocking_recv() {
@@ -201,7 +190,7 @@ impl State {
                 }
                 self.chunks_written
                     .send_modify(|chunks_written| *chunks_written = chunks_written.wrapping_add(1));
-                // Whoever reads again too late is not told the rest: it was said that it is not there.
+                // The write has already been reported as stalled, so do not complete it.
                 if self.error.borrow().is_some() {
                     return;
                 }
@@ -210,7 +199,7 @@ impl State {
         }
     }
 
-    /// The first reason counts.
+    /// Records an error unless there already is one, and returns the first.
     fn fail(&self, reason: LogError) -> LogError {
         self.error.send_if_modified(|error| {
             let is_first = error.is_none();
@@ -230,7 +219,6 @@ impl State {
         reason.unwrap_or(LogError::Stalled)
     }
 
-    /// For somebody who has something to write: waits until it is given up.
     async fn failed_or_stalled(&self) -> LogError {
         let stalls = async {
             let mut ending = self.is_shutting_down.subscribe();
@@ -248,7 +236,7 @@ impl State {
     }
 }
 
-/// Microseconds since 1970, by the wall clock.
+/// Returns the wall-clock time in microseconds since the Unix epoch.
 pub(crate) fn now_us() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or_default()

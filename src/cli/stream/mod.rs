@@ -1,4 +1,4 @@
-//! `rsc consume` and `rsc produce`: the client library behind two commands, as samples that run and as tools for tests.
+//! `rsc consume` and `rsc produce`, which expose the client library for demos and tests.
 
 pub(crate) mod connection;
 pub(crate) mod consume;
@@ -10,7 +10,7 @@ use rsc_client::StartError;
 
 use crate::cli::maintenance::UsageError;
 
-/// What keeps a client from starting, with the flag that is meant instead of the library's setting.
+/// Converts a startup error, naming the CLI flag instead of the builder method.
 pub(crate) fn start_error(error: StartError) -> anyhow::Error {
     match error {
         StartError::InvalidSetting { setting, reason } => {

@@ -1,4 +1,4 @@
-//! `rsc produce`: a producer of records that it makes up, or reads from standard input.
+//! `rsc produce`: publishes generated messages or lines from standard input.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -22,89 +22,86 @@ use crate::telemetry::log_writer::print_line;
 use crate::telemetry::logging::{init_logging, report_lost_lines};
 use crate::telemetry::panic;
 
-/// Publish records into the shards of a stream.
+/// Publish messages to a stream.
 ///
-/// With --count it makes them up; without, it reads one from each line of standard input, key and value with a tab between them. Every
-/// record carries the fields key, sequence and sent_at (microseconds since 1970); made-up ones also data, read ones value.
-/// Nothing is published twice: what failed is told, and counted. SIGTERM and SIGINT finish what is under way;
-/// a second one ends at once.
+/// Reads one message per line from standard input, as a key and a value separated by a tab, or
+/// generates messages with --count. Each message has the fields key, sequence, sent_at (Unix
+/// microseconds), and either value (standard input) or data (generated). Failed messages are
+/// reported and never published twice. SIGTERM or SIGINT finishes the current batch and exits; a
+/// second signal exits immediately.
 ///
-/// Exit codes: 0 everything was published, 1 something was not, also because a signal came first; 2 bad arguments.
+/// Exit codes: 0 all messages published; 1 some failed or were skipped; 2 invalid arguments.
 #[derive(Args, Clone, Debug)]
 #[command(
     after_help = "Examples:\n  rsc produce orders billing --count 1000 --rate 100/s --log published.jsonl\n  \
     printf 'customer-7\\tinvoice\\n' | rsc produce orders billing"
 )]
 pub(crate) struct ProduceArguments {
-    /// The stream prefix, such as orders
+    /// Stream prefix, such as orders
     stream: String,
-    /// One of its consumer groups, whose routing is asked for
+    /// Any consumer group of the stream, used to fetch routing
     group: String,
     #[command(flatten)]
     connection: ConnectionArguments,
-    /// Make up so many records [default: read them from standard input]
+    /// Generate N messages [default: read standard input]
     #[arg(long, value_name = "N")]
     count: Option<u64>,
-    /// Records in a second at most, such as 100/s [default: as many as go]
+    /// Maximum messages per second, such as 100/s [default: no limit]
     #[arg(long, value_name = "N/s", value_parser = rate)]
     rate: Option<f64>,
-    /// How many different keys made-up records have, one after the other
+    /// Number of keys that generated messages cycle through
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..), requires = "count")]
     keys: u64,
-    /// Bytes of the field data of made-up records; at most 512 MiB, which is what Redis takes
+    /// Size of the data field in generated messages, up to 512 MiB
     #[arg(long, value_name = "BYTES", default_value_t = 100, requires = "count", value_parser = clap::value_parser!(u64).range(..=512 << 20))]
     size: u64,
-    /// The sequence number of the first record, for runs that follow one another
+    /// Sequence number of the first message
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..1 << 62))]
     first_sequence: u64,
-    /// How many records are sent at once at most
+    /// Maximum number of messages per batch
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     batch: u64,
-    /// Keep about the newest N records of each shard: older ones go, read or not
+    /// Trim each shard to about N messages, even if they are unread
     #[arg(long, value_name = "N", conflicts_with = "capacity", value_parser = max_len)]
     max_len: Option<u64>,
-    /// Publish nothing into a shard that holds N records
+    /// Reject messages for a shard that already holds N
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     capacity: Option<u64>,
-    /// How long a record may wait for routing, and for a Redis that is away
+    /// How long a message may wait for routing or for Redis to be available
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
     publish_timeout: Duration,
-    /// How long Redis' answer is waited for
+    /// How long to wait for a reply from Redis
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     command_timeout: Duration,
-    /// Append what became of every record to this file as JSON lines; - is standard output. A key that is not UTF-8 is keyBase64
+    /// Append each message's outcome to this file as JSON lines (- for standard output); keys that
+    /// are not UTF-8 appear as keyBase64
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
-    /// What is logged on standard error, such as info or rsc_client=debug
+    /// Filter for logs on standard error, such as info or rsc_client=debug
     #[arg(long, value_name = "FILTER", default_value = "warn", value_parser = crate::telemetry::logging::parse_filter)]
     log_filter: String,
 }
 
-/// `100/s` or `100`; more than zero.
+/// Parses a rate written as `100/s` or `100`.
 fn rate(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix("/s").unwrap_or(text);
     match number.parse::<f64>() {
         Ok(rate) if rate.is_finite() && rate >= 0.001 => Ok(rate),
-        _ => Err("write records in a second, more than zero, such as 100/s".to_owned()),
+        _ => Err("expected at least 0.001 messages per second, such as 100/s".to_owned()),
     }
 }
 
-/// How many records each shard keeps; at least the one that was just added.
 fn max_len(text: &str) -> Result<u64, String> {
     match text.parse::<u64>() {
-        Ok(0) => {
-            Err("would keep no record, not even the one that was just published: write 1 or more".to_owned())
-        }
-        // What Redis reads.
-        Ok(messages) if i64::try_from(messages).is_err() => {
-            Err(format!("is more than Redis can count: at most {}", i64::MAX))
-        }
+        Ok(0) => Err("must be at least 1".to_owned()),
+        // Redis parses the length as a signed integer.
+        Ok(messages) if i64::try_from(messages).is_err() => Err(format!("must be at most {}", i64::MAX)),
         Ok(messages) => Ok(messages),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// One line of the log.
+/// One line of the `--log` output.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct LogLine<'a> {
@@ -125,17 +122,17 @@ struct LogLine<'a> {
     may_be_published: Option<bool>,
 }
 
-/// What a run has come to.
+/// Totals for the final summary.
 #[derive(Default)]
 struct Counts {
     published: u64,
     failed: u64,
-    /// Of those that failed: nobody knows.
+    /// Failed messages that may have been published.
     unknown: u64,
     last_error: Option<String>,
 }
 
-/// Publishes until there are no more records, or it is told to stop.
+/// Runs `rsc produce`.
 pub(crate) fn run(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
     arguments.connection.check();
     init_logging(&TelemetryConfig {
@@ -143,14 +140,17 @@ pub(crate) fn run(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         ..TelemetryConfig::default()
     })?;
     panic::install_hook();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("no runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("failed to start the runtime")?;
     let code = runtime.block_on(produce(arguments));
     runtime.shutdown_background();
     code
 }
 
 async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
-    let mut signals = Signals::listen().context("cannot listen for signals")?;
+    let mut signals = Signals::listen().context("failed to install signal handlers")?;
     let log = tokio::select! {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
         () = signals.next() => return Ok(interrupted_at_startup()),
@@ -196,7 +196,7 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         let publishing = publish(&producer, &lines, first, &mut counts);
         let Some(outcomes) = shutdown.unless_forced(publishing).await else {
             anyhow::bail!(
-                "ended at once by a second signal, after {} published records: the {} from sequence {first} on may be published or not",
+                "aborted by a second signal after publishing {} messages; another {} from sequence {first} may have been published",
                 counts.published,
                 lines.len()
             );
@@ -208,7 +208,7 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
             .collect();
         let Some(written) = shutdown.unless_forced(log.write_all(&log_lines)).await else {
             anyhow::bail!(
-                "ended at once by a second signal, after {} published records: the log of --log does not tell what became of those from sequence {first} on",
+                "aborted by a second signal after publishing {} messages; --log output is incomplete from sequence {first}",
                 counts.published
             );
         };
@@ -216,24 +216,23 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
             break;
         }
     }
-    // Nothing is under way any more.
     let _ = shutdown.unless_forced(producer.close()).await;
     let seconds = started.elapsed().as_secs_f64();
     let Counts { published, failed, unknown, last_error } = counts;
     report_lost_lines(0);
     let mut summary = format!(
-        "published {} in {seconds:.1} s; {failed} failed, of which {unknown} may be published all the same",
-        pluralize(published, "record")
+        "published {} in {seconds:.1} s; {failed} failed, of which {unknown} may have been published",
+        pluralize(published, "message")
     );
     let interrupted = shutdown.is_requested && !reached_end && !source.is_exhausted();
     if interrupted {
         summary.push_str(match arguments.count {
-            Some(_) => "; asked to end before the rest",
-            None => "; asked to end before the lines that were read ahead",
+            Some(_) => "; interrupted before reaching --count",
+            None => "; interrupted with buffered input unpublished",
         });
     }
     if let Some(error) = last_error {
-        summary.push_str(&format!("\nthe last failure: {error}"));
+        summary.push_str(&format!("\nlast error: {error}"));
     }
     print_line(&summary);
     if let Some(error) = log.error() {
@@ -242,13 +241,12 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
     Ok(if failed == 0 && !interrupted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Somebody asked for the end before anything could be published.
 fn interrupted_at_startup() -> ExitCode {
-    print_line("asked to end before anything was published");
+    print_line("interrupted before any message was published");
     ExitCode::FAILURE
 }
 
-/// What asks for the end: once, what is under way is finished; twice, nothing is waited for.
+/// Tracks shutdown signals. The first lets the current batch finish; the second aborts.
 struct Shutdown {
     signals: Signals,
     log: Arc<DeliveryLog>,
@@ -259,12 +257,12 @@ impl Shutdown {
     async fn requested(&mut self) {
         self.signals.next().await;
         if !std::mem::replace(&mut self.is_requested, true) {
-            tracing::info!("asked to end; finishes what is under way");
+            tracing::info!("shutting down after the current batch");
         }
         self.log.begin_shutdown();
     }
 
-    /// What comes of it; `None`: somebody asked for the second time.
+    /// Awaits a future, or returns `None` if a second signal arrives first.
     async fn unless_forced<T>(&mut self, working: impl Future<Output = T>) -> Option<T> {
         tokio::pin!(working);
         loop {
@@ -280,7 +278,7 @@ impl Shutdown {
     }
 }
 
-/// Publishes these, and counts what became of each.
+/// Publishes one batch and updates `counts`.
 async fn publish(
     producer: &Producer,
     lines: &[Input],
@@ -325,10 +323,9 @@ fn log_line<'a>(sequence: u64, key: &'a [u8], outcome: &'a Result<Published, Pub
     }
 }
 
-/// Longer than any run.
 const FAR_FUTURE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// How many records may go.
+/// Enforces `--rate`.
 struct RateLimiter {
     started: Instant,
     rate: Option<f64>,
@@ -336,22 +333,20 @@ struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Waits until at least one may go; how many may now, at most `most`.
+    /// Waits until a message is due, and returns how many are due, up to `max`.
     async fn due(&self, max: u64) -> usize {
         let due = match self.rate {
             None => max,
             Some(rate) => {
-                #[expect(clippy::cast_precision_loss, reason = "nobody counts so far")]
+                #[expect(clippy::cast_precision_loss, reason = "counts stay below 2^52")]
                 let at = Duration::try_from_secs_f64(self.done as f64 / rate).unwrap_or(Duration::MAX);
-                // Beyond all times: it never comes.
                 let at = self.started.checked_add(at).unwrap_or_else(|| self.started + FAR_FUTURE);
                 tokio::time::sleep_until(at).await;
-                // No more at once than the most are ever due.
                 let so_far = (self.started.elapsed().as_secs_f64() * rate).min(1e15);
                 #[expect(
                     clippy::cast_possible_truncation,
                     clippy::cast_sign_loss,
-                    reason = "it is small and positive"
+                    reason = "the value is between 0 and 1e15"
                 )]
                 let so_far = so_far as u64;
                 (so_far + 1).saturating_sub(self.done).clamp(1, max)
@@ -392,7 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_read_as_people_write_them() {
+    fn parses_rates() {
         assert_eq!(rate("100/s"), Ok(100.0));
         assert_eq!(rate("0.5"), Ok(0.5));
         for wrong in ["0", "-1/s", "inf", "ten", "10/m", ""] {

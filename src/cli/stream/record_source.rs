@@ -1,4 +1,4 @@
-//! Where the records of `rsc produce` come from.
+//! Input for `rsc produce`.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -6,19 +6,18 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use anyhow::Context;
 use tokio::sync::mpsc;
 
-/// Lines that were read and not yet published, at most.
+/// The maximum number of buffered lines.
 const READ_AHEAD: usize = 10_000;
-/// Their bytes, at most.
+/// The maximum total size of buffered lines.
 const READ_AHEAD_BYTES: usize = 64 << 20;
-/// Bytes of a line, at most.
 const MAX_LINE_BYTES: usize = READ_AHEAD_BYTES;
-/// Nothing is added to records of so many bytes that are sent at once.
+/// A batch is complete once it reaches this size.
 const BATCH_BYTES: usize = 16 << 20;
 
-/// A record to publish, without what every one carries.
+/// The key and payload of a message.
 pub(crate) struct Input {
     pub(crate) key: Vec<u8>,
-    /// Of the field that holds the value.
+    /// The name of the payload field.
     pub(crate) name: &'static str,
     pub(crate) value: Vec<u8>,
 }
@@ -29,34 +28,32 @@ impl Input {
     }
 }
 
-/// What there is to publish next.
+/// The result of [`MessageSource::next`].
 pub(crate) enum Next {
-    /// These, at least one.
+    /// A non-empty batch.
     Lines(Vec<Input>),
-    /// Nothing more.
     End,
-    /// Nothing more, because the input is not what it should be.
+    /// The input is invalid or unreadable. No further messages follow.
     Failed(String),
 }
 
-/// Where records come from.
 pub(crate) enum MessageSource {
     Generated { next: u64, count: u64, keys: u64, value: Vec<u8> },
     Stdin { lines: mpsc::Receiver<Result<Input, String>>, budget: Arc<ByteBudget>, error: Option<String> },
 }
 
 impl MessageSource {
-    /// So many records with these many keys, one after the other, and a value of this many bytes.
+    /// Generates `count` messages of `size` bytes, cycling through `keys` keys.
     pub(crate) fn generated(count: u64, keys: u64, size: usize) -> Self {
         MessageSource::Generated { next: 0, count, keys, value: vec![b'x'; size] }
     }
 
-    /// Key and value from each line of standard input.
+    /// Reads a tab-separated key and value from each line of standard input.
     pub(crate) fn standard_input() -> anyhow::Result<Self> {
         let (send, lines) = mpsc::channel(READ_AHEAD);
         let budget = Arc::new(ByteBudget { left: Mutex::new(READ_AHEAD_BYTES), freed: Condvar::new() });
         let taken = Arc::clone(&budget);
-        // Reading blocks, and ends with the process.
+        // Reads block, so they run on a detached thread.
         let read = move || {
             let mut input = BufReader::new(io::stdin());
             for number in 1_u64.. {
@@ -75,11 +72,11 @@ impl MessageSource {
             }
         };
         let thread = std::thread::Builder::new().name("rsc-stdin".to_owned());
-        thread.spawn(read).context("no thread to read standard input")?;
+        thread.spawn(read).context("failed to spawn the input thread")?;
         Ok(MessageSource::Stdin { lines, budget, error: None })
     }
 
-    /// Whether everything that was asked for, or read so far, has been handed out.
+    /// Returns whether no generated or buffered messages remain.
     pub(crate) fn is_exhausted(&self) -> bool {
         match self {
             MessageSource::Generated { next, count, .. } => next >= count,
@@ -87,7 +84,7 @@ impl MessageSource {
         }
     }
 
-    /// What is there, at most `most` records; waits for the first. Nothing is lost when it is not waited for to its end.
+    /// Waits for one message, then returns up to `max` that are ready. Cancel safe.
     pub(crate) async fn next(&mut self, max: usize) -> Next {
         match self {
             MessageSource::Generated { next, count, keys, value } => {
@@ -128,14 +125,14 @@ impl MessageSource {
     }
 }
 
-/// Bytes that may still be read ahead.
+/// Limits the number of buffered bytes.
 pub(crate) struct ByteBudget {
     left: Mutex<usize>,
     freed: Condvar,
 }
 
 impl ByteBudget {
-    /// Waits until there is room for so many, or for all.
+    /// Blocks until `bytes`, capped at the whole budget, are available.
     fn acquire(&self, bytes: usize) {
         let bytes = bytes.min(READ_AHEAD_BYTES);
         let left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
@@ -149,10 +146,10 @@ impl ByteBudget {
     }
 }
 
-/// The next line without its end; `None`: there is none.
+/// Reads a line without its newline. Returns `None` at the end of the input.
 fn read_line(input: &mut impl BufRead, number: u64) -> Result<Option<Vec<u8>>, String> {
     let mut line = Vec::new();
-    // With its end, and one byte more than it may have.
+    // Allow for the newline, plus one byte to detect an overlong line.
     let read = input.take(MAX_LINE_BYTES as u64 + 2).read_until(b'\n', &mut line);
     if read.map_err(|error| format!("standard input: {error}"))? == 0 {
         return Ok(None);
@@ -160,14 +157,14 @@ fn read_line(input: &mut impl BufRead, number: u64) -> Result<Option<Vec<u8>>, S
     line.pop_if(|last| *last == b'\n');
     if line.len() > MAX_LINE_BYTES {
         return Err(format!(
-            "standard input, line {number}: longer than {} MiB: shorten it; it and what comes after it was not published",
+            "standard input, line {number}: longer than {} MiB; the remaining input was not published",
             MAX_LINE_BYTES >> 20
         ));
     }
     Ok(Some(line))
 }
 
-/// How much of a line is shown that cannot be read.
+/// The length of an invalid line quoted in an error.
 const MAX_EXCERPT_BYTES: usize = 80;
 
 fn parse_line(line: &[u8], number: u64) -> Result<Input, String> {
@@ -180,7 +177,7 @@ fn parse_line(line: &[u8], number: u64) -> Result<Input, String> {
             String::new()
         };
         return Err(format!(
-            "standard input, line {number}: no tab between key and value in {begin:?}{more}; it and what comes after it was not published"
+            "standard input, line {number}: no tab between key and value in {begin:?}{more}; the remaining input was not published"
         ));
     };
     Ok(Input { key: line[..tab].to_vec(), name: "value", value: line[tab + 1..].to_vec() })

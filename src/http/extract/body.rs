@@ -1,4 +1,4 @@
-//! Request bodies: JSON within the limit, or an error answer that the client can read.
+//! Reads JSON request bodies within size and time limits.
 
 use std::time::Duration;
 
@@ -17,15 +17,14 @@ use crate::http::error::ApiError;
 use crate::http::middleware::audit::AuditContext;
 use crate::http::{AppState, routes};
 
-/// What is said of a login that cannot be understood.
-const INVALID_LOGIN_BODY: &str = "the body is no object with the strings username and password";
+const INVALID_LOGIN_BODY: &str = "the body must be an object with the string fields username and password";
 /// How long a client may take to send its body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A body that was read and understood. What is wrong with one is answered with 413, 415 or 400.
+/// Extracts a JSON body, rejecting invalid ones with 400, 413 or 415.
 ///
-/// A body beyond the limit is never read to its end here: the server closes such a connection politely, or
-/// discards the rest, so that the client can read the answer (see `serve`).
+/// An oversized body is not read to its end. The server discards the rest while closing the
+/// connection, so that the client can still read the response.
 pub(crate) struct JsonBody<T>(pub(crate) T);
 
 impl<T: DeserializeOwned + 'static> FromRequest for JsonBody<T> {
@@ -47,7 +46,7 @@ impl<T: DeserializeOwned + 'static> FromRequest for JsonBody<T> {
                 audit.check_dry_run()?;
             }
             json::parse(&body).map(JsonBody).map_err(|message| {
-                // What is wrong with it may be a password that stands in the wrong place.
+                // The parse error could echo a misplaced password.
                 ApiError::invalid(if is_secret { INVALID_LOGIN_BODY.to_owned() } else { message })
             })
         })
@@ -65,7 +64,7 @@ pub(crate) async fn read<T: DeserializeOwned>(
     json::parse(&body).map_err(ApiError::invalid)
 }
 
-/// Reads the body of a request to its end, and leaves it there for its handler: what comes after needs the connection no more.
+/// Buffers the whole body in the request, so that the handler no longer depends on the connection.
 pub(crate) async fn buffer(request: &mut ServiceRequest) -> Result<(), ApiError> {
     let state = request.app_data::<Data<AppState>>().cloned();
     let limit = state.as_ref().map_or(0, |state| state.max_body);
@@ -88,8 +87,8 @@ async fn read_to_end(
     }
 }
 
-/// Resolves once the coordinator has been terminating for long enough for a body that is on its way: who does
-/// not send the rest must not delay the end (protocol 9).
+/// Resolves shortly after shutdown starts, so that a stalled upload cannot delay it (protocol:
+/// "Shutdown").
 async fn terminating(state: Option<Data<AppState>>) {
     const GRACE: Duration = Duration::from_millis(300);
     let Some(state) = state else { return std::future::pending().await };
@@ -151,9 +150,8 @@ async fn read_within(timeout: Duration, payload: Payload, limit: usize) -> Resul
 async fn collect(mut payload: Payload, limit: usize) -> Result<Bytes, ApiError> {
     let mut body = BytesMut::new();
     while let Some(chunk) = payload.next().await {
-        let chunk = chunk.map_err(|_| {
-            ApiError::invalid("the body ended before its announced end, or its transfer encoding is broken")
-        })?;
+        let chunk = chunk
+            .map_err(|_| ApiError::invalid("the body is truncated or has an invalid transfer encoding"))?;
         if body.len() + chunk.len() > limit {
             return Err(too_large(limit));
         }
@@ -165,7 +163,7 @@ async fn collect(mut payload: Payload, limit: usize) -> Result<Bytes, ApiError> 
 fn too_large(limit: usize) -> ApiError {
     ApiError::new(
         ErrorCode::PayloadTooLarge,
-        format!("the body has more than {limit} bytes, the limit server.max-body of this coordinator"),
+        format!("the body exceeds the limit of {limit} bytes (server.max-body)"),
     )
 }
 
@@ -174,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn media_types_that_mean_json() {
+    fn recognizes_json_media_types() {
         for kind in [
             "application/json",
             "Application/JSON",
@@ -193,7 +191,7 @@ mod tests {
     }
 
     #[actix_web::test]
-    async fn a_body_that_never_ends_is_given_up() {
+    async fn times_out_on_stalled_body() {
         let partial = stream::iter([Ok(Bytes::from_static(b"{"))]).chain(stream::pending()).boxed_local();
         let payload = Payload::Stream { payload: partial };
         let error = read_within(Duration::from_millis(20), payload, 100).await.unwrap_err();

@@ -1,11 +1,11 @@
-//! From bytes to a request, strictly, with refusals that a person can act upon.
+//! Strict JSON parsing with client-friendly errors.
 
 use serde::de::DeserializeOwned;
 use serde_json::error::Category;
 
 use super::strict::ObjectsOnly;
 
-/// The longest refusal in characters: what a client sent is not sent back whole.
+/// Error messages are truncated, because they may echo client input.
 const MAX_MESSAGE_CHARS: usize = 400;
 
 /// Reads exactly one JSON value. The error is a sentence that names field and place, and nothing of how
@@ -22,7 +22,7 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     {
         return Ok(value);
     }
-    // Once more, to say what is wrong and where.
+    // Parse again with path tracking, which is too slow for the success path.
     let mut input = serde_json::Deserializer::from_str(text);
     let mut track = serde_path_to_error::Track::new();
     let tracked = serde_path_to_error::Deserializer::new(&mut input, &mut track);
@@ -51,7 +51,7 @@ fn position(error: &serde_json::Error) -> String {
     format!("line {}, column {}", error.line(), error.column())
 }
 
-/// serde speaks of its own and Rust's types; a client knows JSON's.
+/// Replaces Rust type names in a serde message with JSON terms. serde exposes them only as text.
 fn use_json_type_names(message: &str) -> String {
     let Some((before, expected)) = message.rsplit_once(", expected ") else {
         return use_json_name_for_actual(message);
@@ -123,7 +123,7 @@ mod tests {
         error
     }
 
-    /// The refusal of a good heartbeat with one value exchanged.
+    /// Returns the error for a valid heartbeat with one value replaced.
     fn parse_error_with(pointer: &str, value: Value) -> String {
         let mut body = heartbeat();
         *body.pointer_mut(pointer).unwrap() = value;
@@ -131,14 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn reads_a_heartbeat_and_ignores_what_it_does_not_know() {
+    fn ignores_unknown_fields() {
         let mut body = heartbeat();
         body["future"] = json!({"deep": [[1, 2], {"x": null}], "number": 1e9});
         assert_eq!(parse::<HeartbeatRequest>(body.to_string().as_bytes()).unwrap().owned_shards.len(), 2);
     }
 
     #[test]
-    fn names_field_and_place_of_wrong_values() {
+    fn reports_field_and_position() {
         for (pointer, value, field, expected) in [
             ("/memberEpoch", json!("x"), "memberEpoch: ", "expected a whole number"),
             ("/memberEpoch", json!(1.5), "memberEpoch: ", "expected a whole number"),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn names_missing_and_repeated_fields() {
+    fn reports_missing_and_duplicate_fields() {
         let mut body = heartbeat();
         body.as_object_mut().unwrap().remove("requestId");
         assert!(parse_error(&body.to_string()).contains("missing field `requestId`"));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_json_object() {
+    fn rejects_non_objects() {
         for (text, expected) in [
             ("", "the body is empty"),
             (" \r\n\t", "the body is empty"),
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_a_second_value_and_what_is_not_utf8() {
+    fn rejects_trailing_data_and_invalid_utf8() {
         let twice = format!("{} {{}}", heartbeat());
         assert!(parse_error(&twice).contains("goes on after its JSON value (line 1"));
         let error = parse::<HeartbeatRequest>(b"{\"requestId\": \"\xff\"}").unwrap_err();
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn deep_nesting_ends_in_a_refusal() {
+    fn rejects_deep_nesting() {
         let nested = |open: &str, close: &str, depth: usize| {
             let mut body = heartbeat();
             body["future"] = json!("HERE");
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_does_not_repeat_a_long_body() {
+    fn truncates_long_errors() {
         let error = parse_error_with("/memberEpoch", json!("x".repeat(100_000)));
         assert_eq!(error.chars().count(), MAX_MESSAGE_CHARS + 1);
     }

@@ -1,8 +1,8 @@
-//! Names in paths: extractors that decode the raw path themselves.
+//! Extractors for validated path parameters.
 //!
-//! The router decodes most percent-sequences before it matches and leaves `%2F`, `%25` and `%2B` alone, and
-//! it replaces what is not UTF-8. Decoding its result again would be wrong (`%252F`), not decoding it too
-//! (`%2F`). So the router only decides which route it is, and names are taken from the path as it was sent.
+//! actix's router decodes paths only partially: it keeps `%2F`, `%25` and `%2B` and replaces
+//! invalid UTF-8. Its output cannot be decoded correctly afterwards, so these extractors use the
+//! raw path.
 
 use std::future::{Ready, ready};
 
@@ -16,33 +16,27 @@ use rsc_protocol::names::{check_member_id, check_stream_prefix};
 use super::query::{invalid_parameter, parse_unsigned};
 use crate::http::error::ApiError;
 
-/// The `{p}` of `/coord/v1/streams/{p}`, checked.
+/// The stream prefix in `…/streams/{p}`.
 pub(crate) struct StreamPath(pub(crate) String);
 
-/// The names of `…/streams/{p}/groups/{g}` and of what lies below, checked.
+/// The group in `…/streams/{p}/groups/{g}`.
 pub(crate) struct GroupPath(pub(crate) GroupKey);
 
-/// The names of `…/streams/{p}/groups/{g}/members/{m}` and of what lies below, checked.
+/// The parameters of `…/streams/{p}/groups/{g}/members/{m}`.
 pub(crate) struct MemberPath {
-    /// The group.
     pub(crate) group: GroupKey,
-    /// The member's id.
     pub(crate) member_id: String,
 }
 
-/// The names of `…/streams/{p}/groups/{g}/migrations/{id}` and of what lies below, checked.
+/// The parameters of `…/streams/{p}/groups/{g}/migrations/{id}`.
 pub(crate) struct MigrationPath {
-    /// The group.
     pub(crate) group: GroupKey,
-    /// The migration's id.
     pub(crate) resharding_id: String,
 }
 
-/// The names of `…/groups/{g}/shards/{i}/messages`, checked.
+/// The parameters of `…/streams/{p}/groups/{g}/shards/{i}`.
 pub(crate) struct ShardPath {
-    /// The group.
     pub(crate) group: GroupKey,
-    /// The shard.
     pub(crate) shard_index: u32,
 }
 
@@ -103,12 +97,10 @@ fn group(path: &str) -> Result<GroupKey, ApiError> {
     Ok(GroupKey::new(stream_prefix, consumer_group)?)
 }
 
-/// The names in the path of a heartbeat.
 fn member(path: &str) -> Result<MemberPath, ApiError> {
     member_of([0, 2, 4].map(|index| raw_segment(path, index)))
 }
 
-/// The same of the three segments as they were sent.
 pub(crate) fn member_of([stream, group, member]: [&str; 3]) -> Result<MemberPath, ApiError> {
     let group = GroupKey::new(decode("streamPrefix", stream)?, decode("consumerGroup", group)?)?;
     let member_id = decode("memberId", member)?;
@@ -136,7 +128,7 @@ fn shard(path: &str) -> Result<ShardPath, ApiError> {
     Ok(ShardPath { group, shard_index })
 }
 
-/// The segment at `index` behind `/coord/v1/streams/` or `/coord/v1/monitoring/streams/`, as it was sent.
+/// Returns the undecoded segment at `index` after `/coord/v1/[monitoring/]streams/`.
 fn raw_segment(path: &str, index: usize) -> &str {
     let mut segments = path.split('/').skip("/coord/v1".split('/').count());
     let first = segments.next().unwrap_or_default();
@@ -144,7 +136,7 @@ fn raw_segment(path: &str, index: usize) -> &str {
     segments.nth(skipped + index).unwrap_or_default()
 }
 
-/// Decodes one segment; `field` names it in the refusal.
+/// Percent-decodes one segment. `field` names it in errors.
 fn decode(field: &str, segment: &str) -> Result<String, ApiError> {
     if !segment.as_bytes().contains(&b'%') {
         return Ok(segment.to_owned());
@@ -155,7 +147,7 @@ fn decode(field: &str, segment: &str) -> Result<String, ApiError> {
         let digits = sequence.as_bytes().iter().take(2).filter(|byte| byte.is_ascii_hexdigit());
         if digits.count() != 2 {
             return Err(ApiError::invalid(format!(
-                "{field} in the path has a % at byte {at} that no two hexadecimal digits follow: write % as %25"
+                "{field} in the path has a % at byte {at} that is not followed by two hexadecimal digits; encode % as %25"
             )));
         }
         at += 1 + sequence.len();
@@ -163,7 +155,7 @@ fn decode(field: &str, segment: &str) -> Result<String, ApiError> {
     match percent_decode_str(segment).decode_utf8() {
         Ok(name) => Ok(name.into_owned()),
         Err(error) => Err(ApiError::invalid(format!(
-            "{field} in the path is not UTF-8 from byte {} on, once its percent-encoding is undone",
+            "{field} in the path is not UTF-8 from byte {} after percent-decoding",
             error.valid_up_to()
         ))),
     }
@@ -176,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_decoded_exactly_once() {
+    fn decodes_exactly_once() {
         for (segment, name) in [
             ("orders", "orders"),
             ("a%2Fb", "a/b"),
@@ -197,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_encoding_is_refused_with_field_and_place() {
+    fn reports_invalid_encoding() {
         for (segment, position) in [
             ("%", "byte 0"),
             ("a%", "byte 1"),
@@ -214,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_found_below_both_roots() {
+    fn extracts_from_admin_and_monitoring_paths() {
         let encoded = |name| utf8_percent_encode(name, NON_ALPHANUMERIC);
         for root in ["/coord/v1/streams", "/coord/v1/monitoring/streams", "/coord/v1/%6Donitoring/streams"] {
             let path = format!(

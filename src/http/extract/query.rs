@@ -1,4 +1,6 @@
-//! Query strings, read strictly: what a route does not know is refused, not ignored.
+//! Strict query string parsing.
+//!
+//! Unknown parameters are rejected: ignoring `?dryRun=true`, for example, would make a real change.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +11,11 @@ use crate::config::MASK;
 use crate::http::error::ApiError;
 use crate::http::routes;
 
-/// The longest piece of a query that a refusal repeats, in characters.
+/// Maximum length of client input in an error message.
 const MAX_ECHOED_CHARS: usize = 50;
-/// Rows of a page unless the query says otherwise.
+/// Default page size.
 pub(crate) const DEFAULT_LIMIT: usize = 100;
-/// Rows of a page at most.
+/// Maximum page size.
 pub(crate) const MAX_LIMIT: usize = 1000;
 
 /// The parameters of one request.
@@ -21,7 +23,7 @@ pub(crate) const MAX_LIMIT: usize = 1000;
 pub(crate) struct Query(BTreeMap<&'static str, String>);
 
 impl Query {
-    /// Reads the query of `request`, whose route says which parameters it knows.
+    /// Parses the query string against the parameters of the request's route.
     pub(crate) fn of(request: &HttpRequest) -> Result<Self, ApiError> {
         let is_secret = routes::name_of(request) == routes::LOGIN;
         Query::read(request.query_string(), routes::parameters_of(request), is_secret)
@@ -32,7 +34,7 @@ impl Query {
         Query::read(text, known, false)
     }
 
-    /// `is_secret`: nothing of it is repeated.
+    /// If `is_secret` is set, errors do not echo the input.
     fn read(text: &str, known: &[&'static str], is_secret: bool) -> Result<Self, ApiError> {
         let mut parameters = BTreeMap::new();
         for (name, value) in form_urlencoded::parse(text.as_bytes()) {
@@ -47,20 +49,17 @@ impl Query {
                 )));
             };
             if parameters.insert(name, value.into_owned()).is_some() {
-                return Err(ApiError::invalid(format!(
-                    "query parameter {name} is there twice: send it once"
-                )));
+                return Err(ApiError::invalid(format!("query parameter {name} was sent twice")));
             }
         }
         Ok(Query(parameters))
     }
 
-    /// A parameter's value, if it was sent.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
-    /// `limit`: 1 to 1000, 100 when it was not sent.
+    /// Returns the page size from the `limit` parameter.
     pub(crate) fn limit(&self) -> Result<usize, ApiError> {
         let Some(text) = self.get("limit") else { return Ok(DEFAULT_LIMIT) };
         let limit = parse_unsigned(text).filter(|limit| (1..=MAX_LIMIT).contains(limit));
@@ -69,15 +68,14 @@ impl Query {
     }
 }
 
-/// A number as digits alone; no sign, no space, no leading zero.
+/// Parses a decimal number without sign, whitespace or leading zeros.
 pub(crate) fn parse_unsigned<T: std::str::FromStr>(text: &str) -> Option<T> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     if is_plain { text.parse().ok() } else { None }
 }
 
-/// `INVALID_REQUEST` that names the parameter and says what belongs there.
 pub(crate) fn invalid_parameter(name: &str, text: &str, expected: &str) -> ApiError {
-    ApiError::invalid(format!("{name} is {:?}: it has to be {expected}", truncate(text)))
+    ApiError::invalid(format!("{name} is {:?}: expected {expected}", truncate(text)))
 }
 
 fn truncate(text: &str) -> String {
@@ -89,13 +87,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_known_is_taken_and_once() {
+    fn rejects_unknown_and_duplicate_parameters() {
         let query = Query::parse("from=%28&limit=5", &["from", "limit", "to"]).unwrap();
         assert_eq!((query.get("from"), query.get("to"), query.limit().unwrap()), (Some("("), None, 5));
         for (text, expected) in [
             ("x=1", "unknown query parameter \"x\": this route takes from, limit"),
             ("FROM=1", "unknown query parameter \"FROM\""),
-            ("from=1&from=1", "from is there twice"),
+            ("from=1&from=1", "from was sent twice"),
             ("&=", "unknown query parameter \"\""),
             ("%FF=1", "unknown query parameter"),
         ] {
@@ -109,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_whole_numbers_within_bounds() {
+    fn validates_limit() {
         let limit = |text: &str| Query::parse(text, &["limit"]).unwrap().limit().ok();
         assert_eq!((limit(""), limit("limit=1"), limit("limit=1000")), (Some(100), Some(1), Some(1000)));
         for text in ["", "0", "1001", "-1", "+5", "5.0", "1e2", " 5", "05", "all", "99999999999999999999999"]

@@ -1,8 +1,7 @@
-//! What serde accepts for a struct or an enum beyond JSON's obvious form, refused.
+//! A deserializer adapter that rejects serde's alternative encodings.
 //!
-//! A derived `Deserialize` also reads a struct from an array of its values in order, and a unit variant
-//! from an object with one key. A client that sends such a body made a mistake, and guessing what it meant
-//! would tie field order into the protocol.
+//! A derived `Deserialize` also accepts an array for a struct and a single-key object for a unit
+//! variant. Accepting those would make field order part of the protocol.
 
 use std::fmt;
 
@@ -53,7 +52,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for ObjectsOnly<D> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        // Skipping would never end at a depth: what is not understood has to be reasonable all the same.
+        // serde_json skips ignored values without applying its recursion limit.
         self.deserialize_any(visitor)
     }
 

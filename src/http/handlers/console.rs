@@ -1,4 +1,4 @@
-//! `GET /console` (protocol 8): the operators' console. Everybody may have the page; what it shows needs its role.
+//! Serves the web console's static files. They are public; the data they load is not.
 
 use actix_web::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderName, IF_NONE_MATCH, LOCATION,
@@ -8,7 +8,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use crate::console::{self, Asset};
 use crate::http::error::ApiError;
 
-/// The page shares no window with pages of other sites.
+/// Isolates the console's window from cross-origin pages.
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 
 /// `GET /console`.
@@ -20,14 +20,14 @@ pub(crate) async fn page(request: HttpRequest) -> HttpResponse {
 pub(crate) async fn asset(request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let name = request.match_info().get("asset").unwrap_or_default();
     if name.is_empty() {
-        // Links in the page count from `/console`.
+        // The page's links are relative to `/console`.
         return Ok(HttpResponse::PermanentRedirect().insert_header((LOCATION, "../console")).finish());
     }
     let asset = console::asset(name).ok_or_else(ApiError::no_route)?;
     Ok(serve_asset(&request, asset))
 }
 
-/// Browsers ask each time whether they have the newest: after an update of the daemon no page consists of old and new parts.
+/// Serves an asset with `no-cache`, so that browsers never mix files from two versions.
 fn serve_asset(request: &HttpRequest, asset: &Asset) -> HttpResponse {
     let etags = request.headers().get_all(IF_NONE_MATCH).filter_map(|value| value.to_str().ok());
     let is_cached = etags.flat_map(|value| value.split(',')).any(|etag| {

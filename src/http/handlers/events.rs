@@ -1,4 +1,4 @@
-//! `GET /monitoring/events` (protocol 8): changes of groups as server-sent events.
+//! `GET /monitoring/events`: group changes as server-sent events.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -22,14 +22,14 @@ use crate::services::events::{Event, Replay, Subscription};
 
 /// Query parameters.
 pub(crate) const PARAMETERS: &[&str] = &["stream", "group", "lastEventId"];
-/// Sent by browsers that come back.
+/// Sent by reconnecting clients.
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-/// How often something is sent, so that proxies keep the connection and we notice who has gone.
+/// Keeps proxies from closing an idle stream, and detects disconnected clients.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// How often it is looked whether this process ends.
+/// How often an idle stream checks for shutdown and token expiry.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What an event says.
+/// The `data` field of an event.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct EventData<'a> {
@@ -39,7 +39,6 @@ struct EventData<'a> {
     entry: &'a serde_json::Value,
 }
 
-/// Which groups somebody wants to hear of.
 struct Filter {
     stream: Option<String>,
     group: Option<String>,
@@ -52,8 +51,8 @@ impl Filter {
     }
 }
 
-/// The answer. It goes on until the client hangs up, falls too far behind, this process ends, or the token
-/// is over with which it came.
+/// Streams events until the client disconnects or lags, its token expires, or the server shuts
+/// down.
 pub(crate) async fn events(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
     let parameter = |name: &str| query.get(name).map(str::to_owned);
@@ -61,43 +60,36 @@ pub(crate) async fn events(request: HttpRequest, state: Data<AppState>) -> Resul
         Some(value) => Some(value.to_str().unwrap_or_default().to_owned()),
         None => parameter("lastEventId"),
     };
-    let after = match last.as_deref() {
-        None | Some("") => None,
-        Some(text) => Some(text.parse::<EntryId>().map_err(|_| {
-            invalid_parameter(
-                "Last-Event-ID",
-                text,
-                "the id of an event: milliseconds-sequence, e.g. 1700000000000-0",
-            )
-        })?),
-    };
+    let after =
+        match last.as_deref() {
+            None | Some("") => None,
+            Some(text) => Some(text.parse::<EntryId>().map_err(|_| {
+                invalid_parameter("Last-Event-ID", text, "an event ID such as 1700000000000-0")
+            })?),
+        };
     let filter = Filter { stream: parameter("stream"), group: parameter("group") };
     if state.coordinator.is_terminating() {
         return Err(CoordinatorError::terminating().into());
     }
     if request.method() == Method::HEAD {
-        // There is no end of it to wait for, and nobody who would notice that the client has gone.
+        // Without a body a disconnect would go unnoticed, so do not subscribe.
         return Ok(head().finish());
     }
-    // First the place among the listeners: what happens while the past is read is heard afterwards.
+    // Subscribe before replaying, so that no event falls between the two.
     let subscription = state.events.subscribe().ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::CoordinatorOverloaded,
-            "too many listen to events already: try another instance",
-        )
+        ApiError::new(ErrorCode::CoordinatorOverloaded, "too many event subscribers; try another instance")
     })?;
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_else(Caller::anonymous);
     let feed = Feed::new(state, caller, filter, subscription, after);
     let mut response = head().streaming(feed.into_stream());
     if request.version() < Version::HTTP_11 {
-        // It knows no chunks: the end of the connection is the end of the answer.
+        // HTTP/1.0 has no chunked encoding; the body ends when the connection closes.
         response.head_mut().no_chunking(true);
         response.head_mut().set_connection_type(ConnectionType::Close);
     }
     Ok(response)
 }
 
-/// The answer without its body.
 fn head() -> HttpResponseBuilder {
     let mut response = HttpResponse::Ok();
     response
@@ -107,24 +99,23 @@ fn head() -> HttpResponseBuilder {
     response
 }
 
-/// What is still to be read of the past.
 enum ReplayState {
-    /// After this event; nothing is read yet.
+    /// Not started; holds the client's last event ID.
     Pending(EntryId),
     Running(Replay),
     Done,
 }
 
-/// What is sent to one client.
+/// One client's stream: replayed events first, then live ones.
 struct Feed {
     state: Data<AppState>,
     caller: Caller,
     filter: Filter,
     subscription: Subscription,
     replay: ReplayState,
-    /// What was read of the past and not told yet.
+    /// Replayed events that are not sent yet.
     backlog: VecDeque<Event>,
-    /// The last event of each group that was told from the past: it may come again.
+    /// The last replayed ID per group, used to skip duplicates among the live events.
     replayed: HashMap<GroupKey, EntryId>,
     preamble_sent: bool,
     last_sent: tokio::time::Instant,
@@ -159,7 +150,7 @@ impl Feed {
     async fn next(&mut self) -> Option<Bytes> {
         if !self.preamble_sent {
             self.preamble_sent = true;
-            // Come back after two seconds.
+            // `retry` sets the client's reconnect delay in milliseconds.
             return Some(Bytes::from_static(b"retry: 2000\n: connected\n\n"));
         }
         loop {
@@ -172,12 +163,9 @@ impl Feed {
             }
             match self.next_replay_batch().await {
                 Ok(events) => self.backlog = events.into(),
-                // It comes back with the last event it has.
+                // The client reconnects with its last event ID.
                 Err(error) => {
-                    tracing::debug!(
-                        reason = error.message,
-                        "a client of events is let go: the past cannot be read"
-                    );
+                    tracing::debug!(reason = error.message, "event replay failed; disconnecting subscriber");
                     return None;
                 }
             }
@@ -194,21 +182,20 @@ impl Feed {
                     }
                 }
                 Ok(Err(RecvError::Lagged(missed))) => {
-                    tracing::info!(missed, "a client of events does not keep up and is let go");
+                    tracing::info!(missed, "disconnecting slow event subscriber");
                     self.subscription.lagged = true;
                     return None;
                 }
                 Ok(Err(RecvError::Closed)) => return None,
                 Err(_) if self.last_sent.elapsed() >= KEEP_ALIVE => {
                     self.last_sent = tokio::time::Instant::now();
-                    return Some(Bytes::from_static(b": still here\n\n"));
+                    return Some(Bytes::from_static(b": keep-alive\n\n"));
                 }
                 Err(_) => {}
             }
         }
     }
 
-    /// Some more of the past.
     async fn next_replay_batch(&mut self) -> Result<Vec<Event>, CoordinatorError> {
         let (events, coordinator) = (&self.state.events, &self.state.coordinator);
         let mut replay = match std::mem::replace(&mut self.replay, ReplayState::Done) {
@@ -225,7 +212,6 @@ impl Feed {
         Ok(read)
     }
 
-    /// This process ends, or the token is over.
     fn should_close(&self) -> bool {
         self.state.coordinator.is_terminating() || self.caller.is_expired()
     }
@@ -237,7 +223,7 @@ impl Feed {
             consumer_group: event.group.consumer_group(),
             entry: &event.entry.entry,
         };
-        // A history that somebody else has written to may hold something that is no object.
+        // Flattening fails if another program wrote a non-object entry to the history.
         let text = serde_json::to_string(&data).unwrap_or_else(|_| {
             serde_json::json!({
                 "streamPrefix": event.group.stream_prefix(),

@@ -1,5 +1,6 @@
-//! `GET /monitoring/grafana/…` (protocol 8): flat rows, as a JSON data source shows them in tables and lists. Each route takes
-//! `stream` and `group`, exact names; without them it shows everything.
+//! `GET /monitoring/grafana/…`: flat rows for Grafana's JSON data sources.
+//!
+//! The optional `stream` and `group` parameters filter by exact name.
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
@@ -17,12 +18,10 @@ use crate::http::error::ApiError;
 use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
 use crate::http::{AppState, json_response};
 
-/// Groups whose records one request looks into at most.
+/// Maximum number of groups whose metadata one request loads.
 const MAX_GROUPS: usize = 100;
 
-/// Query parameters of the routes about groups.
 pub(crate) const GROUP_PARAMETERS: &[&str] = &["stream", "group"];
-/// Query parameters of the messages.
 pub(crate) const MESSAGE_PARAMETERS: &[&str] = &["stream", "group", "shard", "limit"];
 
 #[derive(Serialize, ToSchema)]
@@ -51,14 +50,14 @@ pub(crate) struct FlatMemberRow {
     member_id: String,
     member_name: Option<String>,
     state: MemberState,
-    /// How the membership ended; `null`: it has not.
+    /// Why the member terminated; `null` while it is active.
     termination: Option<Termination>,
     member_epoch: u64,
-    /// What it may read.
+    /// Shards that the member may read.
     assigned_shards: usize,
-    /// What it should own and may not read yet.
+    /// Target shards that are not granted yet.
     pending_shards: usize,
-    /// What it has to give back.
+    /// Shards that the member must release.
     draining_shards: usize,
     last_heartbeat_at: Timestamp,
     lease_remaining_ms: i64,
@@ -91,13 +90,13 @@ pub(crate) struct FlatMessageRow {
     stream_prefix: String,
     shard_index: u32,
     id: EntryId,
-    /// The first half of the id, which is mostly the time of the record.
+    /// The millisecond part of the ID, normally the time of publishing.
     at: Timestamp,
-    /// Names and values as a JSON text.
+    /// Field names and values, as a JSON string.
     fields: String,
 }
 
-/// One entry of a list to choose from.
+/// One option of a dashboard variable.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct FlatChoice {
     text: String,
@@ -139,7 +138,7 @@ pub(crate) async fn group_options(
     Ok(choices(names))
 }
 
-/// `…/options/shards`: every shard that producers are told of.
+/// `…/options/shards`: every routed shard.
 pub(crate) async fn shard_options(
     request: HttpRequest,
     state: Data<AppState>,
@@ -205,7 +204,7 @@ pub(crate) async fn assignments(
     Ok(json_response(HttpResponse::Ok(), &found))
 }
 
-/// `…/messages`: the newest records of one shard.
+/// `…/messages`: the newest messages of one shard.
 pub(crate) async fn messages(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
     let required = |name: &str| {
@@ -232,7 +231,7 @@ pub(crate) async fn messages(request: HttpRequest, state: Data<AppState>) -> Res
     Ok(json_response(HttpResponse::Ok(), &found))
 }
 
-/// The groups that a request is about, by name.
+/// Returns the groups that match the request's filters.
 async fn selected_groups(request: &HttpRequest, state: &AppState) -> Result<Vec<GroupResponse>, ApiError> {
     let query = Query::of(request)?;
     let matches = |name: &str, value: &str| query.get(name).is_none_or(|filter| filter == value);
@@ -241,20 +240,20 @@ async fn selected_groups(request: &HttpRequest, state: &AppState) -> Result<Vec<
     Ok(groups)
 }
 
-/// The same, for what looks into each record.
+/// Returns the keys of the matching groups, failing if there are more than [`MAX_GROUPS`].
 async fn selected_keys(request: &HttpRequest, state: &AppState) -> Result<Vec<GroupKey>, ApiError> {
     let groups = selected_groups(request, state).await?;
     if groups.len() > MAX_GROUPS {
         let count = groups.len();
         return Err(ApiError::invalid(format!(
-            "{count} groups are meant, and at most {MAX_GROUPS} are looked into at once: send stream and group"
+            "{count} groups match, but the limit is {MAX_GROUPS}; filter by stream and group"
         )));
     }
     let key = |group: GroupResponse| GroupKey::new(group.stream_prefix, group.consumer_group).ok();
     Ok(groups.into_iter().filter_map(key).collect())
 }
 
-/// `None` for a group that has gone, or whose record cannot be read: `…/groups` shows it as unhealthy.
+/// Maps a deleted, missing or corrupt group to `None`. `…/groups` reports such problems.
 fn skip_unavailable<T>(found: Result<T, rsc_actors::CoordinatorError>) -> Result<Option<T>, ApiError> {
     match found {
         Ok(found) => Ok(Some(found)),

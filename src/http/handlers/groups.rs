@@ -1,5 +1,5 @@
-//! Streams and groups: create, read, delete (protocol 8). What the types of a body do not say is checked by
-//! the coordinator, for every way in.
+//! Handlers that create, read and delete groups and evict members. The coordinator validates field
+//! values.
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};

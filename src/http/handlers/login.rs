@@ -1,4 +1,4 @@
-//! `POST /auth/login` and `GET /monitoring/session` (protocol 8).
+//! Login and session handlers.
 
 use actix_web::web::Data;
 use actix_web::{HttpMessage, HttpRequest, HttpResponse};
@@ -19,9 +19,7 @@ pub(crate) async fn login(
 ) -> Result<HttpResponse, ApiError> {
     let auth = &state.auth;
     if !auth.is_enabled() {
-        return Err(ApiError::invalid(
-            "this coordinator runs with --insecure: it has no users, and nobody needs a token",
-        ));
+        return Err(ApiError::invalid("authentication is disabled (--insecure); no token is needed"));
     }
     let address = request.peer_addr().map(|address| address.ip().to_canonical());
     let caller = auth

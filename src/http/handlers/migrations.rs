@@ -1,4 +1,4 @@
-//! Changing the shard count, and what becomes of it (protocol 6, 8).
+//! Resharding handlers (protocol: "Resharding").
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};

@@ -1,5 +1,4 @@
-//! `/monitoring/…` (protocol 8): what people and dashboards read. Nothing here writes or takes a mutex; only `/health` tries the
-//! user's rights on a key of nobody.
+//! Read-only `/monitoring/…` handlers. None of them takes a group mutex.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,12 +19,10 @@ use crate::http::error::ApiError;
 use crate::http::extract::names::GroupPath;
 use crate::http::{AppState, json_response};
 
-/// How long `/health` waits for the list of groups at most.
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long for what the store has just said.
 const STORE_ERROR_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// `/monitoring/health`.
+/// The response of `/monitoring/health`.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Health {
@@ -35,26 +32,26 @@ pub(crate) struct Health {
     reason: Option<String>,
     instance_id: String,
     version: &'static str,
-    /// Milliseconds since this process began to serve.
+    /// Milliseconds since the server started.
     uptime_ms: u64,
     store: StoreHealth,
-    /// Groups in the index that have a record; `null` while the store does not answer.
+    /// Number of indexed groups that have metadata; `null` while the store is unavailable.
     group_count: Option<usize>,
-    /// Groups that take no heartbeats until a person repairs something.
+    /// Groups that reject heartbeats until an operator repairs them.
     unhealthy_groups: Vec<UnhealthyGroup>,
-    /// Metadata keys of the index without a record.
+    /// Metadata keys that are in the index but do not exist.
     missing: Vec<String>,
-    /// Groups of this instance whose last commits fewer than `redis.wait-replicas` replicas have: nobody starts a shard
-    /// of theirs until they do.
+    /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have
+    /// acknowledged them.
     unreplicated_groups: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 enum HealthStatus {
-    /// The store answers and every group is healthy.
+    /// The store is available and every group is healthy.
     Up,
-    /// The store does not answer, or a group needs a person.
+    /// The store is unavailable, or a group needs repair.
     Degraded,
     /// This instance is shutting down.
     Terminating,
@@ -65,7 +62,7 @@ enum HealthStatus {
 struct StoreHealth {
     kind: &'static str,
     reachable: bool,
-    /// With what it refuses everybody's writes, and what to do, as far as that is known.
+    /// Why the store rejects all writes, if it does.
     #[serde(skip_serializing_if = "Option::is_none")]
     no_writes: Option<String>,
 }
@@ -79,12 +76,11 @@ struct UnhealthyGroup {
     message: Option<String>,
 }
 
-/// `GET /monitoring/health`: always 200; whether work can be taken is what `/readyz` says.
+/// `GET /monitoring/health`. Always returns 200; use `/readyz` for readiness.
 pub(crate) async fn health(state: Data<AppState>) -> HttpResponse {
     json_response(HttpResponse::Ok(), &check_health(&state).await)
 }
 
-/// Whether something is wrong, for metrics.
 pub(crate) async fn is_degraded(state: &AppState) -> bool {
     check_health(state).await.status == HealthStatus::Degraded
 }
@@ -103,7 +99,7 @@ async fn check_health(state: &AppState) -> Health {
         .flat_map(|list| &list.groups)
         .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
         .collect();
-    // Nobody is asked who does not answer.
+    // Probe permissions only if Redis responds.
     let said = coordinator.store_error();
     let said = tokio::time::timeout(STORE_ERROR_TIMEOUT, said).await.unwrap_or_default();
     let can_probe = ready.is_ok() || matches!(said, Some(StoreError::Rejected(_)));
@@ -112,7 +108,7 @@ async fn check_health(state: &AppState) -> Health {
         Some(AccessProblem { message: said, is_current: true }) => (Some(said), None),
         before => (None, before.map(|lacking| lacking.message)),
     };
-    // What is there instead of the configured Redis explains why nothing comes of it, in the words of the start.
+    // The store's own error is more specific than the failed requests that it causes.
     let said = said.map(|error| error.to_string());
     let (group_count, unhealthy_groups, missing, problem) = match groups {
         Ok(list) => {
@@ -122,7 +118,7 @@ async fn check_health(state: &AppState) -> Health {
             let problem = match (unhealthy.len(), list.missing.len()) {
                 (0, 0) => None,
                 (unhealthy, missing) => {
-                    Some(format!("unhealthy groups: {unhealthy}; in the index without a record: {missing}"))
+                    Some(format!("unhealthy groups: {unhealthy}; groups with missing metadata: {missing}"))
                 }
             };
             (Some(count), unhealthy, list.missing, problem)
@@ -136,13 +132,12 @@ async fn check_health(state: &AppState) -> Health {
     let problem = problem.or_else(|| {
         (unreplicated_groups > 0).then(|| {
             format!(
-                "the last commits of {} are on fewer than redis.wait-replicas replicas: nobody \
-                 starts a shard there until they are; bring the replicas back",
+                "grants are withheld for {}: fewer than redis.wait-replicas replicas have acknowledged the latest commits; restore the replicas",
                 rsc_protocol::pluralize(u64::try_from(unreplicated_groups).unwrap_or(u64::MAX), "group")
             )
         })
     });
-    // Groups that are not healthy for want of writes do not say why.
+    // Prefer the root cause over the unhealthy groups that result from it.
     let problem = lacking_now.or_else(|| coordinator.recent_write_error()).or(problem);
     let (status, reason) = if coordinator.is_terminating() {
         (HealthStatus::Terminating, Some("this instance is shutting down".to_owned()))
@@ -180,24 +175,24 @@ fn unhealthy(group: GroupResponse) -> UnhealthyGroup {
     }
 }
 
-/// `/monitoring/compatibility`: what this coordinator speaks, stores and allows.
+/// Versions and limits supported by this coordinator.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Compatibility {
     version: &'static str,
-    /// What heartbeats may say.
+    /// Accepted values of a heartbeat's `protocolVersion`.
     protocol_versions: [i64; 1],
-    /// `schemaVersion` of the records it writes; others are refused.
+    /// The only supported `schemaVersion` of group metadata.
     schema_version: u64,
-    /// The highest `layoutVersion` of the records it reads and writes.
+    /// The highest supported `layoutVersion` of group metadata.
     layout_version: u64,
     /// Hash by which producers choose a shard.
     hash: &'static str,
-    /// Whether a heartbeat may wait for news (protocol 4.5).
+    /// Whether heartbeats support long polling.
     waiting_heartbeats: bool,
-    /// Shards of a stream that is created without a number.
+    /// Shard count for create requests that omit it.
     default_shard_count: u32,
-    /// Shards that a stream may have at most.
+    /// Maximum shard count of a stream.
     max_shard_count: u32,
 }
 

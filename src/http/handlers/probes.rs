@@ -1,4 +1,4 @@
-//! `/livez`, `/readyz`, `/metrics`: for whatever runs and watches the process.
+//! Handlers for `/livez`, `/readyz` and `/metrics`.
 
 use std::time::Duration;
 
@@ -12,10 +12,9 @@ use utoipa::ToSchema;
 use crate::http::error::ApiError;
 use crate::http::{AppState, json_response};
 
-/// How long `/readyz` waits for the store at most.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a probe that succeeds is told.
+/// The body of a successful probe.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct Up {
     status: Word,
@@ -29,31 +28,32 @@ enum Word {
 
 const UP: Up = Up { status: Word::Up };
 
-/// The process is alive. Asks nobody: a store that hangs is no reason to be killed.
+/// `GET /livez`. Does not check the store: restarting the process would not fix it.
 pub(crate) async fn livez() -> HttpResponse {
     json_response(HttpResponse::Ok(), &UP)
 }
 
-/// Work can be taken: not terminating, and the store answers (protocol 8). A Redis that answers and refuses writes leaves it
-/// so: it refuses them of every instance, other masters may not, and a load balancer without instances would hide the reason
-/// that refused requests and `/monitoring/health` give (ADR 0016).
+/// `GET /readyz`.
+///
+/// The instance stays ready if Redis is reachable but rejects writes. All instances are affected
+/// equally, and removing them from the load balancer would hide the error from clients (ADR 0016).
 pub(crate) async fn readyz(state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     check_ready(&state).await?;
     Ok(json_response(HttpResponse::Ok(), &UP))
 }
 
-/// Why no work can be taken, within [`READY_TIMEOUT`].
+/// Checks that the store is reachable and the server is not shutting down.
 pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
     match tokio::time::timeout(READY_TIMEOUT, state.coordinator.ready()).await {
         Ok(ready) => Ok(ready?),
         Err(_) => Err(ApiError::new(
             ErrorCode::RedisUnavailable,
-            format!("the store did not answer within {} s", READY_TIMEOUT.as_secs()),
+            format!("the store did not respond within {} s", READY_TIMEOUT.as_secs()),
         )),
     }
 }
 
-/// Everything counted in this process, and what all groups are like, as Prometheus reads it.
+/// `GET /metrics`.
 pub(crate) async fn metrics(state: Data<AppState>) -> HttpResponse {
     let degraded = async {
         let is_degraded = state.group_metrics.is_degraded(super::monitoring::is_degraded(&state)).await;

@@ -1,4 +1,4 @@
-//! `GET …/producer-routing` (protocol 7).
+//! `GET …/producer-routing` (protocol: "Producer routing").
 
 use actix_web::http::header::{CACHE_CONTROL, ETAG, EntityTag, Header, HeaderValue, IfNoneMatch};
 use actix_web::web::Data;
@@ -10,8 +10,10 @@ use crate::http::AppState;
 use crate::http::error::ApiError;
 use crate::http::extract::names::GroupPath;
 
-/// Routing, or 304 for a caller that has it. Both say what was in the store after the request came: whoever
-/// is told "not modified" goes on for another lease.
+/// Returns the routing, or 304 if the caller's copy is current.
+///
+/// Both require a fresh read from the store, because a 304 also renews the producer's routing
+/// lease.
 pub(crate) async fn read(
     request: HttpRequest,
     GroupPath(group): GroupPath,
@@ -22,12 +24,12 @@ pub(crate) async fn read(
     let mut response =
         if matches_if_none_match(&request, &tag) { HttpResponse::NotModified() } else { HttpResponse::Ok() };
     response.insert_header((ETAG, tag.to_string()));
-    // A cache in between may keep it, but has to ask each time.
+    // Intermediate caches must revalidate every request.
     response.insert_header((CACHE_CONTROL, HeaderValue::from_static("no-cache")));
     Ok(if matches_if_none_match(&request, &tag) { response.finish() } else { response.json(&routing) })
 }
 
-/// Changes exactly when the body does: everything else in it follows from the path and these four.
+/// Builds an ETag from the four values that, together with the path, determine the body.
 fn entity_tag(routing: &ProducerRouting) -> EntityTag {
     let token = utf8_percent_encode(&routing.metadata_token, NON_ALPHANUMERIC);
     EntityTag::new_strong(format!(
@@ -36,7 +38,7 @@ fn entity_tag(routing: &ProducerRouting) -> EntityTag {
     ))
 }
 
-/// Whether the caller names this tag, or any. What it names and we cannot read is not ours.
+/// A malformed header counts as no match.
 fn matches_if_none_match(request: &HttpRequest, tag: &EntityTag) -> bool {
     match IfNoneMatch::parse(request) {
         Ok(IfNoneMatch::Any) => true,
@@ -58,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tag_moves_with_everything_the_body_says() {
+    fn etag_changes_with_body() {
         let tag = entity_tag(&routing(3, 7, "tok", 30_000));
         assert_eq!(tag, entity_tag(&routing(3, 7, "tok", 30_000)));
         for other in [
@@ -73,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn any_token_gives_a_tag_that_a_header_can_carry() {
+    fn etag_is_valid_for_any_token() {
         for token in ["a\"b", "주문", "a, b", "W/\"x\""] {
             let tag = entity_tag(&routing(3, 7, token, 1));
             let request =
@@ -83,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn if_none_match_as_clients_and_proxies_write_it() {
+    fn parses_if_none_match_variants() {
         let tag = entity_tag(&routing(3, 7, "tok", 1));
         let named = |values: &[String]| {
             let mut request = TestRequest::default();

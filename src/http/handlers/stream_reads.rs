@@ -1,4 +1,4 @@
-//! `GET …/offsets`, `/consumption`, `/shards/{i}/messages`, `/history` (protocol 8): reads of Redis streams.
+//! Handlers that read Redis streams: offsets, consumption, messages and history.
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
@@ -26,7 +26,7 @@ pub(crate) async fn consumption(
     Ok(json_response(HttpResponse::Ok(), &state.coordinator.consumption(&group).await?))
 }
 
-/// `GET …/shards/{i}/messages`: a page of records, or the one with `id`.
+/// `GET …/shards/{i}/messages`: a page of messages, or a single one by `id`.
 pub(crate) async fn messages(
     request: HttpRequest,
     ShardPath { group, shard_index }: ShardPath,
@@ -54,9 +54,7 @@ fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiE
         if let Some(other) =
             ["from", "to", "limit", "order"].into_iter().find(|name| query.get(name).is_some())
         {
-            return Err(ApiError::invalid(format!(
-                "id names one record, {other} a range: send one of the two"
-            )));
+            return Err(ApiError::invalid(format!("id cannot be combined with {other}")));
         }
         let order = RecordOrder::Asc;
         return Ok(MessagesQuery { shard_index, lowest: id, highest: id, order, limit: 1 });
@@ -71,16 +69,14 @@ fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiE
     let (lowest, highest) =
         match (lowest.unwrap_or(Some(EntryId::MIN)), highest.unwrap_or(Some(EntryId::MAX))) {
             (Some(lowest), Some(highest)) => (lowest, highest),
-            // Behind the last id, or before the first one, there is nothing.
+            // An exclusive bound at the end of the ID space gives an empty range.
             _ => (EntryId::MAX, EntryId::MIN),
         };
     Ok(MessagesQuery { shard_index, lowest, highest, order, limit: query.limit()? })
 }
 
 fn parse_id(name: &str, text: &str) -> Result<EntryId, ApiError> {
-    text.parse().map_err(|_| {
-        invalid_parameter(name, text, "a record id: milliseconds-sequence, e.g. 1700000000000-0")
-    })
+    text.parse().map_err(|_| invalid_parameter(name, text, "a stream entry ID such as 1700000000000-0"))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,8 +85,9 @@ enum Side {
     Highest,
 }
 
-/// One end of a range: an id, `(` and an id without that one, or milliseconds alone, which stand for all their
-/// records. `None`: nothing can be on this side of it.
+/// Parses `<id>`, `(<id>` (exclusive) or `<milliseconds>` into an inclusive bound.
+///
+/// Returns `None` if the bound excludes every ID.
 fn bound(name: &str, text: &str, side: Side) -> Result<Option<EntryId>, ApiError> {
     if let Some(id) = text.strip_prefix('(').and_then(|text| text.parse::<EntryId>().ok()) {
         return Ok(match side {
@@ -102,8 +99,7 @@ fn bound(name: &str, text: &str, side: Side) -> Result<Option<EntryId>, ApiError
         let sequence = if side == Side::Lowest { 0 } else { u64::MAX };
         return Ok(Some(EntryId { milliseconds, sequence }));
     }
-    let expected =
-        "a record id (milliseconds-sequence), with ( before it to leave that one out, or milliseconds";
+    let expected = "a message ID, ( plus an ID for an exclusive bound, or milliseconds";
     text.parse().map(Some).map_err(|_| invalid_parameter(name, text, expected))
 }
 
@@ -116,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_inclusive_exclusive_or_whole_milliseconds() {
+    fn parses_range_bounds() {
         for (text, lowest, highest) in [
             ("5-3", Some("5-3"), Some("5-3")),
             ("(5-3", Some("5-4"), Some("5-2")),

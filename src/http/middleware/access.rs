@@ -1,4 +1,4 @@
-//! Who may call which route (protocol 8), asked before anything else of a request is looked at.
+//! Authenticates, authorizes and rate-limits requests (protocol: "HTTP API").
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,23 +12,23 @@ use crate::auth::{AuthError, Authenticator, Caller, Permission, ceil_seconds};
 use crate::http::AppState;
 use crate::http::error::ApiError;
 
-/// What a route is, as far as rights go.
+/// The access policy of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// For everybody: probes, the login, documents without data.
+    /// No authentication: probes, login and static documents.
     Public,
-    /// What a scraper reads: needs READ where `security.metrics-require-auth` is set.
+    /// Requires read permission if `security.metrics-require-auth` is set.
     Scrape,
-    /// Reading needs READ, everything else WRITE.
+    /// `GET` and `HEAD` require read permission; other methods require write permission.
     Data,
-    /// Heartbeats: need MEMBER where `security.authenticate-member-api` is set.
+    /// Requires the member permission if `security.authenticate-member-api` is set.
     Member,
-    /// Producer routing: as heartbeats, and READ will do too.
+    /// Like `Member`, but read permission is also sufficient.
     Routing,
 }
 
 impl Access {
-    /// What a request needs; `None`: nothing.
+    /// Returns the permission that a request needs, if any.
     fn required_permission(self, method: &Method, auth: &Authenticator) -> Option<Permission> {
         if !auth.is_enabled() {
             return None;
@@ -43,7 +43,7 @@ impl Access {
         }
     }
 
-    /// Whether a request changes something that an operator answers for: it is limited and audited.
+    /// Whether the request is an administrative change, which is rate-limited and audited.
     pub(crate) fn is_mutation(self, method: &Method) -> bool {
         self == Access::Data && !is_read(method)
     }
@@ -53,13 +53,14 @@ fn is_read(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD)
 }
 
-/// Where a request comes from, as limits and the audit trail know it. What a proxy says of its clients is not believed: anybody
-/// could say it.
+/// Returns the peer's IP address. Forwarding headers are ignored because clients can forge them.
 pub(crate) fn peer_ip(request: &ServiceRequest) -> Option<IpAddr> {
     request.peer_addr().map(|address| address.ip().to_canonical())
 }
 
-/// Lets a request in, or says why not. Whoever need not say who they are is [`Caller::anonymous`], whatever they send.
+/// Applies a route's access policy and returns the caller.
+///
+/// If the route needs no permission, credentials are ignored and the caller is anonymous.
 pub(crate) async fn authorize(
     access: Access,
     request: &ServiceRequest,
@@ -91,7 +92,7 @@ pub(crate) async fn authorize(
     if is_mutation && let Err(limited) = auth.record_mutation(&caller, address) {
         let limit = auth.mutation_limit();
         let message = format!(
-            "more than {limit} mutations within a minute (security.rate-limit.mutations-per-minute): nothing was changed"
+            "more than {limit} mutations within a minute (security.rate-limit.mutations-per-minute); nothing was changed"
         );
         let error = ApiError::rate_limited(message, ceil_seconds(limited.retry_after));
         return Err(Denied { caller, error, should_audit: limited.is_first });
@@ -99,17 +100,18 @@ pub(crate) async fn authorize(
     Ok(caller)
 }
 
-/// A request that was not let in.
+/// A request rejected by [`authorize`].
 pub(crate) struct Denied {
-    /// As far as that is known.
+    /// Anonymous if authentication failed.
     pub(crate) caller: Caller,
     pub(crate) error: ApiError,
-    /// Whether the audit trail is told: of a flood of the same some are enough.
+    /// False for repeated denials, which would flood the audit log.
     pub(crate) should_audit: bool,
 }
 
-/// Pages of other sites may not change anything through a browser that can reach us, or has logged in here: they cannot hide
-/// where they come from. Without users a site that calls itself by our address is not believed either (DNS rebinding).
+/// Rejects cross-site mutations from browsers (CSRF).
+///
+/// Without authentication the origin must also be a loopback address, to prevent DNS rebinding.
 fn check_origin(request: &ServiceRequest, auth: &Authenticator) -> Result<(), ApiError> {
     let header =
         |name: HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
@@ -121,7 +123,7 @@ fn check_origin(request: &ServiceRequest, auth: &Authenticator) -> Result<(), Ap
     }
     Err(ApiError::new(
         ErrorCode::Forbidden,
-        "a page of another site sent this (Origin): changes are accepted from programs, and from pages of this address",
+        "cross-origin request rejected: the Origin header does not match this server",
     ))
 }
 
@@ -143,16 +145,15 @@ async fn authenticate(
     let mut headers = request.headers().get_all(AUTHORIZATION);
     let Some(authorization) = headers.next() else {
         return Err(ApiError::unauthorized(
-            "this needs a user: send Authorization: Bearer <token from POST /coord/v1/auth/login>, or Basic",
+            "authentication required; send a bearer token from POST /coord/v1/auth/login, or Basic credentials",
         ));
     };
     if headers.next().is_some() {
-        return Err(ApiError::unauthorized("the header Authorization is there twice: send it once"));
+        return Err(ApiError::unauthorized("the Authorization header was sent twice"));
     }
     auth.authenticate(authorization.as_bytes(), address).await.map_err(|error| auth_error(error, auth))
 }
 
-/// The answer to somebody who has not proven who they are.
 pub(crate) fn auth_error(error: AuthError, auth: &Authenticator) -> ApiError {
     match error {
         AuthError::Unknown(what) => ApiError::unauthorized(what),
@@ -174,7 +175,7 @@ fn forbidden(caller: &Caller, permission: Permission) -> ApiError {
     let user = caller.user.as_deref().unwrap_or_default();
     let roles: Vec<_> = caller.roles.iter().map(|role| role.name()).collect();
     let message = format!(
-        "user {user:?} has {}, and this needs one of {} (security.users)",
+        "user {user:?} has {}, but this operation requires one of {} (security.users)",
         roles.join(", "),
         permission.roles()
     );

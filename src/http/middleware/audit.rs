@@ -1,4 +1,4 @@
-//! Around every mutation: what the audit trail is told of it (protocol 8), and the route that reads the trail.
+//! Builds the audit entry for a mutation (protocol: "HTTP API").
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -24,13 +24,12 @@ use crate::http::extract::query::{Query, invalid_parameter};
 use crate::http::{AppState, json_response};
 use crate::services::audit::AuditLog;
 
-/// Longest text of a request that is taken over, characters.
+/// Client-supplied text is truncated to this length.
 const MAX_TEXT_CHARS: usize = 1_024;
 
-/// Actions that can be tried.
 const DRY_RUN_ACTIONS: &[&str] = &["scale_stream", "scale_group"];
 
-/// What handlers and extractors say about a mutation, kept in the request's extensions.
+/// A request extension through which extractors and handlers add details to the audit entry.
 #[derive(Clone, Default)]
 pub(crate) struct AuditContext(Rc<RefCell<AuditDetails>>);
 
@@ -43,7 +42,7 @@ struct AuditDetails {
     after: Option<Value>,
 }
 
-/// What a body says about itself, whatever else is in it.
+/// The audited fields of a request body, extracted even if the rest is invalid.
 #[derive(Default)]
 struct BodyFields {
     requested_by: Value,
@@ -52,18 +51,18 @@ struct BodyFields {
 }
 
 impl AuditContext {
-    /// The notes of a request; `None`: it is not audited.
+    /// Returns the request's context, or `None` if the request is not audited.
     pub(crate) fn of(request: &HttpRequest) -> Option<AuditContext> {
         request.extensions().get::<AuditContext>().cloned()
     }
 
-    /// The body that was sent.
     pub(crate) fn record_body(&self, body: &[u8]) {
         let hash = digest::digest(&digest::SHA256, body);
         let hash = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         let mut details = self.0.borrow_mut();
         details.body_sha256 = Some(hash);
-        // Through a map, in which of two fields of one name the last one stands: nobody hides what they say by saying it twice.
+        // Parse into a map: a struct would fail on duplicate keys, letting a caller hide the
+        // fields.
         let fields: Option<serde_json::Map<String, Value>> = serde_json::from_slice(body).ok();
         let mut fields = fields.unwrap_or_default();
         let mut take = |name: &str| fields.remove(name).unwrap_or_default();
@@ -71,19 +70,17 @@ impl AuditContext {
             BodyFields { requested_by: take("requestedBy"), reason: take("reason"), dry_run: take("dryRun") };
     }
 
-    /// Refuses to be only asked what would happen where that cannot be answered: it would happen.
+    /// Rejects `dryRun` for actions that would ignore it and make a real change.
     pub(crate) fn check_dry_run(&self) -> Result<(), ApiError> {
         let details = self.0.borrow();
         if details.supports_dry_run || matches!(details.fields.dry_run, Value::Null | Value::Bool(false)) {
             return Ok(());
         }
-        Err(ApiError::invalid(
-            "dryRun is not known here, and this would really be done: leave it out; only scale can be tried",
-        ))
+        Err(ApiError::invalid("dryRun is only supported by scale requests; nothing was changed"))
     }
 }
 
-/// Tells the trail what was changed.
+/// Adds the state before and after a change to the request's audit entry.
 pub(crate) fn record_change(request: &HttpRequest, before: impl Serialize, after: impl Serialize) {
     let Some(context) = AuditContext::of(request) else { return };
     let value = |value: Result<Value, _>| value.ok().filter(|value| !value.is_null());
@@ -92,7 +89,7 @@ pub(crate) fn record_change(request: &HttpRequest, before: impl Serialize, after
     details.after = value(serde_json::to_value(after));
 }
 
-/// An entry in the making. When it is dropped without an answer (the process ends, a handler panicked), the trail is told that.
+/// A pending audit entry. If dropped unfinished (shutdown or panic), it is written as `UNANSWERED`.
 pub(crate) struct AuditGuard {
     state: Data<AppState>,
     context: AuditContext,
@@ -100,7 +97,7 @@ pub(crate) struct AuditGuard {
 }
 
 impl AuditGuard {
-    /// Before the handler runs.
+    /// Starts an entry and attaches its [`AuditContext`] to the request.
     pub(crate) fn start(
         action: &str,
         request: &ServiceRequest,
@@ -135,13 +132,12 @@ impl AuditGuard {
         AuditGuard { state: state.clone(), context, entry: Some(entry) }
     }
 
-    /// The handler has answered.
     pub(crate) async fn finish_with_response<B: MessageBody>(mut self, response: &ServiceResponse<B>) {
         let error = response.response().extensions().get::<ErrorInfo>().cloned();
         self.finish(response.status(), error).await;
     }
 
-    /// It did not come to the handler.
+    /// Finishes the entry of a request that was rejected before its handler ran.
     pub(crate) async fn finish_with_error(mut self, error: &ApiError) {
         self.finish(error.status(), Some(error.info())).await;
     }
@@ -161,7 +157,7 @@ impl AuditGuard {
             entry.message = Some(error.message);
         }
         if status == StatusCode::SERVICE_UNAVAILABLE {
-            // Whoever was refused because Redis is silent does not wait for it once more.
+            // Redis is probably unavailable, so do not make the caller wait for a second timeout.
             let (state, text) = (self.state.clone(), AuditLog::log(&entry));
             actix_rt::spawn(async move { state.audit.persist(entry, text).await });
             return;
@@ -186,7 +182,7 @@ impl AuditGuard {
 impl Drop for AuditGuard {
     fn drop(&mut self) {
         let Some(entry) = self.take_entry() else { return };
-        // The log first: there may be no time for anything else.
+        // Log first: the process may exit before the task runs.
         let (state, text) = (self.state.clone(), AuditLog::log(&entry));
         actix_rt::spawn(async move { state.audit.persist(entry, text).await });
     }
@@ -219,17 +215,14 @@ pub(crate) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<
     let query = Query::of(&request)?;
     let before = match query.get("before") {
         None => None,
-        Some(text) => Some(text.parse().map_err(|_| {
-            invalid_parameter(
-                "before",
-                text,
-                "the id of an entry: milliseconds-sequence, e.g. 1700000000000-0",
-            )
-        })?),
+        Some(text) => Some(
+            text.parse()
+                .map_err(|_| invalid_parameter("before", text, "an entry ID such as 1700000000000-0"))?,
+        ),
     };
     let page = state.audit.read(before, query.limit()?).await;
     let page = page.map_err(|error| {
-        ApiError::new(ErrorCode::RedisUnavailable, format!("the audit trail cannot be read: {error}"))
+        ApiError::new(ErrorCode::RedisUnavailable, format!("failed to read the audit log: {error}"))
     })?;
     Ok(json_response(HttpResponse::Ok(), &page))
 }

@@ -1,4 +1,4 @@
-//! What happens around every request: its id, one log line, metrics, and a net under panics.
+//! The outermost middleware: request ID, tracing, logging, metrics and panic recovery.
 
 use std::any::Any;
 use std::fmt;
@@ -26,10 +26,9 @@ use crate::http::handlers::heartbeat::LongPoll;
 use crate::http::routes;
 use crate::telemetry::{panic, traces};
 
-/// The longest path in a log line, in characters.
 const MAX_LOGGED_PATH_CHARS: usize = 1024;
 
-/// The middleware. Runs outermost, so that nothing is answered without a request id.
+/// Wraps the whole application, so that every response has a request ID.
 pub(crate) async fn observe(
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
@@ -43,7 +42,7 @@ pub(crate) async fn observe(
         started: Instant::now(),
     };
     let _in_flight = InFlight::start();
-    // The call is made inside the guarded future: a handler may panic before it first waits.
+    // Call the service inside the guarded future, because it may panic before its first await.
     let call = async {
         let state = heartbeat::is_one(&request).then(|| request.app_data::<Data<AppState>>().cloned());
         if let Some(Some(state)) = state {
@@ -63,7 +62,7 @@ pub(crate) async fn observe(
     }
 }
 
-/// What every heartbeat counts, looked up once.
+/// Cached handles for the metrics that every heartbeat updates.
 struct HeartbeatMetrics {
     in_flight: Gauge,
     heartbeats: Counter,
@@ -87,7 +86,7 @@ fn seconds(route: &'static str) -> Histogram {
     metrics::histogram!("rsc_http_request_seconds", "route" => route)
 }
 
-/// Counts a request until it is answered or its client has gone.
+/// Counts a request as in flight until dropped.
 struct InFlight;
 
 impl InFlight {
@@ -127,7 +126,7 @@ impl RequestObserver {
         let renderable = route != routes::HEARTBEAT || response.status() != StatusCode::OK;
         security_headers::add(response.headers_mut(), is_https, renderable);
         if is_terminating {
-            // Sends clients that keep their connection to another instance.
+            // Move keep-alive clients to another instance.
             response.response_mut().head_mut().set_connection_type(ConnectionType::Close);
         }
         self.record(route, response.status(), error.as_ref());
@@ -186,7 +185,7 @@ impl RequestObserver {
         let error_code = error.map(|error| error.code.as_str());
         let reason = error.map(|error| error.message.as_str());
         let duration_ms = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX) as f64 / 1000.0;
-        // The level of an event must be known when the program is built.
+        // `tracing` requires a constant level.
         macro_rules! line {
             ($level:expr) => {
                 tracing::event!(
@@ -218,7 +217,7 @@ fn is_mutation(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
 }
 
-/// The method as a label: a client can make up methods without end.
+/// Returns a bounded label value, because clients can send arbitrary methods.
 fn method_label(method: &Method) -> &'static str {
     match *method {
         Method::GET => "GET",
@@ -230,12 +229,12 @@ fn method_label(method: &Method) -> &'static str {
 }
 
 fn internal_error_body(request_id: &str) -> BoxBody {
-    let message = format!("internal error: the coordinator's log tells more under request id {request_id}");
+    let message = format!("internal error; see the coordinator's log for request ID {request_id}");
     let body = ErrorBody::new(ErrorCode::InternalError, message);
     BoxBody::new(serde_json::to_string(&body).unwrap_or_default())
 }
 
-/// A handler panicked. The answer says which request it was and nothing else.
+/// The error for a handler panic. Its response reveals only the request ID.
 #[derive(Debug)]
 struct Panicked {
     request_id: String,

@@ -1,18 +1,15 @@
-//! `X-Request-Id`: the caller's, or one made up here (protocol 8).
+//! Accepts or generates the `X-Request-Id` header.
 
 use actix_web::http::header::{HeaderMap, HeaderName, HeaderValue};
 
-/// Echoed on every answer.
 pub(crate) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// The id of a request, kept in its extensions.
+/// A request extension that holds the request ID.
 pub(crate) struct RequestId(pub(crate) String);
 
-/// The longest id that is taken over, in characters.
 const MAX_LENGTH: usize = 128;
 
-/// The id of the request with these headers: the one it carries if that is 1 to 128 visible ASCII
-/// characters, which are safe in a header and in a log line; else a random one.
+/// Returns the caller's request ID if it is safe for headers and logs, or else a random UUID.
 pub(crate) fn request_id(headers: &HeaderMap) -> String {
     let given = headers.get(&X_REQUEST_ID).and_then(|value| value.to_str().ok());
     match given {
@@ -25,7 +22,6 @@ pub(crate) fn request_id(headers: &HeaderMap) -> String {
     }
 }
 
-/// The header's value for an id made by [`request_id`].
 pub(crate) fn header_value(id: &str) -> Option<HeaderValue> {
     HeaderValue::from_str(id).ok()
 }
@@ -41,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_over_visible_ascii_only() {
+    fn accepts_only_visible_ascii() {
         let longest = "x".repeat(128);
         for id in ["a", "req-1/2;{}\"", &longest] {
             assert_eq!(id_for(id.as_bytes()), id);

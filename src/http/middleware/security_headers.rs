@@ -1,12 +1,14 @@
-//! Headers that keep browsers from doing more with an answer than it is meant for (protocol 8).
+//! Browser security headers.
 
 use actix_web::http::header::{
     CONTENT_SECURITY_POLICY, HeaderMap, HeaderValue, REFERRER_POLICY, STRICT_TRANSPORT_SECURITY,
     X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
 };
 
-/// Adds them. What an answer says itself (a page with scripts of its own) stays. `may_be_shown`: a browser can be made to show it as a page;
-/// not so the answer to a JSON `POST` that was accepted, which no form and no link can send.
+/// Adds the headers, keeping any policy that the handler has set.
+///
+/// `renderable` is false if a browser cannot be made to display the response as a page. That holds
+/// for a successful JSON `POST`, which no link or form can send.
 pub(crate) fn add(headers: &mut HeaderMap, is_https: bool, renderable: bool) {
     headers.insert(X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
     if is_https {

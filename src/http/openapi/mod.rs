@@ -1,4 +1,4 @@
-//! `/openapi.json` and `/docs` (protocol 8): made from the route table and the types that are read and written.
+//! Generates the OpenAPI document from the route table and the API types.
 
 pub(crate) mod reference;
 
@@ -33,20 +33,20 @@ use super::middleware::access::Access;
 use super::routes::{self, Operation};
 use crate::console;
 
-/// A schema by reference; what it refers to is added to the document.
+/// Registers a type's schemas and returns a reference to it.
 type SchemaOf = fn(&mut Schemas) -> Value;
 type Schemas = BTreeMap<String, Value>;
 
-/// What the table does not say about an operation.
+/// The documentation of one operation.
 pub(super) struct OperationDoc {
     summary: &'static str,
     request: Option<SchemaOf>,
-    /// Every answer that is no error.
+    /// Successful responses by status.
     responses: Vec<(u16, Content)>,
     headers: &'static [Header],
 }
 
-/// What an answer carries.
+/// The body of a response.
 enum Content {
     Json(SchemaOf),
     /// Text of one of these media types.
@@ -54,7 +54,7 @@ enum Content {
     Empty,
 }
 
-/// A header of a request that decides about the answer.
+/// A request header that an operation supports.
 struct Header {
     name: &'static str,
     description: &'static str,
@@ -87,19 +87,17 @@ fn mutation(summary: &'static str, request: SchemaOf, status: u16, response: Sch
     }
 }
 
-/// An answer that is a text of another kind.
 fn text_response(summary: &'static str, media_types: &'static [&'static str]) -> OperationDoc {
     OperationDoc { summary, request: None, responses: vec![(200, Content::Text(media_types))], headers: &[] }
 }
 
 impl OperationDoc {
-    /// It may be answered so as well.
+    /// Adds an alternative response.
     fn or(mut self, status: u16, content: Content) -> Self {
         self.responses.push((status, content));
         self
     }
 
-    /// It heeds these headers.
     fn with_headers(mut self, headers: &'static [Header]) -> Self {
         self.headers = headers;
         self
@@ -108,12 +106,12 @@ impl OperationDoc {
 
 const LAST_EVENT_ID: Header = Header {
     name: "Last-Event-ID",
-    description: "the id of the last event that was heard; what came after it is sent first. Goes before `lastEventId`",
+    description: "Resume after this event ID. Takes precedence over `lastEventId`.",
     schema: message_id,
 };
 const IF_NONE_MATCH: Header = Header {
     name: "If-None-Match",
-    description: "the `ETag` of an answer that the caller has; 304 where it is still so",
+    description: "The `ETag` of a cached response. Returns 304 if it is still current.",
     schema: || json!({"type": "string"}),
 };
 
@@ -121,29 +119,28 @@ fn message_id() -> Value {
     json!({"type": "string", "pattern": "^[0-9]+-[0-9]+$"})
 }
 
-/// Any object: the document itself.
 fn object(_: &mut Schemas) -> Value {
     json!({"type": "object"})
 }
 
-/// What there is to say about an operation, by its id; a test keeps this and the table together.
+/// Returns the documentation for an operation ID. A test checks that every route has an entry.
 pub(super) fn operation_doc(id: &str) -> Option<OperationDoc> {
     Some(match id {
-        "livez" => read("The process is alive", schema::<Up>),
-        "readyz" => read("Work can be taken: not terminating, and the store answers", schema::<Up>),
-        "metrics" => {
-            text_response("Everything counted in this process, as Prometheus reads it", &["text/plain"])
+        "livez" => read("Liveness probe", schema::<Up>),
+        "readyz" => {
+            read("Readiness probe: the store is reachable and the server is not shutting down", schema::<Up>)
         }
-        "openapi" => read("This document", object),
-        "docs" => text_response("The reference page of this API", &["text/html"]),
-        "console" => text_response("The operators' console", &["text/html"])
+        "metrics" => text_response("Get metrics in Prometheus text format", &["text/plain"]),
+        "openapi" => read("Get this OpenAPI document", object),
+        "docs" => text_response("Get the API reference page", &["text/html"]),
+        "console" => text_response("Get the web console", &["text/html"])
             .or(304, Content::Empty)
             .with_headers(&[IF_NONE_MATCH]),
-        "console_asset" => text_response("What the console's page consists of", console::MEDIA_TYPES)
+        "console_asset" => text_response("Get a static file of the web console", console::MEDIA_TYPES)
             .or(304, Content::Empty)
             .with_headers(&[IF_NONE_MATCH]),
         "login" => mutation(
-            "A bearer token for a username and password",
+            "Exchange a username and password for a bearer token",
             schema::<LoginRequest>,
             200,
             schema::<LoginResponse>,
@@ -155,130 +152,126 @@ pub(super) fn operation_doc(id: &str) -> Option<OperationDoc> {
             schema::<CreateStreamResponse>,
         ),
         "scale_stream" => mutation(
-            "Change a stream's shard count in all of its groups; 200 with a plan where `dryRun` is true",
+            "Change a stream's shard count, or return a plan (200) if `dryRun` is true",
             schema::<ScaleRequest>,
             202,
             schema::<ScaleResponse>,
         )
         .or(200, Content::Json(schema::<ScalePlan>)),
         "scale_group" => mutation(
-            "As scale_stream, where the group is the stream's only one",
+            "Change the shard count of a stream that has only this group",
             schema::<ScaleRequest>,
             202,
             schema::<ScaleResponse>,
         )
         .or(200, Content::Json(schema::<ScalePlan>)),
         "migration" | "monitored_migration" => {
-            read("One migration, and what it waits for", schema::<MigrationResponse>)
+            read("Get the status of a migration", schema::<MigrationResponse>)
         }
         "roll_back" => mutation(
-            "Take a migration back in all groups of the stream",
+            "Roll back a migration in all groups of the stream",
             schema::<RollbackRequest>,
             202,
             schema::<MigrationResponse>,
         ),
-        "group" | "group_summary" => read("A group at a glance", schema::<GroupResponse>),
+        "group" | "group_summary" => read("Get a group summary", schema::<GroupResponse>),
         "create_group" => mutation(
-            "Create one group; the first of a prefix makes the stream",
+            "Create a group, and its stream if it does not exist",
             schema::<CreateGroupRequest>,
             201,
             schema::<GroupResponse>,
         ),
         "delete_group" => mutation(
-            "Delete a group; returns it as it was",
+            "Delete a group and return its last state; messages are kept",
             schema::<DeleteGroupRequest>,
             200,
             schema::<GroupResponse>,
         ),
-        "producer_routing" => read(
-            "What producers are told: how many shards there are, and for how long that is good",
-            schema::<ProducerRouting>,
-        )
-        .or(304, Content::Empty)
-        .with_headers(&[IF_NONE_MATCH]),
+        "producer_routing" => {
+            read("Get the shard routing for producers and its cache TTL", schema::<ProducerRouting>)
+                .or(304, Content::Empty)
+                .with_headers(&[IF_NONE_MATCH])
+        }
         "heartbeat" => {
-            mutation("A member's heartbeat", schema::<HeartbeatRequest>, 200, schema::<HeartbeatResponse>)
+            mutation("Send a member heartbeat", schema::<HeartbeatRequest>, 200, schema::<HeartbeatResponse>)
         }
         "evict_member" => mutation(
-            "End a membership: the member is fenced at once, its shards are held until its lease would have run out",
+            "Evict a member: fence it now and hold its shards until its lease ends",
             schema::<EvictRequest>,
             200,
             schema::<EvictResponse>,
         ),
-        "health" => read("How this instance is, and what is wrong", schema::<Health>),
-        "session" => read("Who the caller is", schema::<SessionResponse>),
-        "compatibility" => read("What this coordinator speaks and stores", schema::<Compatibility>),
-        "audit" => read("Who changed what, newest first", schema::<AuditResponse>),
-        "events" => text_response(
-            "Changes of groups as server-sent events, resumable by Last-Event-ID",
-            &["text/event-stream"],
-        )
-        .with_headers(&[LAST_EVENT_ID]),
-        "groups" => read("Every group at a glance", schema::<GroupList>),
-        "members" => read("Every remembered member of a group", schema::<Members<'static>>),
+        "health" => read("Get the health of this instance", schema::<Health>),
+        "session" => read("Get the current user and roles", schema::<SessionResponse>),
+        "compatibility" => read("Get supported versions and limits", schema::<Compatibility>),
+        "audit" => read("List audit entries, newest first", schema::<AuditResponse>),
+        "events" => text_response("Stream group changes as server-sent events", &["text/event-stream"])
+            .with_headers(&[LAST_EVENT_ID]),
+        "groups" => read("List groups", schema::<GroupList>),
+        "members" => {
+            read("List a group's members, including recently terminated ones", schema::<Members<'static>>)
+        }
         "assignments" => read(
-            "Who should own what, who does, and what each missing piece waits for",
+            "Get target and current shard assignments, with the reason for each difference",
             schema::<Assignments<'static>>,
         ),
-        "migrations" => read("A group's migrations, oldest first", schema::<MigrationsResponse>),
-        "offsets" => read("What each shard holds, and how far it has been read", schema::<OffsetsResponse>),
-        "consumption" => {
-            read("What each member reads, as it reports and as Redis says", schema::<ConsumptionResponse>)
-        }
-        "messages" => read("Records of one shard, page by page", schema::<MessagesResponse>),
-        "history" => read("What happened to a group, newest first", schema::<HistoryResponse>),
-        "actor" => read("What the group's actor in this process does", schema::<ActorStatus>),
-        "grafana_groups" => read("Groups as flat rows", array::<FlatGroupRow>),
-        "grafana_stream_options" => read("Streams to choose from", array::<FlatChoice>),
-        "grafana_group_options" => read("Groups to choose from", array::<FlatChoice>),
-        "grafana_shard_options" => read("Shards to choose from", array::<FlatChoice>),
-        "grafana_members" => read("Members as flat rows", array::<FlatMemberRow>),
-        "grafana_shards" => read("Shards as flat rows", array::<FlatShardRow>),
-        "grafana_assignments" => read("Who owns which shard, as flat rows", array::<AssignmentRow>),
-        "grafana_messages" => read("The newest records of one shard as flat rows", array::<FlatMessageRow>),
+        "migrations" => read("List a group's migrations, oldest first", schema::<MigrationsResponse>),
+        "offsets" => read("Get the length and consumer offsets of each shard", schema::<OffsetsResponse>),
+        "consumption" => read(
+            "Get each member's progress, as reported by the member and by Redis",
+            schema::<ConsumptionResponse>,
+        ),
+        "messages" => read("List the messages of a shard", schema::<MessagesResponse>),
+        "history" => read("List a group's history, newest first", schema::<HistoryResponse>),
+        "actor" => read("Get the status of the group's actor on this instance", schema::<ActorStatus>),
+        "grafana_groups" => read("List groups as flat rows", array::<FlatGroupRow>),
+        "grafana_stream_options" => read("List stream options", array::<FlatChoice>),
+        "grafana_group_options" => read("List group options", array::<FlatChoice>),
+        "grafana_shard_options" => read("List shard options", array::<FlatChoice>),
+        "grafana_members" => read("List members as flat rows", array::<FlatMemberRow>),
+        "grafana_shards" => read("List shards as flat rows", array::<FlatShardRow>),
+        "grafana_assignments" => read("List shard assignments as flat rows", array::<AssignmentRow>),
+        "grafana_messages" => read("List a shard's newest messages as flat rows", array::<FlatMessageRow>),
         _ => return None,
     })
 }
 
-/// Names in paths.
 const PATH_PARAMETERS: &[(&str, &str)] = &[
-    ("p", "the stream prefix, percent-encoded"),
-    ("g", "the consumer group, percent-encoded"),
-    ("m", "the member's id, percent-encoded"),
-    ("id", "the migration's id"),
-    ("i", "the shard's index"),
-    ("asset", "the name of a file of the console"),
+    ("p", "Stream prefix, percent-encoded."),
+    ("g", "Consumer group, percent-encoded."),
+    ("m", "Member ID, percent-encoded."),
+    ("id", "Migration ID."),
+    ("i", "Shard index."),
+    ("asset", "File name."),
 ];
 
-/// What a parameter of a query is; a test holds that every one is known.
+/// Returns the description and schema of a query parameter.
 fn in_query(name: &str) -> (&'static str, Value) {
     let text = json!({"type": "string"});
     match name {
         "limit" => (
-            "rows of a page",
+            "Page size.",
             json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT, "default": query::DEFAULT_LIMIT}),
         ),
-        "before" => ("only what is older: `next` of the page before", message_id()),
-        "id" => ("one record alone; not together with the others", message_id()),
+        "before" => ("Return only older entries. Pass `next` of the previous page.", message_id()),
+        "id" => ("Return only this message. Excludes the other parameters.", message_id()),
         "order" => {
-            ("oldest or newest first", json!({"type": "string", "enum": ["asc", "desc"], "default": "asc"}))
+            ("Oldest or newest first.", json!({"type": "string", "enum": ["asc", "desc"], "default": "asc"}))
         }
         "from" | "to" => (
-            "end of the range: a record id, `(` and a record id to leave that one out, or milliseconds",
+            "Range bound: a message ID, `(` plus an ID for an exclusive bound, or milliseconds.",
             json!({"type": "string", "pattern": r"^(\(?[0-9]+-[0-9]+|[0-9]+)$"}),
         ),
-        "shard" => ("the shard's index", json!({"type": "integer", "minimum": 0})),
-        "stream" => ("only this stream prefix", text),
-        "group" => ("only this consumer group", text),
-        "lastEventId" => ("as the header Last-Event-ID, for clients that cannot send it", message_id()),
+        "shard" => ("Shard index.", json!({"type": "integer", "minimum": 0})),
+        "stream" => ("Filter by stream prefix.", text),
+        "group" => ("Filter by consumer group.", text),
+        "lastEventId" => ("Alternative to the Last-Event-ID header.", message_id()),
         _ => ("", text),
     }
 }
 
-/// The document, as JSON.
 static DOCUMENT: LazyLock<String> = LazyLock::new(|| document().to_string());
 
-/// The document.
 pub(super) fn document() -> Value {
     let mut schemas = Schemas::new();
     let error = schema::<ErrorBody>(&mut schemas);
@@ -293,7 +286,7 @@ pub(super) fn document() -> Value {
         "info": {
             "title": "Redis Stream Coordinator",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "Who may read which shard of a sharded Redis Stream. The rules behind it: docs/protocol.md.",
+            "description": "Coordinates consumer groups over sharded Redis Streams. See docs/protocol.md for the rules.",
             "license": {"name": "MIT OR Apache-2.0"},
         },
         "paths": paths,
@@ -332,7 +325,8 @@ fn operation_object(
         json!({"name": header.name, "in": "header", "required": false, "description": header.description, "schema": (header.schema)()})
     });
     let parameters: Vec<_> = in_path.chain(in_query).chain(in_header).collect();
-    let error_response = json!({"description": "refused or failed: errorCode says why, and what to do", "content": {"application/json": {"schema": error}}});
+    let error_response =
+        json!({"description": "Error; see errorCode", "content": {"application/json": {"schema": error}}});
     let mut object = json!({
         "operationId": operation.id,
         "summary": doc.summary,
@@ -342,7 +336,7 @@ fn operation_object(
         "x-roles": operation.roles(),
     });
     for (status, content) in &doc.responses {
-        let mut response = json!({"description": "done"});
+        let mut response = json!({"description": "Success"});
         match content {
             Content::Json(schema) => {
                 response["content"] = json!({"application/json": {"schema": schema(schemas)}});
@@ -351,7 +345,7 @@ fn operation_object(
                 let text = json!({"schema": {"type": "string"}});
                 response["content"] = media_types.iter().map(|name| (*name, text.clone())).collect();
             }
-            Content::Empty => response["description"] = "not modified".into(),
+            Content::Empty => response["description"] = "Not modified".into(),
         }
         object["responses"][status.to_string()] = response;
     }
@@ -361,7 +355,7 @@ fn operation_object(
     }
     object["security"] = match operation.access {
         Access::Public => json!([]),
-        // Nobody, unless the configuration asks for somebody.
+        // Authentication depends on the configuration.
         Access::Scrape | Access::Member | Access::Routing => json!([{}, {"bearer": []}, {"basic": []}]),
         Access::Data => json!([{"bearer": []}, {"basic": []}]),
     };
@@ -383,12 +377,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operation_is_in_the_document_and_every_reference_leads_somewhere() {
+    fn documents_every_operation_with_valid_references() {
         let document = document();
         let mut ids = BTreeSet::new();
         for operation in routes::operations() {
             assert!(operation_doc(operation.id).is_some(), "{} is not described", operation.id);
-            assert!(ids.insert(operation.id), "{} is there twice", operation.id);
+            assert!(ids.insert(operation.id), "duplicate operation {}", operation.id);
             let entry = &document["paths"][&operation.path][operation.method.to_ascii_lowercase()];
             assert_eq!(entry["operationId"], operation.id);
             let in_path: Vec<_> = operation.path.matches('{').collect();

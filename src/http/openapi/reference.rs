@@ -1,4 +1,4 @@
-//! `GET /docs` (protocol 8): the API's document as a page, with nothing from outside and nothing that runs in the browser.
+//! Renders the OpenAPI document as a self-contained HTML page without scripts.
 
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -18,7 +18,6 @@ h2{margin-top:2.5rem;border-bottom:1px solid #ccc}h3{margin-bottom:.2rem}\
 table{border-collapse:collapse;width:100%}td,th{text-align:left;vertical-align:top;padding:.2rem .6rem .2rem 0;border-bottom:1px solid #eee}\
 @media(prefers-color-scheme:dark){body{color:#e6e6e6;background:#161616}code{background:#2a2a2a}a{color:#8ab4ff}td,th{border-color:#333}}";
 
-/// The page and the policy under which it is shown.
 static PAGE: LazyLock<(String, String)> = LazyLock::new(|| {
     let hash = digest::digest(&digest::SHA256, STYLE.as_bytes());
     let hash = STANDARD.encode(hash.as_ref());
@@ -38,7 +37,6 @@ pub(crate) async fn page() -> HttpResponse {
         .body(page.as_str())
 }
 
-/// Text as it may stand between tags.
 fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
@@ -80,7 +78,6 @@ fn render(document: &Value) -> String {
 }
 
 fn append(page: &mut String, text: std::fmt::Arguments<'_>) {
-    // A String takes everything.
     let _infallible = page.write_fmt(text);
 }
 
@@ -90,8 +87,8 @@ fn append_operation(page: &mut String, path: &str, method: &str, operation: &Val
     let access =
         match (roles.is_empty(), operation["security"][0].as_object().is_some_and(serde_json::Map::is_empty))
         {
-            (true, _) => "everybody".to_owned(),
-            (false, true) => format!("{}, where the configuration asks for a user", roles.join(", ")),
+            (true, _) => "public".to_owned(),
+            (false, true) => format!("{}, if authentication is enabled for this route", roles.join(", ")),
             (false, false) => roles.join(", "),
         };
     append(
@@ -123,7 +120,7 @@ fn append_operation(page: &mut String, path: &str, method: &str, operation: &Val
     }
     let request = &operation["requestBody"]["content"]["application/json"]["schema"];
     if !request.is_null() {
-        append(page, format_args!("<p>Takes {}</p>", describe_type(request)));
+        append(page, format_args!("<p>Request body: {}</p>", describe_type(request)));
     }
     for (status, response) in operation["responses"].as_object().into_iter().flatten() {
         let Some((media_type, content)) =
@@ -176,7 +173,7 @@ fn append_type(page: &mut String, name: &str, schema: &Value) {
     append(page, format_args!("</table>"));
 }
 
-/// What kind of value a schema describes, with links to named ones.
+/// Describes a schema's type in HTML, linking to named schemas.
 fn describe_type(schema: &Value) -> String {
     if let Some(name) = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
         let name = escape_html(name);

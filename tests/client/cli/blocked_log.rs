@@ -1,4 +1,4 @@
-//! `rsc consume --log` and `rsc produce --log` into pipes that nobody reads (protocol 11): they wait, and end when they are asked to.
+//! A blocked `--log` pipe pauses `rsc consume` and `rsc produce` but does not prevent shutdown.
 
 use std::io::{PipeReader, PipeWriter, Read, Write};
 use std::os::fd::AsFd;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::support::{ChildGuard, Daemon, RedisServer, Stream, add_messages, pending_entries, wait_until};
 use rustix::process::Signal;
 
-/// After one signal it has ended by then: five seconds for the reader, and some for leaving.
+/// Covers the 5 s stall timeout and leaving the group.
 const MAX_STOP_TIME: Duration = Duration::from_secs(20);
 pub(crate) const PAGE: usize = 4_096;
 
@@ -25,7 +25,6 @@ impl Fixture {
 
     pub(crate) async fn sharded(shards: u32) -> Self {
         let redis = RedisServer::start();
-        // Who does not send heartbeats for three seconds is no member any more.
         let daemon = Daemon::redis(&redis).lease(3_000, 20_000).start();
         Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
         Fixture { redis, daemon }
@@ -64,7 +63,7 @@ impl Fixture {
         self.daemon.api().get(path).await.success()["members"].as_array().unwrap().clone()
     }
 
-    /// What has been acknowledged by the group.
+    /// Returns how many messages the group has acknowledged.
     async fn acknowledged(&self) -> usize {
         let read: Vec<redis::Value> = self.redis.command(&["XINFO", "GROUPS", "orders:0"]).await;
         let group: std::collections::HashMap<String, redis::Value> =
@@ -74,7 +73,7 @@ impl Fixture {
     }
 }
 
-/// A pipe with room for one page, and the two ends of it.
+/// Creates a pipe with one page of free space.
 pub(crate) fn nearly_full() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = std::io::pipe().unwrap();
     let size = rustix::pipe::fcntl_getpipe_size(&writer).unwrap();
@@ -82,19 +81,19 @@ pub(crate) fn nearly_full() -> (PipeReader, PipeWriter) {
     (reader, writer)
 }
 
-/// Waits until a pipe has no room for another line
+/// Waits until the pipe has no space for another line.
 async fn wait_until_full(reader: &PipeReader) {
     wait_until_nearly_full(reader, 300).await;
 }
 
-/// Waits until less than this is left of a pipe.
+/// Waits until the pipe has fewer than `left` bytes free.
 pub(crate) async fn wait_until_nearly_full(reader: &PipeReader, left: u64) {
     let size = rustix::pipe::fcntl_getpipe_size(reader).unwrap() as u64;
     let is_full = async || rustix::io::ioctl_fionread(reader.as_fd()).unwrap() > size - left;
     wait_until("the pipe is full", is_full).await;
 }
 
-/// Asks it to end, once, and returns its exit code and what it said.
+/// Sends one signal and returns the exit code and standard error.
 pub(crate) async fn end(mut running: ChildGuard, signal: Signal) -> (Option<i32>, String) {
     let started = Instant::now();
     running.signal(signal);
@@ -103,7 +102,7 @@ pub(crate) async fn end(mut running: ChildGuard, signal: Signal) -> (Option<i32>
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
-/// The lines that are in a pipe whose writers have ended, of this event.
+/// Reads the pipe to EOF and counts the lines for `event`.
 fn lines(mut reader: PipeReader, event: &str) -> usize {
     let mut text = String::new();
     reader.read_to_string(&mut text).unwrap();
@@ -111,7 +110,7 @@ fn lines(mut reader: PipeReader, event: &str) -> usize {
 }
 
 #[tokio::test]
-async fn a_consumer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
+async fn blocked_consumer_keeps_heartbeating_and_stops_on_signal() {
     for signal in [Signal::TERM, Signal::INT] {
         let fixture = Fixture::new().await;
         add_messages(&fixture.redis, 1, 0..1_000).await;
@@ -119,7 +118,7 @@ async fn a_consumer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
         let running = fixture.start("consume", Path::new("-"), writer.into(), &["--member-id", "c"]);
         wait_until_full(&reader).await;
         wait_until("it is a member", async || fixture.member().await["state"] == "ACTIVE").await;
-        // Longer than a lease: heartbeats go on.
+        // Heartbeats continue for longer than a lease.
         let mut last = fixture.member().await["lastHeartbeatAt"].clone();
         for _ in 0..16 {
             wait_until("another heartbeat has come", async || {
@@ -131,10 +130,10 @@ async fn a_consumer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
         }
         let (code, stderr) = end(running, signal).await;
         assert_eq!(code, Some(1), "{stderr}");
-        assert!(stderr.contains("nobody has read it for 5 s since the end was asked for"), "{stderr}");
-        assert!(stderr.contains("gave back 1 shard, abandoned 0"), "{stderr}");
+        assert!(stderr.contains("the reader stalled for 5 s during shutdown"), "{stderr}");
+        assert!(stderr.contains("released 1 shard, abandoned 0"), "{stderr}");
         assert_eq!(fixture.member().await["state"], "EXPIRED", "it has left: {stderr}");
-        // Nothing is acknowledged that the log does not tell.
+        // Every acknowledged message is in the log.
         let acknowledged = fixture.acknowledged().await;
         let handled = lines(reader, "handled");
         assert!(acknowledged > 0 && acknowledged <= handled, "{acknowledged} of {handled}");
@@ -142,7 +141,7 @@ async fn a_consumer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
 }
 
 #[tokio::test]
-async fn a_slow_reader_of_the_log_is_not_given_up() {
+async fn shutdown_waits_for_slow_reader() {
     let fixture = Fixture::new().await;
     add_messages(&fixture.redis, 1, 0..1_000).await;
     let (mut reader, writer) = nearly_full();
@@ -162,23 +161,23 @@ async fn a_slow_reader_of_the_log_is_not_given_up() {
 }
 
 #[tokio::test]
-async fn a_producer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
+async fn blocked_producer_stops_on_signal() {
     for signal in [Signal::TERM, Signal::INT] {
         let fixture = Fixture::new().await;
         let (reader, mut writer) = nearly_full();
         writer.write_all(&[b'\n'; PAGE]).unwrap();
         let arguments = ["--count", "1000000", "--batch", "1"];
         let running = fixture.start("produce", Path::new("-"), writer.into(), &arguments);
-        wait_until("a record is published, and cannot be told", async || {
+        wait_until("the first message is published", async || {
             fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await == 1
         })
         .await;
         let (code, stderr) = end(running, signal).await;
         assert_eq!(code, Some(1), "{stderr}");
-        assert!(stderr.contains("nobody has read it for 5 s since the end was asked for"), "{stderr}");
+        assert!(stderr.contains("the reader stalled for 5 s during shutdown"), "{stderr}");
         let length: usize = fixture.redis.command(&["XLEN", "orders:0"]).await;
         assert!(
-            stderr.contains(&format!("published {} in", rsc_protocol::pluralize(length as u64, "record")))
+            stderr.contains(&format!("published {} in", rsc_protocol::pluralize(length as u64, "message")))
                 && stderr.contains("; 0 failed"),
             "{stderr}"
         );
@@ -188,7 +187,7 @@ async fn a_producer_whose_log_nobody_reads_waits_and_ends_with_one_signal() {
 }
 
 #[tokio::test]
-async fn a_fifo_that_nobody_opens_is_left_with_one_signal() {
+async fn signal_interrupts_opening_fifo() {
     let fixture = Fixture::new().await;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("fifo");
@@ -196,7 +195,7 @@ async fn a_fifo_that_nobody_opens_is_left_with_one_signal() {
     assert!(made.success());
     for (subcommand, arguments, expected) in [("consume", &[][..], 0), ("produce", &["--count", "5"], 1)] {
         let mut running = fixture.start(subcommand, &path, Stdio::null(), arguments);
-        // It waits in its thread for somebody to open the other end.
+        // The writer thread is blocked opening the FIFO.
         wait_until("signals are caught", async || running.handles_signal(15)).await;
         assert!(!running.has_exited());
         let (code, stderr) = end(running, Signal::TERM).await;

@@ -1,4 +1,4 @@
-//! Log lines go to pipes that nobody reads: nothing but the lines is lost. And where somebody reads, not even those.
+//! A blocked standard error drops log lines but never blocks the process.
 
 use std::io::{BufRead, BufReader, PipeReader, Read, Write};
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use super::blocked_log::{Fixture, PAGE, end, nearly_full, wait_until_nearly_full
 use crate::support::{Api, ChildGuard, RedisServer, add_messages, join_request, wait_until};
 use rustix::process::Signal;
 
-/// Some lines have been written when less than this is left of a pipe; the next ones do not fit.
+/// Less free space than this shows that the process has started logging to the pipe.
 const LINE: u64 = 3_500;
 
 /// Waits for more heartbeats of this member than fit into a lease of 3 s.
@@ -26,7 +26,7 @@ async fn assert_stays_active(fixture: &Fixture, member: &str) {
 }
 
 #[tokio::test]
-async fn a_consumer_whose_standard_error_nobody_reads_goes_on_hands_over_and_ends() {
+async fn consumer_runs_with_blocked_stderr() {
     let fixture = Fixture::sharded(2).await;
     let (reader, writer) = nearly_full();
     let arguments = ["--member-id", "a", "--log-filter", "trace", "--block", "100ms"];
@@ -48,11 +48,11 @@ async fn a_consumer_whose_standard_error_nobody_reads_goes_on_hands_over_and_end
     .await;
     let (code, _) = end(process, Signal::TERM).await;
     assert_eq!(code, Some(0));
-    assert!(!text(reader).contains("handled 0 records"), "there was no room for it");
+    assert!(!text(reader).contains("handled 0 messages"), "the pipe was full");
 }
 
 #[tokio::test]
-async fn a_producer_whose_standard_error_nobody_reads_publishes_and_ends() {
+async fn producer_runs_with_blocked_stderr() {
     let fixture = Fixture::new().await;
     let (_reader, mut writer) = nearly_full();
     writer.write_all(&[b'\n'; PAGE]).unwrap();
@@ -64,7 +64,7 @@ async fn a_producer_whose_standard_error_nobody_reads_publishes_and_ends() {
 }
 
 #[tokio::test]
-async fn a_coordinator_whose_standard_error_nobody_reads_answers_and_ends() {
+async fn coordinator_runs_with_blocked_stderr() {
     let redis = RedisServer::start();
     let (reader, writer) = std::io::pipe().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
@@ -80,8 +80,8 @@ async fn a_coordinator_whose_standard_error_nobody_reads_answers_and_ends() {
     let address = wait_until_it_listens(&mut lines);
     let api = Api::new(&address);
     let group = api.create_stream("orders", 2).await;
-    // Until more lines wait for a reader than may.
-    wait_until("lines were dropped, and that is told", async || {
+    // Overflow the log queue.
+    wait_until("dropped lines are counted", async || {
         for _ in 0..50 {
             api.heartbeat(&group, &join_request("m")).await;
         }
@@ -93,7 +93,7 @@ async fn a_coordinator_whose_standard_error_nobody_reads_answers_and_ends() {
     drop(lines);
 }
 
-/// The address on the ready line.
+/// Returns the listen address from the startup log.
 fn wait_until_it_listens(lines: &mut BufReader<PipeReader>) -> String {
     for _ in 0..100_000 {
         let mut line = String::new();
@@ -106,7 +106,7 @@ fn wait_until_it_listens(lines: &mut BufReader<PipeReader>) -> String {
 }
 
 #[tokio::test]
-async fn nothing_is_lost_where_standard_error_is_read() {
+async fn flushes_all_lines_to_slow_reader() {
     const MESSAGES: usize = 2_000;
     let fixture = Fixture::new().await;
     add_messages(&fixture.redis, 1, 0..MESSAGES as u64).await;
@@ -120,17 +120,17 @@ async fn nothing_is_lost_where_standard_error_is_read() {
         reported.matches("\"event\":\"failed\"").count() == MESSAGES
     })
     .await;
-    // More than fits into the pipe is to be told at the end.
+    // The lines still queued at exit exceed the pipe's capacity.
     slow.signal(Signal::TERM);
     let reading = std::thread::spawn(move || read_slowly(reader));
     let output = slow.wait().await;
     assert_eq!(output.status.code(), Some(0));
     let stderr = reading.join().unwrap();
     assert_eq!(stderr.matches("a handler failed; the record stays pending").count(), MESSAGES);
-    assert!(stderr.ends_with("handled 0 records; gave back 1 shard, abandoned 0\n"), "{stderr}");
+    assert!(stderr.ends_with("handled 0 messages; released 1 shard, abandoned 0\n"), "{stderr}");
 }
 
-/// The same, by a reader that takes half a second and more for it.
+/// Reads the pipe to EOF with a delay between reads.
 fn read_slowly(mut reader: PipeReader) -> String {
     let (mut text, mut some) = (Vec::new(), vec![0; 8 * 1024]);
     loop {
@@ -143,7 +143,7 @@ fn read_slowly(mut reader: PipeReader) -> String {
     }
 }
 
-/// What is in a pipe whose writers have ended.
+/// Reads the pipe to EOF.
 fn text(mut reader: PipeReader) -> String {
     let mut text = String::new();
     reader.read_to_string(&mut text).unwrap();

@@ -1,4 +1,4 @@
-//! How `rsc consume` and `rsc produce` speak to coordinators: over TLS, with tokens, and what they say where that does not work.
+//! Coordinator TLS and authentication in `rsc consume` and `rsc produce`.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 struct Fixture {
     redis: RedisServer,
-    /// In clear, without users.
+    /// A coordinator without TLS or authentication.
     open: Daemon,
     directory: tempfile::TempDir,
 }
@@ -21,7 +21,7 @@ impl Fixture {
         Fixture { redis, open, directory: tempfile::tempdir().unwrap() }
     }
 
-    /// A coordinator of the same Redis that speaks TLS, with a certificate that nobody knows.
+    /// Starts another coordinator with a self-signed certificate.
     fn tls(&self) -> (Daemon, std::path::PathBuf) {
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let path = |name: &str| self.directory.path().join(name);
@@ -35,7 +35,7 @@ impl Fixture {
         (daemon, path("cert.pem"))
     }
 
-    /// One of the same Redis that wants to know who members are.
+    /// Starts another coordinator that requires members to authenticate.
     fn secure(&self) -> Daemon {
         let users = "[security]\nauthenticate-member-api = true\n\
             users = [{ username = 'root', password = 'pw-root', roles = ['ADMIN'] }]\n";
@@ -56,7 +56,7 @@ impl Fixture {
         command
     }
 
-    /// Publishes one record, or does not; exit code and what it says.
+    /// Tries to publish one message. Returns the exit code and standard error.
     async fn produce(&self, coordinator: &str, arguments: &[&str]) -> (Option<i32>, String) {
         let arguments = [&["--count", "1", "--publish-timeout", "1s"], arguments].concat();
         ended(&mut self.command("produce", coordinator, &arguments)).await
@@ -77,7 +77,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[tokio::test]
-async fn a_private_authority_of_the_coordinator_is_named_by_a_flag_or_the_environment() {
+async fn trusts_private_ca_from_flag_or_environment() {
     let fixture = Fixture::new().await;
     let (daemon, certificate) = fixture.tls();
     let https = format!("https://localhost:{}", daemon.port());
@@ -86,9 +86,9 @@ async fn a_private_authority_of_the_coordinator_is_named_by_a_flag_or_the_enviro
     let mut consume = fixture.command("consume", &https, &["--count", "1"]);
     let (code, stderr) = ended(consume.env("RSC_COORDINATOR_CA_FILE", &certificate)).await;
     assert_eq!(code, Some(0), "{stderr}");
-    assert!(stderr.contains("handled 1 record; gave back 1 shard, abandoned 0"), "{stderr}");
+    assert!(stderr.contains("handled 1 message; released 1 shard, abandoned 0"), "{stderr}");
     assert_eq!(pending_entries(&fixture.redis, 0).await, []);
-    // Without it the authorities of the system count, of which it is none.
+    // The system roots do not include this certificate.
     let (code, stderr) = fixture.produce(&https, &[]).await;
     assert_eq!((code, fixture.published().await), (Some(1), 1), "{stderr}");
     assert!(
@@ -101,7 +101,7 @@ async fn a_private_authority_of_the_coordinator_is_named_by_a_flag_or_the_enviro
 }
 
 #[tokio::test]
-async fn the_wrong_scheme_is_told() {
+async fn hints_at_wrong_url_scheme() {
     let fixture = Fixture::new().await;
     let (daemon, certificate) = fixture.tls();
     let clear = format!("http://localhost:{}", daemon.port());
@@ -115,7 +115,7 @@ async fn the_wrong_scheme_is_told() {
 }
 
 #[tokio::test]
-async fn a_token_that_is_none_and_one_that_is_refused_are_told_at_once() {
+async fn fails_fast_on_bad_token_or_unknown_group() {
     let fixture = Fixture::new().await;
     for subcommand in ["consume", "produce"] {
         for token in ["a\nb", "a\u{7}b", "a b", "ü"] {
@@ -134,7 +134,6 @@ async fn a_token_that_is_none_and_one_that_is_refused_are_told_at_once() {
     );
     assert!(!stderr.contains("create the group"), "{stderr}");
     let unknown = fixture.command("produce", &fixture.open.url(), &["--count", "1"]);
-    // Another group is asked for.
     let arguments: Vec<_> =
         unknown.get_args().map(|text| if text == "g" { "nobody".into() } else { text.to_owned() }).collect();
     let mut unknown = Command::new(unknown.get_program());
@@ -145,15 +144,14 @@ async fn a_token_that_is_none_and_one_that_is_refused_are_told_at_once() {
     assert!(!stderr.contains("token"), "{stderr}");
 }
 
-/// A wrong token is told once, not with every heartbeat.
 #[tokio::test]
-async fn heartbeats_that_are_refused_are_told_once() {
+async fn logs_rejected_heartbeats_once() {
     let fixture = Fixture::new().await;
     let daemon = fixture.secure();
     let log = fixture.directory.path().join("stderr");
     let mut command = fixture.command("consume", &daemon.url(), &["--token", "made-up", "--member-id", "c"]);
     let mut running = ChildGuard::new(command.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
-    wait_until("it was refused several times", async || {
+    wait_until("several heartbeats are rejected", async || {
         let log = daemon.log();
         let beats = log.lines().filter(|line| line.contains("/heartbeat\" status=4"));
         beats.count() >= 4

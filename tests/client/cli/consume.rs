@@ -1,4 +1,4 @@
-//! `rsc consume`, the real binary (protocol 11).
+//! `rsc consume`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -55,10 +55,10 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn it_reads_until_it_is_told_to_stop_and_gives_everything_back() {
+async fn consumes_until_signal_and_releases_shards() {
     let fixture = Fixture::new(3).await;
     let mut consumer = fixture.consume(&["--member-id", "c", "--concurrency", "3"]);
-    // Whoever joins first has all shards for a moment.
+    // The first member to join briefly owns all shards.
     wait_until("each member has a shard", async || {
         let mut owned = BTreeMap::<String, i32>::new();
         for (event, change) in [("assigned", 1), ("revoked", -1)] {
@@ -75,7 +75,7 @@ async fn it_reads_until_it_is_told_to_stop_and_gives_everything_back() {
     let output = consumer.wait().await;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(0), "{stderr}");
-    assert!(stderr.contains("handled 30 records; gave back 3 shards, abandoned 0"), "{stderr}");
+    assert!(stderr.contains("handled 30 messages; released 3 shards, abandoned 0"), "{stderr}");
     assert!(fixture.events("assigned").len() >= 3, "{:?}", fixture.lines());
     assert_eq!(fixture.events("assigned").len(), fixture.events("revoked").len(), "{:?}", fixture.lines());
     let line = &fixture.events("handled")[0];
@@ -89,7 +89,7 @@ async fn it_reads_until_it_is_told_to_stop_and_gives_everything_back() {
 }
 
 #[tokio::test]
-async fn a_second_signal_does_not_wait_for_a_handler() {
+async fn second_signal_aborts_handler() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..1).await;
     let mut consumer = fixture.consume(&["--handler-delay", "10m", "--drain-timeout", "10m"]);
@@ -100,7 +100,7 @@ async fn a_second_signal_does_not_wait_for_a_handler() {
         fixture.daemon.api().get(path).await.success()["members"][0]["state"] == "LEAVING"
     })
     .await;
-    // Two within a moment are one; whoever means it asks again.
+    // Signals in quick succession count as one, so keep sending.
     wait_until("it ends", async || {
         consumer.signal(Signal::INT);
         consumer.has_exited()
@@ -109,13 +109,13 @@ async fn a_second_signal_does_not_wait_for_a_handler() {
     let output = consumer.wait().await;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("ended at once by a second signal"), "{stderr}");
+    assert!(stderr.contains("aborted by a second signal"), "{stderr}");
     assert_eq!(pending_entries(&fixture.redis, 0).await.len(), 1);
 }
 
-/// `timeout` and others that end a whole group of processes tell each of them twice.
+/// Tools such as `timeout` signal both the process and its process group.
 #[tokio::test]
-async fn the_same_signal_twice_at_once_is_one() {
+async fn back_to_back_signals_count_as_one() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..1).await;
     let mut consumer = fixture.consume(&["--handler-delay", "500ms"]);
@@ -127,9 +127,8 @@ async fn the_same_signal_twice_at_once_is_one() {
     assert_eq!((fixture.events("handled").len(), fixture.events("revoked").len()), (1, 1));
 }
 
-/// Where records die of their count, one that a killed process had only read ahead is no nearer to that.
 #[tokio::test]
-async fn what_was_read_ahead_when_a_process_was_killed_does_not_die_of_it() {
+async fn kill_does_not_dead_letter_prefetched_messages() {
     let fixture = Fixture::of(1, 2_000).await;
     add_messages(&fixture.redis, 1, 0..20).await;
     let dead_letter_args =
@@ -139,7 +138,7 @@ async fn what_was_read_ahead_when_a_process_was_killed_does_not_die_of_it() {
         let pending = pending_entries(&fixture.redis, 0).await;
         fixture.events("delivered").len() == 1
             && pending.len() == 20
-            // `XREADGROUP` counts one for each; the handler's delivery comes on top of that.
+            // `XREADGROUP` sets each count to 1. Delivery to the handler adds one.
             && pending.iter().filter(|(_, _, count)| *count == 1).count() == 19
             && pending[0].2 == 2
     })
@@ -154,9 +153,8 @@ async fn what_was_read_ahead_when_a_process_was_killed_does_not_die_of_it() {
     assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 1);
 }
 
-/// Read by somebody whom the answer never reached, or who died with it: no handler has seen it, and none of it is dead.
 #[tokio::test]
-async fn what_was_read_and_reached_nobody_does_not_die_of_it() {
+async fn lost_read_does_not_dead_letter_messages() {
     let fixture = Fixture::of(1, 2_000).await;
     add_messages(&fixture.redis, 1, 0..20).await;
     let lost = ["XREADGROUP", "GROUP", "g", "lost", "COUNT", "10", "STREAMS", "orders:0", ">"];
@@ -171,9 +169,8 @@ async fn what_was_read_and_reached_nobody_does_not_die_of_it() {
     assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
 }
 
-/// What a run leaves because it has enough was not delivered: it does not die of that.
 #[tokio::test]
-async fn what_is_left_to_the_next_run_is_no_nearer_to_its_death() {
+async fn count_limit_does_not_dead_letter_declined_messages() {
     let fixture = Fixture::new(4).await;
     add_messages(&fixture.redis, 4, 0..80).await;
     let dead_letter_args =
@@ -191,9 +188,8 @@ async fn what_is_left_to_the_next_run_is_no_nearer_to_its_death() {
     assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
 }
 
-/// Nobody has recorded that its shards are free: that is not what was asked for.
 #[tokio::test]
-async fn shards_that_no_coordinator_took_back_are_told_and_are_exit_code_3() {
+async fn exits_3_if_release_is_unconfirmed() {
     let mut fixture = Fixture::of(2, 20_000).await;
     add_messages(&fixture.redis, 2, 0..4).await;
     let mut consumer = fixture.consume(&[]);
@@ -203,11 +199,11 @@ async fn shards_that_no_coordinator_took_back_are_told_and_are_exit_code_3() {
     let output = consumer.wait().await;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(3), "{stderr}");
-    assert!(stderr.contains("no coordinator has confirmed it"), "{stderr}");
+    assert!(stderr.contains("release not confirmed by the coordinator"), "{stderr}");
 }
 
 #[tokio::test]
-async fn it_ends_by_itself_after_so_many_records_and_fails_some_when_asked_to() {
+async fn fail_every_causes_redeliveries() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..20).await;
     let arguments = ["--count", "20", "--fail-every", "5", "--redeliver-after", "100ms"];
@@ -219,7 +215,7 @@ async fn it_ends_by_itself_after_so_many_records_and_fails_some_when_asked_to() 
 }
 
 #[tokio::test]
-async fn it_takes_no_record_more_than_it_was_asked_for() {
+async fn count_is_exact_with_concurrency() {
     let fixture = Fixture::new(3).await;
     add_messages(&fixture.redis, 3, 0..30).await;
     let arguments = ["--count", "5", "--concurrency", "3", "--handler-delay", "50ms"];
@@ -229,11 +225,11 @@ async fn it_takes_no_record_more_than_it_was_asked_for() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_one_sentence_and_exit_code_2() {
+async fn exits_2_on_invalid_arguments() {
     let fixture = Fixture::new(1).await;
     for (arguments, expected) in [
         (&["--ack-mode", "xackdel"][..], "XACKDEL was asked for, and the server has no such command"),
-        (&["--concurrency", "0"], "error: --concurrency: must be 1 to 1000"),
+        (&["--concurrency", "0"], "error: --concurrency: must be between 1 and 1000"),
         (&["--redis-mode", "cluster"], "--redis-mode is cluster, but"),
         (&["--redis-mode", "cluster"], "use --redis-mode standalone"),
         (&["--redis-username", "u", "--redis-password", "p"], "see --redis-username and --redis-password"),
@@ -246,13 +242,16 @@ async fn what_cannot_work_is_one_sentence_and_exit_code_2() {
         (&["--redis-ca-file", "/nowhere/ca.pem"], "Usage: rsc consume"),
         (&["--redeliver-after", "0s"], "--redeliver-after: "),
         (&["--coordinator-ca-file", "/nowhere/ca.pem"], "https://"),
-        (&["--member-id", ""], "--member-id: is empty"),
+        (&["--member-id", ""], "--member-id: must not be empty"),
         (
             &["--coordinator", "http://x:1/coord/v1"],
             "whose paths are added by the client: write http://x:1\n",
         ),
         (&["--redis-url", "redis://"], "--redis-url: not a redis URL (Missing hostname); write"),
-        (&["--dead-letter-stream", "orders:0"], "--dead-letter-stream: must be a key of its own"),
+        (
+            &["--dead-letter-stream", "orders:0"],
+            "--dead-letter-stream: must not be empty or name one of the stream's shards",
+        ),
     ] {
         let output = fixture.consume(arguments).wait().await;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -262,7 +261,7 @@ async fn what_cannot_work_is_one_sentence_and_exit_code_2() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_refused_for_good_ends_with_1_and_says_why() {
+async fn exits_1_on_duplicate_member_id() {
     let fixture = Fixture::new(1).await;
     let mut one = fixture.consume(&["--member-id", "same"]);
     wait_until("it has the shard", async || fixture.events("assigned").len() == 1).await;
@@ -278,7 +277,7 @@ async fn a_member_that_is_refused_for_good_ends_with_1_and_says_why() {
 }
 
 #[tokio::test]
-async fn a_log_that_cannot_be_written_stops_it_and_acknowledges_nothing_more() {
+async fn stops_when_log_write_fails() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..100).await;
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
@@ -288,15 +287,12 @@ async fn a_log_that_cannot_be_written_stops_it_and_acknowledges_nothing_more() {
     let output = running.wait().await;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(
-        stderr.contains("error: the log of --log cannot be written: No space left on device"),
-        "{stderr}"
-    );
-    assert!(stderr.contains("handled 0 records"), "{stderr}");
+    assert!(stderr.contains("error: --log output is incomplete: No space left on device"), "{stderr}");
+    assert!(stderr.contains("handled 0 messages"), "{stderr}");
 }
 
 #[tokio::test]
-async fn a_group_that_does_not_exist_is_told() {
+async fn logs_missing_group() {
     let fixture = Fixture::new(1).await;
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
     command.args(["consume", "orders", "nobody", "--coordinator", &fixture.daemon.url()]);
@@ -304,7 +300,7 @@ async fn a_group_that_does_not_exist_is_told() {
     let log = fixture.directory.path().join("stderr");
     let stderr = std::fs::File::create(&log).unwrap();
     let mut running = ChildGuard::new(command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap());
-    wait_until("it says so", async || {
+    wait_until("the error is logged", async || {
         let stderr = std::fs::read_to_string(&log).unwrap_or_default();
         stderr.contains("the group does not exist: create it") && stderr.contains("group=\"nobody\"")
     })
@@ -313,9 +309,9 @@ async fn a_group_that_does_not_exist_is_told() {
     assert_eq!(running.wait().await.status.code(), Some(0));
 }
 
-/// A read that waits while its stream goes is told in other words than the next one: that is one thing, and told once.
+/// The blocked read fails with `UNBLOCKED` and later reads with `NOGROUP`, for the same cause.
 #[tokio::test]
-async fn a_stream_that_goes_is_told_once() {
+async fn logs_deleted_stream_once() {
     let fixture = Fixture::new(1).await;
     let stderr = fixture.directory.path().join("stderr");
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
@@ -330,7 +326,7 @@ async fn a_stream_that_goes_is_told_once() {
     wait_until("a read waits", async || info("clients", "blocked_clients").await == "blocked_clients:1")
         .await;
     fixture.redis.command::<i64>(&["DEL", "orders:0"]).await;
-    wait_until("it was refused several times", async || {
+    wait_until("several reads have failed", async || {
         let refused = info("errorstats", "errorstat_NOGROUP").await;
         refused.rsplit('=').next().and_then(|count| count.parse().ok()).unwrap_or(0) >= 3
     })
@@ -338,13 +334,12 @@ async fn a_stream_that_goes_is_told_once() {
     running.signal(Signal::TERM);
     running.wait().await;
     let said = std::fs::read_to_string(&stderr).unwrap();
-    assert_eq!(said.matches("the shard's stream or its consumer group is not there").count(), 1, "{said}");
-    assert!(!said.contains("a shard cannot be read; it is tried again"), "{said}");
+    assert_eq!(said.matches("shard stream or consumer group is missing").count(), 1, "{said}");
+    assert!(!said.contains("shard read failed; retrying"), "{said}");
 }
 
-/// As `consume … --log - >&-` in a shell: nothing would ever be told.
 #[tokio::test]
-async fn a_log_on_a_standard_output_that_is_closed_is_refused() {
+async fn rejects_log_to_closed_stdout() {
     let fixture = Fixture::new(1).await;
     for (subcommand, redirect, code) in
         [("consume", ">&-", 2), ("produce", ">&-", 2), ("produce", ">/dev/null", 0)]
@@ -371,7 +366,7 @@ async fn a_log_on_a_standard_output_that_is_closed_is_refused() {
 }
 
 #[tokio::test]
-async fn abandoned_shards_have_an_exit_code_of_their_own() {
+async fn exits_3_if_shards_are_abandoned() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..1).await;
     let mut consumer = fixture.consume(&["--handler-delay", "10m", "--drain-timeout", "100ms"]);
@@ -380,14 +375,14 @@ async fn abandoned_shards_have_an_exit_code_of_their_own() {
     let output = consumer.wait().await;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(3), "{stderr}");
-    assert!(stderr.contains("gave back 0 shards, abandoned 1"), "{stderr}");
+    assert!(stderr.contains("released 0 shards, abandoned 1"), "{stderr}");
     let help = fixture.consume(&["--help"]).wait().await;
     let help = String::from_utf8(help.stdout).unwrap();
-    assert!(help.contains("Exit codes: 0 ended") && help.contains("3 ended as asked"), "{help}");
+    assert!(help.contains("Exit codes: 0 clean shutdown") && help.contains("3 unclean shutdown"), "{help}");
 }
 
 #[tokio::test]
-async fn a_dead_letter_that_has_no_place_names_its_key() {
+async fn dead_letter_error_names_key() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..1).await;
     fixture.redis.command::<String>(&["SET", "orders-dead", "x"]).await;
@@ -399,7 +394,7 @@ async fn a_dead_letter_that_has_no_place_names_its_key() {
     command.args(["--redis-url", &fixture.redis.url()]).args(dead).args(failing).env_remove("RSC_TOKEN");
     command.stdout(Stdio::null()).stderr(std::fs::File::create(&stderr).unwrap());
     let _running = ChildGuard::new(command.spawn().unwrap());
-    wait_until("it says so", async || {
+    wait_until("the error is logged", async || {
         std::fs::read_to_string(&stderr).unwrap_or_default().contains(
             "the key orders-dead is for dead letters and holds something else than a stream: move that away",
         )

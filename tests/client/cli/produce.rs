@@ -1,4 +1,4 @@
-//! `rsc produce`, the real binary (protocol 11).
+//! `rsc produce`.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -47,11 +47,11 @@ impl Fixture {
         ChildGuard::new(self.command(arguments).spawn().unwrap())
     }
 
-    /// Runs it to its end; exit code and what it said.
+    /// Runs the command to completion. Returns the exit code and standard error.
     fn run(&self, arguments: &[&str], input: &[u8]) -> (i32, String) {
         let mut running = self.start(arguments);
         let mut stdin = running.stdin();
-        // Who reads no input may have ended before it was written.
+        // The process may exit without reading its input.
         let _ = stdin.write_all(input);
         drop(stdin);
         let output = running.output();
@@ -63,7 +63,7 @@ impl Fixture {
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    /// Stream, id, key, sequence and this field of every record.
+    /// Returns the stream key, ID, partition key, sequence and `field` of every message.
     async fn messages(&self, field: &str) -> Vec<(String, String, String, u64, String)> {
         let mut found = Vec::new();
         for shard in 0..4 {
@@ -80,12 +80,12 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn made_up_records_are_published_and_told() {
+async fn publishes_and_logs_generated_messages() {
     let fixture = Fixture::new().await;
     let arguments = ["--count", "250", "--keys", "7", "--size", "30", "--first-sequence", "1000"];
     let (code, stderr) = fixture.run(&arguments, b"");
     assert_eq!(code, 0, "{stderr}");
-    assert!(stderr.contains("published 250 records") && stderr.contains("0 failed"), "{stderr}");
+    assert!(stderr.contains("published 250 messages") && stderr.contains("0 failed"), "{stderr}");
     let messages = fixture.messages("data").await;
     let sequences: HashSet<u64> = messages.iter().map(|message| message.3).collect();
     assert_eq!(sequences, (1_000..1_250).collect());
@@ -109,7 +109,7 @@ async fn made_up_records_are_published_and_told() {
 }
 
 #[tokio::test]
-async fn records_are_read_from_standard_input() {
+async fn reads_messages_from_stdin() {
     let fixture = Fixture::new().await;
     let (code, stderr) = fixture.run(&[], b"one\tfirst\ttab\r\ntwo\t\none\tlast");
     assert_eq!(code, 0, "{stderr}");
@@ -122,21 +122,20 @@ async fn records_are_read_from_standard_input() {
     messages.sort();
     let expected = [(0, "one", "first\ttab"), (1, "two", ""), (2, "one", "last")];
     assert_eq!(messages, expected.map(|(sequence, key, value)| (sequence, key.to_owned(), value.to_owned())));
-    // What is no record ends it; what came before is published.
+    // An invalid line stops the command. Earlier lines are published.
     let (code, stderr) = fixture.run(&[], b"three\tx\nfour\nfive\ty\n");
     assert_eq!(code, 1);
-    assert!(stderr.contains("line 2: no tab") && stderr.contains("published 1 record in"), "{stderr}");
-    assert!(stderr.contains("what comes after it was not published"), "{stderr}");
+    assert!(stderr.contains("line 2: no tab") && stderr.contains("published 1 message in"), "{stderr}");
+    assert!(stderr.contains("the remaining input was not published"), "{stderr}");
     assert_eq!(fixture.messages("value").await.len(), 4);
-    // However long it is, an excerpt tells which it was.
+    // The error quotes only an excerpt of a long line.
     let (code, stderr) = fixture.run(&[], &[b'x'; 100_000]);
     assert_eq!(code, 1);
     assert!(stderr.contains("(100000 bytes)") && stderr.len() < 2_000, "{} bytes", stderr.len());
 }
 
-/// A key that is no text is told as base64, by whoever publishes and by whoever reads.
 #[tokio::test]
-async fn keys_that_are_no_text_are_told_as_base64() {
+async fn logs_binary_keys_as_base64() {
     let fixture = Fixture::new().await;
     let (code, stderr) = fixture.run(&[], b"\xff\x00\xfekey\tvalue\nplain\tvalue\n");
     assert_eq!(code, 0, "{stderr}");
@@ -166,11 +165,11 @@ async fn keys_that_are_no_text_are_told_as_base64() {
 }
 
 #[tokio::test]
-async fn what_was_not_published_is_told_and_is_the_exit_code() {
+async fn logs_failures_and_exits_1() {
     let fixture = Fixture::new().await;
     let (code, stderr) = fixture.run(&["--count", "20", "--keys", "1", "--capacity", "8"], b"");
     assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("published 8 records") && stderr.contains("12 failed, of which 0"), "{stderr}");
+    assert!(stderr.contains("published 8 messages") && stderr.contains("12 failed, of which 0"), "{stderr}");
     assert!(stderr.contains("of 8 allowed"), "{stderr}");
     let failed: Vec<Value> = fixture.log().into_iter().filter(|line| line["event"] == "failed").collect();
     assert_eq!(failed.len(), 12);
@@ -181,7 +180,7 @@ async fn what_was_not_published_is_told_and_is_the_exit_code() {
 }
 
 #[tokio::test]
-async fn it_keeps_its_pace_and_stops_when_told() {
+async fn limits_rate_and_stops_on_signal() {
     for signal in [Signal::TERM, Signal::INT] {
         let fixture = Fixture::new().await;
         let started = std::time::Instant::now();
@@ -192,16 +191,16 @@ async fn it_keeps_its_pace_and_stops_when_told() {
         running.signal(signal);
         let output = running.output();
         let stderr = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(1), "not all of what was asked for: {stderr}");
+        assert_eq!(output.status.code(), Some(1), "--count was not reached: {stderr}");
         let published = fixture.log().len();
-        assert!(stderr.contains(&format!("published {published} records")), "{stderr}");
-        assert!(stderr.contains("asked to end before the rest"), "{stderr}");
+        assert!(stderr.contains(&format!("published {published} messages")), "{stderr}");
+        assert!(stderr.contains("interrupted before reaching --count"), "{stderr}");
         assert_eq!(fixture.messages("data").await.len(), published);
         #[expect(clippy::cast_precision_loss, reason = "it is small")]
         let max = started.elapsed().as_secs_f64() * 100.0 + 2.0 - published as f64;
         assert!(max >= 0.0, "{published} records are too many");
     }
-    // Also while it waits for input that does not come.
+    // A signal while waiting for input.
     let fixture = Fixture::new().await;
     let mut running = fixture.start(&[]);
     let mut stdin = running.stdin();
@@ -210,7 +209,7 @@ async fn it_keeps_its_pace_and_stops_when_told() {
     running.signal(Signal::TERM);
     assert_eq!(running.output().status.code(), Some(0), "everything that was read is published");
     drop(stdin);
-    // And while lines wait that were read.
+    // A signal with buffered input.
     let fixture = Fixture::new().await;
     let mut running = fixture.start(&["--rate", "1/s"]);
     let mut stdin = running.stdin();
@@ -220,12 +219,12 @@ async fn it_keeps_its_pace_and_stops_when_told() {
     let output = running.output();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("asked to end before the lines that were read ahead"), "{stderr}");
+    assert!(stderr.contains("interrupted with buffered input unpublished"), "{stderr}");
     drop(stdin);
 }
 
 #[tokio::test]
-async fn a_second_signal_does_not_wait_for_the_batch_under_way() {
+async fn second_signal_aborts_batch() {
     let fixture = Fixture::new().await;
     let arguments =
         ["--count", "1000000", "--rate", "100/s", "--publish-timeout", "10m", "--command-timeout", "10m"];
@@ -234,18 +233,17 @@ async fn a_second_signal_does_not_wait_for_the_batch_under_way() {
     let mut running = ChildGuard::new(command.stderr(File::create(&stderr).unwrap()).spawn().unwrap());
     wait_until("it publishes", async || fixture.log().len() >= 10).await;
     let ports = fixture.redis.client_ports("rsc-produce").await;
-    // What is sent from now on gets no answer.
     fixture.redis.pause();
-    wait_until("a batch is under way", async || {
+    wait_until("a batch is in flight", async || {
         ports.iter().any(|port| fixture.redis.has_unread_bytes(*port))
     })
     .await;
     running.signal(Signal::TERM);
     let said = || std::fs::read_to_string(&stderr).unwrap();
-    wait_until("it has heard that", async || said().contains("asked to end; finishes what is under way"))
+    wait_until("the signal is received", async || said().contains("shutting down after the current batch"))
         .await;
-    assert!(!running.has_exited(), "the first lets it finish");
-    // Two within a moment are one; whoever means it asks again.
+    assert!(!running.has_exited(), "the first signal waits for the batch");
+    // Signals in quick succession count as one, so keep sending.
     wait_until("it ends", async || {
         running.signal(Signal::INT);
         running.has_exited()
@@ -256,13 +254,13 @@ async fn a_second_signal_does_not_wait_for_the_batch_under_way() {
     let stderr = said();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(
-        stderr.contains("ended at once by a second signal") && stderr.contains("may be published or not"),
+        stderr.contains("aborted by a second signal") && stderr.contains("may have been published"),
         "{stderr}"
     );
 }
 
 #[tokio::test]
-async fn wrong_arguments_are_told_from_failures() {
+async fn exits_2_on_invalid_arguments() {
     let fixture = Fixture::new().await;
     for wrong in [
         &["--rate", "fast"][..],
@@ -278,8 +276,8 @@ async fn wrong_arguments_are_told_from_failures() {
         assert_eq!(code, 2, "{wrong:?}: {stderr}");
     }
     for (wrong, expected) in [
-        (&["--max-len", "0"][..], "would keep no record, not even the one that was just published"),
-        (&["--max-len", "9223372036854775808"], "is more than Redis can count: at most 9223372036854775807"),
+        (&["--max-len", "0"][..], "must be at least 1"),
+        (&["--max-len", "9223372036854775808"], "must be at most 9223372036854775807"),
         (&["--redis-url", "http://x"], "--redis-url: not a redis URL"),
         (&["--redis-mode", "cluster"], "use --redis-mode standalone"),
         (&["--redis-username", "u", "--redis-password", "p"], "see --redis-username and --redis-password"),
@@ -302,7 +300,7 @@ async fn wrong_arguments_are_told_from_failures() {
 }
 
 #[tokio::test]
-async fn a_line_without_an_end_is_refused_before_it_fills_the_memory() {
+async fn rejects_overlong_line_with_bounded_memory() {
     let fixture = Fixture::new().await;
     let mut running = fixture.start(&[]);
     let mut stdin = running.stdin();
@@ -322,7 +320,7 @@ async fn a_line_without_an_end_is_refused_before_it_fills_the_memory() {
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(
-        stderr.contains("line 2: longer than 64 MiB") && stderr.contains("published 1 record in"),
+        stderr.contains("line 2: longer than 64 MiB") && stderr.contains("published 1 message in"),
         "{stderr}"
     );
     let written = writing.join().unwrap();
@@ -330,7 +328,7 @@ async fn a_line_without_an_end_is_refused_before_it_fills_the_memory() {
     assert!(max < 400_000, "{max} KiB");
 }
 
-/// `VmRSS` of a process; 0: it has ended.
+/// Returns a process's `VmRSS`, or 0 if it has exited.
 fn resident_kb(id: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -338,9 +336,9 @@ fn resident_kb(id: u32) -> u64 {
 }
 
 #[tokio::test]
-async fn what_is_read_ahead_is_bounded_in_bytes() {
+async fn bounds_input_buffer_by_size() {
     let fixture = Fixture::new().await;
-    // The first goes at once, the next in a quarter of an hour.
+    // Only the first message is published during the test.
     let mut running = fixture.start(&["--rate", "0.001/s"]);
     let mut stdin = running.stdin();
     let written = Arc::new(AtomicUsize::new(0));
@@ -355,7 +353,7 @@ async fn what_is_read_ahead_is_bounded_in_bytes() {
         }
     });
     let mut seen = (0, Instant::now());
-    wait_until("it takes nothing more", async || {
+    wait_until("the process stops reading", async || {
         let now = written.load(Ordering::Relaxed);
         if now != seen.0 {
             seen = (now, Instant::now());
@@ -370,9 +368,9 @@ async fn what_is_read_ahead_is_bounded_in_bytes() {
     writing.join().unwrap();
 }
 
-/// Lines that are longer than a page, of two processes that append to one file.
+/// The lines are longer than `PIPE_BUF`.
 #[tokio::test]
-async fn processes_that_append_to_one_log_do_not_tear_each_others_lines() {
+async fn concurrent_log_appends_do_not_interleave() {
     let fixture = Fixture::new().await;
     let key = "k".repeat(6_000);
     let input = format!("{key}\tx\n").repeat(2_000);
@@ -387,6 +385,6 @@ async fn processes_that_append_to_one_log_do_not_tear_each_others_lines() {
         assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
         writing.join().unwrap().unwrap();
     }
-    // Every one is read as JSON.
+    // `log` parses every line as JSON.
     assert_eq!(fixture.log().len(), 4_000);
 }

@@ -1,5 +1,4 @@
-//! What the library's consumer does where it cannot know what Redis has done (protocol 11): reads whose answers were lost, reads that came late,
-//! names and records that changed between a look and what followed from it.
+//! Lost replies, delayed reads, and races between a query and the command based on it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +22,6 @@ async fn setup() -> (RedisServer, Daemon, Stream, EventLog, Proxy) {
     (redis, daemon, stream, EventLog::default(), proxy)
 }
 
-/// Over the line, and soon out of patience.
 fn with_short_timeouts(
     daemon: &Daemon,
     redis: &RedisServer,
@@ -37,16 +35,16 @@ fn with_short_timeouts(
         .redeliver_after(NEVER)
 }
 
-/// How often Redis has carried out a command.
+/// Returns how many times Redis has executed `command`.
 async fn calls(redis: &RedisServer, command: &str) -> u64 {
     let stats: String = redis.command(&["INFO", "commandstats"]).await;
     let proxy = stats.lines().find(|proxy| proxy.starts_with(&format!("cmdstat_{command}:")));
     proxy.map_or(0, |proxy| proxy.split(['=', ',']).nth(1).unwrap().parse().unwrap())
 }
 
-/// Without the look at once, newer records would overtake; without the rest, the failed one would come again with it.
+/// The scan that recovers the messages must not redeliver a failed message early.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_read_took_whose_answer_was_lost_comes_before_newer_records_and_what_has_failed_rests() {
+async fn recovers_lost_read_reply_in_order() {
     let (redis, daemon, _stream, log, proxy) = setup().await;
     let seen = log.clone();
     let consumer = with_short_timeouts(&daemon, &redis, &log, &proxy)
@@ -61,11 +59,11 @@ async fn what_a_read_took_whose_answer_was_lost_comes_before_newer_records_and_w
     add_message(&redis, 0, 1_000).await;
     log.wait_for_messages(1).await;
     let read = calls(&redis, "xreadgroup").await;
-    wait_until("it reads on", async || calls(&redis, "xreadgroup").await > read + 1).await;
+    wait_until("reading continues", async || calls(&redis, "xreadgroup").await > read + 1).await;
     proxy.limit_bandwidth(1);
     add_messages(&redis, 1, 0..5).await;
     wait_until("a read has taken some", async || pending_entries(&redis, 0).await.len() > 1).await;
-    wait_until("it is given up", async || {
+    wait_until("the read times out", async || {
         consumer.health().await.shards[0].since_read >= Duration::from_secs(1)
     })
     .await;
@@ -74,14 +72,14 @@ async fn what_a_read_took_whose_answer_was_lost_comes_before_newer_records_and_w
     proxy.set_upstream(Some(redis.port()));
     log.wait_for_messages(11).await;
     assert_eq!(log.numbers(), [&[1_000][..], &(0..10).collect::<Vec<_>>()].concat());
-    wait_until("only what failed is pending", async || pending_entries(&redis, 0).await.len() == 1).await;
+    wait_until("only the failed message is pending", async || pending_entries(&redis, 0).await.len() == 1)
+        .await;
     assert_eq!(log.numbers().len(), 11);
     consumer.stop().await;
 }
 
-/// A read that comes late takes a record after everything was looked through: it is looked again for a while.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_late_read_takes_after_the_look_is_found() {
+async fn recovers_own_read_executed_after_scan() {
     let (redis, daemon, _stream, log, proxy) = setup().await;
     let gate = Arc::new(Semaphore::new(0));
     let (seen, gated) = (log.clone(), Arc::clone(&gate));
@@ -101,11 +99,8 @@ async fn what_a_late_read_takes_after_the_look_is_found() {
     let mut late = proxy.delay_next("XREADGROUP");
     late.reached().await;
     let scans = calls(&redis, "xpending").await;
-    wait_until("it is given up, and what is pending is looked for", async || {
-        calls(&redis, "xpending").await > scans
-    })
-    .await;
-    // With one in its handler and one read ahead it reads nothing.
+    wait_until("the read times out and a scan runs", async || calls(&redis, "xpending").await > scans).await;
+    // The buffer is full with one message in the handler and one prefetched.
     add_message(&redis, 0, 0).await;
     log.wait_for_messages(1).await;
     add_message(&redis, 0, 1).await;
@@ -119,10 +114,9 @@ async fn what_a_late_read_takes_after_the_look_is_found() {
     consumer.stop().await;
 }
 
-/// The former owner's read is carried out after the shard has gone to another: what it takes is handled in its turn by the new one, as
-/// a second delivery, and what was read behind it as a first one.
+/// Messages taken by the late read count as redeliveries. The messages after them do not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_former_owners_late_read_takes_comes_before_newer_records() {
+async fn recovers_previous_owners_late_read_in_order() {
     let (redis, daemon, _stream, log, _line) = setup().await;
     let gate = Arc::new(Semaphore::new(0));
     let (seen, gated) = (log.clone(), Arc::clone(&gate));
@@ -146,14 +140,14 @@ async fn what_a_former_owners_late_read_takes_comes_before_newer_records() {
     add_message(&redis, 0, 0).await;
     log.wait_for_messages(1).await;
     add_message(&redis, 0, 1).await;
-    // With one in its handler and one read ahead it reads nothing.
+    // The buffer is full with one message in the handler and one prefetched.
     wait_until("the second is read ahead", async || pending_entries(&redis, 0).await.len() == 2).await;
     add_messages(&redis, 1, 2..4).await;
     late().await;
     add_messages(&redis, 1, 4..6).await;
     gate.add_permits(4);
     log.wait_for_messages(5).await;
-    // Once more, and nothing newer comes: it is found all the same.
+    // A late read is also detected when no newer message follows.
     wait_until("another is read ahead", async || pending_entries(&redis, 0).await.len() == 2).await;
     add_messages(&redis, 1, 6..8).await;
     late().await;
@@ -169,9 +163,9 @@ async fn what_a_former_owners_late_read_takes_comes_before_newer_records() {
     consumer.stop().await;
 }
 
-/// Removing a name removes what is pending under it: it is looked once more in the same step.
+/// Deleting a consumer name would discard its pending entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_that_was_used_again_since_the_look_stays_with_what_is_pending_under_it() {
+async fn keeps_idle_consumer_name_that_becomes_active() {
     let (redis, daemon, _stream, log, proxy) = setup().await;
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "old"]).await;
     let mut removal = proxy.delay_next("DELCONSUMER");
@@ -195,9 +189,9 @@ async fn a_name_that_was_used_again_since_the_look_stays_with_what_is_pending_un
     consumer.stop().await;
 }
 
-/// A claim comes back short because somebody else has acknowledged the record meanwhile: it was not deleted, and nobody says so.
+/// `XCLAIM` omits the message because another client acknowledged it, not because it was deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_that_cannot_be_claimed_any_more_is_not_taken_for_deleted() {
+async fn does_not_treat_unclaimable_message_as_deleted() {
     let (redis, daemon, _stream, log, proxy) = setup().await;
     let id = add_message(&redis, 0, 1).await;
     let _: redis::Value =
@@ -212,7 +206,7 @@ async fn a_record_that_cannot_be_claimed_any_more_is_not_taken_for_deleted() {
     claim.reached().await;
     redis.command::<i64>(&["XACK", "orders:0", "g", &id]).await;
     claim.release();
-    // It has gone on, and acknowledges this one alone.
+    // The consumer acknowledges only this second message.
     add_message(&redis, 0, 2).await;
     log.wait_for_messages(1).await;
     wait_until("it is acknowledged", async || {

@@ -1,5 +1,4 @@
-//! The library's consumer and its lease: whatever happens to the coordinator, Redis or the handler, nobody reads a shard that somebody else
-//! could have (protocol 11).
+//! A consumer reads only while it has a lease, and keeps the lease through short failures.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +23,7 @@ impl Drop for Release {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consumer_that_is_cut_off_from_the_coordinator_stops_before_anybody_else_begins() {
+async fn partitioned_consumer_stops_before_new_owner_starts() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(2_000, 2_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -55,7 +54,7 @@ async fn a_consumer_that_is_cut_off_from_the_coordinator_stops_before_anybody_el
     assert!(
         matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, number: 2, .. }) if member == "b-m0")
     );
-    // When the network is back it is a member again.
+    // The consumer rejoins when the partition heals.
     network.set_partitioned(false);
     b.stop().await;
     wait_until("a has the shard again", async || a.owned_shards() == [0]).await;
@@ -68,14 +67,14 @@ async fn a_consumer_that_is_cut_off_from_the_coordinator_stops_before_anybody_el
 }
 
 #[tokio::test]
-async fn a_handler_that_blocks_its_runtime_costs_no_lease() {
+async fn blocking_handler_does_not_delay_heartbeats() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(2_500, 3_000).start();
     let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     let log = EventLog::default();
     add_message(&redis, 0, 1).await;
     let seen = log.clone();
-    // This test's runtime has one thread, and the handler holds it for more than a lease.
+    // The handler blocks the runtime's only thread for longer than the lease.
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .start(move |message: Message| {
             seen.record_delivery(&message);
@@ -95,7 +94,7 @@ async fn a_handler_that_blocks_its_runtime_costs_no_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handler_that_outlives_the_lease_acknowledges_nothing_and_joins_anew_when_it_has_ended() {
+async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).lease(1_000, 2_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -109,7 +108,7 @@ async fn a_handler_that_outlives_the_lease_acknowledges_nothing_and_joins_anew_w
         .start(move |message: Message| {
             let first = message.delivery_count() == 1;
             seen.record_delivery(&message);
-            // It cannot be dropped: it never lets go of its thread.
+            // The handler never yields, so it cannot be cancelled.
             while first && !released.load(Ordering::Relaxed) {
                 std::thread::sleep(MS(10));
             }
@@ -122,8 +121,8 @@ async fn a_handler_that_outlives_the_lease_acknowledges_nothing_and_joins_anew_w
     wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
         .await;
     network.set_partitioned(false);
-    // The coordinator can be reached; but a member that joins says that it has stopped, and this one has not.
-    wait_until("it says what it waits for", async || {
+    // The coordinator is reachable, but joining would declare that all old work has stopped.
+    wait_until("health reports the running handler", async || {
         consumer.health().await.to_string().contains("has not ended yet")
     })
     .await;
@@ -139,7 +138,7 @@ async fn a_handler_that_outlives_the_lease_acknowledges_nothing_and_joins_anew_w
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_shard_drops_its_handler_and_its_record_comes_again() {
+async fn lost_shard_cancels_handler_and_redelivers() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_000, 2_000).start();
     let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -170,9 +169,9 @@ async fn a_lost_shard_drops_its_handler_and_its_record_comes_again() {
         .unwrap();
     log.wait_for_messages(1).await;
     network.set_partitioned(true);
-    assert_eq!(receiver.recv().await, Some(false), "tasks of the handler are told");
+    assert_eq!(receiver.recv().await, Some(false), "spawned tasks are notified");
     network.set_partitioned(false);
-    wait_until("it came again and is acknowledged", async || {
+    wait_until("the message is redelivered and acknowledged", async || {
         log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
@@ -182,7 +181,7 @@ async fn a_lost_shard_drops_its_handler_and_its_record_comes_again() {
 }
 
 #[tokio::test]
-async fn a_coordinator_that_restarts_within_the_lease_costs_nothing() {
+async fn keeps_shards_across_coordinator_restart() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
@@ -206,7 +205,7 @@ async fn a_coordinator_that_restarts_within_the_lease_costs_nothing() {
 }
 
 #[tokio::test]
-async fn the_second_coordinator_is_asked_when_the_first_does_not_answer() {
+async fn fails_over_from_dead_coordinator() {
     let redis = RedisServer::start();
     let mut first = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let second = Daemon::redis(&redis).lease(20_000, 20_000).start();
@@ -226,7 +225,7 @@ async fn the_second_coordinator_is_asked_when_the_first_does_not_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_coordinator_that_hangs_is_left_for_the_next_one() {
+async fn fails_over_from_hung_coordinator() {
     let redis = RedisServer::start();
     let first = Daemon::redis(&redis).lease(6_000, 20_000).start();
     let second = Daemon::redis(&redis).lease(6_000, 20_000).start();
@@ -246,7 +245,7 @@ async fn a_coordinator_that_hangs_is_left_for_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_handler_has_started_is_told_when_its_shard_is_given_up_or_given_back() {
+async fn message_lost_resolves_on_release_and_drain_timeout() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;

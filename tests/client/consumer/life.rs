@@ -1,4 +1,4 @@
-//! The library's consumer from its start to its end: callbacks, draining, stopping, and what does not start at all (protocol 11).
+//! Consumer startup, callbacks, draining and health.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,13 +20,12 @@ async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
     (redis, daemon, stream, EventLog::default())
 }
 
-/// Since when the read that has lasted longest is under way.
 async fn longest_read(consumer: &Consumer) -> Option<Duration> {
     consumer.health().await.shards.iter().map(|shard| shard.since_read).max()
 }
 
 #[tokio::test]
-async fn a_shard_is_announced_before_its_first_record_and_handed_over_after_its_callback() {
+async fn reading_and_handoff_wait_for_callbacks() {
     let (redis, daemon, _stream, log) = setup(2).await;
     add_message(&redis, 0, 1).await;
     add_message(&redis, 1, 2).await;
@@ -44,7 +43,7 @@ async fn a_shard_is_announced_before_its_first_record_and_handed_over_after_its_
         .await
         .unwrap();
     wait_until("the shards are assigned", async || a.owned_shards() == [0, 1]).await;
-    // Time enough to read.
+    // Allow time for a premature read.
     wait_for_heartbeats(&a, 3).await;
     assert_eq!(log.all(), []);
     gate.add_permits(2);
@@ -70,10 +69,10 @@ async fn a_shard_is_announced_before_its_first_record_and_handed_over_after_its_
         .unwrap();
     wait_until("a has both", async || a.owned_shards() == [0, 1]).await;
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("a gives one up", async || a.owned_shards().len() == 1).await;
+    wait_until("a starts draining one", async || a.owned_shards().len() == 1).await;
     wait_for_heartbeats(&a, 3).await;
     wait_for_heartbeats(&b, 3).await;
-    assert_eq!(b.owned_shards(), [0_u32; 0], "not before the callback of the former owner has ended");
+    assert_eq!(b.owned_shards(), [0_u32; 0], "the handoff must wait for on_revoked");
     shut.add_permits(3);
     wait_until("b has one", async || b.owned_shards().len() == 1).await;
     a.stop().await;
@@ -81,7 +80,7 @@ async fn a_shard_is_announced_before_its_first_record_and_handed_over_after_its_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_method_may_be_called_inside_of_callbacks_and_handlers() {
+async fn callbacks_and_handlers_can_call_consumer_methods() {
     let (redis, daemon, _stream, _log) = setup(2).await;
     add_message(&redis, 0, 1).await;
     let held: Arc<Mutex<Option<Consumer>>> = Arc::default();
@@ -136,14 +135,14 @@ async fn every_method_may_be_called_inside_of_callbacks_and_handlers() {
         .await;
         held.lock().unwrap().take();
         if site == "assigned" {
-            // The handler of the next one has something to do.
+            // Give the next iteration's handler a message.
             add_message(&redis, 0, 2).await;
         }
     }
 }
 
 #[tokio::test]
-async fn a_handler_that_does_not_end_is_given_up_after_the_drain_timeout() {
+async fn cancels_handler_after_drain_timeout() {
     let (redis, daemon, _stream, log) = setup(2).await;
     add_message(&redis, 0, 1).await;
     let seen = log.clone();
@@ -164,7 +163,7 @@ async fn a_handler_that_does_not_end_is_given_up_after_the_drain_timeout() {
     assert_eq!(pending_entries(&redis, 0).await.len(), 1);
     let api = daemon.api();
     let left = api.get("/coord/v1/monitoring/streams/orders/groups/g/members").await.success();
-    assert_eq!(left["members"][0]["state"], "EXPIRED", "it has left all the same: {left}");
+    assert_eq!(left["members"][0]["state"], "EXPIRED", "the member still leaves: {left}");
     let seen = EventLog::default();
     let next = consumer_builder(&daemon, &redis, &seen, "b").start(recording_handler(&seen)).await.unwrap();
     seen.wait_for_messages(1).await;
@@ -173,7 +172,7 @@ async fn a_handler_that_does_not_end_is_given_up_after_the_drain_timeout() {
 }
 
 #[tokio::test]
-async fn what_was_read_ahead_is_given_back_as_if_it_had_not_been_read() {
+async fn releases_prefetched_messages_without_counting_delivery() {
     let (redis, daemon, _stream, log) = setup(1).await;
     for number in 0..20 {
         add_message(&redis, 0, number).await;
@@ -194,7 +193,7 @@ async fn what_was_read_ahead_is_given_back_as_if_it_had_not_been_read() {
     log.wait_for_messages(1).await;
     wait_until("records are read ahead", async || pending_entries(&redis, 0).await.len() == 20).await;
     a.begin_stop();
-    wait_until("the rest is given back", async || {
+    wait_until("the prefetched messages are released", async || {
         pending_entries(&redis, 0).await.iter().filter(|(_, _, count)| *count == 0).count() == 19
     })
     .await;
@@ -210,7 +209,7 @@ async fn what_was_read_ahead_is_given_back_as_if_it_had_not_been_read() {
 }
 
 #[tokio::test]
-async fn a_read_that_waits_does_not_delay_a_hand_over_and_outlasts_every_timeout_of_the_library() {
+async fn blocking_read_outlasts_command_timeout_but_not_handoff() {
     let (redis, daemon, _stream, log) = setup(2).await;
     let a = consumer_builder(&daemon, &redis, &log, "a")
         .block(Duration::from_secs(50))
@@ -219,8 +218,8 @@ async fn a_read_that_waits_does_not_delay_a_hand_over_and_outlasts_every_timeout
         .await
         .unwrap();
     wait_until("a has both", async || a.owned_shards() == [0, 1]).await;
-    // Longer than redis-rs' 500 ms, and than the library's own command timeout.
-    wait_until("a read has lasted so long", async || {
+    // Longer than the command timeout and the 500 ms default of redis-rs.
+    wait_until("a read has blocked for 2.6 s", async || {
         longest_read(&a).await.is_some_and(|since| since > MS(2_600))
     })
     .await;
@@ -230,7 +229,7 @@ async fn a_read_that_waits_does_not_delay_a_hand_over_and_outlasts_every_timeout
     let reads = stats.lines().find(|line| line.starts_with("cmdstat_xreadgroup:")).unwrap();
     let calls: u64 = reads.split(['=', ',']).nth(1).unwrap().parse().unwrap();
     assert!(calls <= 4, "{reads}");
-    // The wait for conditions is shorter than the block.
+    // `wait_until` would time out if the handoff had to wait for the read.
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     wait_until("b has one", async || b.owned_shards().len() == 1).await;
     assert_eq!(a.stop().await.drained.len(), 1);
@@ -238,7 +237,7 @@ async fn a_read_that_waits_does_not_delay_a_hand_over_and_outlasts_every_timeout
 }
 
 #[tokio::test]
-async fn without_the_right_to_end_a_read_early_a_hand_over_waits_for_it() {
+async fn hands_off_without_client_unblock_permission() {
     let (redis, daemon, _stream, log) = setup(2).await;
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
     let a = consumer_builder(&daemon, &redis, &log, "a")
@@ -259,16 +258,16 @@ async fn without_the_right_to_end_a_read_early_a_hand_over_waits_for_it() {
 }
 
 #[tokio::test]
-async fn a_consumer_that_is_dropped_loses_its_shards_and_reads_no_more() {
+async fn dropped_consumer_loses_shards_and_stops_reading() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(2_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     let log = EventLog::default();
     let a = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
-    // Who loses it before that is told nothing.
-    wait_until("a was told that it has it", async || log.shard_events() == ["+0"]).await;
+    // `on_lost` runs only if `on_assigned` did.
+    wait_until("on_assigned has run", async || log.shard_events() == ["+0"]).await;
     drop(a);
-    wait_until("it is told", async || log.shard_events() == ["+0", "!0"]).await;
+    wait_until("on_lost has run", async || log.shard_events() == ["+0", "!0"]).await;
     add_message(&redis, 0, 1).await;
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     log.wait_for_messages(1).await;
@@ -277,12 +276,12 @@ async fn a_consumer_that_is_dropped_loses_its_shards_and_reads_no_more() {
 }
 
 #[tokio::test]
-async fn two_processes_with_one_name_are_refused_and_say_so() {
+async fn rejects_duplicate_member_id() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let a = consumer_builder(&daemon, &redis, &log, "same").start(recording_handler(&log)).await.unwrap();
     wait_until("a has it", async || a.owned_shards() == [0]).await;
     let b = consumer_builder(&daemon, &redis, &log, "same").start(recording_handler(&log)).await.unwrap();
-    // The newcomer supersedes; the former comes back, and is a duplicate.
+    // The second consumer supersedes the first, whose rejoin is rejected as a duplicate.
     let rejected = tokio::select! {
         rejected = a.terminated() => rejected.unwrap_err(),
         rejected = b.terminated() => rejected.unwrap_err(),
@@ -294,7 +293,7 @@ async fn two_processes_with_one_name_are_refused_and_say_so() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_does_not_start_and_says_why() {
+async fn rejects_invalid_settings() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let start_error = async |builder: rsc_client::consumer::ConsumerBuilder| {
         builder.start(recording_handler(&log)).await.unwrap_err().to_string()
@@ -309,8 +308,8 @@ async fn what_cannot_work_does_not_start_and_says_why() {
             builder().failure_mode(FailureMode::Xnack),
             "XNACK was asked for, and the server has no such command: it needs Redis 8.8",
         ),
-        (builder().concurrency(0), "concurrency: must be 1 to 1000"),
-        (builder().batch(0), "batch: must be 1 to 10000"),
+        (builder().concurrency(0), "concurrency: must be between 1 and 1000"),
+        (builder().batch(0), "batch: must be between 1 and 10000"),
         (builder().block(Duration::ZERO), "block: must be at least 1 ms"),
         (builder().dead_letter_stream(0, "dead"), "dead_letters"),
         (builder().stream(".."), "stream: \"..\" cannot stand in a URL"),
@@ -340,7 +339,7 @@ async fn what_cannot_work_does_not_start_and_says_why() {
         error.starts_with("XACKDEL was asked for, and whether the server has it is not known: "),
         "{error}"
     );
-    // What is not known does not matter otherwise.
+    // `AckMode::Auto` works without capability detection.
     let consumer = builder().redis(url("pw")).start(recording_handler(&log)).await.unwrap();
     add_message(&redis, 0, 1).await;
     wait_until("the record is acknowledged", async || {
@@ -351,7 +350,7 @@ async fn what_cannot_work_does_not_start_and_says_why() {
 }
 
 #[tokio::test]
-async fn health_tells_what_waits_and_who_does_not_read() {
+async fn health_reports_lag_and_stalls() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let blocked = Arc::new(AtomicBool::new(true));
     let (seen, wait) = (log.clone(), Arc::clone(&blocked));
@@ -383,16 +382,16 @@ async fn health_tells_what_waits_and_who_does_not_read() {
     let waiting = health.shards[0].lag.unwrap();
     assert!((6..=8).contains(&waiting), "{health}");
     assert!(
-        health.to_string().starts_with(&format!("orders:0: {waiting} records waiting, none read for ")),
+        health.to_string().starts_with(&format!("orders:0: {waiting} messages waiting, none read for ")),
         "{health}"
     );
     blocked.store(false, Ordering::Relaxed);
-    wait_until("it is well again", async || consumer.health().await.is_ok()).await;
+    wait_until("the consumer is healthy again", async || consumer.health().await.is_ok()).await;
     consumer.stop().await;
 }
 
 #[tokio::test]
-async fn a_consumer_without_a_coordinator_stops_at_once() {
+async fn stops_promptly_if_never_joined() {
     let redis = RedisServer::start();
     let log = EventLog::default();
     let consumer = Consumer::builder()
@@ -404,15 +403,13 @@ async fn a_consumer_without_a_coordinator_stops_at_once() {
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("the coordinator is missed", async || consumer.health().await.members[0].last_error.is_some())
-        .await;
-    // A wait for its leave would be longer than the test waits for anything.
+    wait_until("a heartbeat fails", async || consumer.health().await.members[0].last_error.is_some()).await;
     let stopped = tokio::time::timeout(crate::support::DEADLINE, consumer.stop()).await.unwrap();
     assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (0, 0));
 }
 
 #[tokio::test]
-async fn a_user_who_may_not_acknowledge_does_not_keep_a_shard_for_ever() {
+async fn drain_times_out_without_xack_permission() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_message(&redis, 0, 1).await;
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-xack"]).await;
@@ -427,13 +424,13 @@ async fn a_user_who_may_not_acknowledge_does_not_keep_a_shard_for_ever() {
     let stopped = consumer.stop().await;
     let elapsed = started.elapsed();
     assert_eq!((stopped.drained.len(), stopped.abandoned.as_slice()), (0, &[0][..]));
-    assert!(elapsed < Duration::from_secs(8), "acknowledgements end with the drain, not {elapsed:?} later");
+    assert!(elapsed < Duration::from_secs(8), "stopping took {elapsed:?}");
     assert_eq!(pending_entries(&redis, 0).await.len(), 1);
     assert_eq!(log.numbers(), [1]);
 }
 
 #[tokio::test]
-async fn no_secret_of_an_address_is_told() {
+async fn errors_omit_url_credentials() {
     let (redis, log) = (RedisServer::start(), EventLog::default());
     let secret = Consumer::builder()
         .coordinator(format!("http://user:geheim@127.0.0.1:{}/?token=geheim", RedisServer::free_port()))
@@ -444,15 +441,15 @@ async fn no_secret_of_an_address_is_told() {
         .await
         .unwrap();
     let last_error = || async { secret.health().await.members[0].last_error.clone() };
-    wait_until("the coordinator is missed", async || last_error().await.is_some()).await;
+    wait_until("a heartbeat fails", async || last_error().await.is_some()).await;
     let reported = last_error().await.unwrap();
     assert!(reported.contains("127.0.0.1") && !reported.contains("geheim"), "{reported}");
     secret.stop().await;
 }
 
-/// As containers that share a host name, and whose processes have the same number.
+/// Both consumers have the same host name and process ID, as containers can.
 #[tokio::test]
-async fn consumers_that_were_given_no_id_do_not_take_each_others_place() {
+async fn default_member_ids_are_unique() {
     let (redis, daemon, _stream, log) = setup(2).await;
     let start = async || {
         let builder =
@@ -463,7 +460,7 @@ async fn consumers_that_were_given_no_id_do_not_take_each_others_place() {
     assert_ne!(a.member_ids(), b.member_ids());
     wait_until("each has one", async || a.owned_shards().len() == 1 && b.owned_shards().len() == 1).await;
     assert_eq!(a.stop().await.drained.len(), 1);
-    // Perhaps with what the first one gave back.
+    // `b` may already have taken over the shard that `a` released.
     let stopped = b.stop().await;
     assert!(!stopped.drained.is_empty() && stopped.abandoned.is_empty(), "{stopped:?}");
 }

@@ -1,5 +1,4 @@
-//! The library's consumer on a network to Redis that is slow, or was away when the lease ended: it gets on, and does nothing that
-//! it must not do any more (protocol 11).
+//! Consumer behaviour on slow or interrupted Redis connections.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,9 +15,9 @@ use tokio::sync::Semaphore;
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
-/// 60 records of 8 KiB are 480 KiB: more than the line carries until an answer is given up, three times over.
+/// A full batch is 480 KiB, three times what the proxy forwards within the command timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn over_a_slow_line_fewer_records_are_asked_for_at_once_and_all_arrive() {
+async fn shrinks_batches_on_slow_network() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -43,7 +42,7 @@ async fn over_a_slow_line_fewer_records_are_asked_for_at_once_and_all_arrive() {
     wait_until("all records are handled", async || log.numbers().into_iter().collect::<BTreeSet<_>>() == all)
         .await;
     wait_until_acked(&redis, 1).await;
-    assert_eq!(log.shard_events(), ["+0"], "the lease stays");
+    assert_eq!(log.shard_events(), ["+0"], "the shard is never lost");
     let mut numbers = log.numbers();
     let in_order = numbers.is_sorted();
     numbers.dedup();
@@ -52,10 +51,9 @@ async fn over_a_slow_line_fewer_records_are_asked_for_at_once_and_all_arrive() {
     consumer.stop().await;
 }
 
-/// Records that somebody left are counted before the handler gets them. While that is not possible, nothing else of the shard is
-/// handled: neither what was left behind them, nor what is new.
+/// A claimed message's delivery must be counted in Redis first. Later messages wait for that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_left_is_handled_in_order_although_the_line_breaks_in_between() {
+async fn keeps_claimed_messages_in_order_across_disconnect() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -85,7 +83,7 @@ async fn what_was_left_is_handled_in_order_although_the_line_breaks_in_between()
     proxy.set_upstream(None);
     gate.add_permits(1);
     let failures = async || consumer.health().await.shards[0].since_read;
-    wait_until("the line has been broken for a while", async || failures().await >= MS(1_500)).await;
+    wait_until("reads have failed for 1.5 s", async || failures().await >= MS(1_500)).await;
     add_messages(&redis, 1, 5..10).await;
     proxy.set_upstream(Some(redis.port()));
     wait_until("all are handled", async || log.numbers().len() >= 10).await;
@@ -95,7 +93,7 @@ async fn what_was_left_is_handled_in_order_although_the_line_breaks_in_between()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_could_not_be_acknowledged_before_the_lease_ended_is_not_acknowledged_afterwards() {
+async fn does_not_ack_after_lease_expiry() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -127,8 +125,8 @@ async fn what_could_not_be_acknowledged_before_the_lease_ended_is_not_acknowledg
         .await;
     proxy.set_upstream(Some(redis.port()));
     network.set_partitioned(false);
-    // Somebody else could have had the shard meanwhile, and the record.
-    wait_until("the record comes again and is acknowledged", async || {
+    // Another member could have claimed the message in the meantime.
+    wait_until("the message is redelivered and acknowledged", async || {
         log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
@@ -136,7 +134,7 @@ async fn what_could_not_be_acknowledged_before_the_lease_ended_is_not_acknowledg
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_ends_before_the_lease_also_where_nobody_may_end_it_early() {
+async fn read_ends_before_lease_without_client_unblock() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -156,7 +154,7 @@ async fn a_read_ends_before_the_lease_also_where_nobody_may_end_it_early() {
     network.set_partitioned(true);
     wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
         .await;
-    // A read that still waited would get it in the same moment.
+    // A read that was still blocked would take this message immediately.
     add_message(&redis, 0, 2).await;
     assert_eq!(pending_entries(&redis, 0).await, []);
     network.set_partitioned(false);
@@ -165,7 +163,7 @@ async fn a_read_ends_before_the_lease_also_where_nobody_may_end_it_early() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_that_is_given_back_takes_its_connection_along() {
+async fn closes_connection_of_released_shard() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
@@ -192,7 +190,7 @@ async fn a_shard_that_is_given_back_takes_its_connection_along() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_that_comes_back_is_announced_after_its_loss_was_told() {
+async fn reassignment_waits_for_on_lost() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -226,7 +224,7 @@ async fn a_shard_that_comes_back_is_announced_after_its_loss_was_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_start_reads_under_a_name_of_its_own_and_young_names_stay() {
+async fn uses_new_consumer_name_per_start_and_keeps_recent_names() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -236,7 +234,7 @@ async fn each_start_reads_under_a_name_of_its_own_and_young_names_stay() {
         let consumer =
             consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
         add_message(&redis, 0, number).await;
-        // Names are looked at before the first record is read.
+        // Idle names are removed before the first read.
         wait_until("the record is handled", async || log.numbers().contains(&number)).await;
         wait_until_acked(&redis, 1).await;
         consumer.stop().await;

@@ -1,4 +1,4 @@
-//! Consumers whose heartbeats wait for news (protocol 4.5).
+//! Consumer long polling (protocol: "Long polling").
 
 use std::time::Duration;
 
@@ -7,12 +7,11 @@ use crate::support::{
     consumer_builder_at, recording_handler, wait_for_heartbeats, wait_until,
 };
 
-/// Nobody expires.
+/// The lease is long enough that no member expires.
 fn with_interval(redis: &RedisServer, interval: &str) -> DaemonBuilder {
     Daemon::redis(redis).lease(600_000, 600_000).set("coordination", "heartbeat-interval", interval)
 }
 
-/// How many heartbeats were answered that might have waited.
 async fn long_poll_count(api: &Api) -> u64 {
     let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
     let is_long_poll =
@@ -21,9 +20,9 @@ async fn long_poll_count(api: &Api) -> u64 {
     count.map_or(0, |(_, count)| count.parse().unwrap())
 }
 
-/// With an interval that no test waits for, shards change hands at once: when somebody comes and when somebody leaves.
+/// The heartbeat interval exceeds the test timeout, so only long polling can move the shards.
 #[tokio::test]
-async fn a_hand_over_waits_for_no_interval() {
+async fn handoff_does_not_wait_for_heartbeat_interval() {
     let redis = RedisServer::start();
     let daemon = with_interval(&redis, "190s").start();
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
@@ -40,7 +39,7 @@ async fn a_hand_over_waits_for_no_interval() {
 }
 
 #[tokio::test]
-async fn who_is_told_so_does_not_wait() {
+async fn zero_max_wait_disables_long_polling() {
     let redis = RedisServer::start();
     let daemon = with_interval(&redis, "200ms").start();
     Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -51,13 +50,12 @@ async fn who_is_told_so_does_not_wait() {
     assert_eq!(long_poll_count(&daemon.api()).await, 0);
     consumer.stop().await;
     let consumer = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("heartbeats have waited", async || long_poll_count(&daemon.api()).await > 2).await;
+    wait_until("long polls complete", async || long_poll_count(&daemon.api()).await > 2).await;
     consumer.stop().await;
 }
 
-/// Something between that gives an answer up before the coordinator sends it costs two heartbeats and no shard.
 #[tokio::test]
-async fn behind_a_proxy_without_patience_no_shard_is_lost() {
+async fn keeps_shards_behind_proxy_with_short_timeout() {
     let redis = RedisServer::start();
     let daemon =
         Daemon::redis(&redis).lease(30_000, 60_000).set("coordination", "heartbeat-interval", "1s").start();
@@ -72,7 +70,7 @@ async fn behind_a_proxy_without_patience_no_shard_is_lost() {
     wait_for_heartbeats(&consumer, 6).await;
     let before = long_poll_count(&daemon.api()).await;
     wait_for_heartbeats(&consumer, 3).await;
-    assert_eq!(long_poll_count(&daemon.api()).await, before, "it has learnt not to wait");
+    assert_eq!(long_poll_count(&daemon.api()).await, before, "long polling is disabled");
     assert_eq!(log.shard_events(), ["+0"]);
     assert_eq!(consumer.stop().await.drained, [0]);
 }

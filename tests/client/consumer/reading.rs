@@ -1,5 +1,4 @@
-//! The library's consumer against a real coordinator and a real Redis: what is read, in which order, and what becomes of it
-//! (protocol 11).
+//! Message ordering, redelivery and dead letters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +20,7 @@ async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
     (redis, daemon, stream, EventLog::default())
 }
 
-/// For each shard the records of all handlers, in order.
+/// Returns the delivered message numbers of each shard, in delivery order.
 fn by_shard(log: &EventLog) -> BTreeMap<String, Vec<u64>> {
     let mut found = BTreeMap::<String, Vec<u64>>::new();
     for event in log.all() {
@@ -33,7 +32,7 @@ fn by_shard(log: &EventLog) -> BTreeMap<String, Vec<u64>> {
 }
 
 #[tokio::test]
-async fn every_record_comes_once_and_in_its_shards_order_while_members_come_and_go() {
+async fn delivers_once_and_in_order_across_rebalances() {
     let (redis, daemon, stream, log) = setup(4).await;
     add_messages(&redis, 4, 0..2_000).await;
     let a = consumer_builder(&daemon, &redis, &log, "a")
@@ -64,7 +63,7 @@ async fn every_record_comes_once_and_in_its_shards_order_while_members_come_and_
     let mut all = log.numbers();
     all.sort_unstable();
     assert_eq!(all, (0..6_000).collect::<Vec<_>>(), "each once");
-    // Each shard: assigned and revoked in turn, and with each grant a higher token.
+    // Each shard alternates between assigned and revoked, with an increasing fencing token.
     let mut open = BTreeMap::<u32, u64>::new();
     let mut last = BTreeMap::<u32, u64>::new();
     for event in log.all() {
@@ -84,7 +83,7 @@ async fn every_record_comes_once_and_in_its_shards_order_while_members_come_and_
 }
 
 #[tokio::test]
-async fn what_fails_stays_pending_comes_again_and_holds_nobody_up() {
+async fn redelivers_failed_messages_without_blocking_others() {
     let (redis, daemon, _stream, log) = setup(1).await;
     for number in 0..6 {
         add_message(&redis, 0, number).await;
@@ -123,7 +122,6 @@ async fn what_fails_stays_pending_comes_again_and_holds_nobody_up() {
         .collect();
     again.sort_unstable();
     assert_eq!(again, [(1, 2), (3, 2)]);
-    // The one that nobody can decode comes again and again, and nothing else is left.
     wait_until(
         "only the undecodable one is left",
         async || matches!(pending_entries(&redis, 0).await.as_slice(), [(_, _, count)] if *count >= 3),
@@ -135,7 +133,7 @@ async fn what_fails_stays_pending_comes_again_and_holds_nobody_up() {
 }
 
 #[tokio::test]
-async fn a_decode_error_says_which_record_and_field() {
+async fn decode_error_names_message_and_field() {
     let (redis, daemon, _stream, log) = setup(1).await;
     redis.command::<String>(&["XADD", "orders:0", "1-1", "number", "seven", "amount", "{\"cents\":5}"]).await;
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
@@ -155,16 +153,16 @@ async fn a_decode_error_says_which_record_and_field() {
         .await
         .unwrap();
     let (missing, malformed) = receiver.recv().await.unwrap();
-    assert_eq!(missing, "record 1-1 of orders:0 has no field \"price\"");
+    assert_eq!(missing, "message 1-1 in orders:0 has no field \"price\"");
     assert!(
-        malformed.starts_with("field \"number\" of record 1-1 of orders:0 cannot be read: "),
+        malformed.starts_with("failed to decode field \"number\" of message 1-1 in orders:0: "),
         "{malformed}"
     );
     consumer.stop().await;
 }
 
 #[tokio::test]
-async fn a_record_that_takes_longer_than_the_pause_before_redelivery_is_not_handled_twice() {
+async fn does_not_redeliver_message_still_in_handler() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_message(&redis, 0, 0).await;
     add_message(&redis, 0, 1).await;
@@ -175,7 +173,7 @@ async fn a_record_that_takes_longer_than_the_pause_before_redelivery_is_not_hand
             let seen = seen.clone();
             async move {
                 seen.record_delivery(&message);
-                // Many sweeps for what has been pending too long pass meanwhile.
+                // Several redelivery scans run during this sleep.
                 tokio::time::sleep(MS(700)).await;
                 Ok::<(), BoxError>(())
             }
@@ -189,7 +187,7 @@ async fn a_record_that_takes_longer_than_the_pause_before_redelivery_is_not_hand
 }
 
 #[tokio::test]
-async fn a_dead_record_is_written_away_before_it_is_acknowledged() {
+async fn acks_only_after_dead_letter_is_stored() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let id = add_message(&redis, 0, 7).await;
     add_message(&redis, 0, 8).await;
@@ -208,15 +206,15 @@ async fn a_dead_record_is_written_away_before_it_is_acknowledged() {
         .dead_letters(2, move |message: Message| {
             assert_eq!(message.text("number").unwrap(), "7");
             failures.fetch_add(1, Ordering::Relaxed);
-            std::future::ready(Err(BoxError::from("the archive is away")))
+            std::future::ready(Err(BoxError::from("archive unavailable")))
         })
         .start(failing(&log))
         .await
         .unwrap();
     wait_until("the hook has failed twice", async || hook_failures.load(Ordering::Relaxed) >= 2).await;
-    assert_eq!(log.numbers().iter().filter(|number| **number == 7).count(), 2, "then it is dead");
+    assert_eq!(log.numbers().iter().filter(|number| **number == 7).count(), 2, "the delivery limit is 2");
     consumer.stop().await;
-    assert_eq!(pending_entries(&redis, 0).await.len(), 1, "what could not be written away stays");
+    assert_eq!(pending_entries(&redis, 0).await.len(), 1, "the message stays pending while the hook fails");
     let consumer = consumer_builder(&daemon, &redis, &log, "b")
         .redeliver_after(MS(50))
         .dead_letter_stream(2, "orders-dead")
@@ -234,7 +232,7 @@ async fn a_dead_record_is_written_away_before_it_is_acknowledged() {
 }
 
 #[tokio::test]
-async fn what_a_former_owner_left_is_taken_over_first_and_its_name_goes_when_nothing_is_left() {
+async fn claims_previous_owners_messages_first_and_removes_its_name() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_messages(&redis, 1, 0..300).await;
     for (name, count) in [("dead:1", "120"), ("dead:2", "80")] {
@@ -267,7 +265,7 @@ async fn what_a_former_owner_left_is_taken_over_first_and_its_name_goes_when_not
 }
 
 #[tokio::test]
-async fn a_shard_with_many_records_starves_no_other() {
+async fn busy_shard_does_not_starve_others() {
     let (redis, daemon, _stream, log) = setup(3).await;
     let mut connection = redis.connection().await;
     let mut pipeline = ::redis::pipe();
@@ -296,12 +294,12 @@ async fn a_shard_with_many_records_starves_no_other() {
     let numbers = log.numbers();
     let last = numbers.iter().rposition(|number| *number >= 10_000).unwrap();
     assert_eq!(numbers.iter().filter(|number| **number >= 10_000).count(), 40);
-    assert!(last < 400, "the last of the few came as number {last}");
+    assert!(last < 400, "the small shards finished at position {last}");
     consumer.stop().await;
 }
 
 #[tokio::test]
-async fn many_records_that_fail_keep_no_new_one_away() {
+async fn redeliveries_do_not_starve_new_messages() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_messages(&redis, 1, 0..300).await;
     let seen = log.clone();
@@ -319,7 +317,7 @@ async fn many_records_that_fail_keep_no_new_one_away() {
         })
         .await
         .unwrap();
-    // All of them have failed and come again all the time: a look takes longer than the pause between two.
+    // All messages keep failing, so a scan takes longer than the interval between scans.
     log.wait_for_messages(900).await;
     add_messages(&redis, 1, 300..400).await;
     wait_until("the new ones are handled", async || {
@@ -330,14 +328,14 @@ async fn many_records_that_fail_keep_no_new_one_away() {
 }
 
 #[tokio::test]
-async fn only_what_a_handler_has_had_can_be_dead() {
+async fn poison_message_does_not_dead_letter_prefetched_messages() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_000, 2_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     let log = EventLog::default();
     add_messages(&redis, 1, 0..20).await;
     let dead = EventLog::default();
-    // Each life of the consumer ends while it handles the first record; the others are read ahead each time.
+    // Each consumer is dropped while handling the first message, with the rest prefetched.
     for attempt in 0..5 {
         let (seen, dead_lettered) = (log.clone(), dead.clone());
         let before = log.numbers().len();
@@ -376,7 +374,7 @@ async fn only_what_a_handler_has_had_can_be_dead() {
 }
 
 #[tokio::test]
-async fn the_coordinator_is_told_how_far_it_is_and_whether_it_is_busy() {
+async fn reports_progress_and_capacity() {
     let (redis, daemon, stream, log) = setup(1).await;
     let (first, second) = (add_message(&redis, 0, 1).await, add_message(&redis, 0, 2).await);
     let (seen, go) = (log.clone(), Arc::new(tokio::sync::Semaphore::new(1)));
@@ -397,7 +395,6 @@ async fn the_coordinator_is_told_how_far_it_is_and_whether_it_is_busy() {
         let path = "/coord/v1/monitoring/streams/orders/groups/g/members";
         stream.api.get(path).await.success()["members"][0].clone()
     };
-    // The first record is acknowledged, the second is in its handler.
     wait_until("the first is reported as acknowledged, the second as delivered", async || {
         let row = &reported().await["shardProgress"][0];
         row["lastAckedId"] == first.as_str() && row["lastDeliveredId"] == second.as_str()

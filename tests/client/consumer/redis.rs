@@ -1,4 +1,4 @@
-//! The library's consumer while Redis fails: it goes on without a restart, and not in a hot loop (protocol 11).
+//! The consumer recovers from Redis failures without a restart or a busy loop.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +19,7 @@ async fn calls(redis: &RedisServer, command: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redis_that_restarts_costs_no_record_and_no_restart() {
+async fn survives_redis_restart() {
     let mut redis = RedisServer::start_durable();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
@@ -43,9 +43,9 @@ async fn a_redis_that_restarts_costs_no_record_and_no_restart() {
     consumer.stop().await;
 }
 
-/// Its own pause after a failure would be longer than the lease: what is left of that decides.
+/// The configured backoff exceeds the lease, so the remaining lease has to cap it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redis_that_is_back_within_the_lease_costs_no_shard_however_long_the_pauses_are() {
+async fn keeps_shards_through_outage_shorter_than_lease() {
     let mut redis = RedisServer::start_durable();
     let daemon =
         Daemon::redis(&redis).lease(20_000, 20_000).set("coordination", "heartbeat-interval", "10s").start();
@@ -58,7 +58,7 @@ async fn a_redis_that_is_back_within_the_lease_costs_no_shard_however_long_the_p
         .unwrap();
     wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
     redis.kill();
-    wait_until("a heartbeat is refused", async || {
+    wait_until("a heartbeat fails", async || {
         let last_error = consumer.health().await.members[0].last_error.clone();
         last_error.is_some_and(|last_error| last_error.contains("REDIS_UNAVAILABLE"))
     })
@@ -70,7 +70,7 @@ async fn a_redis_that_is_back_within_the_lease_costs_no_shard_however_long_the_p
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redis_that_hangs_loses_nothing_and_what_was_read_meanwhile_is_found() {
+async fn survives_hung_redis() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -85,7 +85,6 @@ async fn a_redis_that_hangs_loses_nothing_and_what_was_read_meanwhile_is_found()
     add_message(&redis, 0, 1).await;
     log.wait_for_messages(1).await;
     redis.pause();
-    // Reads and their answers are given up meanwhile.
     wait_until("its commands time out", async || {
         let health = consumer.health().await;
         health.shards.iter().any(|shard| shard.last_error.is_some())
@@ -102,7 +101,7 @@ async fn a_redis_that_hangs_loses_nothing_and_what_was_read_meanwhile_is_found()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_read_took_that_came_late_is_found() {
+async fn recovers_delayed_reads() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -117,10 +116,10 @@ async fn what_a_read_took_that_came_late_is_found() {
         .await
         .unwrap();
     wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
-    // What is under way now comes to Redis late: it takes records for a consumer that has given up waiting for them.
+    // Reads reach Redis only after the consumer has timed them out.
     network.set_partitioned(true);
     add_messages(&redis, 1, 0..10).await;
-    wait_until("its reads are given up", async || {
+    wait_until("reads time out", async || {
         consumer.health().await.shards[0].since_read >= Duration::from_secs(1)
     })
     .await;
@@ -134,7 +133,7 @@ async fn what_a_read_took_that_came_late_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_is_gone_is_waited_for_without_a_hot_loop() {
+async fn backs_off_while_redis_group_is_missing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -150,7 +149,7 @@ async fn a_group_that_is_gone_is_waited_for_without_a_hot_loop() {
     })
     .await;
     let asked = calls(&redis, "xreadgroup").await + calls(&redis, "xpending").await - before;
-    assert!(asked <= 20, "asked {asked} times in some 2 s");
+    assert!(asked <= 20, "{asked} commands in about 2 s");
     redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$"]).await;
     add_message(&redis, 0, 2).await;
     log.wait_for_messages(2).await;
@@ -163,7 +162,7 @@ async fn a_group_that_is_gone_is_waited_for_without_a_hot_loop() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn consumer_and_redis_may_start_in_any_order() {
+async fn starts_before_redis() {
     let port = RedisServer::free_port();
     let log = EventLog::default();
     let elsewhere = RedisServer::start();
@@ -179,16 +178,13 @@ async fn consumer_and_redis_may_start_in_any_order() {
     redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$", "MKSTREAM"]).await;
     add_message(&redis, 0, 1).await;
     log.wait_for_messages(1).await;
-    wait_until("it is acknowledged with what this server has", async || {
-        pending_entries(&redis, 0).await.is_empty()
-    })
-    .await;
+    wait_until("the consumer falls back to XACK", async || pending_entries(&redis, 0).await.is_empty()).await;
     assert_eq!(calls(&redis, "xack").await, 1);
     consumer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_that_was_deleted_while_it_was_pending_holds_nobody_up() {
+async fn skips_deleted_pending_message() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;

@@ -1,5 +1,4 @@
-//! A shard that comes back to the library's consumer while it is being drained (protocol 11): never read again before a later `OK` names it, and
-//! then as if it had been granted anew.
+//! A shard that is granted back to a consumer while it is still draining.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,7 +13,7 @@ use tokio::sync::Semaphore;
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
-/// A consumer `a` of two shards, and the one of them that it gives up when another consumer joins.
+/// Finds out which of its two shards `consumer` loses when a second consumer joins.
 async fn shard_to_revoke(consumer: &Consumer, daemon: &Daemon, redis: &RedisServer) -> u32 {
     wait_until("a has both", async || consumer.owned_shards() == [0, 1]).await;
     let log = EventLog::default();
@@ -26,7 +25,7 @@ async fn shard_to_revoke(consumer: &Consumer, daemon: &Daemon, redis: &RedisServ
     shard
 }
 
-/// Joins as `b`, until `a` drains a shard for it, and leaves again.
+/// Joins as `b`, runs `meanwhile` once `consumer` is draining a shard, then leaves.
 async fn join_and_leave(
     consumer: &Consumer,
     daemon: &Daemon,
@@ -42,7 +41,7 @@ async fn join_and_leave(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_that_returns_has_its_new_token_and_the_records_that_were_read_ahead() {
+async fn resumes_with_new_token_and_prefetched_messages() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
@@ -70,7 +69,7 @@ async fn a_shard_that_returns_has_its_new_token_and_the_records_that_were_read_a
     wait_until("the others are read ahead", async || pending_entries(&redis, shard).await.len() == 10).await;
     join_and_leave(&consumer, &daemon, &redis, async || ()).await;
     wait_until("the shard is back", async || consumer.owned_shards() == [0, 1]).await;
-    assert_eq!(log.numbers(), [0], "it was drained all the time");
+    assert_eq!(log.numbers(), [0], "no message is delivered while draining");
     gate.add_permits(100);
     log.wait_for_messages(10).await;
     assert_eq!(log.numbers(), (0..10).collect::<Vec<_>>(), "in their order, each once");
@@ -90,7 +89,7 @@ impl Drop for Release {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_shard_that_returns_after_its_handler_was_given_up_is_handled_again() {
+async fn resumes_after_drain_timeout() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
@@ -109,13 +108,13 @@ async fn a_shard_that_returns_after_its_handler_was_given_up_is_handled_again() 
                     watched.lost().await;
                     reported.store(true, Ordering::Relaxed);
                 });
-                // It begins to watch before this thread is held.
+                // Let the spawned task start before this thread blocks.
                 tokio::task::yield_now().await;
                 let since = Instant::now();
                 while !held.load(Ordering::Relaxed) && since.elapsed() < crate::support::DEADLINE * 2 {
                     std::thread::sleep(MS(10));
                 }
-                // Not at once: who is given up does not come to its end.
+                // Yield, so that a cancelled handler is dropped before it completes.
                 tokio::time::sleep(MS(20)).await;
                 Ok::<(), BoxError>(())
             }
@@ -126,7 +125,7 @@ async fn a_shard_that_returns_after_its_handler_was_given_up_is_handled_again() 
     add_message(&redis, shard, 0).await;
     log.wait_for_messages(1).await;
     join_and_leave(&consumer, &daemon, &redis, async || {
-        wait_until("its handler is given up", async || cancelled.load(Ordering::Relaxed)).await;
+        wait_until("the handler is cancelled", async || cancelled.load(Ordering::Relaxed)).await;
     })
     .await;
     wait_until("the shard is back", async || consumer.owned_shards() == [0, 1]).await;

@@ -1,4 +1,4 @@
-//! Stopping the library's consumer comes to an end whatever the application's own code does (protocol 11), and says what did not.
+//! `Consumer::stop` returns even if application code hangs, and reports what did not finish.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use crate::support::{
 use rsc_client::consumer::{BoxError, ConsumerBuilder, Message, Shard, StopReport};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
-/// The drain timeout and the ten seconds of `stop()`, for slow machines half as much again.
+/// The drain timeout plus the ten seconds of `stop()`, with 50% slack.
 const MAX_STOP_TIME: Duration = Duration::from_secs(16);
 
 async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
@@ -21,7 +21,7 @@ async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
     (redis, daemon, stream, EventLog::default())
 }
 
-/// Holds whoever comes with its thread, until the test has ended: the runtime waits for them.
+/// Blocks the calling threads until released.
 #[derive(Clone, Default)]
 struct ThreadBlocker {
     released: Arc<AtomicBool>,
@@ -32,7 +32,7 @@ impl ThreadBlocker {
     fn block(&self) {
         self.blocked.fetch_add(1, Ordering::Relaxed);
         let since = Instant::now();
-        // Not for ever, so that a failure is one and no standstill.
+        // The limit turns a hang into a test failure.
         while !self.released.load(Ordering::Relaxed) && since.elapsed() < MAX_STOP_TIME * 2 {
             std::thread::sleep(MS(10));
         }
@@ -47,7 +47,7 @@ impl Drop for Release {
     }
 }
 
-/// Stops, and demands that it does not take too long.
+/// Stops the consumer and asserts that it does so in time.
 async fn stop(consumer: &rsc_client::consumer::Consumer) -> StopReport {
     let started = Instant::now();
     let stopped = consumer.stop().await;
@@ -61,7 +61,7 @@ fn assert_report(drained: &[u32], abandoned: &[u32], unfinished: &[u32], report:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callbacks_that_block_every_thread_of_the_application_do_not_keep_stop() {
+async fn returns_when_callbacks_block_all_threads() {
     let (redis, daemon, _stream, log) = setup(2).await;
     let blocker = ThreadBlocker::default();
     let _release = Release(blocker.clone());
@@ -79,7 +79,7 @@ async fn callbacks_that_block_every_thread_of_the_application_do_not_keep_stop()
     let report = stop(&consumer).await;
     assert_eq!(blocker.blocked.load(Ordering::Relaxed), 2, "both threads");
     assert_report(&[0, 1], &[], &[0, 1], &report);
-    // Each was told its end once, and not another one.
+    // `on_lost` must not follow `on_revoked`.
     assert_eq!(
         log.shard_events().iter().filter(|shard| !shard.starts_with('+')).count(),
         0,
@@ -89,7 +89,7 @@ async fn callbacks_that_block_every_thread_of_the_application_do_not_keep_stop()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handlers_that_block_every_thread_of_the_application_do_not_keep_stop() {
+async fn returns_when_handlers_block_all_threads() {
     let (redis, daemon, _stream, log) = setup(2).await;
     let blocker = ThreadBlocker::default();
     let release = Release(blocker.clone());
@@ -104,23 +104,23 @@ async fn handlers_that_block_every_thread_of_the_application_do_not_keep_stop() 
         .await
         .unwrap();
     wait_for_one_shard_each(&consumer, 2).await;
-    // From elsewhere: the threads of this runtime are about to be blocked.
+    // Use another runtime, because this one is about to be blocked.
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(add_messages(&redis, 2, 0..2));
         });
     });
-    // Not by the clock of the blocked runtime.
+    // The blocked runtime's timers do not fire.
     while blocker.blocked.load(Ordering::Relaxed) < 2 {
         std::thread::sleep(MS(10));
     }
     let report = stop(&consumer).await;
     assert_report(&[], &[0, 1], &[0, 1], &report);
-    // As soon as the application has a thread again, it is told the one end of each.
+    // `on_lost` runs once the application has a free thread.
     drop(release);
     assert_eq!((pending_entries(&redis, 0).await.len(), pending_entries(&redis, 1).await.len()), (1, 1));
-    wait_until("the losses are told", async || {
+    wait_until("on_lost has run for both shards", async || {
         let mut lost = log.shard_events();
         lost.retain(|shard| shard.starts_with('!'));
         lost.sort_unstable();
@@ -129,7 +129,7 @@ async fn handlers_that_block_every_thread_of_the_application_do_not_keep_stop() 
     .await;
 }
 
-/// What each callback was told, `hang` being the one that never ends.
+/// Records every callback, and makes the one named `hang` never return.
 fn hanging(
     builder: ConsumerBuilder,
     hang: &'static str,
@@ -150,7 +150,7 @@ fn hanging(
 }
 
 #[tokio::test]
-async fn a_shard_whose_callback_never_ends_is_told_exactly_one_end() {
+async fn hung_callback_still_yields_exactly_one_final_event() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let reported = Arc::default();
     let builder =
@@ -158,7 +158,7 @@ async fn a_shard_whose_callback_never_ends_is_told_exactly_one_end() {
     let consumer = builder.start(recording_handler(&log)).await.unwrap();
     wait_until("it is assigned", async || !reported.lock().unwrap().is_empty()).await;
     let report = stop(&consumer).await;
-    // Nobody can give a shard back that the application has not yet taken.
+    // The shard cannot be released cleanly before `on_assigned` has returned.
     assert_report(&[], &[0], &[], &report);
     assert_eq!(*reported.lock().unwrap(), ["assigned 0", "lost 0"]);
 
@@ -171,7 +171,7 @@ async fn a_shard_whose_callback_never_ends_is_told_exactly_one_end() {
     let report = stop(&consumer).await;
     assert_report(&[0], &[], &[0], &report);
     assert_eq!(*reported.lock().unwrap(), ["assigned 0", "revoked 0"]);
-    // Nor is it given to anybody: the callback that runs may still write.
+    // The member must not leave, because the running callback could still write.
     let path = "/coord/v1/monitoring/streams/orders/groups/g/members";
     assert_ne!(daemon.api().get(path).await.success()["members"][0]["state"], "EXPIRED");
 }

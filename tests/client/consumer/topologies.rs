@@ -1,4 +1,4 @@
-//! The library's consumer on a Redis Cluster and behind sentinels: it follows shards that move, and masters that die.
+//! The consumer on Redis Cluster and Sentinel.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,7 @@ async fn wait_for_all(log: &EventLog, numbers: std::ops::Range<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shards_are_read_on_while_their_slots_move() {
+async fn follows_slot_migration() {
     let cluster = RedisCluster::start();
     let daemon = Daemon::builder(&["--redis-mode", "cluster"])
         .set("redis", "urls", &cluster.urls()[..2].join(","))
@@ -60,7 +60,7 @@ async fn shards_are_read_on_while_their_slots_move() {
         add(&cluster, number);
     }
     wait_for_all(&log, 0..60).await;
-    // Every shard goes to another master, one half of it at a time: what is read meanwhile is redirected.
+    // Move every shard to another master while it is being read.
     let cluster = tokio::task::spawn_blocking(move || {
         for shard in 0..6 {
             let key = shard_key("orders", shard);
@@ -87,7 +87,7 @@ async fn shards_are_read_on_while_their_slots_move() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_promoted_replica_is_read_on() {
+async fn follows_sentinel_failover() {
     let redis = RedisSentinel::start();
     let daemon = Daemon::builder(&["--redis-mode", "sentinel"])
         .set("redis", "urls", &redis.sentinel_urls().join(","))

@@ -1,5 +1,4 @@
-//! A rolling update in earnest: ten coordinators, each replaced by a new one while consumers and producers of the client library work.
-//! Nothing moves, nothing waits, nothing comes twice (protocol 9 and 11).
+//! A rolling update of ten coordinators under load (protocol: "Shutdown").
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,10 +16,10 @@ const COORDINATORS: usize = 10;
 const CONSUMERS: usize = 3;
 const PRODUCERS: usize = 2;
 const SHARDS: u32 = 12;
-/// Records that wait for a handler at most.
+/// The maximum number of unhandled messages.
 const BACKLOG: u64 = 1_000;
 
-/// The lease is the default one; routing ends in the middle of the update, so that producers need a coordinator for it.
+/// The routing TTL is short, so producers must refresh during the update.
 fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
     daemon.lease(15_000, 60_000).set("server", "shutdown-drain-delay", "300ms").set(
         "producer",
@@ -29,7 +28,7 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
     )
 }
 
-/// Publishes numbered records until it is told to end; every one has to be taken.
+/// Publishes numbered messages until stopped. Panics if any publish fails.
 async fn publish(
     producer: Producer,
     next: Arc<AtomicU32>,
@@ -48,7 +47,7 @@ async fn publish(
     producer.close().await;
 }
 
-/// Shards that began or ended to be read by somebody between these two instants.
+/// Returns the shards whose owner changed in the given period.
 fn moved(histories: &[ProcessHistory], from_us: u64, until_us: u64) -> BTreeSet<u32> {
     let during = |at_us: u64| (from_us..until_us).contains(&at_us);
     let sessions = histories.iter().flat_map(|history| &history.sessions);
@@ -58,7 +57,7 @@ fn moved(histories: &[ProcessHistory], from_us: u64, until_us: u64) -> BTreeSet<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_coordinators_replaced_under_load_move_no_shard_and_lose_no_record() {
+async fn moves_no_shard_and_delivers_exactly_once() {
     let mut world = Deployment::start(COORDINATORS, SHARDS, timing, &["--concurrency", "2"]).await;
     for _ in 0..CONSUMERS {
         world.consumers.start();
@@ -91,7 +90,7 @@ async fn ten_coordinators_replaced_under_load_move_no_shard_and_lose_no_record()
         world.consumers.assert_all_running();
     }
     ends.store(true, Ordering::Relaxed);
-    // A record that was not taken fails the test here.
+    // Propagates a panic from a failed publish.
     producers.join_all().await;
     world.wait_until_caught_up().await;
     let ended_us = now_us();

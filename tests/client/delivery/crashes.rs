@@ -1,6 +1,6 @@
-//! Records are counted while consumers and coordinators are killed and the shard count changes (protocol 11).
+//! Delivery guarantees under crashes, pauses and resharding.
 //!
-//! What is demanded stands in `records/check.rs`. The long run is `make records`; its report is `target/records-report.md`.
+//! The harness's `check` module lists the invariants.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,19 +10,17 @@ use crate::support::{DaemonBuilder, seed};
 
 /// The members' lease.
 const LEASE: Duration = Duration::from_secs(2);
-/// How long what was sent by old routing may be on its way.
+/// The coordinators' `publish-margin`.
 const MARGIN: Duration = Duration::from_secs(1);
 
-/// What a run is to achieve.
 struct Plan {
     seed: u64,
-    /// At least so many records, and at least one of each trouble.
+    /// The run lasts until this many messages are published and every fault has been injected.
     messages: u32,
     backlog: u64,
     batch: u32,
-    /// Between two troubles, in milliseconds.
+    /// The range of delays between faults.
     pause_ms: (u64, u64),
-    /// The run fails if it takes longer.
     timeout: Duration,
     arguments: &'static [&'static str],
     trims: bool,
@@ -106,12 +104,12 @@ async fn run(plan: &Plan, report: Option<&Path>) {
     }
     findings.assert_no_violations();
     assert!(findings.messages >= usize::try_from(plan.messages).unwrap());
-    // Else nothing was at stake.
+    // Ensure that the faults actually interrupted work.
     assert!(findings.in_flight_at_kills > 0 && findings.losses > 0, "{findings:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_record_is_lost_and_none_comes_again_but_what_was_in_flight() {
+async fn loses_nothing_and_redelivers_only_in_flight_messages() {
     let plan = Plan {
         seed: seed(),
         messages: 100_000,
@@ -119,14 +117,13 @@ async fn no_record_is_lost_and_none_comes_again_but_what_was_in_flight() {
         batch: 50,
         pause_ms: (100, 700),
         timeout: Duration::from_secs(15 * 60),
-        // Some fail. Records wait at all times, so that there is something in flight whenever somebody dies.
         arguments: &["--concurrency", "3", "--fail-every", "499", "--redeliver-after", "500ms"],
         trims: false,
     };
     run(&plan, None).await;
 }
 
-/// `RECORDS` (10,000,000), `TEST_SEED`.
+/// Configured by `RECORDS` (message count) and `TEST_SEED`. Writes `target/records-report.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a quarter of an hour: make records"]
 async fn a_long_run() {

@@ -1,4 +1,4 @@
-//! Every consumer is replaced under load, one after the other, in an orderly way: each record comes exactly once (protocol 11).
+//! A graceful rolling restart of all consumers delivers every message exactly once.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +12,7 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
     daemon.long_lease()
 }
 
-/// `each`: so many records are handled between two restarts.
+/// Restarts every consumer twice, handling `each` messages between restarts.
 async fn restart_twice(handler_delay: &str, backlog: u64, each: u64) {
     let mut world =
         Deployment::start(1, 6, timing, &["--concurrency", "2", "--handler-delay", handler_delay]).await;
@@ -29,7 +29,7 @@ async fn restart_twice(handler_delay: &str, backlog: u64, each: u64) {
     progress().await;
     for round in 0..2 {
         for _ in 0..CONSUMERS {
-            // The one that has lived longest.
+            // Index 0 is the oldest process.
             let name = world.consumers.stop(0).await;
             if round == 0 {
                 world.consumers.start_as(&name);
@@ -49,7 +49,7 @@ async fn restart_twice(handler_delay: &str, backlog: u64, each: u64) {
     assert_eq!((findings.losses, findings.late), (0, 0));
     assert_eq!(histories.len(), CONSUMERS * 3);
     assert!(histories.iter().all(|history| matches!(history.end, ProcessExit::Stopped)));
-    // Everybody had something, else it was no restart under load.
+    // Ensure that every process was under load.
     for history in &histories {
         assert!(
             history.sessions.iter().any(|session| !session.calls.is_empty()),
@@ -60,12 +60,12 @@ async fn restart_twice(handler_delay: &str, backlog: u64, each: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_restart_of_all_consumers_repeats_no_record_and_loses_none() {
+async fn delivers_exactly_once() {
     restart_twice("1ms", 2_000, 1_000).await;
 }
 
-/// Longer than it takes the coordinator to give a shard to somebody else.
+/// The handlers take longer than a shard handoff.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_restart_waits_for_slow_handlers() {
+async fn waits_for_slow_handlers() {
     restart_twice("400ms", 100, 20).await;
 }

@@ -1,5 +1,4 @@
-//! Scenarios of the client library's producer against real coordinators (protocol 7, 11): where records go, and that none goes
-//! anywhere once its routing may no longer be used.
+//! Producer routing, resharding and coordinator failures (protocol: "Producer routing").
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -11,7 +10,6 @@ use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Pub
 use rsc_protocol::hash::shard_of;
 use serde_json::json;
 
-/// A producer of `orders`, group `billing`, as the tests want it.
 fn builder(coordinator: &str, redis: &RedisServer) -> ProducerBuilder {
     Producer::builder().coordinator(coordinator).redis(redis.url()).stream("orders").group("billing")
 }
@@ -20,7 +18,7 @@ async fn stream(daemon: &Daemon, shards: u32) -> Stream {
     Stream::create(&daemon.api(), "orders", shards, &["billing"]).await
 }
 
-/// Every entry of these shards: its stream, its id, and the number in it.
+/// Returns the stream key, ID and number of every entry.
 async fn entries(redis: &RedisServer, shards: u32) -> Vec<(String, String, u64)> {
     let mut found = Vec::new();
     for shard in 0..shards {
@@ -43,7 +41,7 @@ async fn publish(producer: &Producer, number: u64) -> Result<Published, PublishE
 }
 
 #[tokio::test]
-async fn records_are_in_the_shard_of_their_key() {
+async fn routes_by_key_in_order() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     stream(&daemon, 4).await;
@@ -52,7 +50,7 @@ async fn records_are_in_the_shard_of_their_key() {
     assert!(producer.health().can_route());
     let one = publish(&producer, 0).await.unwrap();
     let batch = (1..100).map(|number: u64| {
-        // Five keys, so that each has several records in the batch.
+        // Use five keys, so that each has several messages in the batch.
         Message::new(format!("key-{}", number % 5)).field("number", number.to_string())
     });
     let many = producer.publish_batch(batch.collect()).await;
@@ -64,18 +62,18 @@ async fn records_are_in_the_shard_of_their_key() {
         expected.push((stream_key, id, number));
     }
     let mut found = entries(&redis, 4).await;
-    // Streams are read in their order: records of one key are in the order of the batch.
+    // Messages with the same key keep their batch order.
     let mut last: HashMap<(String, u64), u64> = HashMap::new();
     for (key, _, number) in found.iter().filter(|(_, _, number)| *number > 0) {
         let before = last.insert((key.clone(), number % 5), *number);
-        assert!(before < Some(*number), "{number} stands behind {before:?}");
+        assert!(before < Some(*number), "{number} comes after {before:?}");
     }
     found.sort();
     expected.sort();
     assert_eq!(found, expected);
 }
 
-/// Publishes without a pause until told; what was acknowledged, with the numbers that failed.
+/// Publishes until stopped. Returns the successes and the failures.
 async fn run(
     producer: Producer,
     stop: tokio::sync::watch::Receiver<bool>,
@@ -95,7 +93,7 @@ async fn run(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scaling_out_and_in_loses_and_misplaces_nothing() {
+async fn resharding_loses_and_misroutes_nothing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().short_routing_ttl().start();
     let stream = stream(&daemon, 4).await;
@@ -116,7 +114,7 @@ async fn scaling_out_and_in_loses_and_misplaces_nothing() {
     stream.wait_for(&id, rsc_protocol::resharding::MigrationState::Deprecated).await;
     stream.scale(4).await;
     some_more(4).await;
-    // Every lease of the eight shards is over.
+    // The producer no longer routes to the removed shards.
     let removed = async || {
         let all = entries(&redis, 8).await;
         all.iter().filter(|(key, ..)| key.as_str() >= "orders:4").count()
@@ -147,7 +145,7 @@ async fn scaling_out_and_in_loses_and_misplaces_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_coordinator_the_lease_is_used_and_nothing_beyond_it() {
+async fn publishes_until_routing_expires_without_coordinator() {
     let redis = RedisServer::start();
     let configure = |daemon: crate::support::DaemonBuilder| daemon.set("producer", "routing-cache-ttl", "2s");
     let mut daemon = configure(Daemon::redis(&redis)).start();
@@ -159,7 +157,6 @@ async fn without_a_coordinator_the_lease_is_used_and_nothing_beyond_it() {
         .await
         .unwrap();
     daemon.kill();
-    // Nothing is told any more from here on.
     let until = Instant::now() + producer.health().valid_for;
     let (mut number, mut last) = (0, None);
     let error = loop {
@@ -167,13 +164,13 @@ async fn without_a_coordinator_the_lease_is_used_and_nothing_beyond_it() {
             Ok(_) => last = Some(Instant::now()),
             Err(error) => break error,
         }
-        assert!(Instant::now() < until + DEADLINE, "it publishes for ever");
+        assert!(Instant::now() < until + DEADLINE, "publishing never stopped");
         number += 1;
     };
     assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
     assert!(error.is_retryable() && !error.may_be_published());
     assert!(error.to_string().contains("did not answer"), "{error}");
-    // Used to its end, and what was sent before it was answered soon after.
+    // Publishing stops close to the expiry time.
     let last = last.unwrap();
     assert!(until - Duration::from_millis(500) < last, "{:?} too early", until - last);
     assert!(last < until + Duration::from_millis(500), "{:?} too late", last - until);
@@ -185,7 +182,7 @@ async fn without_a_coordinator_the_lease_is_used_and_nothing_beyond_it() {
     assert_eq!(count(&redis, 4).await, there);
     let health = producer.health();
     assert!(!health.can_route() && health.valid_for.is_zero() && health.last_refresh_error.is_some());
-    // It comes back by itself.
+    // The producer recovers when a coordinator returns.
     let daemon = configure(Daemon::redis(&redis)).start();
     proxy.set_upstream(Some(daemon.port()));
     wait_until("it publishes again", async || publish(&producer, number).await.is_ok()).await;
@@ -193,7 +190,7 @@ async fn without_a_coordinator_the_lease_is_used_and_nothing_beyond_it() {
 }
 
 #[tokio::test]
-async fn the_next_coordinator_is_asked_when_one_is_gone() {
+async fn fails_over_to_next_coordinator() {
     let redis = RedisServer::start();
     let mut daemons = [(); 2].map(|()| Daemon::redis(&redis).short_routing_ttl().start());
     stream(&daemons[0], 4).await;
@@ -201,7 +198,7 @@ async fn the_next_coordinator_is_asked_when_one_is_gone() {
     daemons[0].kill();
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(2) {
-        // One may come while there is none: it waits.
+        // Routing may briefly expire during the failover.
         if let Err(error) = publish(&producer, 0).await {
             assert!(error.is_retryable(), "{error}");
         }
@@ -210,9 +207,8 @@ async fn the_next_coordinator_is_asked_when_one_is_gone() {
     wait_until("routing comes from the other", async || producer.health().can_route()).await;
 }
 
-/// An application that blocks its only thread keeps its routing.
 #[tokio::test(flavor = "current_thread")]
-async fn a_blocked_application_does_not_stop_the_refresh() {
+async fn blocked_runtime_does_not_stop_refresh() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).set("producer", "routing-cache-ttl", "1s").start();
     stream(&daemon, 4).await;
@@ -224,7 +220,7 @@ async fn a_blocked_application_does_not_stop_the_refresh() {
 }
 
 #[tokio::test]
-async fn a_stream_scaled_to_nothing_takes_nothing_and_says_so_at_once() {
+async fn fails_immediately_with_zero_shards() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().short_routing_ttl().start();
     let stream = stream(&daemon, 2).await;
@@ -242,7 +238,7 @@ async fn a_stream_scaled_to_nothing_takes_nothing_and_says_so_at_once() {
 }
 
 #[tokio::test]
-async fn a_group_that_does_not_exist_is_said_at_the_start_and_later() {
+async fn reports_missing_group_at_start_and_on_publish() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).short_routing_ttl().start();
     let refused = builder(&daemon.url(), &redis).start().await.unwrap_err();
@@ -267,7 +263,7 @@ async fn a_group_that_does_not_exist_is_said_at_the_start_and_later() {
 }
 
 #[tokio::test]
-async fn a_coordinator_that_is_away_at_the_start_is_waited_for_by_the_records() {
+async fn starts_before_coordinator() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     stream(&daemon, 2).await;
@@ -283,20 +279,19 @@ async fn a_coordinator_that_is_away_at_the_start_is_waited_for_by_the_records() 
     wait_until("it publishes", async || publish(&producer, 1).await.is_ok()).await;
 }
 
-/// The route of a key leads to a shard that is gone; what is asked for afterwards leads elsewhere.
 #[tokio::test]
-async fn a_stale_route_is_asked_for_anew_and_tried_once_more() {
+async fn refreshes_stale_route_and_retries_once() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().set("producer", "routing-cache-ttl", "1h").start();
     let stream = stream(&daemon, 1).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     stream.scale(2).await;
     redis.command::<u64>(&["DEL", "orders:0"]).await;
-    assert_eq!(producer.health().shard_count, Some(1), "it knows nothing of that yet");
+    assert_eq!(producer.health().shard_count, Some(1), "the cached routing is stale");
     let elsewhere = (0..).find(|number| shard_of(format!("key-{number}").as_bytes(), 2) == Some(1)).unwrap();
     let published = publish(&producer, elsewhere).await.unwrap();
     assert_eq!((published.shard, published.stream_key.as_str()), (1, "orders:1"));
-    // The other shard is gone by every routing; nobody makes it anew.
+    // Fresh routing still leads to the deleted shard, which the producer must not recreate.
     let here = (0..).find(|number| shard_of(format!("key-{number}").as_bytes(), 2) == Some(0)).unwrap();
     let started = Instant::now();
     let error = publish(&producer, here).await.unwrap_err();

@@ -1,5 +1,4 @@
-//! The client library's producer and its Redis: away, hung, full, emptied, a cluster (protocol 11). What was not published is said to be
-//! so, what may be published too.
+//! Producer outcomes when Redis is down, hung, full or moving slots.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +9,11 @@ use rsc_client::{ConnectionSettings, RedisMode, StartError};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
 
-/// Shorter than any deadline, long enough for a slow machine.
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A producer of a stream with one shard, whose coordinator has a Redis of its own: what happens to the producer's does not
-/// concern it.
+/// A one-shard stream. The coordinator uses a separate Redis, so faults affect only the producer.
 struct Fixture {
     redis: RedisServer,
-    /// The coordinator's.
     _coordinator_redis: RedisServer,
     daemon: Daemon,
 }
@@ -60,13 +56,13 @@ async fn publish(producer: &Producer) -> Result<String, PublishError> {
 }
 
 #[tokio::test]
-async fn a_redis_that_is_killed_and_started_again_is_used_again() {
+async fn survives_redis_restart() {
     let mut fixture = Fixture::new(RedisServer::start_durable(), "1h").await;
     let producer = fixture.builder().start().await.unwrap();
     publish(&producer).await.unwrap();
     fixture.redis.kill();
     let started = Instant::now();
-    // The first may be under way when the connection ends.
+    // The first publish may be sent before the disconnect is noticed.
     let mut error = publish(&producer).await.unwrap_err();
     if error.may_be_published() {
         error = publish(&producer).await.unwrap_err();
@@ -74,7 +70,7 @@ async fn a_redis_that_is_killed_and_started_again_is_used_again() {
     assert!(matches!(error, PublishError::Unavailable { .. }), "{error}");
     assert!(error.is_retryable() && !error.may_be_published());
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
-    // One that waits while the server comes back is published, once.
+    // A message that waits through the restart is published exactly once.
     let long_timeout = fixture.builder().publish_timeout(DEADLINE).start().await.unwrap();
     let waiting = tokio::spawn(async move { publish(&long_timeout).await });
     let redis = tokio::task::spawn_blocking(move || {
@@ -89,7 +85,7 @@ async fn a_redis_that_is_killed_and_started_again_is_used_again() {
 }
 
 #[tokio::test]
-async fn a_redis_that_hangs_leaves_nobody_waiting_and_nothing_unsaid() {
+async fn hung_redis_yields_indeterminate_outcome() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let producer = fixture.builder().start().await.unwrap();
     publish(&producer).await.unwrap();
@@ -100,21 +96,20 @@ async fn a_redis_that_hangs_leaves_nobody_waiting_and_nothing_unsaid() {
     assert!(elapsed < COMMAND_TIMEOUT + Duration::from_secs(1), "{elapsed:?}");
     assert!(matches!(error, PublishError::Indeterminate { .. }), "{error}");
     assert!(error.may_be_published());
-    // No connection any more: certainly not sent.
+    // The connection is now closed, so this message is never sent.
     let error = publish(&producer).await.unwrap_err();
     assert!(!error.may_be_published(), "{error}");
     fixture.redis.resume();
     wait_until("it publishes again", async || publish(&producer).await.is_ok()).await;
-    // The first, perhaps the one that hung, the last: never more than were asked for, whatever was said of them.
+    // The first and last messages are stored, and possibly the one that timed out.
     assert!((2..=3).contains(&fixture.length().await), "{}", fixture.length().await);
 }
 
-/// What waits for Redis while its route ends is not sent afterwards.
 #[tokio::test]
-async fn what_was_not_handed_over_before_the_end_of_its_route_is_not_sent() {
+async fn does_not_send_after_route_expires() {
     let mut fixture = Fixture::new(RedisServer::start(), "3s").await;
     let redis = Proxy::start(fixture.redis.port()).await;
-    // There is no connection yet on which anything could be under way.
+    // Block the first connection, so that nothing can be in flight.
     redis.set_upstream(None);
     let producer = fixture.builder_at(&redis.redis_url()).publish_timeout(DEADLINE).start().await.unwrap();
     fixture.daemon.kill();
@@ -132,10 +127,10 @@ async fn what_was_not_handed_over_before_the_end_of_its_route_is_not_sent() {
 }
 
 #[tokio::test]
-async fn a_full_shard_takes_nothing_and_loses_nothing() {
+async fn rejects_messages_beyond_capacity() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let producer = fixture.builder().capacity(3).start().await.unwrap();
-    // Ten at once, from two producers: the limit holds all the same.
+    // The limit also holds for concurrent producers.
     let other = fixture.builder().capacity(3).start().await.unwrap();
     let many = |_| Message::new("key").field("field", "value");
     let (here, there) = tokio::join!(
@@ -152,7 +147,7 @@ async fn a_full_shard_takes_nothing_and_loses_nothing() {
     fixture.redis.command::<u64>(&["XTRIM", "orders:0", "MAXLEN", "=", "2"]).await;
     publish(&producer).await.unwrap();
     assert_eq!(publish(&producer).await, Err(full));
-    // A shard that is gone is not made anew, and a key of another kind says what it is.
+    // The script does not recreate a deleted shard, and reports a key of the wrong type.
     fixture.redis.command::<u64>(&["DEL", "orders:0"]).await;
     assert!(matches!(publish(&producer).await, Err(PublishError::StaleRoute { .. })));
     assert_eq!(fixture.redis.command::<u64>(&["EXISTS", "orders:0"]).await, 0);
@@ -163,7 +158,7 @@ async fn a_full_shard_takes_nothing_and_loses_nothing() {
 }
 
 #[tokio::test]
-async fn old_records_are_trimmed_where_that_is_asked_for() {
+async fn trims_by_length_and_age() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let many = || (0..500).map(|_| Message::new("key").field("field", "value")).collect();
     let all_published = async |trim: Option<Trim>| {
@@ -183,7 +178,7 @@ async fn old_records_are_trimmed_where_that_is_asked_for() {
     assert!((200..500).contains(&about), "{about}");
     let young = all_published(Some(Trim::older_than(Duration::from_secs(3_600)).exactly())).await;
     assert_eq!(young, about + 500);
-    // Older than the whole of this test, but for one that says so.
+    // Only the entry with an old ID is trimmed.
     fixture.redis.command::<u64>(&["DEL", "orders:0"]).await;
     fixture.redis.command::<String>(&["XADD", "orders:0", "1000-0", "field", "old"]).await;
     let left = all_published(Some(Trim::older_than(Duration::from_secs(3_600)).exactly())).await;
@@ -191,7 +186,7 @@ async fn old_records_are_trimmed_where_that_is_asked_for() {
 }
 
 #[tokio::test]
-async fn a_redis_without_memory_is_told_from_other_refusals() {
+async fn reports_out_of_memory() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let plain = fixture.builder().start().await.unwrap();
     let limited = fixture.builder().capacity(1_000).start().await.unwrap();
@@ -209,7 +204,7 @@ async fn a_redis_without_memory_is_told_from_other_refusals() {
 }
 
 #[tokio::test]
-async fn a_master_that_takes_no_writes_is_waited_for() {
+async fn retries_while_redis_is_read_only() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let master = RedisServer::start();
     let producer = fixture.builder().start().await.unwrap();
@@ -225,7 +220,7 @@ async fn a_master_that_takes_no_writes_is_waited_for() {
     let waiting = tokio::spawn(async move { publish(&long_timeout).await });
     tokio::task::yield_now().await;
     fixture.redis.command::<()>(&["REPLICAOF", "NO", "ONE"]).await;
-    // The replication has emptied it.
+    // Replication has deleted the stream.
     wait_until("there is a stream again", async || {
         let made: redis::Value =
             fixture.redis.command(&["XADD", "orders:0", "*", "field", "made by the test"]).await;
@@ -240,7 +235,7 @@ async fn a_master_that_takes_no_writes_is_waited_for() {
 }
 
 #[tokio::test]
-async fn what_redis_would_never_take_is_not_sent() {
+async fn rejects_empty_and_oversized_messages() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let producer = fixture.builder().max_message_size(100).start().await.unwrap();
     let messages = [
@@ -256,7 +251,7 @@ async fn what_redis_would_never_take_is_not_sent() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_ends_the_start() {
+async fn rejects_invalid_settings() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let mut cluster = ConnectionSettings::new(fixture.redis.url());
     cluster.mode = RedisMode::Cluster;
@@ -283,7 +278,7 @@ async fn what_cannot_work_ends_the_start() {
 }
 
 #[tokio::test]
-async fn nothing_is_left_of_a_producer_that_was_closed_or_dropped() {
+async fn close_and_drop_release_connections() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let connections = async || {
         let list: String = fixture.redis.command(&["CLIENT", "LIST"]).await;
@@ -305,7 +300,7 @@ async fn nothing_is_left_of_a_producer_that_was_closed_or_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_follow_a_slot_that_moves() {
+async fn follows_slot_migration() {
     let cluster = RedisCluster::start();
     let daemon = Daemon::builder(&["--redis-mode", "cluster"])
         .set("redis", "urls", &cluster.urls()[..2].join(","))
@@ -347,7 +342,7 @@ async fn records_follow_a_slot_that_moves() {
     let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
     let moving = tokio::task::block_in_place(|| cluster.start_slot_move(cluster.slot_of(&key), to));
     batches(2).await;
-    // Its records are asked for there, and found here.
+    // The old node now replies with `ASK` for this key.
     tokio::task::block_in_place(|| moving.move_key(&key));
     batches(2).await;
     tokio::task::block_in_place(|| moving.finish());

@@ -1,4 +1,4 @@
-//! The client library's producer while a master dies: publishing goes on, nothing hangs, and what is said of each record is true.
+//! The producer survives a Redis failover and reports every outcome accurately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use rsc_protocol::keys::shard_key;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// For a machine that is busy.
+/// Allowance for a busy machine.
 const SLACK: Duration = Duration::from_secs(4);
 
 fn builder(daemon: &Daemon, redis: ConnectionSettings) -> ProducerBuilder {
@@ -28,19 +28,18 @@ fn builder(daemon: &Daemon, redis: ConnectionSettings) -> ProducerBuilder {
         .publish_timeout(PUBLISH_TIMEOUT)
 }
 
-/// What became of the records, by number.
+/// Publish outcomes, by message number.
 #[derive(Default)]
 struct Outcomes {
     published: BTreeMap<u64, String>,
     failed: BTreeMap<u64, PublishError>,
 }
 
-/// Publishes one record after the other until it is stopped.
+/// Publishes messages sequentially until stopped.
 struct Publisher {
     stops: Arc<AtomicBool>,
-    /// How many were published, and how many failed, so far, and how many were published since one has failed.
+    /// Successes, failures, and successes since the last failure.
     counts: Arc<[AtomicUsize; 3]>,
-    /// The last record that failed, and why.
     last_failure: Arc<Mutex<String>>,
     task: tokio::task::JoinHandle<Outcomes>,
 }
@@ -92,7 +91,7 @@ impl Publisher {
         .await;
     }
 
-    /// From now on every key has been published twice, and nothing has failed meanwhile.
+    /// Waits until every key has been published twice without a failure in between.
     async fn published_everywhere(&self) {
         self.counts[2].store(0, Ordering::Relaxed);
         let all = 2 * usize::try_from(KEYS).unwrap();
@@ -124,8 +123,10 @@ fn shard(number: u64, shards: u32) -> String {
     shard_key("orders", shard_of(key(number).as_bytes(), shards).unwrap())
 }
 
-/// Compares what was said with what is in the streams. What a master had acknowledged and its replica did not have when it died is lost; that is
-/// Redis' promise, not the producer's: it is allowed for what was published before the first failure, on the shards of the dead one.
+/// Compares the reported outcomes with the stream contents.
+///
+/// Replication is asynchronous, so messages that the failed master acknowledged before the first
+/// error may be lost.
 fn check_outcomes(outcomes: &Outcomes, stored: &[u64], on_dead_master: impl Fn(&str) -> bool, shards: u32) {
     assert!(!outcomes.failed.is_empty(), "the failover was noticed");
     for (number, error) in &outcomes.failed {
@@ -142,7 +143,11 @@ fn check_outcomes(outcomes: &Outcomes, stored: &[u64], on_dead_master: impl Fn(&
     let first_failure = *outcomes.failed.keys().next().unwrap();
     for number in &found {
         let not_published = outcomes.failed.get(number).is_some_and(|error| !error.may_be_published());
-        assert!(!not_published, "{number} is there, and was said not to be: {:?}", outcomes.failed[number]);
+        assert!(
+            !not_published,
+            "{number} is stored but was reported as not published: {:?}",
+            outcomes.failed[number]
+        );
     }
     for (number, stream) in &outcomes.published {
         assert_eq!(*stream, shard(*number, shards));
@@ -156,7 +161,7 @@ fn numbers(range: StreamRangeReply) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishing_goes_on_when_a_shards_master_hangs_and_its_replica_takes_over() {
+async fn survives_cluster_failover_of_hung_master() {
     let cluster = RedisCluster::start();
     let daemon = Daemon::builder(&["--redis-mode", "cluster"])
         .set("redis", "urls", &cluster.urls().join(","))
@@ -169,7 +174,7 @@ async fn publishing_goes_on_when_a_shards_master_hangs_and_its_replica_takes_ove
     publisher.published(60).await;
     let (cluster, from, on_dead) = tokio::task::spawn_blocking(move || {
         cluster.wait_until_healthy();
-        // The one of a key that is published.
+        // Choose a shard that receives messages.
         let stream = shard(0, 6);
         let from = cluster.master_of(&stream);
         let on_dead: BTreeSet<String> = (0..6)
@@ -177,7 +182,7 @@ async fn publishing_goes_on_when_a_shards_master_hangs_and_its_replica_takes_ove
             .filter(|key| cluster.master_of(key) == from)
             .collect();
         let slot = cluster.slot_of(&stream);
-        // It takes what is sent, and answers nothing any more.
+        // A paused node accepts data but never replies.
         cluster.pause(from);
         cluster.wait_for_failover(slot, from);
         (cluster, from, on_dead)
@@ -191,7 +196,7 @@ async fn publishing_goes_on_when_a_shards_master_hangs_and_its_replica_takes_ove
     let last_failure = *outcomes.failed.keys().next_back().unwrap();
     assert!(outcomes.published.range(last_failure..).any(|(_, stream)| on_dead.contains(stream)));
     let stored = tokio::task::spawn_blocking(move || {
-        // Whoever still runs, and not the one that stands still.
+        // Kill the paused node so that the reads below cannot hang on it.
         cluster.node(from).kill();
         let read = |shard| {
             let key = shard_key("orders", shard);
@@ -205,7 +210,7 @@ async fn publishing_goes_on_when_a_shards_master_hangs_and_its_replica_takes_ove
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishing_goes_on_at_the_master_that_the_sentinels_name_when_the_former_is_killed() {
+async fn survives_sentinel_failover() {
     let redis = RedisSentinel::start();
     let daemon = Daemon::builder(&["--redis-mode", "sentinel"])
         .set("redis", "urls", &redis.sentinel_urls().join(","))

@@ -1,4 +1,4 @@
-//! Who may call what (protocol 8): users, roles, tokens, limits, and the headers around them; on real daemons.
+//! Authentication, roles, rate limits and security headers.
 
 use crate::support::{
     Api, DEADLINE, Daemon, RawConnection, Response, group_path, join_request, monitoring_path,
@@ -7,7 +7,7 @@ use reqwest::{Method, StatusCode};
 use rsc_protocol::ErrorCode;
 use serde_json::{Value, json};
 
-/// One user for each role; `hashed` has a password that `rsc hash-password` made.
+/// Configures one user per role, plus `hashed`, whose password comes from `rsc hash-password`.
 fn users(more: &str) -> String {
     let hash = hashed("geheim ß");
     format!(
@@ -47,7 +47,7 @@ fn create() -> Value {
 }
 
 #[tokio::test]
-async fn each_role_may_do_what_protocol_8_says_and_nothing_else() {
+async fn enforces_roles() {
     let daemon = Daemon::memory()
         .secure(&users("authenticate-member-api = true\nmetrics-require-auth = true"))
         .start();
@@ -66,7 +66,7 @@ async fn each_role_may_do_what_protocol_8_says_and_nothing_else() {
         )
         .chain([path.clone(), "/metrics".to_owned()])
         .collect();
-    // Refused before anything is looked at: there is no body, the names are unknown.
+    // These are sent without a body: an authorized caller gets 400, any other 403.
     let writes = [
         (Method::POST, "/coord/v1/streams/other".to_owned()),
         (Method::POST, "/coord/v1/streams/orders/scale".to_owned()),
@@ -105,7 +105,7 @@ async fn each_role_may_do_what_protocol_8_says_and_nothing_else() {
         let routing = as_user(&api, Method::GET, &format!("{path}/producer-routing"), user, None).await;
         assert_eq!(routing.status, StatusCode::OK, "{user}");
     }
-    // Without a user only what is open is open.
+    // Anonymous callers reach only the public routes.
     for open in ["/livez", "/readyz"] {
         assert_eq!(api.get(open).await.status, StatusCode::OK, "{open}");
     }
@@ -128,13 +128,13 @@ async fn each_role_may_do_what_protocol_8_says_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn members_and_scrapers_need_nobody_unless_it_is_configured() {
+async fn member_api_and_metrics_are_public_by_default() {
     let daemon = Daemon::memory().secure(&users("")).start();
     let api = daemon.api();
     let group = rsc_protocol::GroupKey::new("orders", "g").unwrap();
     let path = group_path(&group);
     assert!(as_user(&api, Method::POST, &path, "root", Some(&create())).await.status.is_success());
-    // Also with a token that is over, or another service's: it is not asked for.
+    // Invalid credentials are ignored on these routes.
     let routing = format!("{path}/producer-routing");
     for request in [
         api.request(Method::GET, &routing),
@@ -148,7 +148,7 @@ async fn members_and_scrapers_need_nobody_unless_it_is_configured() {
 }
 
 #[tokio::test]
-async fn whoever_logs_in_gets_a_token_that_survives_a_restart_and_ends() {
+async fn token_survives_restart_with_same_secret_and_password() {
     let secret = "token-secret = '0123456789abcdef0123456789abcdef'";
     let daemon = Daemon::memory().secure(&users(secret)).start();
     let api = daemon.api();
@@ -172,8 +172,8 @@ async fn whoever_logs_in_gets_a_token_that_survives_a_restart_and_ends() {
     let again = api.post("/coord/v1/auth/login", &json!({"username": "eye", "pass": "x"})).await;
     again.expect_error(ErrorCode::InvalidRequest);
     drop(daemon);
-    // The next start, or another instance. A password that is hashed anew is another one as far as tokens go, so the file is
-    // the same but for a user whose roles have changed.
+    // `users` hashes the password with a new salt, which revokes that user's token. A role change
+    // does not revoke a token.
     let daemon = Daemon::memory().secure(&users(secret)).start();
     assert_eq!(session(daemon.api(), token.clone()).await.status, StatusCode::UNAUTHORIZED, "another hash");
     let eye = log_in(daemon.api(), "eye", "pw-eye").await.success();
@@ -189,7 +189,7 @@ async fn whoever_logs_in_gets_a_token_that_survives_a_restart_and_ends() {
 }
 
 #[tokio::test]
-async fn with_nobody_configured_a_password_is_made_up_and_shown_once() {
+async fn logs_generated_password_once() {
     let daemon = Daemon::memory().secure("").start();
     let log = daemon.log();
     let shown: Vec<_> = log.lines().filter(|line| line.contains("no user is configured")).collect();
@@ -206,7 +206,7 @@ async fn with_nobody_configured_a_password_is_made_up_and_shown_once() {
 }
 
 #[tokio::test]
-async fn without_authentication_everybody_is_admin_and_nobody_can_log_in() {
+async fn insecure_mode_grants_admin_and_disables_login() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let session = api.get("/coord/v1/monitoring/session").await.success();
@@ -219,7 +219,7 @@ async fn without_authentication_everybody_is_admin_and_nobody_can_log_in() {
 }
 
 #[tokio::test]
-async fn who_guesses_is_stopped_and_told_when_to_come_back() {
+async fn rate_limits_failed_logins() {
     let limit = "rate-limit.failed-logins-per-minute = 3";
     let daemon = Daemon::memory().secure(&users(limit)).start();
     let api = daemon.api();
@@ -238,7 +238,7 @@ async fn who_guesses_is_stopped_and_told_when_to_come_back() {
     assert_eq!(rejected.json()["errorCode"], "RATE_LIMIT_EXCEEDED");
     let seconds: u64 = rejected.header("retry-after").parse().unwrap();
     assert!((1..=60).contains(&seconds), "{seconds}");
-    // The right one is not told from a wrong one now, neither by login nor by Basic.
+    // The correct password is now rejected too.
     let right = as_user(&api, Method::GET, "/coord/v1/monitoring/groups", "root", None).await;
     assert_eq!(right.status, StatusCode::TOO_MANY_REQUESTS);
     let request =
@@ -248,7 +248,7 @@ async fn who_guesses_is_stopped_and_told_when_to_come_back() {
 }
 
 #[tokio::test]
-async fn mutations_are_limited_for_each_caller() {
+async fn rate_limits_mutations_per_user() {
     let limit = "rate-limit.mutations-per-minute = 2";
     let daemon = Daemon::memory().secure(&users(limit)).start();
     let api = daemon.api();
@@ -257,7 +257,7 @@ async fn mutations_are_limited_for_each_caller() {
         async move { as_user(&api, Method::POST, &path, user, Some(&create())).await }
     };
     assert_eq!(make("ops", "a").await.status, StatusCode::CREATED);
-    // One that is refused counts, too.
+    // Failed mutations count too.
     assert_eq!(make("ops", "a").await.status, StatusCode::CONFLICT);
     let rejected = make("ops", "b").await;
     assert_eq!(rejected.status, StatusCode::TOO_MANY_REQUESTS);
@@ -270,7 +270,7 @@ async fn mutations_are_limited_for_each_caller() {
 }
 
 #[tokio::test]
-async fn browsers_are_told_to_do_nothing_with_answers() {
+async fn sets_security_headers() {
     let daemon = Daemon::memory().secure(&users("")).start();
     let api = daemon.api();
     for path in ["/livez", "/nowhere", "/coord/v1/monitoring/groups", "/metrics"] {
@@ -288,9 +288,8 @@ async fn browsers_are_told_to_do_nothing_with_answers() {
     }
 }
 
-/// What a strange `Authorization` brings about is a refusal, never a 500 and never a way in.
 #[tokio::test]
-async fn strange_headers_let_nobody_in() {
+async fn rejects_malformed_authorization() {
     let daemon = Daemon::memory().secure(&users("rate-limit.failed-logins-per-minute = 0")).start();
     let long = format!("Bearer {}", "a".repeat(6_000));
     for header in [
@@ -327,9 +326,8 @@ async fn strange_headers_let_nobody_in() {
     );
 }
 
-/// What a page of another site can make a browser send changes nothing, with users and without.
 #[tokio::test]
-async fn pages_of_other_sites_change_nothing() {
+async fn rejects_cross_origin_mutations() {
     for daemon in [Daemon::memory().start(), Daemon::memory().secure(&users("")).start()] {
         let api = daemon.api();
         let send = |name: &str, origin: Option<String>, host: Option<&str>| {
@@ -350,7 +348,7 @@ async fn pages_of_other_sites_change_nothing() {
         assert_eq!(send("c", own, None).await.status, StatusCode::CREATED);
         assert_eq!(send("d", None, None).await.status, StatusCode::CREATED);
     }
-    // A name that leads here for a moment only: without users nothing else would be in the way.
+    // DNS rebinding: Origin matches Host, but is not a loopback address.
     let daemon = Daemon::memory().start();
     let request = daemon.api().request(Method::POST, "/coord/v1/streams/f").json(&create());
     let request = request.header("origin", "http://evil.example").header("host", "evil.example");
@@ -358,7 +356,7 @@ async fn pages_of_other_sites_change_nothing() {
 }
 
 #[tokio::test]
-async fn what_is_typed_into_the_wrong_place_is_not_repeated() {
+async fn login_errors_never_echo_input() {
     let daemon = Daemon::memory().secure(&users("")).start();
     let api = daemon.api();
     for body in
@@ -371,9 +369,8 @@ async fn what_is_typed_into_the_wrong_place_is_not_repeated() {
     assert!(!daemon.log().contains("13579246"), "{}", daemon.log());
 }
 
-/// Many at once do not get more tries than one after the other.
 #[tokio::test]
-async fn guesses_at_the_same_time_count_like_others() {
+async fn concurrent_logins_do_not_bypass_limit() {
     let limit = "rate-limit.failed-logins-per-minute = 3";
     let daemon = Daemon::memory().secure(&users(limit)).start();
     let api = daemon.api();
@@ -383,12 +380,12 @@ async fn guesses_at_the_same_time_count_like_others() {
     });
     let responses = futures_util::future::join_all(guesses).await;
     let wrong = responses.iter().filter(|status| **status == StatusCode::UNAUTHORIZED).count();
-    // Two are computed at the same time.
+    // Two hashes run concurrently, so one extra attempt may get through.
     assert!((3..=4).contains(&wrong), "{responses:?}");
 }
 
 #[tokio::test]
-async fn events_end_with_the_token_that_opened_them() {
+async fn event_stream_ends_when_token_expires() {
     let daemon = Daemon::memory().secure(&users("token-ttl = '5s'")).start();
     let api = daemon.api();
     assert_eq!(api.get("/coord/v1/monitoring/events").await.status, StatusCode::UNAUTHORIZED);
@@ -401,7 +398,7 @@ async fn events_end_with_the_token_that_opened_them() {
     tokio::time::timeout(DEADLINE, async { while by_token.chunk().await.unwrap().is_some() {} })
         .await
         .unwrap();
-    // A password is good for as long as the connection.
+    // The stream opened with Basic credentials stays connected.
     let listening = as_user(&api, Method::GET, "/metrics", "prom", None).await.body;
     let listening = String::from_utf8(listening).unwrap();
     assert!(listening.contains("rsc_sse_clients 1"), "{listening}");

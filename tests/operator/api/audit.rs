@@ -1,4 +1,4 @@
-//! The audit trail (protocol 8): every mutation, refused ones too, to log and Redis; and eviction, which it is told of.
+//! The audit log, with both sinks.
 
 use crate::support::{
     Api, Daemon, Member, RawConnection, RedisServer, Stream, group_path, heartbeat_until_stable,
@@ -19,7 +19,7 @@ async fn trail(api: &Api) -> AuditResponse {
     api.send(request).await.parse()
 }
 
-/// What there is, oldest first.
+/// Returns all entries, oldest first.
 async fn entries(api: &Api) -> Vec<AuditEntry> {
     trail(api).await.entries.into_iter().rev().map(|row| row.entry.unwrap()).collect()
 }
@@ -92,7 +92,7 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
     assert_eq!(scaled.after.as_ref().unwrap()["shardCount"], 4);
     assert_eq!(scaled.body_sha256, Some(sha256(&scale)));
     assert_eq!((recorded[4].dry_run, recorded[4].after.clone()), (true, None));
-    // Nobody has read the body of one who may not.
+    // The body of a forbidden request is never read.
     assert_eq!((recorded[2].body_sha256.clone(), recorded[2].requested_by.clone()), (None, None));
     assert_eq!(recorded[7].before.as_ref().unwrap()["consumerGroup"], "orders");
     assert_eq!(recorded[7].after, None);
@@ -104,13 +104,13 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
 }
 
 #[tokio::test]
-async fn on_the_log_alone_the_newest_can_still_be_read() {
+async fn log_sink_records_every_mutation() {
     let daemon = Daemon::memory().secure(USERS).start();
     assert_audits_every_mutation(&daemon, "log").await;
 }
 
 #[tokio::test]
-async fn in_redis_all_instances_share_it_and_it_survives_them() {
+async fn redis_sink_survives_restart() {
     let redis = RedisServer::start();
     let file = format!("{USERS}[audit]\nsink = 'redis'\n");
     let daemon = Daemon::redis(&redis).secure(&file).start();
@@ -120,7 +120,7 @@ async fn in_redis_all_instances_share_it_and_it_survives_them() {
     let daemon = Daemon::redis(&redis).secure(&file).start();
     assert_eq!(entries(&daemon.api()).await, before);
     assert_eq!(redis.command::<i64>(&["PTTL", &Keys::default().audit()]).await, -1);
-    // Page by page.
+    // Pagination returns the same entries.
     let page = |query: String| {
         let api = daemon.api();
         async move {
@@ -139,14 +139,14 @@ async fn in_redis_all_instances_share_it_and_it_survives_them() {
     }
     seen.reverse();
     assert_eq!(seen, before);
-    // What somebody else wrote there is shown as what it is.
+    // An entry written by another program is returned as unreadable.
     redis.command::<String>(&["XADD", &Keys::default().audit(), "*", "entry", "scribble"]).await;
     let newest = trail(&daemon.api()).await.entries.remove(0);
     assert_eq!((newest.entry, newest.unreadable.as_deref()), (None, Some("scribble")));
 }
 
 #[tokio::test]
-async fn a_trail_that_cannot_be_written_stops_nobody_and_is_on_the_log_whole() {
+async fn sink_failure_is_logged_and_does_not_block_mutation() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).secure(&format!("{USERS}[audit]\nsink = 'redis'\n")).start();
     redis.command::<String>(&["SET", &Keys::default().audit(), "something else"]).await;
@@ -162,14 +162,14 @@ async fn a_trail_that_cannot_be_written_stops_nobody_and_is_on_the_log_whole() {
         )
         .await;
     assert!(unreadable.expect_error(ErrorCode::RedisUnavailable).contains("not the audit trail"));
-    let log = daemon.wait_for_log("lacks this entry").await;
-    let lost = log.lines().find(|line| line.contains("lacks this entry")).unwrap();
+    let log = daemon.wait_for_log("failed to write audit entry").await;
+    let lost = log.lines().find(|line| line.contains("failed to write audit entry")).unwrap();
     assert!(lost.contains("WRONGTYPE") && lost.contains("create_stream") && lost.contains("anna"), "{lost}");
     assert!(daemon.api().metric("rsc_audit_write_failures_total").await >= 1.0);
 }
 
 #[tokio::test]
-async fn whoever_may_do_nothing_cannot_wash_the_trail_away() {
+async fn limits_audited_denials() {
     let daemon = Daemon::memory().secure(USERS).start();
     let api = daemon.api();
     for user in [None, Some("eye")] {
@@ -178,15 +178,14 @@ async fn whoever_may_do_nothing_cannot_wash_the_trail_away() {
             assert_eq!(status, if user.is_some() { 403 } else { 401 });
         }
     }
-    // Five of each, and the first one beyond. Passwords are still taken: none was wrong.
+    // Per caller: the quota of five, plus the first denial over it.
     let recorded = entries(&api).await;
     assert_eq!(recorded.iter().filter(|entry| entry.user.is_none()).count(), 6);
     assert_eq!(recorded.len(), 12);
 }
 
-/// What cannot be tried is not done instead.
 #[tokio::test]
-async fn dry_runs_that_are_not_known_are_refused() {
+async fn rejects_unsupported_dry_run() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let create = json!({"initialShardCount": 2, "requestedBy": "anna", "dryRun": true});
@@ -198,7 +197,7 @@ async fn dry_runs_that_are_not_known_are_refused() {
         let message = api.delete(path, &delete).await.expect_error(ErrorCode::InvalidRequest);
         assert!(message.contains("dryRun"), "{message}");
     }
-    // Said twice, the last one counts, and the rest is not lost.
+    // With a duplicate key the last value wins, and the other fields are still audited.
     let twice = r#"{"requestedBy": "anna", "reason": "r", "dryRun": false, "dryRun": true}"#;
     let request = api.request(Method::DELETE, "/coord/v1/streams/orders/groups/orders");
     let response = api.send(request.header("content-type", "application/json").body(twice)).await;
@@ -208,9 +207,8 @@ async fn dry_runs_that_are_not_known_are_refused() {
     assert_eq!((newest.outcome, newest.requested_by.as_deref()), (AuditOutcome::Refused, Some("anna")));
 }
 
-/// Whoever hangs up before the answer is on the trail all the same, with what came of it.
 #[tokio::test]
-async fn who_hangs_up_is_told_of_too() {
+async fn audits_mutation_after_client_disconnects() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     redis.pause();
@@ -221,13 +219,13 @@ async fn who_hangs_up_is_told_of_too() {
         body.len()
     );
     connection.send(request.as_bytes()).await;
-    wait_until("the request is under way", async || {
+    wait_until("the request is in flight", async || {
         daemon.api().metric("rsc_http_requests_in_flight").await >= 2.0
     })
     .await;
     drop(connection);
     redis.resume();
-    wait_until("the trail is told", async || daemon.log().contains("action=\"create_stream\"")).await;
+    wait_until("the mutation is audited", async || daemon.log().contains("action=\"create_stream\"")).await;
     let response: AuditResponse = daemon.api().get("/coord/v1/monitoring/audit").await.parse();
     let entry = response.entries[0].entry.clone().unwrap();
     assert_eq!((entry.action.as_str(), entry.requested_by.as_deref()), ("create_stream", Some("anna")));
@@ -235,7 +233,7 @@ async fn who_hangs_up_is_told_of_too() {
 }
 
 #[tokio::test]
-async fn an_evicted_member_is_fenced_its_shards_wait_and_the_trail_knows_why() {
+async fn eviction_fences_member_and_is_audited() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(4_000, 8_000).start();
     let api = daemon.api();
@@ -263,12 +261,12 @@ async fn an_evicted_member_is_fenced_its_shards_wait_and_the_trail_knows_why() {
     let again = api.delete(&path("p"), &body).await.success();
     assert_eq!((&again["previousState"], &again["state"]), (&json!("FENCED"), &json!("FENCED")));
     let [mut p, mut m] = members;
-    // Its shards are held for as long as it may be reading them.
+    // The evicted member's shards are held until its lease ends.
     let assignments = api.get(&format!("{}/assignments", monitoring_path(&group))).await.success();
     assert!(assignments.to_string().contains("EVICTED"), "{assignments}");
     let recorded = p.heartbeat().await;
     assert_eq!(recorded.status, Status::FencedMemberEpoch);
-    wait_until("the other one has everything", async || {
+    wait_until("the remaining member owns all shards", async || {
         m.heartbeat().await;
         m.owned.len() == 4
     })

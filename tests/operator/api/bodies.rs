@@ -1,4 +1,4 @@
-//! Black-box tests of the size of bodies and of how they are sent (issue 2, "Bad input").
+//! Request body limits and framing.
 
 use crate::support::{Daemon, RawConnection, RawResponse, wait_until};
 use rsc_protocol::ErrorCode;
@@ -11,13 +11,13 @@ fn daemon() -> Daemon {
     Daemon::memory().set("server", "max-body", "4KiB").start()
 }
 
-/// A good request of exactly so many bytes.
+/// Returns a valid body of exactly `bytes` bytes.
 fn body_of(bytes: usize) -> String {
     let empty = json!({"requestedBy": "test", "padding": ""}).to_string().len();
     json!({"requestedBy": "test", "padding": "x".repeat(bytes - empty)}).to_string()
 }
 
-/// The same request without an announced size, in many chunks.
+/// Returns a request that sends `body` with chunked encoding.
 fn chunked(body: &str) -> String {
     let mut request = format!("POST {PATH} HTTP/1.1\r\nhost: test\r\ntransfer-encoding: chunked\r\n\r\n");
     for at in (0..body.len()).step_by(700) {
@@ -39,7 +39,7 @@ fn expect_too_large(response: &RawResponse) {
 }
 
 #[tokio::test]
-async fn the_limit_is_exact() {
+async fn enforces_exact_size_limit() {
     let daemon = daemon();
     let api = daemon.api();
     let message = api.post_bytes(PATH, body_of(LIMIT + 1)).await.expect_error(ErrorCode::PayloadTooLarge);
@@ -56,9 +56,9 @@ async fn the_limit_is_exact() {
 }
 
 #[tokio::test]
-async fn whoever_sends_too_much_can_read_the_answer() {
+async fn client_can_read_413_after_oversized_upload() {
     let daemon = daemon();
-    // Sends everything before it reads, as simple clients do; 16 MiB do not fit into any buffer in between.
+    // Send everything before reading, as simple clients do. 16 MiB exceeds the socket buffers.
     let (chunk, chunks) = (vec![b'x'; 64 * 1024], 256);
     let mut declared = RawConnection::open(daemon.address()).await;
     let length = chunk.len() * chunks;
@@ -87,7 +87,7 @@ async fn whoever_sends_too_much_can_read_the_answer() {
 }
 
 #[tokio::test]
-async fn an_announced_size_is_refused_before_anything_is_sent() {
+async fn rejects_oversized_content_length_before_body() {
     let daemon = daemon();
     let mut raw = RawConnection::open(daemon.address()).await;
     raw.send(
@@ -104,7 +104,7 @@ async fn an_announced_size_is_refused_before_anything_is_sent() {
 }
 
 #[tokio::test]
-async fn a_body_that_ends_early_is_a_bad_request() {
+async fn rejects_truncated_body() {
     let daemon = daemon();
     for head in [
         "content-length: 100\r\n\r\n{\"requestedBy\"",
@@ -131,7 +131,7 @@ async fn a_body_that_ends_early_is_a_bad_request() {
 }
 
 #[tokio::test]
-async fn lengths_that_contradict_each_other_are_refused() {
+async fn rejects_invalid_content_length() {
     let daemon = daemon();
     for headers in
         ["content-length: 5\r\ncontent-length: 6\r\n", "content-length: -1\r\n", "content-length: x\r\n"]
@@ -144,7 +144,7 @@ async fn lengths_that_contradict_each_other_are_refused() {
 }
 
 #[tokio::test]
-async fn a_client_that_hangs_up_harms_nobody() {
+async fn completes_mutation_after_client_disconnects() {
     let daemon = daemon();
     let api = daemon.api();
     let body = body_of(200);
@@ -155,13 +155,12 @@ async fn a_client_that_hangs_up_harms_nobody() {
     )
     .await;
     drop(raw);
-    // Nobody waits for the answer, and it is done all the same: what was handed over runs to its end.
     let path = "/coord/v1/streams/sized/groups/sized";
     wait_until("the stream exists", async || api.get(path).await.status == 200).await;
 }
 
 #[tokio::test]
-async fn requests_on_one_connection_are_answered_in_order() {
+async fn serves_pipelined_requests_in_order() {
     let daemon = daemon();
     let mut raw = RawConnection::open(daemon.address()).await;
     let body = body_of(LIMIT);

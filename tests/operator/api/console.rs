@@ -1,4 +1,4 @@
-//! `GET /console` (protocol 8): how the page and its files are served. What they do is tested in `tests/console`.
+//! Serving of the console's static files. Browser tests are in `tests/console`.
 
 use crate::support::{Api, Daemon, Response};
 use reqwest::{Method, StatusCode};
@@ -8,9 +8,8 @@ async fn get_if_none_match(api: &Api, path: &str, etag: &str) -> Response {
     api.send(api.request(Method::GET, path).header("if-none-match", etag)).await
 }
 
-/// Everybody may have the page, also where there are users; what it shows needs one.
 #[tokio::test]
-async fn the_page_is_served_under_a_strict_policy_with_everything_that_it_names() {
+async fn serves_public_assets_with_strict_csp() {
     let users = "[security]\nusers = [{ username = 'a', password = 'b', roles = ['READ'] }]\n";
     let daemon = Daemon::memory().secure(users).start();
     let api = daemon.api();
@@ -51,7 +50,7 @@ async fn the_page_is_served_under_a_strict_policy_with_everything_that_it_names(
 }
 
 #[tokio::test]
-async fn what_a_browser_has_is_not_sent_again() {
+async fn returns_304_for_cached_assets() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     for path in ["/console", "/console/console.js", "/console/base.css"] {
@@ -71,7 +70,7 @@ async fn what_a_browser_has_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn other_names_are_not_found_and_the_slash_leads_to_the_page() {
+async fn rejects_unknown_assets_and_redirects_trailing_slash() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     for path in ["/console/nothing.js", "/console/index.html", "/console/..%2Fmod.rs", "/console/a/b"] {

@@ -1,5 +1,5 @@
-//! What an operator is told when nobody knows whether it was done (the answer to a write was lost, Redis is silent), or when
-//! what stands in the way is in Redis: never that nothing happened where it may have, and always where to look.
+//! Administrative requests during Redis failures. A response must state when the outcome is
+//! unknown, and how to check it.
 
 use std::time::{Duration, Instant};
 
@@ -10,9 +10,9 @@ use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse};
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::json;
 
-/// What only scripts that write a group are given.
+/// A key suffix that appears only in scripts that write group metadata.
 const WRITES: &str = ":history";
-/// A third of a lease (issue 5).
+/// A third of the default lease.
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(5);
 
 async fn newest_audit(api: &Api) -> AuditEntry {
@@ -26,7 +26,7 @@ async fn health_reason(api: &Api) -> String {
 }
 
 #[tokio::test]
-async fn a_deletion_of_which_nobody_knows_whether_it_happened_says_so_and_where_to_look() {
+async fn delete_with_lost_reply_is_in_doubt() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port()).await;
     let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).start();
@@ -52,11 +52,11 @@ async fn a_deletion_of_which_nobody_knows_whether_it_happened_says_so_and_where_
     assert_eq!((entry.outcome, entry.status), (AuditOutcome::Unknown, 503), "{entry:?}");
     assert_eq!(entry.message.as_deref(), Some(message.as_str()));
     proxy.set_partitioned(false);
-    wait_until("its log says it too", async || daemon.log().contains("perhaps deleted")).await;
+    wait_until("the unknown outcome is logged", async || daemon.log().contains("perhaps deleted")).await;
 }
 
 #[tokio::test]
-async fn a_creation_in_a_redis_that_hangs_is_answered_in_time_and_completed_by_itself() {
+async fn create_times_out_and_completes_after_redis_resumes() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port()).await;
     let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).start();
@@ -76,9 +76,9 @@ async fn a_creation_in_a_redis_that_hangs_is_answered_in_time_and_completed_by_i
     let entry = newest_audit(&api).await;
     assert_eq!((entry.action.as_str(), entry.outcome), ("create_stream", AuditOutcome::Unknown));
     redis.resume();
-    wait_until("it is there", async || api.get(&group_path(&group)).await.status.is_success()).await;
+    wait_until("the group exists", async || api.get(&group_path(&group)).await.status.is_success()).await;
 
-    // Everything else that an operator asks for.
+    // The other mutations time out too.
     redis.pause();
     let path = group_path(&group);
     let member = format!("{path}/members/m1");
@@ -101,7 +101,7 @@ async fn a_creation_in_a_redis_that_hangs_is_answered_in_time_and_completed_by_i
 }
 
 #[tokio::test]
-async fn a_stream_whose_keys_the_user_may_not_touch_degrades_health_until_it_may() {
+async fn missing_shard_permission_degrades_health_until_granted() {
     let redis = RedisServer::start();
     let run = async |words: &[&str]| {
         redis.command::<redis::Value>(words).await;
@@ -123,35 +123,35 @@ async fn a_stream_whose_keys_the_user_may_not_touch_degrades_health_until_it_may
     assert!(!message.contains("try again") && response.json().get("inDoubt").is_none(), "{response:?}");
     let reason = health_reason(&api).await;
     assert!(reason.contains("fresh:0") && reason.contains("ACL SETUSER"), "{reason}");
-    // It stands, though others succeed, until the user may.
+    // A successful request for another stream does not clear the problem.
     api.create_group(&GroupKey::new("orders", "second").unwrap(), 1).await;
     let reason = health_reason(&api).await;
     assert!(reason.contains("'~fresh:*'"), "{reason}");
     run(&["ACL", "SETUSER", "u", "~fresh:*"]).await;
-    wait_until("health is well", async || health_reason(&api).await.is_empty()).await;
+    wait_until("health recovers", async || health_reason(&api).await.is_empty()).await;
     api.create_stream("fresh", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_down_is_named_by_health() {
+async fn health_reports_cluster_down() {
     let cluster = RedisCluster::start();
     let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]).start();
     let api = daemon.api();
     api.create_stream("orders", 1).await;
     let index = cluster.master_of(&rsc_protocol::keys::Keys::default().groups());
-    // With its replica, so that nobody takes its slots over; one that tells the state of the cluster stays.
+    // Kill a master and its replica to prevent failover. Keep the node that holds the index.
     let lost = cluster.masters().into_iter().find(|master| *master != index).unwrap();
     let replica = cluster.replica_of(lost);
     cluster.kill(replica);
     cluster.kill(lost);
-    wait_until("health names it", async || {
+    wait_until("health reports the outage", async || {
         health_reason(&api).await.contains("slots of the cluster have no master")
     })
     .await;
     cluster.restart(lost);
     cluster.restart(replica);
     cluster.wait_until_serving();
-    wait_until("health forgets it", async || {
+    wait_until("health recovers", async || {
         !health_reason(&api).await.contains("slots of the cluster have no master")
     })
     .await;

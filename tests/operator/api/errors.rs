@@ -1,4 +1,4 @@
-//! Black-box tests of bad requests (protocol 8; issue 2, "Bad input"): status, code, shape, headers.
+//! Status codes, error codes and headers for invalid requests.
 
 use crate::support::{Api, Daemon, DaemonBuilder, RawConnection, group_path, join_request, monitoring_path};
 use reqwest::Method;
@@ -29,7 +29,7 @@ fn heartbeat_with(pointer: &str, value: Value) -> Value {
 }
 
 #[tokio::test]
-async fn broken_bodies_are_refused_with_field_and_place() {
+async fn rejects_malformed_json() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     let good = serde_json::to_string(&join_request("m1")).unwrap();
     let cases: Vec<(Vec<u8>, &str)> = vec![
@@ -57,7 +57,7 @@ async fn broken_bodies_are_refused_with_field_and_place() {
 }
 
 #[tokio::test]
-async fn heartbeats_that_break_the_schema_are_refused() {
+async fn rejects_invalid_heartbeat_fields() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     for (pointer, value, expected) in [
         ("/memberEpoch", json!("0"), "memberEpoch"),
@@ -99,7 +99,7 @@ async fn heartbeats_that_break_the_schema_are_refused() {
         let message = response.expect_error(INVALID);
         assert!(message.contains(expected), "{pointer} = {value}: {message}");
     }
-    // The limits themselves are fine.
+    // Values exactly at the limits are accepted.
     for (pointer, value) in [("/requestId", json!("é".repeat(128))), ("/memberName", json!("x".repeat(512)))]
     {
         let mut body = heartbeat_with(pointer, value);
@@ -109,7 +109,7 @@ async fn heartbeats_that_break_the_schema_are_refused() {
 }
 
 #[tokio::test]
-async fn what_the_state_machine_refuses_is_a_200() {
+async fn protocol_errors_use_http_200() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     for (pointer, value, status) in [
         ("/memberId", json!("somebody-else"), "INVALID_REQUEST"),
@@ -133,7 +133,7 @@ async fn what_the_state_machine_refuses_is_a_200() {
 }
 
 #[tokio::test]
-async fn admin_requests_that_break_the_schema_are_refused() {
+async fn rejects_invalid_admin_fields() {
     let (_daemon, api, group) =
         daemon_with_stream(Daemon::memory().set("streams", "max-shard-count", "100")).await;
     let create = "/coord/v1/streams/fresh";
@@ -176,13 +176,13 @@ async fn admin_requests_that_break_the_schema_are_refused() {
     }
     let message = api.send(api.request(Method::DELETE, &group_path(&group))).await.expect_error(INVALID);
     assert!(message.contains("empty"), "{message}");
-    // Nothing of all this was done.
+    // None of the requests changed anything.
     api.get(&group_path(&fresh)).await.expect_error(ErrorCode::GroupNotFound);
     api.group(&group).await;
 }
 
 #[tokio::test]
-async fn what_is_kept_for_people_is_plain_text_on_one_line() {
+async fn rejects_control_characters_and_out_of_range_dates() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     for (field, text, named) in [
         ("reason", "a\u{0}b", "reason contains a control character (U+0000)"),
@@ -214,7 +214,7 @@ async fn what_is_kept_for_people_is_plain_text_on_one_line() {
 }
 
 #[tokio::test]
-async fn query_parameters_that_no_one_reads_are_refused() {
+async fn rejects_unknown_query_parameters() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     let (monitored, read) = (monitoring_path(&group), group_path(&group));
     for path in [
@@ -238,7 +238,7 @@ async fn query_parameters_that_no_one_reads_are_refused() {
 }
 
 #[tokio::test]
-async fn conflicts_and_missing_groups_have_their_codes() {
+async fn reports_conflicts_and_missing_groups() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     let by = json!({"requestedBy": "test"});
     api.post("/coord/v1/streams/orders", &by).await.expect_error(ErrorCode::StreamPrefixAlreadyExists);
@@ -272,7 +272,7 @@ async fn conflicts_and_missing_groups_have_their_codes() {
 }
 
 #[tokio::test]
-async fn names_that_share_a_key_collide() {
+async fn reports_group_key_collision() {
     let (_daemon, api, _) = daemon_with_stream(Daemon::memory()).await;
     let (one, other) = (GroupKey::new("a:b", "c").unwrap(), GroupKey::new("a", "b:c").unwrap());
     api.create_group(&one, 2).await;
@@ -283,7 +283,7 @@ async fn names_that_share_a_key_collide() {
 }
 
 #[tokio::test]
-async fn content_types_other_than_json_are_refused() {
+async fn rejects_non_json_content_types() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     let body = || serde_json::to_vec(&join_request("m1")).unwrap();
     let post = || api.request(Method::POST, &heartbeat_path(&group)).body(body());
@@ -310,7 +310,7 @@ async fn content_types_other_than_json_are_refused() {
 }
 
 #[tokio::test]
-async fn unknown_routes_and_methods_answer_in_the_same_shape() {
+async fn unknown_routes_and_methods_return_error_body() {
     let (daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     for path in [
         "/",
@@ -364,12 +364,12 @@ async fn head_is_get_without_a_body() {
             assert_eq!(head.header(name), get.header(name).to_lowercase(), "{path}: {name}");
         }
     }
-    // The connection is in step: what follows a HEAD is read as the next answer.
+    // No body bytes were left on the connection.
     assert_eq!(raw.request("GET", "/livez", "").await.json()["status"], "UP");
 }
 
 #[tokio::test]
-async fn request_ids_are_echoed_or_made_up() {
+async fn echoes_or_generates_request_id() {
     let (daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     for path in ["/livez", "/nowhere", "/coord/v1/streams//groups/x", &group_path(&group)] {
         let given = api.request(Method::GET, path).header("x-request-id", "trace-1/2:3");
@@ -396,7 +396,7 @@ async fn request_ids_are_echoed_or_made_up() {
 }
 
 #[tokio::test]
-async fn no_answer_tells_how_the_program_is_built() {
+async fn errors_hide_implementation_details() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     let mut rejected =
         vec![api.get("/nowhere").await, api.post_bytes(&heartbeat_path(&group), "{\"a\":").await];
@@ -423,11 +423,10 @@ async fn no_answer_tells_how_the_program_is_built() {
 }
 
 #[tokio::test]
-async fn shards_a_member_cannot_own_are_no_bad_request() {
+async fn join_ignores_reported_shards() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     let mut request = join_request("m1");
     request.owned_shards = vec![ShardRef { shard_index: i32::MAX as u32 }];
-    // Reported ownership of a join is ignored (protocol 4.1.4).
     let response = api.heartbeat(&group, &request).await;
     assert_eq!(response.assignment.assigned_shards.len(), 3);
 }

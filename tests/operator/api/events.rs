@@ -1,4 +1,4 @@
-//! `GET /monitoring/events` (protocol 8): what happens to groups, told as it is recorded, by whichever instance.
+//! Server-sent events from `GET /monitoring/events`.
 
 use crate::support::{
     Api, DEADLINE, Daemon, Member, Proxy, RawConnection, RedisServer, Stream, group_path, monitoring_path,
@@ -13,7 +13,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// One event as it was sent.
 #[derive(Clone, Debug, PartialEq)]
 struct Event {
     id: EntryId,
@@ -30,7 +29,6 @@ impl Event {
     }
 }
 
-/// A client that listens.
 struct Subscriber {
     response: reqwest::Response,
     text: String,
@@ -38,7 +36,7 @@ struct Subscriber {
 
 impl Subscriber {
     async fn open(api: &Api, query: &str, last: Option<EntryId>) -> Self {
-        // Each event has its own deadline; all together take what they take.
+        // Disable the overall timeout; `read_until` applies one per read.
         let request = api
             .request(Method::GET, &format!("/coord/v1/monitoring/events{query}"))
             .timeout(std::time::Duration::from_secs(3_600));
@@ -50,20 +48,22 @@ impl Subscriber {
         assert_eq!(response.status(), 200);
         assert_eq!(response.headers()["content-type"], "text/event-stream; charset=utf-8");
         let mut subscriber = Subscriber { response, text: String::new() };
-        // The place among the listeners is taken.
+        // The preamble confirms the subscription.
         subscriber.read_until(": connected\n\n").await;
         subscriber
     }
 
-    /// Everything up to and with `end`.
+    /// Reads up to and including `end`.
     async fn read_until(&mut self, end: &str) -> String {
         loop {
             if let Some(at) = self.text.find(end) {
                 let rest = self.text.split_off(at + end.len());
                 return std::mem::replace(&mut self.text, rest);
             }
-            let chunk = tokio::time::timeout(DEADLINE, self.response.chunk()).await.expect("an event comes");
-            self.text.push_str(std::str::from_utf8(&chunk.unwrap().expect("the stream goes on")).unwrap());
+            let chunk = tokio::time::timeout(DEADLINE, self.response.chunk())
+                .await
+                .expect("timed out waiting for an event");
+            self.text.push_str(std::str::from_utf8(&chunk.unwrap().expect("stream ended")).unwrap());
         }
     }
 
@@ -80,7 +80,7 @@ impl Subscriber {
         }
     }
 
-    /// The next one that tells of this.
+    /// Skips to the next event that contains `transition`.
     async fn until(&mut self, transition: &str) -> Event {
         loop {
             let event = self.next().await;
@@ -90,7 +90,7 @@ impl Subscriber {
         }
     }
 
-    /// Whether the stream ends.
+    /// Asserts that the server closes the stream.
     async fn ends(mut self) {
         let end = async { while let Ok(Some(_)) = self.response.chunk().await {} };
         tokio::time::timeout(DEADLINE, end).await.expect("the stream ends");
@@ -111,7 +111,7 @@ async fn history(api: &Api, group: &GroupKey) -> Vec<(EntryId, Value)> {
 }
 
 #[tokio::test]
-async fn whatever_any_instance_records_is_told_with_its_reasons() {
+async fn streams_changes_from_other_instances() {
     let redis = RedisServer::start();
     let (one, other) =
         (Daemon::redis(&redis).long_lease().start(), Daemon::redis(&redis).long_lease().start());
@@ -125,7 +125,7 @@ async fn whatever_any_instance_records_is_told_with_its_reasons() {
     let joined = subscriber.until("MEMBER_JOINED").await;
     assert!(joined.id > created.id, "{joined:?} {created:?}");
     assert!(joined.data["metadataVersion"].as_u64() > created.data["metadataVersion"].as_u64(), "{joined:?}");
-    // What is told is what the history says.
+    // The event matches the history entry.
     let recorded = history(&one.api(), &group).await;
     let (_, entry) = recorded.iter().find(|(id, _)| *id == joined.id).unwrap();
     for (name, value) in entry.as_object().unwrap() {
@@ -143,7 +143,7 @@ async fn whatever_any_instance_records_is_told_with_its_reasons() {
 }
 
 #[tokio::test]
-async fn who_comes_back_misses_nothing() {
+async fn resumes_from_last_event_id() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -174,7 +174,7 @@ async fn who_comes_back_misses_nothing() {
 }
 
 #[tokio::test]
-async fn only_what_was_asked_for_is_told() {
+async fn filters_by_stream_and_group() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let mut subscriber = Subscriber::open(&api, "?stream=orders&group=b", None).await;
@@ -184,7 +184,7 @@ async fn only_what_was_asked_for_is_told() {
 }
 
 #[tokio::test]
-async fn while_nobody_listens_nothing_is_read() {
+async fn stops_polling_without_subscribers() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -193,8 +193,8 @@ async fn while_nobody_listens_nothing_is_read() {
     subscriber.next().await;
     assert_eq!(api.metric("rsc_sse_clients").await, 1.0);
     drop(subscriber);
-    wait_until("it is noticed that nobody listens", async || {
-        // Something has to be sent before it shows that nobody is there.
+    wait_until("the disconnect is detected", async || {
+        // The server detects a disconnect only when it writes.
         Member::new(&api, &group, "m").heartbeat().await;
         Member::new(&api, &group, "m").leave().await;
         api.metric("rsc_sse_clients").await == 0.0
@@ -205,9 +205,9 @@ async fn while_nobody_listens_nothing_is_read() {
         let line = stats.lines().find(|line| line.starts_with("cmdstat_xrange:")).unwrap().to_owned();
         line.split(['=', ',']).nth(1).unwrap().parse::<u64>().unwrap()
     };
-    // One that is under way when the last one goes may come to its end.
+    // A poll may still be in flight.
     let mut before = reads().await;
-    wait_until("no history is read any more", async || {
+    wait_until("polling stops", async || {
         tokio::time::sleep(std::time::Duration::from_millis(600)).await;
         let now = reads().await;
         std::mem::replace(&mut before, now) == now
@@ -215,7 +215,7 @@ async fn while_nobody_listens_nothing_is_read() {
     .await;
 }
 
-/// More than all buffers on the way hold: 40 histories that somebody fills.
+/// Writes 40 histories with more data than the channel and socket buffers can hold.
 async fn fill_histories(redis: &RedisServer, ids: &str) {
     let keys = Keys::default();
     let mut connection = redis.connection().await;
@@ -232,47 +232,48 @@ async fn fill_histories(redis: &RedisServer, ids: &str) {
 }
 
 #[tokio::test]
-async fn who_never_reads_gives_the_place_back() {
+async fn disconnects_stalled_subscriber() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let mut silent = RawConnection::open(daemon.address()).await;
     silent.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: x\r\n\r\n").await;
-    wait_until("it listens", async || api.metric("rsc_sse_clients").await == 1.0).await;
+    wait_until("the client is subscribed", async || api.metric("rsc_sse_clients").await == 1.0).await;
     fill_histories(&redis, "*").await;
-    wait_until("it is cut off", async || api.metric("rsc_sse_clients").await == 0.0).await;
+    wait_until("the client is disconnected", async || api.metric("rsc_sse_clients").await == 0.0).await;
     assert_eq!(api.metric("rsc_sse_clients_dropped_total").await, 1.0);
     drop(silent);
 }
 
 #[tokio::test]
-async fn who_does_not_keep_up_is_let_go_and_harms_nobody() {
+async fn slow_subscriber_does_not_block_others() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let mut slow = RawConnection::open(daemon.address()).await;
     slow.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await;
-    wait_until("it listens", async || api.metric("rsc_sse_clients").await == 1.0).await;
+    wait_until("the client is subscribed", async || api.metric("rsc_sse_clients").await == 1.0).await;
     fill_histories(&redis, "*").await;
-    // Somebody else hears what happens in time.
     let mut quick = Subscriber::open(&api, "?stream=orders", None).await;
     Stream::create(&api, "orders", 1, &["g"]).await;
     assert_eq!(quick.next().await.group(), ("orders", "g"));
-    // What had been sent is read, then it is over, if it was not already.
+    // The slow client reads what was buffered and is then disconnected.
     slow.discard_until_closed().await;
-    wait_until("it is counted", async || api.metric("rsc_sse_clients_dropped_total").await == 1.0).await;
+    wait_until("the disconnect is counted", async || {
+        api.metric("rsc_sse_clients_dropped_total").await == 1.0
+    })
+    .await;
 }
 
-/// HTTP/1.0 knows no chunks: old clients and proxies would take their lengths for events.
 #[tokio::test]
-async fn http_1_0_is_answered_until_the_connection_ends() {
+async fn http_1_0_stream_is_not_chunked() {
     let daemon = Daemon::memory().start();
     let mut old = TcpStream::connect(daemon.address()).await.unwrap();
     old.write_all(b"GET /coord/v1/monitoring/events HTTP/1.0\r\n\r\n").await.unwrap();
     let mut text = String::new();
     while !text.contains(": connected\n\n") {
         let mut bytes = [0; 1_024];
-        let read = timeout(DEADLINE, old.read(&mut bytes)).await.expect("something comes").unwrap();
+        let read = timeout(DEADLINE, old.read(&mut bytes)).await.expect("read timed out").unwrap();
         assert_ne!(read, 0, "{text}");
         text.push_str(std::str::from_utf8(&bytes[..read]).unwrap());
     }
@@ -281,9 +282,8 @@ async fn http_1_0_is_answered_until_the_connection_ends() {
     assert!(body.starts_with("retry: "), "{text}");
 }
 
-/// An answer to HEAD has no body that anybody could wait for, and takes nobody's place.
 #[tokio::test]
-async fn head_is_answered_and_takes_no_place() {
+async fn head_does_not_subscribe() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let mut connection = RawConnection::open(daemon.address()).await;
@@ -295,16 +295,15 @@ async fn head_is_answered_and_takes_no_place() {
         );
     }
     assert_eq!(api.metric("rsc_sse_clients").await, 0.0);
-    // The connection goes on, and so does GET.
+    // The connection is still usable.
     assert_eq!(connection.request("GET", "/livez", "").await.status, 200);
     let mut subscriber = Subscriber::open(&api, "", None).await;
     Stream::create(&api, "orders", 1, &["g"]).await;
     subscriber.next().await;
 }
 
-/// Another instance goes on while this one cannot read: those who listen here are told everything afterwards.
 #[tokio::test]
-async fn what_happens_while_redis_cannot_be_read_is_told_afterwards() {
+async fn delivers_events_after_redis_outage() {
     let redis = RedisServer::start();
     let line = Proxy::start(redis.port()).await;
     let one = Daemon::redis(&redis).long_lease().start();
@@ -313,9 +312,9 @@ async fn what_happens_while_redis_cannot_be_read_is_told_afterwards() {
     let group = Stream::create(&one.api(), "orders", 2, &["billing"]).await.group().clone();
     subscriber.next().await;
     line.set_upstream(None);
-    wait_until("it is known", async || other.api().get("/readyz").await.status != 200).await;
+    wait_until("the outage is detected", async || other.api().get("/readyz").await.status != 200).await;
     let started = std::time::Instant::now();
-    // Longer than events are told again in any case, as several may fail in that time.
+    // Outlast the clock-skew overlap, which would hide a reset cursor.
     for number in 0.. {
         let mut member = Member::new(&one.api(), &group, &format!("m{number}"));
         member.heartbeat().await;
@@ -335,9 +334,8 @@ async fn what_happens_while_redis_cannot_be_read_is_told_afterwards() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// The index is built again from what lives: nothing was deleted.
 #[tokio::test]
-async fn the_loss_of_the_index_deletes_nothing() {
+async fn index_loss_emits_no_deletion() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -345,7 +343,7 @@ async fn the_loss_of_the_index_deletes_nothing() {
     let group = Stream::create(&api, "orders", 1, &["billing"]).await.group().clone();
     let created = subscriber.next().await;
     assert_eq!(redis.command::<i64>(&["DEL", &Keys::default().groups()]).await, 1);
-    // Names have been looked for: another group is known that came later.
+    // An event from a new group proves that the index was read again.
     Stream::create(&api, "other", 1, &["g"]).await;
     assert_eq!(subscriber.next().await.group(), ("other", "g"));
     let delete = json!({"requestedBy": "t", "reason": "r", "force": true});
@@ -361,13 +359,12 @@ async fn the_loss_of_the_index_deletes_nothing() {
     assert!(event.group() == ("orders", "billing") && event.id > joined.id, "{event:?}");
 }
 
-/// The past of many long histories comes in pieces, in order and complete, and costs no more at once than its pieces.
 #[tokio::test]
-async fn who_comes_back_from_far_away_is_told_everything_in_pieces() {
+async fn replays_long_history_in_pages() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
-    // Long ago: it is no news for anybody.
+    // Old IDs, so that the live poller skips them.
     fill_histories(&redis, "1000-*").await;
     let far = Some(EntryId { milliseconds: 0, sequence: 1 });
     let mut subscriber = Subscriber::open(&api, "", far).await;
@@ -376,18 +373,18 @@ async fn who_comes_back_from_far_away_is_told_everything_in_pieces() {
         received.push(subscriber.next().await.id);
     }
     assert!(received.is_sorted());
-    // No single answer of Redis was larger than some of the histories' parts: 32 MB are all.
+    // No Redis reply came close to the total size of the histories.
     let clients: String = redis.command(&["INFO", "clients"]).await;
     let line = clients.lines().find_map(|line| line.strip_prefix("client_recent_max_output_buffer:"));
     let largest: u64 = line.unwrap().trim().parse().unwrap();
     assert!(largest < 8 << 20, "{largest}");
-    // What happens now follows.
+    // Live events follow the replay.
     Stream::create(&api, "orders", 1, &["g"]).await;
     assert_eq!(subscriber.next().await.group(), ("orders", "g"));
 }
 
 #[tokio::test]
-async fn the_end_of_the_process_ends_the_streams_at_once() {
+async fn shutdown_closes_streams() {
     let mut daemon = Daemon::memory().start();
     let subscriber = Subscriber::open(&daemon.api(), "", None).await;
     daemon.terminate();

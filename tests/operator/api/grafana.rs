@@ -1,4 +1,4 @@
-//! `GET /monitoring/grafana/…` and `/compatibility` (protocol 8): flat rows that say what the other reads say.
+//! `GET /monitoring/grafana/…` and `/monitoring/compatibility`.
 
 use crate::support::{Api, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 use rsc_protocol::{ErrorCode, GroupKey};
@@ -8,7 +8,7 @@ async fn rows(api: &Api, what: &str) -> Vec<Value> {
     let found = api.get(&format!("/coord/v1/monitoring/grafana/{what}")).await.success();
     let rows = found.as_array().unwrap().clone();
     for row in &rows {
-        // Flat: nothing that a table could not show.
+        // Rows must not contain nested values.
         assert!(
             row.as_object().unwrap().values().all(|value| !value.is_object() && !value.is_array()),
             "{row}"
@@ -22,7 +22,7 @@ fn column(rows: &[Value], name: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn rows_are_flat_and_say_what_the_records_say() {
+async fn returns_flat_rows() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -74,7 +74,7 @@ async fn rows_are_flat_and_say_what_the_records_say() {
 }
 
 #[tokio::test]
-async fn a_shard_on_its_way_is_shown_with_both_of_its_members() {
+async fn draining_shard_shows_holder_and_target() {
     let daemon = Daemon::memory().long_lease().start();
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
@@ -91,7 +91,7 @@ async fn a_shard_on_its_way_is_shown_with_both_of_its_members() {
 }
 
 #[tokio::test]
-async fn what_it_speaks_can_be_asked() {
+async fn reports_compatibility() {
     let daemon = Daemon::memory().start();
     let found = daemon.api().get("/coord/v1/monitoring/compatibility").await.success();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! `/metrics` about groups and members (protocol 8): what is recorded, and nothing of what has gone.
+//! Group and member series in `/metrics`.
 
 use crate::support::{
     Api, Daemon, Member, RedisServer, Stream, group_path, heartbeat_until_stable, wait_until,
@@ -10,7 +10,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The series of families whose name begins so: name with labels, and value.
+/// Returns the series that start with `prefix`, as (name with labels, value).
 async fn series(api: &Api, prefix: &str) -> Vec<(String, f64)> {
     let text = String::from_utf8(api.get("/metrics").await.body).unwrap();
     let lines = text.lines().filter(|line| line.starts_with(prefix));
@@ -20,13 +20,13 @@ async fn series(api: &Api, prefix: &str) -> Vec<(String, f64)> {
         .collect()
 }
 
-/// One value; `None`: there is no such series.
+/// Returns the value of one series, if it exists.
 async fn value(api: &Api, name: &str, labels: &str) -> Option<f64> {
     let wanted = format!("{name}{{{labels}}}");
     series(api, name).await.into_iter().find(|(name, _)| *name == wanted).map(|(_, value)| value)
 }
 
-/// Waits for a value: readings are shared for a second.
+/// Waits for a value, because scrapes are cached for one second.
 async fn expect(api: &Api, name: &str, labels: &str, expected: Option<f64>) {
     wait_until(&format!("{name}{{{labels}}} is {expected:?}"), async || {
         value(api, name, labels).await == expected
@@ -35,9 +35,9 @@ async fn expect(api: &Api, name: &str, labels: &str, expected: Option<f64>) {
 }
 
 #[tokio::test]
-async fn groups_and_members_have_series_as_long_as_they_are_there() {
+async fn series_follow_group_and_member_lifecycle() {
     let redis = RedisServer::start();
-    // The second instance serves nobody, and says the same.
+    // The second instance receives no heartbeats but must report the same values.
     let (one, other) =
         (Daemon::redis(&redis).long_lease().start(), Daemon::redis(&redis).long_lease().start());
     let group = Stream::create(&one.api(), "orders", 4, &["billing"]).await.group().clone();
@@ -73,10 +73,9 @@ async fn groups_and_members_have_series_as_long_as_they_are_there() {
         assert!(lease > 0.0 && silent >= 0.0 && lease + silent < 3_600.0, "{lease} {silent}");
         assert_eq!(api.metric("rsc_group_metrics_complete").await, 1.0);
     }
-    // An operator ends one, who may still be reading.
     let evict = json!({"requestedBy": "t", "reason": "r"});
     one.api().delete(&format!("{}/members/other", group_path(&group)), &evict).await.success();
-    wait_until("it is gone", async || {
+    wait_until("the evicted member's series disappear", async || {
         !series(&other.api(), "rsc_member_").await.iter().any(|(name, _)| name.contains("other"))
     })
     .await;
@@ -84,21 +83,21 @@ async fn groups_and_members_have_series_as_long_as_they_are_there() {
     let delete = json!({"requestedBy": "t", "reason": "r", "force": true});
     one.api().delete(&group_path(&group), &delete).await.success();
     for prefix in ["rsc_group_", "rsc_member_"] {
-        wait_until("nothing is left of the group", async || {
+        wait_until("the group's series disappear", async || {
             !series(&other.api(), prefix).await.iter().any(|(name, _)| name.contains("billing"))
         })
         .await;
     }
 }
 
-/// Labels in the order in which they are written.
+/// Inserts the `state` label in alphabetical order.
 fn state(of_group: &str, state: &str) -> String {
     let (group, stream) = of_group.split_once(',').unwrap();
     format!("{group},state=\"{state}\",{stream}")
 }
 
 #[tokio::test]
-async fn members_have_none_where_that_is_switched_off() {
+async fn member_series_can_be_disabled() {
     let daemon = Daemon::memory().set("telemetry", "per-member-metrics", "false").start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
@@ -114,7 +113,7 @@ async fn members_have_none_where_that_is_switched_off() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_read_is_unhealthy_and_a_redis_that_is_away_hides_nothing_else() {
+async fn reports_corrupt_group_and_redis_outage() {
     let mut redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     let api = daemon.api();
@@ -132,16 +131,17 @@ async fn what_cannot_be_read_is_unhealthy_and_a_redis_that_is_away_hides_nothing
     assert!(!series(&api, "rsc_http_requests_total").await.is_empty());
 }
 
-/// A coordinator that has never seen the group knows it from the index alone; the alert `RscGroupUnhealthy` looks at this.
+/// After a restart the group is known only from the index. The `RscGroupUnhealthy` alert relies on
+/// this.
 #[tokio::test]
-async fn a_group_whose_record_is_gone_is_unhealthy_after_a_restart_too() {
+async fn missing_metadata_is_unhealthy_after_restart() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).start();
     let api = daemon.api();
     let deleted = api.create_stream("gone", 1).await;
     let (one, other) = (GroupKey::new("a", "b:c").unwrap(), GroupKey::new("a:b", "c").unwrap());
     api.create_group(&one, 1).await;
-    // Whoever serves a group knows its name.
+    // A running actor identifies which of the two names owns the key.
     Member::new(&api, &one, "m").heartbeat().await;
     for group in [&deleted, &one] {
         redis.command::<i64>(&["DEL", &Keys::default().metadata(group)]).await;
@@ -156,14 +156,13 @@ async fn a_group_whose_record_is_gone_is_unhealthy_after_a_restart_too() {
     let daemon = Daemon::redis(&redis).start();
     let api = daemon.api();
     expect(&api, "rsc_group_healthy", &labels(&deleted), Some(0.0)).await;
-    // Nobody knows any more which of the two names that share the key it was.
+    // The index entry alone is ambiguous, so both names are reported.
     expect(&api, "rsc_group_healthy", &labels(&one), Some(0.0)).await;
     expect(&api, "rsc_group_healthy", &labels(&other), Some(0.0)).await;
 }
 
-/// A family without help ends `promtool check metrics` with an error, and is nameless on a board.
 #[tokio::test]
-async fn every_family_has_its_help() {
+async fn every_metric_has_help_text() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
@@ -178,7 +177,7 @@ async fn every_family_has_its_help() {
     assert!(typed.len() > 40, "{typed:?}");
     let bare: Vec<_> = typed.iter().filter(|name| !helped.contains(name)).collect();
     assert!(bare.is_empty(), "{bare:?}");
-    // Prometheus' own opinion, where its tool is there: `scripts/check-rules` puts it there.
+    // Also lint with promtool if available; `scripts/check-rules` installs it.
     let Some(promtool) = promtool() else { return };
     let mut lint = Command::new(promtool);
     let mut lint =

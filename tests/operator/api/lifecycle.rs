@@ -1,4 +1,4 @@
-//! Black-box tests of the process: start, probes, stop (protocol 9 and 12).
+//! Startup, probes and graceful shutdown (protocol: "Shutdown").
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
@@ -21,7 +21,6 @@ async fn wait_for_log(daemon: &Daemon, text: &str) {
     wait_until(text, async || daemon.log().contains(text)).await;
 }
 
-/// Waits for Redis for 15 s.
 fn with_long_redis_timeout(daemon: DaemonBuilder) -> DaemonBuilder {
     daemon.set("coordination", "member-lease-ttl", "60s").set("coordination", "mutex-ttl", "20s").set(
         "redis",
@@ -31,7 +30,7 @@ fn with_long_redis_timeout(daemon: DaemonBuilder) -> DaemonBuilder {
 }
 
 #[tokio::test]
-async fn starts_without_redis_and_recovers_by_itself() {
+async fn starts_without_redis_and_recovers() {
     let port = RedisServer::free_port();
     let daemon = Daemon::builder(&["--redis-url", &format!("redis://127.0.0.1:{port}")]).fast().start();
     let api = daemon.api();
@@ -47,7 +46,7 @@ async fn starts_without_redis_and_recovers_by_itself() {
     api.get(&group_path(&group)).await.expect_error(ErrorCode::RedisUnavailable);
 
     let mut redis = None;
-    wait_until("Redis is there", async || {
+    wait_until("Redis starts", async || {
         redis = RedisServer::try_start(port);
         redis.is_some()
     })
@@ -57,9 +56,9 @@ async fn starts_without_redis_and_recovers_by_itself() {
 }
 
 #[tokio::test]
-async fn livez_answers_while_redis_hangs_and_readyz_says_so() {
+async fn stays_live_but_not_ready_while_redis_hangs() {
     let redis = RedisServer::start();
-    // Whatever waited for Redis would wait for 15 s.
+    // A probe that blocked on Redis would take 15 s.
     let daemon = with_long_redis_timeout(Daemon::redis(&redis)).set("server", "workers", "1").start();
     let api = daemon.api();
     wait_until_ready(&api).await;
@@ -88,7 +87,7 @@ async fn livez_answers_while_redis_hangs_and_readyz_says_so() {
         let response = response.await.unwrap();
         assert!(response.status == 200 || response.status == 503, "{response:?}");
     }
-    wait_until("heartbeats are taken again", async || {
+    wait_until("heartbeats succeed again", async || {
         let response = api.try_heartbeat(&group, &join_request("late")).await;
         response.status == 200 && response.json()["status"] == "OK"
     })
@@ -96,7 +95,7 @@ async fn livez_answers_while_redis_hangs_and_readyz_says_so() {
 }
 
 #[tokio::test]
-async fn a_lost_redis_turns_readyz_and_a_new_one_turns_it_back() {
+async fn readiness_follows_redis_restart() {
     let mut redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().start();
     let api = daemon.api();
@@ -111,7 +110,7 @@ async fn a_lost_redis_turns_readyz_and_a_new_one_turns_it_back() {
 }
 
 #[tokio::test]
-async fn sigterm_lets_reads_go_on_and_refuses_work() {
+async fn serves_only_reads_during_drain_delay() {
     let mut daemon = Daemon::memory()
         .set("server", "shutdown-drain-delay", "20s")
         .set("server", "shutdown-timeout", "25s")
@@ -138,14 +137,14 @@ async fn sigterm_lets_reads_go_on_and_refuses_work() {
     assert!(metrics.contains("rsc_terminating 1"), "{metrics}");
     assert!(!daemon.has_exited());
 
-    // Whoever does not want to wait asks again.
+    // A second signal skips the delay.
     daemon.interrupt();
     assert_eq!(daemon.wait_for_exit().code(), Some(1));
-    assert!(daemon.log().contains("ended by a second signal"));
+    assert!(daemon.log().contains("received second signal"));
 }
 
 #[tokio::test]
-async fn the_drain_delay_is_kept_and_ends_with_0() {
+async fn exits_cleanly_after_drain_delay() {
     let delay = Duration::from_millis(400);
     let mut daemon = Daemon::memory().set("server", "shutdown-drain-delay", "400ms").start();
     let idle = RawConnection::open(daemon.address()).await;
@@ -155,7 +154,7 @@ async fn the_drain_delay_is_kept_and_ends_with_0() {
     daemon.interrupt();
     let status = daemon.wait_for_exit();
     assert_eq!(status.code(), Some(0), "{status:?}");
-    // Open connections without a request do not hold it up: the timeout is 25 s.
+    // Idle connections do not delay the exit until the 25 s timeout.
     assert!(
         started.elapsed() >= delay && started.elapsed() < Duration::from_secs(20),
         "{:?}",
@@ -166,11 +165,11 @@ async fn the_drain_delay_is_kept_and_ends_with_0() {
 }
 
 #[tokio::test]
-async fn requests_that_run_at_sigterm_are_answered() {
+async fn responds_to_partial_requests_during_shutdown() {
     let mut daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
-    // Half of each request is there before the signal, the rest comes after it.
+    // Send part of each body before the signal and the rest after it.
     let body = serde_json::to_string(&join_request("m1")).unwrap();
     let head = format!(
         "POST {}/members/m1/heartbeat HTTP/1.1\r\nhost: test\r\ncontent-length: {}\r\n\r\n",
@@ -184,9 +183,9 @@ async fn requests_that_run_at_sigterm_are_answered() {
         raw.send(format!("{head}{early}").as_bytes()).await;
         running.push(raw);
     }
-    wait_until("the requests have begun", async || {
+    wait_until("the requests are in flight", async || {
         let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
-        // This scrape is one of them.
+        // The count includes this scrape.
         metrics.contains("rsc_http_requests_in_flight 6")
     })
     .await;
@@ -207,9 +206,9 @@ async fn requests_that_run_at_sigterm_are_answered() {
 }
 
 #[tokio::test]
-async fn work_that_has_begun_is_recorded_and_answered_before_the_end() {
+async fn finishes_in_flight_heartbeats_before_exit() {
     let redis = RedisServer::start();
-    // Time enough to see that the requests have begun, also on a slow machine.
+    // Keep the requests in flight long enough to observe them on a slow machine.
     let mut daemon = with_long_redis_timeout(Daemon::redis(&redis)).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
@@ -221,7 +220,7 @@ async fn work_that_has_begun_is_recorded_and_answered_before_the_end() {
             tokio::spawn(async move { api.try_heartbeat(&group, &join_request(&format!("m{index}"))).await })
         })
         .collect();
-    wait_until("the requests have begun", async || {
+    wait_until("the requests are in flight", async || {
         let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
         metrics.contains("rsc_http_requests_in_flight 11")
     })
@@ -237,7 +236,7 @@ async fn work_that_has_begun_is_recorded_and_answered_before_the_end() {
         }
     }
     assert_eq!(daemon.wait_for_exit().code(), Some(0));
-    // Nothing is left behind that another instance would have to wait for.
+    // The group mutex was released.
     let mutex = rsc_protocol::keys::Keys::default().mutex(&group);
     let held: bool =
         redis::cmd("EXISTS").arg(mutex).query_async(&mut redis.connection().await).await.unwrap();
@@ -245,7 +244,7 @@ async fn work_that_has_begun_is_recorded_and_answered_before_the_end() {
 }
 
 #[tokio::test]
-async fn a_hanging_redis_does_not_hold_up_the_end() {
+async fn hung_redis_does_not_block_shutdown() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).start();
     let api = daemon.api();
@@ -255,7 +254,7 @@ async fn a_hanging_redis_does_not_hold_up_the_end() {
         let (api, group) = (api.clone(), group.clone());
         tokio::spawn(async move { api.try_heartbeat(&group, &join_request("m1")).await })
     };
-    wait_until("the request has begun", async || {
+    wait_until("the request is in flight", async || {
         if waiting.is_finished() {
             return true;
         }
@@ -270,13 +269,13 @@ async fn a_hanging_redis_does_not_hold_up_the_end() {
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_arrive_delays_no_end() {
+async fn stalled_upload_does_not_block_shutdown() {
     let mut daemon = Daemon::memory().start();
     let mut stalled = RawConnection::open(daemon.address()).await;
     let head = "POST /coord/v1/streams/orders HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 50\r\n\r\n";
     stalled.send(head.as_bytes()).await;
     stalled.send(b"{\"a").await;
-    wait_until("the request has begun", async || {
+    wait_until("the request is in flight", async || {
         let metrics = String::from_utf8(daemon.api().get("/metrics").await.body).unwrap();
         metrics.contains("rsc_http_requests_in_flight 2")
     })
@@ -291,7 +290,7 @@ async fn a_body_that_does_not_arrive_delays_no_end() {
 }
 
 #[tokio::test]
-async fn an_address_in_use_stops_the_start_with_its_key() {
+async fn fails_to_start_if_address_is_in_use() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let output = Command::new(env!("CARGO_BIN_EXE_rsc"))
@@ -306,7 +305,7 @@ async fn an_address_in_use_stops_the_start_with_its_key() {
 }
 
 #[tokio::test]
-async fn serving_without_authentication_is_said() {
+async fn logs_insecure_mode() {
     let daemon = Daemon::memory().start();
     assert!(daemon.log().contains("--insecure: every process on this machine"), "{}", daemon.log());
 }

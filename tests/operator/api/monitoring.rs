@@ -1,4 +1,4 @@
-//! Black-box tests of the monitoring reads and of `/metrics` (protocol 8).
+//! Monitoring endpoints and process metrics.
 
 use crate::support::{Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path};
 use rsc_protocol::keys::Keys;
@@ -14,7 +14,7 @@ fn shards(indexes: &[u32]) -> Value {
 }
 
 #[tokio::test]
-async fn members_and_assignments_show_a_hand_over() {
+async fn shows_each_stage_of_handoff() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 4).await;
@@ -36,7 +36,7 @@ async fn members_and_assignments_show_a_hand_over() {
         assert_eq!(stable[list], json!([]), "{list}");
     }
 
-    // A second member joins; the first has not been told to drain yet.
+    // A second member joins. The first has not received the revocation yet.
     let mut second = Member::new(&api, &group, "b");
     second.heartbeat().await;
     let before_revoke = view(&api, &group, "assignments").await;
@@ -58,7 +58,7 @@ async fn members_and_assignments_show_a_hand_over() {
     assert_eq!(before_revoke["revokeProgress"][0]["state"], Value::Null, "{before_revoke}");
     assert!(before_revoke["revokeProgress"][0]["deadline"].is_string(), "{before_revoke}");
 
-    // It drains, and says so.
+    // The first member reports that it is draining.
     first.heartbeat().await;
     first.heartbeat().await;
     assert_eq!(
@@ -86,7 +86,7 @@ async fn members_and_assignments_show_a_hand_over() {
     let waiting = &members[1];
     assert_eq!((&waiting["pendingShards"], &waiting["assignedShards"]), (&shards(&moved), &json!([])));
 
-    // It is done; the other gets them with its next heartbeat.
+    // It releases the shards, which now wait for the second member's heartbeat.
     first.finish_drains();
     first.heartbeat().await;
     let free = view(&api, &group, "assignments").await;
@@ -97,7 +97,7 @@ async fn members_and_assignments_show_a_hand_over() {
     heartbeat_until_stable(&api, &group, &mut both).await;
     let [mut first, _] = both;
 
-    // One leaves and stays visible for a while.
+    // A member that leaves stays listed.
     first.leave().await;
     let members = view(&api, &group, "members").await["members"].clone();
     let row = &members[0];
@@ -109,7 +109,7 @@ async fn members_and_assignments_show_a_hand_over() {
 }
 
 #[tokio::test]
-async fn a_superseded_incarnation_shows_as_a_hold() {
+async fn shows_hold_for_superseded_incarnation() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
@@ -131,7 +131,7 @@ async fn a_superseded_incarnation_shows_as_a_hold() {
 }
 
 #[tokio::test]
-async fn violated_invariants_are_named() {
+async fn reports_invariant_violations() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     let api = daemon.api();
@@ -139,7 +139,7 @@ async fn violated_invariants_are_named() {
     let mut members = [Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
     heartbeat_until_stable(&api, &group, &mut members).await;
     assert_eq!(view(&api, &group, "assignments").await["invariantViolations"], json!([]));
-    // Somebody writes what no coordinator would: both own everything.
+    // Corrupt the metadata so that both members own every shard.
     let mut aggregate = redis.snapshot(&group).await.unwrap();
     for member in ["a", "b"] {
         aggregate["members"][member]["currentAssignment"] = shards(&[0, 1]);
@@ -159,7 +159,7 @@ async fn violated_invariants_are_named() {
 }
 
 #[tokio::test]
-async fn health_and_groups_show_what_needs_a_person() {
+async fn health_reports_corrupt_and_missing_groups() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).fast().set("server", "instance-id", "named").start();
     let api = daemon.api();
@@ -196,7 +196,7 @@ async fn health_and_groups_show_what_needs_a_person() {
     assert_eq!(degraded["unhealthyGroups"][0]["streamPrefix"], "broken", "{degraded}");
     assert_eq!(degraded["missing"], list["missing"]);
 
-    // Reads still show what cannot be worked on; the group's own views need a record.
+    // The summary works for a corrupt group; detailed views do not.
     let summary = api.get(&monitoring_path(&broken)).await.success();
     assert_eq!(
         (&summary["healthy"], &summary["errorCode"]),
@@ -214,7 +214,7 @@ async fn health_and_groups_show_what_needs_a_person() {
 }
 
 #[tokio::test]
-async fn metrics_are_prometheus_text_without_what_clients_make_up() {
+async fn exports_http_metrics_with_bounded_labels() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
@@ -235,9 +235,9 @@ async fn metrics_are_prometheus_text_without_what_clients_make_up() {
     assert!(!text.contains("made/up"), "{text}");
 }
 
-/// The group's actor is refused each turn: whoever looks at the groups must see it, also through an instance that has none.
+/// An instance without an actor for the group must report the problem too.
 #[tokio::test]
-async fn a_mutex_key_of_another_type_makes_the_group_unhealthy() {
+async fn wrong_type_mutex_key_makes_group_unhealthy() {
     let redis = RedisServer::start();
     let (daemon, other) = (Daemon::redis(&redis).start(), Daemon::redis(&redis).start());
     let api = daemon.api();
@@ -257,7 +257,7 @@ async fn a_mutex_key_of_another_type_makes_the_group_unhealthy() {
         let failing = &list["groups"][1];
         assert_eq!(failing["errorCode"], "REDIS_UNAVAILABLE");
         assert!(failing["message"].as_str().unwrap().contains("holds a list, not a mutex"), "{failing}");
-        assert_eq!(failing["shardCount"], 2, "what is recorded is shown: {failing}");
+        assert_eq!(failing["shardCount"], 2, "metadata should still be shown: {failing}");
         let health = api.get("/coord/v1/monitoring/health").await.success();
         assert_eq!(health["status"], "DEGRADED", "{health}");
         // Reads and routing need no mutex.

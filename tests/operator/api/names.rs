@@ -1,4 +1,4 @@
-//! Black-box tests of names in paths: percent-encoding, limits, refusals (protocol 1 and 8).
+//! Percent-encoding and validation of names in paths.
 
 use crate::support::{Daemon, RawConnection, RedisServer, encode, group_path, join_request, monitoring_path};
 use rsc_protocol::keys::{Keys, shard_key};
@@ -7,7 +7,7 @@ use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::json;
 
 #[tokio::test]
-async fn names_round_trip_from_the_path_to_the_redis_key() {
+async fn names_round_trip_to_redis_keys() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     let api = daemon.api();
@@ -67,7 +67,7 @@ async fn names_round_trip_from_the_path_to_the_redis_key() {
 }
 
 #[tokio::test]
-async fn dots_are_names_like_any_other() {
+async fn accepts_dot_segments_as_names() {
     let daemon = Daemon::memory().start();
     let mut raw = RawConnection::open(daemon.address()).await;
     let body = json!({"requestedBy": "test", "initialShardCount": 1}).to_string();
@@ -81,7 +81,7 @@ async fn dots_are_names_like_any_other() {
 }
 
 #[tokio::test]
-async fn names_that_break_a_rule_are_refused_with_the_rule() {
+async fn rejects_invalid_names() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let too_long = "x".repeat(MAX_NAME_BYTES + 1);
@@ -126,7 +126,7 @@ async fn names_that_break_a_rule_are_refused_with_the_rule() {
 }
 
 #[tokio::test]
-async fn raw_bytes_in_a_path_are_refused_and_the_daemon_goes_on() {
+async fn rejects_unencoded_bytes_in_path() {
     let daemon = Daemon::memory().start();
     for target in [&b"/coord/v1/streams/\xff\xfe"[..], "/coord/v1/streams/주문".as_bytes(), b"/a b", b"/a\0b"]
     {

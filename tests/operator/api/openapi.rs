@@ -1,4 +1,4 @@
-//! `/openapi.json` and `/docs` (protocol 8): what they say of routes and answers is what the daemon does.
+//! Checks `/openapi.json` and `/docs` against the server's actual behaviour.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ async fn document(api: &Api) -> Value {
     response.json()
 }
 
-/// Every operation: method, path, what is said of it.
+/// Returns the method, path and OpenAPI object of every operation.
 fn operations(document: &Value) -> Vec<(Method, String, Value)> {
     let mut found = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
@@ -30,14 +30,13 @@ fn operations(document: &Value) -> Vec<(Method, String, Value)> {
     found
 }
 
-/// The served document, and what has been held against it so far.
+/// Validates responses against the OpenAPI document and tracks coverage.
 struct Contract {
     document: Value,
-    /// By operation: the statuses that came, as the document names them.
+    /// The (operation ID, response key) pairs checked so far.
     seen: BTreeSet<(String, String)>,
 }
 
-/// Lets no object have a field that its schema does not name.
 fn deny_unknown_fields(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {
@@ -58,7 +57,7 @@ impl Contract {
         Contract { document, seen: BTreeSet::new() }
     }
 
-    /// What an operation's document promises for a status.
+    /// Returns the documented response for a status and marks it as covered.
     fn documented(&mut self, id: &str, status: StatusCode) -> Value {
         let operations = operations(&self.document);
         let (_, _, operation) =
@@ -74,7 +73,7 @@ impl Contract {
         documented.clone()
     }
 
-    /// What of a value is not as the schema has it.
+    /// Returns the schema violations in `value`.
     fn errors(&self, schema: &Value, value: &Value) -> Vec<String> {
         let mut schema = schema.clone();
         schema["components"] = self.document["components"].clone();
@@ -82,7 +81,7 @@ impl Contract {
         validator.iter_errors(value).map(|error| format!("{}: {error}", error.instance_path())).collect()
     }
 
-    /// Holds an answer against the document.
+    /// Asserts that a response matches the document.
     fn check(&mut self, id: &str, response: &Response) {
         let documented = self.documented(id, response.status);
         let media_type = response.header("content-type").split(';').next().unwrap().to_owned();
@@ -91,21 +90,21 @@ impl Contract {
             return;
         };
         let content =
-            content.get(&media_type).unwrap_or_else(|| panic!("{id}: {media_type} is not promised"));
+            content.get(&media_type).unwrap_or_else(|| panic!("{id}: {media_type} is not documented"));
         if media_type == "application/json" {
             let errors = self.errors(&content["schema"], &response.json());
             assert!(errors.is_empty(), "{id} {}: {errors:#?} {}", response.status, response.json());
         }
     }
 
-    /// The same for an answer that has to have this status.
+    /// Like `check`, but also asserts the status and returns the body.
     fn check_as(&mut self, id: &str, status: u16, response: &Response) -> Value {
         assert_eq!(response.status.as_u16(), status, "{id}: {}", String::from_utf8_lossy(&response.body));
         self.check(id, response);
         response.json()
     }
 
-    /// Reads whatever can be read, where the placeholders stand for this group and this migration.
+    /// Checks every `GET` operation for the given group and migration.
     async fn read_everything(&mut self, api: &Api, stream: &str, group: &str, migration: &str) {
         for (method, path, operation) in operations(&self.document) {
             let id = operation["operationId"].as_str().unwrap();
@@ -124,7 +123,7 @@ impl Contract {
 }
 
 #[tokio::test]
-async fn what_is_in_the_document_is_there_and_asks_for_what_it_says() {
+async fn documented_routes_exist_with_documented_security() {
     let users = "[security]\nauthenticate-member-api = true\nmetrics-require-auth = true\n\
                  users = [{ username = 'a', password = 'b', roles = ['READ'] }]\n";
     let daemon = Daemon::memory().secure(users).start();
@@ -146,7 +145,7 @@ async fn what_is_in_the_document_is_there_and_asks_for_what_it_says() {
 }
 
 #[tokio::test]
-async fn every_answer_is_as_the_document_says() {
+async fn responses_match_schemas() {
     let mut redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().set("audit", "sink", "redis").start();
     let api = daemon.api();
@@ -154,7 +153,7 @@ async fn every_answer_is_as_the_document_says() {
     let audit_fields = json!({"requestedBy": "t", "reason": "r"});
     let root = "/coord/v1/streams";
 
-    // A stream whose group has members that share, drain, are evicted, and a migration that waits for them.
+    // A group goes through handoff, resharding and eviction.
     let new = json!({"initialShardCount": 3, "requestedBy": "t", "consumerGroups": ["g"]});
     contract.check_as("create_stream", 201, &api.post(&format!("{root}/p"), &new).await);
     contract.check("create_stream", &api.post(&format!("{root}/p"), &new).await);
@@ -192,7 +191,7 @@ async fn every_answer_is_as_the_document_says() {
     members[1].leave().await;
     contract.read_everything(&api, "p", "g", &migration).await;
 
-    // A stream of one group: there and back, and gone.
+    // A single-group stream is scaled, rolled back and deleted.
     api.create_stream("s", 1).await;
     let path = format!("{root}/s/groups/s");
     let mut scale = scale_body(2);
@@ -214,7 +213,7 @@ async fn every_answer_is_as_the_document_says() {
     contract.check("producer_routing", &again);
     contract.check_as("delete_group", 200, &api.delete(&path, &audit_fields).await);
 
-    // Groups whose records cannot be read, or are gone; nothing of them is hidden anywhere.
+    // Groups with corrupt or missing metadata.
     for name in ["broken", "gone"] {
         let group = api.create_stream(name, 1).await;
         let key = Keys::default().metadata(&group);
@@ -230,7 +229,7 @@ async fn every_answer_is_as_the_document_says() {
     let operation = api.get("/coord/v1/monitoring/groups").await.json().to_string();
     assert!(operation.contains("GROUP_METADATA_CORRUPT"), "{operation}");
 
-    // What every operation refuses.
+    // An error response from every operation.
     for (method, path, operation) in operations(&contract.document.clone()) {
         let id = operation["operationId"].as_str().unwrap();
         let url = path.replace("{i}", "0").replace("{asset}", "console.js").replace(['{', '}'], "");
@@ -246,11 +245,11 @@ async fn every_answer_is_as_the_document_says() {
         assert!(audit.to_string().contains(&format!("\"outcome\":\"{outcome}\"")), "{outcome}");
     }
     redis.kill();
-    wait_until("no work is taken", async || !api.get("/readyz").await.status.is_success()).await;
+    wait_until("readiness fails", async || !api.get("/readyz").await.status.is_success()).await;
     contract.read_everything(&api, "p", "g", &migration).await;
     contract.check("create_stream", &api.post(&format!("{root}/q"), &audit_fields).await);
 
-    // Somebody who has to say who they are.
+    // With authentication enabled.
     let users = "[security]\nmetrics-require-auth = true\n\
                  users = [{ username = 'a', password = 'b', roles = ['READ'] }]\n";
     let daemon = Daemon::memory().secure(users).start();
@@ -283,16 +282,16 @@ async fn every_answer_is_as_the_document_says() {
             let statuses = operation["responses"].as_object().unwrap().keys();
             statuses.map(|status| (id.to_owned(), status.clone())).collect::<Vec<_>>()
         })
-        // These are always there, whatever the query says and however Redis is.
+        // `/livez` never fails.
         .filter(|(id, status)| id != "livez" || status != "default")
         .collect();
     let unseen: Vec<_> = documented.difference(&contract.seen).collect();
-    assert!(unseen.is_empty(), "promised, and not held against an answer: {unseen:?}");
+    assert!(unseen.is_empty(), "documented responses not covered: {unseen:?}");
 }
 
-/// Not all of them can be brought about in a test.
+/// Covers the values that are hard to provoke through requests.
 #[tokio::test]
-async fn words_that_are_rare_are_in_the_document_as_they_are_written() {
+async fn schemas_accept_all_enum_values() {
     let daemon = Daemon::memory().start();
     let contract = Contract::of(&daemon.api()).await;
     let named = |name: &str| json!({"$ref": format!("#/components/schemas/{name}")});
@@ -313,9 +312,8 @@ async fn words_that_are_rare_are_in_the_document_as_they_are_written() {
     }
 }
 
-/// What programs make their requests of: bounds of numbers, words to choose from, and headers.
 #[tokio::test]
-async fn parameters_are_described_as_they_are_read() {
+async fn documents_parameter_types_and_bounds() {
     let daemon = Daemon::memory().start();
     let document = document(&daemon.api()).await;
     let mut found = BTreeSet::new();
@@ -346,7 +344,7 @@ async fn parameters_are_described_as_they_are_read() {
 }
 
 #[tokio::test]
-async fn the_page_shows_every_operation_and_needs_nothing_from_outside() {
+async fn reference_page_is_complete_and_self_contained() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let response = api.get("/docs").await;
@@ -364,7 +362,7 @@ async fn the_page_shows_every_operation_and_needs_nothing_from_outside() {
     for outside in ["http://", "https://", "<script", "src=", "@import", "url("] {
         assert!(!page.contains(outside), "{outside}");
     }
-    // Every link within the page leads somewhere.
+    // Every internal link has a target.
     for link in page.match_indices("href=\"#").map(|(at, before)| &page[at + before.len()..]) {
         let target = link.split('"').next().unwrap();
         assert!(page.contains(&format!("id=\"{target}\"")), "{target}");

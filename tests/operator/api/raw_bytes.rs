@@ -1,5 +1,6 @@
-//! Bytes on the wire that are almost HTTP, or nothing like it: a real daemon on a real socket answers or closes, never with a 500, never dies,
-//! and keeps no memory. (What is inside well-formed requests is fuzzed in `src/http/fuzz_tests.rs`, without the wire.)
+//! Sends malformed HTTP to a real socket. The server must not crash, return 500 or leak memory.
+//!
+//! Well-formed requests are fuzzed in `src/http/tests`.
 
 use std::time::Duration;
 
@@ -13,14 +14,14 @@ use tokio::time::timeout;
 
 use crate::support::{Daemon, seed};
 
-/// Connections at once.
+/// Concurrent connections.
 const TASKS: u64 = 16;
-/// Connections one after the other, by each task, in each half of the test.
+/// Sequential connections per task and run.
 const CONNECTIONS: usize = 100;
-/// More than this stays of no input.
+/// Allowed growth of resident memory during the second run.
 const MAX_GROWTH_KB: u64 = 12 << 10;
 
-/// Requests that would do, to be spoilt; none whose answer has no end.
+/// Requests to mutate. None has a streaming response.
 const REQUESTS: [&str; 8] = [
     "GET /livez HTTP/1.1\r\nhost: a\r\n\r\n",
     "GET /coord/v1/monitoring/groups?limit=10 HTTP/1.1\r\nhost: a\r\naccept: */*\r\n\r\n",
@@ -35,7 +36,7 @@ const REQUESTS: [&str; 8] = [
     "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
 ];
 
-/// Pieces that parsers stumble over.
+/// Fragments that tend to break HTTP parsers.
 const PIECES: [&[u8]; 22] = [
     b"\r\n",
     b"\n",
@@ -61,7 +62,7 @@ const PIECES: [&[u8]; 22] = [
     b"\x16\x03\x01\x02\0\x01\0\x01\xfc\x03\x03",
 ];
 
-/// Almost a request, or several.
+/// Concatenates a few requests and mutates them.
 fn input(rng: &mut StdRng) -> Vec<u8> {
     let mut bytes = Vec::new();
     for _ in 0..rng.random_range(1..4) {
@@ -87,11 +88,11 @@ fn input(rng: &mut StdRng) -> Vec<u8> {
     bytes
 }
 
-/// Sends it in one piece or two and reads what comes until the daemon closes.
+/// Sends `bytes` in two writes and reads until the server closes the connection.
 async fn exchange(address: &str, bytes: &[u8], rng: &mut StdRng) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let (first, second) = bytes.split_at(rng.random_range(0..=bytes.len()));
-    // It may have closed by now.
+    // The server may already have closed the connection.
     if stream.write_all(first).await.is_ok() {
         let _ = stream.write_all(second).await;
     }
@@ -100,8 +101,10 @@ async fn exchange(address: &str, bytes: &[u8], rng: &mut StdRng) -> Vec<u8> {
     }
     let _ = stream.shutdown().await;
     let mut response = Vec::new();
-    // A reset ends it as well as a close.
-    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut response)).await.expect("it closes");
+    // A reset counts as closing.
+    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut response))
+        .await
+        .expect("server should close the connection");
     response
 }
 
@@ -111,7 +114,7 @@ fn resident_kb(pid: u32) -> u64 {
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-/// How many answers had a status line.
+/// Returns how many connections received a response.
 async fn run_connections(address: &str, seed: u64) -> usize {
     let mut tasks = JoinSet::new();
     for task in 0..TASKS {
@@ -137,11 +140,11 @@ async fn run_connections(address: &str, seed: u64) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_that_are_no_request_are_answered_or_closed_and_leave_nothing() {
+async fn survives_malformed_http() {
     let daemon = Daemon::memory().start();
     let seed = seed();
     let responded = run_connections(daemon.address(), seed).await;
-    // Otherwise nothing was reached.
+    // Guard against a generator whose inputs never reach the server.
     assert!(responded > CONNECTIONS, "{responded}");
     let before = resident_kb(daemon.pid());
     run_connections(daemon.address(), seed.wrapping_add(1 << 32)).await;

@@ -1,5 +1,4 @@
-//! How `rsc serve` meets a Redis that is not what the configuration says (protocol 12): one sentence and exit code 2 at the start;
-//! refused mutations and degraded health when it happens later. A Redis that is away is waited for.
+//! Behaviour with a misconfigured Redis: exit code 2 at startup, degraded health at runtime.
 
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
@@ -9,7 +8,7 @@ use crate::support::{Api, Daemon, RedisServer, join_request, monitoring_path, wa
 use reqwest::StatusCode;
 use rsc_protocol::ErrorCode;
 
-/// Runs `rsc serve`, which must not start; returns what it says last.
+/// Asserts that `rsc serve` fails to start, and returns its error line.
 fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
     let mut child = Command::new(env!("CARGO_BIN_EXE_rsc"))
         .args(["serve", "--insecure", "--listen", "127.0.0.1:0"])
@@ -21,7 +20,7 @@ fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // One that starts all the same must not be waited for.
+    // Kill the server if it starts unexpectedly.
     let deadline = Instant::now() + crate::support::DEADLINE;
     while child.try_wait().unwrap().is_none() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(10));
@@ -32,7 +31,7 @@ fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
     assert_eq!(output.status.code(), Some(2), "{said}");
     let errors: Vec<&str> = said.lines().filter(|line| line.starts_with("error: ")).collect();
     assert_eq!(errors.len(), 1, "{said}");
-    assert!(!said.contains("WARN") && !said.contains("ERROR"), "the one sentence is enough: {said}");
+    assert!(!said.contains("WARN") && !said.contains("ERROR"), "the error should not also be logged: {said}");
     assert!(!said.contains("geheim"), "{said}");
     errors[0].to_owned()
 }
@@ -42,7 +41,7 @@ async fn command(redis: &RedisServer, words: &[&str]) {
 }
 
 #[tokio::test]
-async fn what_will_not_get_better_ends_the_start_with_one_sentence() {
+async fn misconfiguration_fails_startup() {
     let redis = RedisServer::start();
     let url = redis.url();
     for (arguments, variables, words) in [
@@ -81,9 +80,8 @@ async fn what_will_not_get_better_ends_the_start_with_one_sentence() {
     );
 }
 
-/// Rights on the keys that are really used, by their names.
 #[tokio::test]
-async fn a_pattern_that_leaves_out_a_key_is_named_at_the_start() {
+async fn startup_reports_key_missing_from_acl() {
     let redis = RedisServer::start();
     let url = redis.url();
     let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
@@ -103,7 +101,7 @@ async fn a_pattern_that_leaves_out_a_key_is_named_at_the_start() {
         let output = startup_error(&["--redis-url", &url], variables);
         assert!(output.contains(named) && output.contains("'~redis-stream:coord:*'"), "{output}");
     }
-    // The audit trail is nobody's business where it goes to the log.
+    // With the log sink, access to the audit key is not required.
     let keys = ["~redis-stream:coord:{*", "~redis-stream:coord:groups", "~orders:*"];
     command(&redis, &[&["ACL", "SETUSER", "u", "reset", "on", ">geheim", "+@all"], &keys[..]].concat()).await;
     let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "geheim");
@@ -113,10 +111,8 @@ async fn a_pattern_that_leaves_out_a_key_is_named_at_the_start() {
     assert_eq!(health["status"], "UP", "{health}");
 }
 
-/// Mutations and heartbeats are refused as temporary, health says why, liveness stays.
-/// Fail fast, or name it as soon as it is so (founding design).
 #[tokio::test]
-async fn commands_that_a_server_lacks_are_named() {
+async fn reports_missing_redis_commands() {
     for name in ["EVALSHA", "XINFO", "HSET"] {
         let redis = RedisServer::start_with(&["--rename-command", name, ""]);
         let output = startup_error(&["--redis-url", &redis.url()], &[]);
@@ -125,25 +121,25 @@ async fn commands_that_a_server_lacks_are_named() {
             "{output}"
         );
     }
-    // Without the right to ask what there is.
+    // Without permission to run COMMAND.
     let redis = RedisServer::start_with(&["--rename-command", "EVALSHA", ""]);
     command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "+@all", "-command"]).await;
     let variables = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
     let output = startup_error(&["--redis-url", &redis.url()], &variables);
     assert!(output.contains("has no command EVALSHA:"), "{output}");
-    // It comes later: the server is replaced by one that has it not.
+    // At runtime, after Redis restarts without the command.
     let mut redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
-    wait_until("all is well", async || api.metric("rsc_degraded").await == 0.0).await;
+    wait_until("the server is healthy", async || api.metric("rsc_degraded").await == 0.0).await;
     redis.kill();
     redis.start_again_with(&["--rename-command", "XACK", ""]);
-    wait_until("health names it", async || {
+    wait_until("health reports the command", async || {
         let health = api.get("/coord/v1/monitoring/health").await.json();
         health["reason"].as_str().is_some_and(|reason| reason.contains("has no command XACK:"))
     })
     .await;
-    wait_until("metrics say so", async || api.metric("rsc_degraded").await == 1.0).await;
+    wait_until("the metric reports degraded health", async || api.metric("rsc_degraded").await == 1.0).await;
 }
 
 async fn expect_degraded(api: &Api, fragment: &str) {
@@ -159,7 +155,7 @@ async fn expect_degraded(api: &Api, fragment: &str) {
 }
 
 #[tokio::test]
-async fn what_goes_wrong_later_degrades_and_heals() {
+async fn degrades_and_recovers_from_runtime_errors() {
     let redis = RedisServer::start();
     command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;
     let daemon = Daemon::redis(&redis)
@@ -172,7 +168,7 @@ async fn what_goes_wrong_later_degrades_and_heals() {
     let join = join_request("m");
     assert_eq!(api.heartbeat(&group, &join).await.status, rsc_protocol::Status::Ok);
 
-    // The password is changed, and who is logged in thrown out.
+    // Change the password and drop existing connections.
     command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">anders"]).await;
     command(&redis, &["CLIENT", "KILL", "USER", "u"]).await;
     expect_degraded(&api, "wrong user or password: see redis.username").await;
@@ -180,44 +176,46 @@ async fn what_goes_wrong_later_degrades_and_heals() {
     daemon.wait_for_log("wrong user or password").await;
     assert!(!daemon.log().contains("geheim"));
     command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">geheim"]).await;
-    wait_until("it works again", async || api.try_heartbeat(&group, &join).await.status.is_success()).await;
+    wait_until("heartbeats succeed", async || api.try_heartbeat(&group, &join).await.status.is_success())
+        .await;
 
-    // A right is taken away: the log names it.
+    // Revoke a permission.
     command(&redis, &["ACL", "SETUSER", "u", "-hset"]).await;
     let response = api.try_heartbeat(&group, &join_request("n")).await;
     response.expect_error(ErrorCode::RedisUnavailable);
-    wait_until("the log names it", async || daemon.log().to_lowercase().contains("may not run hset")).await;
+    wait_until("the permission is logged", async || daemon.log().to_lowercase().contains("may not run hset"))
+        .await;
     command(&redis, &["ACL", "SETUSER", "u", "+hset"]).await;
     assert_eq!(api.heartbeat(&group, &join_request("n")).await.status, rsc_protocol::Status::Ok);
 
-    // Full: nothing is written, and it is said.
+    // Redis runs out of memory.
     command(&redis, &["CONFIG", "SET", "maxmemory", "1"]).await;
     let response = api.try_heartbeat(&group, &join_request("o")).await;
     response.expect_error(ErrorCode::RedisUnavailable);
     daemon.wait_for_log("maxmemory").await;
-    // (A connection that was refused a moment ago, with the wrong password, stands for a tenth of a second.)
-    wait_until("health names it", async || {
+    // The earlier authentication failure stays cached for 100 ms.
+    wait_until("health reports maxmemory", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
         health["status"] == "DEGRADED" && health["reason"].as_str().unwrap().contains("maxmemory")
     })
     .await;
-    // Redis is reachable (protocol 8): no instance would do better, and routing and monitoring work.
-    wait_until("it is ready", async || api.get("/readyz").await.status.is_success()).await;
+    // The instance stays ready, because Redis is reachable and reads work.
+    wait_until("the server is ready", async || api.get("/readyz").await.status.is_success()).await;
     let health = api.get("/coord/v1/monitoring/health").await.success();
-    assert_eq!(health["status"], "DEGRADED", "still refused, and ready all the same: {health}");
-    // No heartbeat can be recorded: that none is on record must not look as if members were silent.
+    assert_eq!(health["status"], "DEGRADED", "health should stay degraded while ready: {health}");
+    // Heartbeats cannot be persisted, so member ages must not advance.
     let members = api.get(&format!("{}/members", monitoring_path(&group))).await.success();
     assert_eq!(members["readAt"], members["updatedAt"], "{members}");
     command(&redis, &["CONFIG", "SET", "maxmemory", "0"]).await;
     assert_eq!(api.heartbeat(&group, &join_request("o")).await.status, rsc_protocol::Status::Ok);
-    wait_until("health says so", async || {
+    wait_until("health recovers", async || {
         api.get("/coord/v1/monitoring/health").await.success()["status"] == "UP"
     })
     .await;
 
-    // Also when nobody writes: health looks for itself, and forgets with the next look.
+    // Health detects the error and the recovery without any client writes.
     command(&redis, &["CONFIG", "SET", "maxmemory", "1"]).await;
-    wait_until("health names it", async || {
+    wait_until("health reports OOM", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
         health["reason"]
             .as_str()
@@ -226,19 +224,19 @@ async fn what_goes_wrong_later_degrades_and_heals() {
     .await;
     command(&redis, &["CONFIG", "SET", "maxmemory", "0"]).await;
     let forgotten = Instant::now();
-    wait_until("health says so", async || {
+    wait_until("health recovers", async || {
         api.get("/coord/v1/monitoring/health").await.success()["status"] == "UP"
     })
     .await;
     assert!(forgotten.elapsed() < Duration::from_secs(5), "{:?}", forgotten.elapsed());
 
-    // The master becomes a replica of nobody that is there, and a master again.
+    // The master is demoted to a replica, then promoted again.
     command(&redis, &["REPLICAOF", "127.0.0.1", "1"]).await;
     let response = api.try_heartbeat(&group, &join_request("p")).await;
     response.expect_error(ErrorCode::RedisUnavailable);
     daemon.wait_for_log("READONLY").await;
     command(&redis, &["REPLICAOF", "NO", "ONE"]).await;
-    wait_until("it works again", async || {
+    wait_until("heartbeats succeed", async || {
         api.try_heartbeat(&group, &join_request("p")).await.status.is_success()
     })
     .await;
@@ -246,9 +244,9 @@ async fn what_goes_wrong_later_degrades_and_heals() {
     assert_eq!(api.heartbeat(&group, &join_request("q")).await.status, rsc_protocol::Status::Ok);
 }
 
-/// Nothing need be refused to anybody for it: health looks for itself.
+/// The health check probes permissions itself, without waiting for a request to fail.
 #[tokio::test]
-async fn rights_that_are_taken_away_are_told_and_heal() {
+async fn health_tracks_revoked_permissions() {
     let redis = RedisServer::start();
     command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;
     let start = || {
@@ -278,9 +276,9 @@ async fn rights_that_are_taken_away_are_told_and_heal() {
             vec!["may not run XINFO|GROUPS, XINFO|STREAM, XACK on key orders:0", "ACL SETUSER"],
         ),
         (&["resetkeys", "~redis-stream:coord:*"], &["~*"], vec!["no access to key orders:0", "~orders:*"]),
-        // Without TIME nothing answers a ping, and it is said all the same.
+        // The readiness check needs TIME too.
         (&["-time"], &["+time"], vec!["may not run TIME on keys redis-stream:coord:*", "ACL SETUSER"]),
-        // A pattern that passes every other key.
+        // A pattern that covers every key except the index.
         (
             &["resetkeys", "~redis-stream:coord:{*", "~orders:*"],
             &["~*"],
@@ -306,7 +304,7 @@ async fn rights_that_are_taken_away_are_told_and_heal() {
         ),
     ] {
         command(&redis, &[&["ACL", "SETUSER", "u"], revoked].concat()).await;
-        wait_until("health tells", async || health().await["status"] == "DEGRADED").await;
+        wait_until("health is degraded", async || health().await["status"] == "DEGRADED").await;
         let output = health().await;
         let reason = output["reason"].as_str().unwrap();
         assert!(parts.iter().all(|part| reason.contains(part)), "{parts:?}: {output}");
@@ -315,28 +313,31 @@ async fn rights_that_are_taken_away_are_told_and_heal() {
             api.get("/readyz").await.success();
         }
         command(&redis, &[&["ACL", "SETUSER", "u"], granted].concat()).await;
-        wait_until("it has healed", is_up).await;
+        wait_until("health recovers", is_up).await;
     }
-    // A refused commit is forgotten with the right that it lacked; nobody needs to try again.
+    // Granting the permission clears a write error without another write.
     command(&redis, &["ACL", "SETUSER", "u", "-hset"]).await;
     api.try_heartbeat(&group, &join_request("m")).await.expect_error(ErrorCode::RedisUnavailable);
-    wait_until("health names it", async || {
+    wait_until("health reports the permission", async || {
         health().await["reason"].as_str().is_some_and(|reason| reason.contains("may not run HSET"))
     })
     .await;
     command(&redis, &["ACL", "SETUSER", "u", "+hset"]).await;
-    wait_until("it has healed", is_up).await;
-    // What was tried is gone.
+    wait_until("health recovers", is_up).await;
+    // The probes leave no keys behind.
     assert!(redis.command::<Vec<String>>(&["KEYS", "*rights*"]).await.is_empty());
 
-    // Who starts without a right on shards says so, and starts.
+    // A missing permission on shards only causes a warning at startup.
     command(&redis, &["ACL", "SETUSER", "u", "-xgroup"]).await;
     let second = start();
-    wait_until("it warns", async || second.log().contains("may not run XGROUP|CREATE on key orders:0")).await;
-    assert!(!daemon.log().contains("rights are missing"));
+    wait_until("the warning is logged", async || {
+        second.log().contains("may not run XGROUP|CREATE on key orders:0")
+    })
+    .await;
+    assert!(!daemon.log().contains("Redis permissions are missing"));
 }
 
-/// Whoever has taken the port of a Redis, for as long as this lives.
+/// Kills the process when dropped.
 struct ReplacementServer(std::process::Child);
 
 impl Drop for ReplacementServer {
@@ -346,9 +347,8 @@ impl Drop for ReplacementServer {
     }
 }
 
-/// What is there instead of the configured Redis is said in the words of the start.
 #[tokio::test]
-async fn a_redis_that_is_replaced_by_something_else_is_told_as_that() {
+async fn health_reports_wrong_server_on_redis_port() {
     for output in [
         "SSH-2.0-OpenSSH_9.2p1 Debian\r\n",
         "-DENIED Redis is running in protected mode because protected mode is enabled\r\n",
@@ -366,7 +366,7 @@ async fn a_redis_that_is_replaced_by_something_else_is_told_as_that() {
             }
         });
         let words = output.trim_end().trim_start_matches('-');
-        wait_until("health tells", async || {
+        wait_until("health reports the server's greeting", async || {
             let health = api.get("/coord/v1/monitoring/health").await.success();
             health["reason"].as_str().is_some_and(|reason| reason.contains(&words[..20]))
         })
@@ -385,7 +385,7 @@ async fn a_redis_that_is_replaced_by_something_else_is_told_as_that() {
         .spawn()
         .unwrap();
     let _successor = ReplacementServer(child);
-    wait_until("health tells", async || {
+    wait_until("health reports the cluster node", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
         health["reason"]
             .as_str()
@@ -396,7 +396,7 @@ async fn a_redis_that_is_replaced_by_something_else_is_told_as_that() {
 }
 
 #[tokio::test]
-async fn something_else_than_a_redis_ends_the_start_with_one_sentence() {
+async fn non_redis_server_fails_startup() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -417,7 +417,7 @@ async fn something_else_than_a_redis_ends_the_start_with_one_sentence() {
 }
 
 #[tokio::test]
-async fn a_replica_that_takes_writes_is_warned_of() {
+async fn warns_about_writable_replica() {
     let (master, replica) = (RedisServer::start(), RedisServer::start());
     command(&replica, &["CONFIG", "SET", "replica-read-only", "no"]).await;
     command(&replica, &["REPLICAOF", "127.0.0.1", &master.port().to_string()]).await;
@@ -434,21 +434,20 @@ async fn a_replica_that_takes_writes_is_warned_of() {
 }
 
 #[tokio::test]
-async fn a_redis_that_is_away_at_the_start_is_waited_for() {
+async fn waits_for_redis_at_startup() {
     let mut redis = RedisServer::start();
     redis.kill();
     let daemon = Daemon::redis(&redis).fast().start();
     let api = daemon.api();
     assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
-    daemon.wait_for_log("requests are refused until redis can be used").await;
+    daemon.wait_for_log("requests will fail until it recovers").await;
     redis.restart_empty();
     wait_until("it is ready", async || api.get("/readyz").await.status.is_success()).await;
     api.create_stream("orders", 2).await;
 }
 
-/// While nobody can look, what was found before may be over, and what is wrong now is told.
 #[tokio::test]
-async fn health_names_what_is_wrong_now_and_not_a_right_that_was_missing_before() {
+async fn health_prefers_current_error_over_stale_permission_error() {
     let redis = RedisServer::start();
     command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;
     command(&redis, &["CONFIG", "SET", "lua-time-limit", "50"]).await;
@@ -461,9 +460,9 @@ async fn health_names_what_is_wrong_now_and_not_a_right_that_was_missing_before(
         health["reason"].as_str().is_some_and(|reason| reason.contains(part))
     };
     command(&redis, &["ACL", "SETUSER", "u", "-time", "-smembers"]).await;
-    wait_until("health names the right", async || reason_contains("may not run TIME").await).await;
+    wait_until("health reports the permission", async || reason_contains("may not run TIME").await).await;
 
-    // Nobody looks between the one trouble and the other.
+    // No health check runs between granting the permission and blocking Redis.
     command(&redis, &["ACL", "SETUSER", "u", "+@all"]).await;
     let mut connection = redis.connection().await;
     let endless = tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! Black-box tests of producer routing and its ETag (protocol 7).
+//! Producer routing and its ETag (protocol: "Producer routing").
 
 use crate::support::{Api, Daemon, Member, RedisServer, Response, group_path};
 use reqwest::Method;
@@ -17,7 +17,7 @@ async fn routing(api: &Api, group: &GroupKey, if_none_match: &[&str]) -> Respons
 }
 
 #[tokio::test]
-async fn routing_says_where_every_shard_is() {
+async fn lists_every_shard() {
     let daemon = Daemon::memory().set("producer", "routing-cache-ttl", "7s").start();
     let api = daemon.api();
     let group = api.create_stream("orders", 3).await;
@@ -35,7 +35,7 @@ async fn routing_says_where_every_shard_is() {
 }
 
 #[tokio::test]
-async fn the_etag_stands_for_the_body_on_every_instance() {
+async fn etag_is_consistent_across_instances() {
     let redis = RedisServer::start();
     let (one, other) = (Daemon::redis(&redis).start(), Daemon::redis(&redis).start());
     let (one, other) = (one.api(), other.api());
@@ -59,8 +59,7 @@ async fn the_etag_stands_for_the_body_on_every_instance() {
         assert_eq!((response.status.as_u16(), &response.body), (200, &first.body), "{unknown}");
     }
 
-    // A version that one instance made is seen by the other at once: whoever is told "not modified" goes on
-    // for another lease.
+    // The other instance must see a change immediately, because a 304 renews the routing lease.
     Member::new(&one, &group, "m1").heartbeat().await;
     let second = routing(&other, &group, &[&tag]).await;
     assert_eq!(second.status, 200);
@@ -70,7 +69,7 @@ async fn the_etag_stands_for_the_body_on_every_instance() {
             > first.parse::<ProducerRouting>().metadata_version
     );
 
-    // The same version of another history is another tag.
+    // A recreated group has a different tag.
     let forced = json!({"requestedBy": "test", "reason": "again", "force": true});
     one.delete(&group_path(&group), &forced).await.success();
     routing(&other, &group, &["*"]).await.expect_error(ErrorCode::GroupNotFound);
@@ -80,7 +79,7 @@ async fn the_etag_stands_for_the_body_on_every_instance() {
 }
 
 #[tokio::test]
-async fn nothing_is_unmodified_that_could_not_be_read() {
+async fn never_returns_304_while_redis_is_unavailable() {
     let mut redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().start();
     let api = daemon.api();
@@ -94,7 +93,7 @@ async fn nothing_is_unmodified_that_could_not_be_read() {
 }
 
 #[tokio::test]
-async fn a_group_whose_record_is_gone_or_damaged_has_no_routing() {
+async fn fails_for_corrupt_or_missing_metadata() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     let api = daemon.api();

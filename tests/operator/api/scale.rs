@@ -1,5 +1,4 @@
-//! Black-box tests of changing the shard count over HTTP (protocol 6 and 8): statuses, codes, fields, and that what is
-//! refused changes nothing.
+//! The scale, rollback and migration endpoints (protocol: "Resharding").
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,13 +38,13 @@ fn roll_back_body() -> Value {
     json!({"requestedBy": "test", "reason": "thought better of it"})
 }
 
-/// A daemon whose migrations stay where a request leaves them: producers may use the former count for a minute.
+/// Starts a server whose 60 s routing TTL keeps migrations from advancing during a test.
 fn slow(redis: &RedisServer) -> Daemon {
     Daemon::redis(redis).long_lease().set("producer", "routing-cache-ttl", "60s").start()
 }
 
 #[tokio::test]
-async fn bad_requests_say_what_is_wrong_and_change_nothing() {
+async fn rejects_invalid_requests_without_changes() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().set("streams", "max-shard-count", "100").start();
     let api = daemon.api();
@@ -88,7 +87,7 @@ async fn bad_requests_say_what_is_wrong_and_change_nothing() {
     for path in &paths {
         for (body, expected) in &cases {
             for dry_run in [None, Some(true)] {
-                // A field that is the case itself stays as it is.
+                // Keep `dryRun` if it is the field under test.
                 let body = match dry_run {
                     Some(dry_run) if body.is_object() && body.get("dryRun").is_none() => {
                         with(body, "dryRun", json!(dry_run))
@@ -99,7 +98,7 @@ async fn bad_requests_say_what_is_wrong_and_change_nothing() {
                 assert!(message.contains(expected), "{path} {body}: {message}");
             }
         }
-        // `dryRun` belongs into the body; who believes it in the query must not scale for good.
+        // A misplaced `dryRun` must not cause a real change.
         let message = api.post(&format!("{path}?dryRun=true"), &good).await.expect_error(INVALID);
         assert!(message.contains("\"dryRun\""), "{path}: {message}");
         api.post_bytes(path, "").await.expect_error(INVALID);
@@ -122,7 +121,7 @@ async fn bad_requests_say_what_is_wrong_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn what_does_not_exist_is_404_with_its_own_code() {
+async fn reports_missing_stream_group_and_migration() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -168,7 +167,7 @@ async fn what_does_not_exist_is_404_with_its_own_code() {
 }
 
 #[tokio::test]
-async fn scaling_answers_with_every_field_for_every_group_and_reads_show_the_same() {
+async fn scale_response_matches_subsequent_reads() {
     let redis = RedisServer::start();
     let daemon = slow(&redis);
     let api = daemon.api();
@@ -193,7 +192,6 @@ async fn scaling_answers_with_every_field_for_every_group_and_reads_show_the_sam
             (0, 0, false)
         );
         assert!(row.waits_for.contains("producers may use the former count until"), "{}", row.waits_for);
-        // The same in each of the reads.
         let listed = stream.migrations_of(group).await;
         assert_eq!(listed.active_resharding_id.as_ref(), Some(&id));
         for path in [group_path(group), monitoring_path(group)] {
@@ -206,14 +204,13 @@ async fn scaling_answers_with_every_field_for_every_group_and_reads_show_the_sam
         assert_eq!((&routing["shardCount"], routing["shards"].as_array().unwrap().len()), (&json!(5), 5));
     }
     assert_eq!(stream.shard_keys(&redis).await, (0..5).collect());
-    // HEAD says the same without a body.
     let path = format!("{}/migrations/{id}", group_path(stream.group()));
     let head = api.send(api.request(Method::HEAD, &path)).await;
     assert_eq!((head.status, head.body.len()), (StatusCode::OK, 0));
 }
 
 #[tokio::test]
-async fn a_second_change_is_refused_the_same_again_goes_on_and_the_present_count_is_a_noop() {
+async fn scale_is_idempotent_and_rejects_other_targets() {
     let redis = RedisServer::start();
     let daemon = slow(&redis);
     let api = daemon.api();
@@ -235,13 +232,13 @@ async fn a_second_change_is_refused_the_same_again_goes_on_and_the_present_count
     let message = api.post(&through_group, &scale_body(7)).await.expect_error(ErrorCode::ShardCountMismatch);
     assert!(message.contains("/coord/v1/streams/orders/scale"), "{message}");
     assert_eq!(redis.dump_all().await, dumped);
-    // On its way back it is another change.
+    // During a rollback, the original target is rejected too.
     let row = stream.roll_back(&id).await;
     assert_eq!(row.state, MigrationState::RollingBack);
     for target in [5, 3, 4] {
         stream.expect_blocked_by(target, &id).await;
     }
-    // Asking for the way back again is answered the same.
+    // Rollback is idempotent.
     let again = stream.roll_back(&id).await;
     assert_eq!((again.state, again.rollback), (MigrationState::RollingBack, row.rollback.clone()));
     let note = row.rollback.unwrap();
@@ -250,7 +247,7 @@ async fn a_second_change_is_refused_the_same_again_goes_on_and_the_present_count
 }
 
 #[tokio::test]
-async fn scaling_through_the_only_group_is_scaling_the_stream() {
+async fn scales_stream_through_its_only_group() {
     let redis = RedisServer::start();
     let daemon = slow(&redis);
     let api = daemon.api();
@@ -267,7 +264,7 @@ async fn scaling_through_the_only_group_is_scaling_the_stream() {
 }
 
 #[tokio::test]
-async fn rollback_after_the_end_is_422_and_changes_nothing() {
+async fn rejects_rollback_of_finished_migration() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
@@ -281,7 +278,7 @@ async fn rollback_after_the_end_is_422_and_changes_nothing() {
         assert_eq!(redis.dump_all().await, before);
         stream.expect_settled_at(u32::try_from(target).unwrap()).await;
     }
-    // Rolled back is over too, and there is nothing more to take back.
+    // Repeating a finished rollback succeeds without effect.
     let id = stream.scale(6).await;
     stream.roll_back(&id).await;
     stream.wait_for(&id, MigrationState::RolledBack).await;
@@ -299,7 +296,7 @@ async fn rollback_after_the_end_is_422_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_plan_changes_nothing_and_is_what_then_happens() {
+async fn dry_run_predicts_result_without_writing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
@@ -337,7 +334,7 @@ async fn a_plan_changes_nothing_and_is_what_then_happens() {
 
         let owners = owners(&members_by_group);
         let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
-        wait_until("the migration is over", async || {
+        wait_until("the migration finishes", async || {
             for (group, members) in &mut members_by_group {
                 heartbeat_until_stable(&api, group, members).await;
             }
@@ -364,7 +361,7 @@ async fn a_plan_changes_nothing_and_is_what_then_happens() {
         let kept = if retire == "DELETE" { to } else { from.max(to) };
         assert_eq!(left, (0..kept.max(left.len() as u32)).collect());
     }
-    // While one runs, the plan says why it would be refused.
+    // The plan reports a conflict with a running migration.
     let id = stream.scale(6).await;
     let rejected = stream.plan(7).await.refusals;
     assert!(rejected.len() == 1 && rejected[0].contains(&id), "{rejected:?}");
@@ -381,14 +378,14 @@ fn owners(members_by_group: &BTreeMap<GroupKey, Vec<Member>>) -> BTreeMap<GroupK
 }
 
 #[tokio::test]
-async fn groups_are_created_and_deleted_around_a_migration_with_the_streams_count() {
+async fn restricts_group_creation_and_deletion_during_migration() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
     let mut stream = Stream::create(&api, "orders", 3, &["a", "b"]).await;
     let late = GroupKey::new("orders", "late").unwrap();
     let by = json!({"requestedBy": "test"});
-    // Held in DRAINING by a record that nobody reads.
+    // An unconsumed message keeps the migration in DRAINING.
     redis.command::<String>(&["XADD", "orders:2", "*", "k", "v"]).await;
     let id = stream.scale(2).await;
     stream.wait_for(&id, MigrationState::Draining).await;
@@ -398,7 +395,7 @@ async fn groups_are_created_and_deleted_around_a_migration_with_the_streams_coun
     api.post(&group_path(&late), &count).await.expect_error(ErrorCode::ActiveMigrationExists);
     assert_eq!(redis.dump(&Keys::default().metadata(&late)).await, None);
 
-    // A group may go meanwhile, by force; the rest of the stream carries on without it.
+    // Deleting a group requires `force`; the migration continues without it.
     let delete = json!({"requestedBy": "test", "reason": "not needed"});
     let deleted = stream.groups.pop().unwrap();
     let path = group_path(&deleted);
@@ -407,7 +404,7 @@ async fn groups_are_created_and_deleted_around_a_migration_with_the_streams_coun
     assert_eq!(api.group(&deleted).await.active_migration.as_ref(), Some(&id));
     api.delete(&path, &with(&delete, "force", json!(true))).await.success();
     api.get(&format!("{path}/migrations/{id}")).await.expect_error(ErrorCode::GroupNotFound);
-    // Its Redis group is left, and is one that nobody coordinates.
+    // Its Redis consumer group remains, now uncoordinated.
     let waits = stream.migration(&id).await[0].drain[0].waits_for.clone();
     let named: BTreeSet<(&str, bool)> =
         waits.iter().map(|wait| (wait.consumer_group.as_str(), wait.coordinated)).collect();

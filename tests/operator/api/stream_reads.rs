@@ -1,4 +1,4 @@
-//! Black-box tests of the monitoring reads of Redis streams (protocol 8): the real binary, real Redis.
+//! The offsets, consumption, messages and history endpoints.
 
 use crate::support::{
     Api, Daemon, Member, RedisServer, encode, heartbeat_until_stable, monitoring_path, wait_until,
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 const INVALID: ErrorCode = ErrorCode::InvalidRequest;
 
-/// A daemon on a Redis, and the group `orders`/`orders` with these shards.
+/// Starts a server and creates the stream `orders` with a group of the same name.
 async fn daemon_with(redis: &RedisServer, shards: u32) -> (Daemon, Api, GroupKey) {
     let daemon = Daemon::redis(redis).long_lease().start();
     let api = daemon.api();
@@ -52,7 +52,7 @@ fn row(offsets: &OffsetsResponse, shard: u32) -> &ShardOffsets {
 }
 
 #[tokio::test]
-async fn offsets_show_every_shard_and_how_far_each_group_has_read() {
+async fn offsets_report_every_shard_and_group() {
     let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 4).await;
     let audit = GroupKey::new("orders", "audit").unwrap();
@@ -83,7 +83,7 @@ async fn offsets_show_every_shard_and_how_far_each_group_has_read() {
     assert_eq!((first.entries_added, first.entries_read), (Some(5), Some(2)));
     assert_eq!((text(first.cursor).as_deref(), first.pending), (Some("2-0"), Some(1)));
     assert_eq!((first.undelivered, first.undelivered_is_at_least), (Some(2), false));
-    // Redis does not know the lag any more: unknown, not 0.
+    // Redis cannot compute the lag after XDEL.
     assert_eq!(first.lag, None);
     let groups: Vec<_> =
         first.groups.iter().map(|row| (row.consumer_group.as_str(), row.pending, row.lag)).collect();
@@ -121,10 +121,10 @@ async fn offsets_show_every_shard_and_how_far_each_group_has_read() {
 }
 
 #[tokio::test]
-async fn streams_beyond_the_record_are_found_and_what_is_unread_in_them() {
+async fn offsets_include_shards_missing_from_metadata() {
     let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 2).await;
-    // What a lost activation leaves behind, far away too, and what only looks like a shard.
+    // Shards left by a lost scale-out, and keys that only look like shards.
     add(&redis, 2, 1..=3).await;
     run(&redis, "XGROUP CREATE orders:2 orders 0").await;
     run(&redis, "XREADGROUP GROUP orders a COUNT 1 STREAMS orders:2 >").await;
@@ -149,7 +149,7 @@ async fn streams_beyond_the_record_are_found_and_what_is_unread_in_them() {
 }
 
 #[tokio::test]
-async fn removed_shards_stay_visible_and_late_records_in_them_are_named() {
+async fn offsets_report_late_writes_to_removed_shards() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis)
         .fast()
@@ -166,7 +166,7 @@ async fn removed_shards_stay_visible_and_late_records_in_them_are_named() {
     let removed = row(&draining, 2);
     assert!(!removed.routed && removed.consumed, "{removed:?}");
     assert_eq!(removed.unread[0].undelivered, 1);
-    // Still read, so not given up.
+    // The shard is still draining, so it is not deprecated yet.
     assert!(draining.unread_deprecated_shards.is_empty());
 
     run(&redis, "XREADGROUP GROUP orders a STREAMS orders:2 >").await;
@@ -175,23 +175,23 @@ async fn removed_shards_stay_visible_and_late_records_in_them_are_named() {
         let list = api.get(&format!("{}/migrations", monitoring_path(&group))).await.success();
         list["migrations"][0]["state"] == "DEPRECATED"
     };
-    wait_until("the migration is over", is_over).await;
+    wait_until("the migration finishes", is_over).await;
     let shown = async |late: &[u32]| {
         let shown = offsets(&api, &group).await;
         let removed = row(&shown, 2);
         let unread: Vec<u32> = shown.unread_deprecated_shards.iter().map(|row| row.shard_index).collect();
         removed.exists && !removed.consumed && removed.owner.is_none() && unread == late
     };
-    wait_until("the removed shard is shown as such", || shown(&[])).await;
+    wait_until("the shard is reported as removed", || shown(&[])).await;
     add(&redis, 2, 9..=9).await;
-    wait_until("the late record is named", || shown(&[2])).await;
+    wait_until("the late message is reported", || shown(&[2])).await;
     assert_eq!(ids(&messages(&api, &group, 2, "").await), [1, 9]);
 
-    // A key that was deleted with its shard.
+    // With `retire: DELETE` the key is removed.
     let scale =
         json!({"targetShardCount": 1, "requestedBy": "test", "reason": "smaller", "retire": "DELETE"});
     api.post("/coord/v1/streams/orders/scale", &scale).await.success();
-    wait_until("the shard is deleted, and still on record", async || {
+    wait_until("the shard is deleted but still listed", async || {
         let shown = offsets(&api, &group).await;
         let removed = row(&shown, 1);
         !removed.exists && !removed.routed && removed.length.is_none()
@@ -201,7 +201,7 @@ async fn removed_shards_stay_visible_and_late_records_in_them_are_named() {
 }
 
 #[tokio::test]
-async fn consumption_shows_what_members_say_and_what_redis_says() {
+async fn consumption_combines_member_and_redis_progress() {
     let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 3).await;
     let path = format!("{}/consumption", monitoring_path(&group));
@@ -211,7 +211,7 @@ async fn consumption_shows_what_members_say_and_what_redis_says() {
     assert_eq!(unowned.totals, totals);
 
     let mut members = [Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    // Granted, and not yet reported as read.
+    // The shards are granted but not yet reported as owned.
     members[0].heartbeat().await;
     let granted: ConsumptionResponse = api.get(&path).await.parse();
     let readings: Vec<bool> = granted.members[0].shards.iter().map(|row| row.reading).collect();
@@ -242,7 +242,7 @@ async fn consumption_shows_what_members_say_and_what_redis_says() {
         let shown: ConsumptionResponse = api.get(&path).await.parse();
         shown.totals.reported_pending.is_some() && shown.totals.redis_pending == Some(3)
     };
-    wait_until("the answer is a fresh one", fresh).await;
+    wait_until("the cached response expires", fresh).await;
     let shown: ConsumptionResponse = api.get(&path).await.parse();
     assert!(shown.unowned_shards.is_empty(), "{shown:?}");
     let totals = ConsumptionTotals { shards: 3, reported_pending: Some(7), redis_pending: Some(3) };
@@ -261,7 +261,7 @@ async fn consumption_shows_what_members_say_and_what_redis_says() {
     let consumers: Vec<_> =
         read.redis_consumers.iter().map(|row| (row.consumer.as_str(), row.pending)).collect();
     assert_eq!(consumers, [("one", 1), ("two", 2)]);
-    // No stream, nothing reported: unknown, not 0.
+    // Without a stream or a report, the counts are unknown rather than 0.
     let deleted = &of_busy.shards[1];
     assert_eq!(
         (deleted.redis_pending, deleted.reported_pending, deleted.redis_consumers.len()),
@@ -272,7 +272,7 @@ async fn consumption_shows_what_members_say_and_what_redis_says() {
 }
 
 #[tokio::test]
-async fn messages_are_paged_both_ways_and_found_by_id() {
+async fn messages_support_paging_and_lookup() {
     let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 1).await;
     add(&redis, 0, 1..=250).await;
@@ -309,7 +309,7 @@ async fn messages_are_paged_both_ways_and_found_by_id() {
 }
 
 #[tokio::test]
-async fn fields_are_pairs_in_order_and_bytes_are_not_lost() {
+async fn messages_preserve_field_order_and_binary_data() {
     let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 1).await;
     let mut command = redis::cmd("XADD");
@@ -332,7 +332,7 @@ async fn fields_are_pairs_in_order_and_bytes_are_not_lost() {
 }
 
 #[tokio::test]
-async fn shards_that_do_not_exist_are_not_found_and_missing_keys_are_empty() {
+async fn messages_distinguish_unknown_shard_from_missing_key() {
     let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 2).await;
     run(&redis, "DEL orders:1").await;
@@ -348,33 +348,33 @@ async fn shards_that_do_not_exist_are_not_found_and_missing_keys_are_empty() {
     }
     run(&redis, "RPUSH orders:1 x").await;
     let wrong = async || messages(&api, &group, 1, "").await.key_type.as_deref() == Some("list");
-    wait_until("a key of another type is named", wrong).await;
+    wait_until("the key type is reported", wrong).await;
 }
 
 #[tokio::test]
-async fn queries_are_read_strictly() {
+async fn rejects_invalid_queries() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
     for (path, expected) in [
         ("offsets?x=1", "unknown query parameter \"x\": this route takes none"),
         ("consumption?limit=1", "unknown query parameter"),
-        ("history?limit=0", "limit is \"0\": it has to be a whole number from 1 to 1000"),
+        ("history?limit=0", "limit is \"0\": expected a whole number from 1 to 1000"),
         ("history?limit=1001", "from 1 to 1000"),
-        ("history?before=5", "before is \"5\": it has to be a record id"),
+        ("history?before=5", "before is \"5\": expected a stream entry ID"),
         ("history?before=1-0&before=1-0", "twice"),
         ("history?after=1-0", "this route takes limit, before"),
         ("shards/0/messages?limit=1001", "limit is \"1001\""),
         ("shards/0/messages?limit=-1", "limit"),
         ("shards/0/messages?limit=", "limit"),
-        ("shards/0/messages?order=up", "order is \"up\": it has to be asc or desc"),
+        ("shards/0/messages?order=up", "order is \"up\": expected asc or desc"),
         ("shards/0/messages?order=ASC", "order"),
         ("shards/0/messages?from=-", "from is \"-\""),
         ("shards/0/messages?to=%2B", "to is \"+\""),
         ("shards/0/messages?from=1-2-3", "from"),
-        ("shards/0/messages?id=17", "id is \"17\": it has to be a record id"),
+        ("shards/0/messages?id=17", "id is \"17\": expected a stream entry ID"),
         ("shards/0/messages?id=(1-0", "id"),
-        ("shards/0/messages?id=1-0&limit=5", "id names one record, limit a range"),
+        ("shards/0/messages?id=1-0&limit=5", "id cannot be combined with limit"),
         ("shards/0/messages?count=5", "this route takes from, to, limit, order, id"),
         ("shards//messages", "shardIndex in the path is \"\""),
         ("shards/-1/messages", "shardIndex"),
@@ -389,7 +389,7 @@ async fn queries_are_read_strictly() {
 }
 
 #[tokio::test]
-async fn a_history_is_paged_newest_first_on_redis_and_in_memory() {
+async fn history_pages_newest_first() {
     let redis = RedisServer::start();
     for builder in [Daemon::redis(&redis), Daemon::memory()] {
         let daemon = builder.long_lease().start();
@@ -417,7 +417,7 @@ async fn a_history_is_paged_newest_first_on_redis_and_in_memory() {
 }
 
 #[tokio::test]
-async fn a_history_can_be_read_when_the_record_cannot() {
+async fn history_is_readable_with_corrupt_metadata() {
     let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 1).await;
     run(&redis, &format!("HSET {} aggregate {{", Keys::default().metadata(&group))).await;
@@ -431,7 +431,7 @@ async fn a_history_can_be_read_when_the_record_cannot() {
 }
 
 #[tokio::test]
-async fn without_streams_nothing_is_made_up() {
+async fn memory_store_reports_no_stream_data() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
@@ -448,13 +448,13 @@ async fn without_streams_nothing_is_made_up() {
 }
 
 #[tokio::test]
-async fn reading_takes_no_mutex_and_writes_nothing() {
+async fn reads_neither_lock_nor_write() {
     let mut redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 2).await;
     add(&redis, 0, 1..=3).await;
     let keys = Keys::default();
     for mutex in [keys.mutex(&group), keys.stream_mutex("orders")] {
-        // A coordinator that comes by shortens one that would last longer than its own, and that is a write.
+        // Stay below the mutex TTL: the coordinator would shorten a longer one, which is a write.
         run(&redis, &format!("SET {mutex} somebody-else PX 4500")).await;
     }
     let changes = async || {

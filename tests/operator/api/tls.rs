@@ -1,4 +1,4 @@
-//! HTTPS (protocol 12, `server.tls`): a real handshake, and a certificate that is renewed under way.
+//! HTTPS and certificate reloading.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,10 +11,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// A certificate for localhost in the directory.
+/// Writes a new self-signed certificate for localhost.
 fn write(directory: &Path) -> CertificateDer<'static> {
     let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    // The key first: a look between the two finds a pair that does not fit, and goes on with the former one.
+    // A reload between the two writes sees a mismatched pair and keeps the previous certificate.
     std::fs::write(directory.join("key.pem"), generated.signing_key.serialize_pem()).unwrap();
     std::fs::write(directory.join("cert.pem"), generated.cert.pem()).unwrap();
     generated.cert.der().clone()
@@ -28,7 +28,7 @@ fn daemon(directory: &Path) -> Daemon {
         .start()
 }
 
-/// What the daemon answers over TLS to somebody who trusts this certificate alone.
+/// Requests `/livez` over TLS, trusting only the given certificate.
 async fn get_livez(daemon: &Daemon, trusted: &CertificateDer<'static>) -> std::io::Result<String> {
     let mut roots = RootCertStore::empty();
     roots.add(trusted.clone()).unwrap();
@@ -48,32 +48,32 @@ async fn get_livez(daemon: &Daemon, trusted: &CertificateDer<'static>) -> std::i
 }
 
 #[tokio::test]
-async fn answers_leave_through_tls_with_the_newest_certificate() {
+async fn serves_and_reloads_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let first = write(directory.path());
     let daemon = daemon(directory.path());
     let response = get_livez(&daemon, &first).await.unwrap();
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     assert!(response.to_lowercase().contains("strict-transport-security: max-age=31536000"), "{response}");
-    // Nothing is served in clear.
+    // Plain HTTP is not served.
     let mut clear = TcpStream::connect(daemon.address()).await.unwrap();
     clear.write_all(b"GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
     let mut bytes = Vec::new();
     let _reset = clear.read_to_end(&mut bytes).await;
     assert!(!bytes.starts_with(b"HTTP"), "{bytes:?}");
     let second = write(directory.path());
-    wait_until("it serves the new certificate", async || get_livez(&daemon, &second).await.is_ok()).await;
+    wait_until("the new certificate is served", async || get_livez(&daemon, &second).await.is_ok()).await;
     assert!(get_livez(&daemon, &first).await.is_err());
     std::fs::write(directory.path().join("cert.pem"), "half a file").unwrap();
-    wait_until("it tells that the file is no good", async || {
-        daemon.log().contains("still served with the former certificate")
+    wait_until("the reload error is logged", async || {
+        daemon.log().contains("failed to reload TLS certificate")
     })
     .await;
     assert!(get_livez(&daemon, &second).await.is_ok());
 }
 
 #[test]
-fn a_certificate_that_cannot_be_used_stops_the_start_with_its_name() {
+fn invalid_certificate_fails_startup() {
     let directory = tempfile::tempdir().unwrap();
     write(directory.path());
     std::fs::write(directory.path().join("key.pem"), "").unwrap();

@@ -1,4 +1,4 @@
-//! Traces over OTLP: what a collector is sent of a request, its turn, and what that asked of Redis.
+//! Trace export over OTLP.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,8 +11,7 @@ use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message;
 use reqwest::Method;
 
-/// What a collector was sent. Collectors are no packages of Debian's: this is a receiving end on a real socket, with the types of
-/// OpenTelemetry's own protocol.
+/// The data received by the test's OTLP collector.
 #[derive(Default)]
 struct Collected {
     spans: Mutex<Vec<Span>>,
@@ -68,7 +67,7 @@ fn attribute(span: &Span, name: &str) -> Option<String> {
 }
 
 #[actix_web::test]
-async fn a_collector_sees_the_request_its_turn_and_what_that_asked_of_redis() {
+async fn exports_request_transaction_and_redis_spans() {
     let (collected, endpoint) = collector();
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).long_lease().set("telemetry", "otlp-endpoint", &endpoint).start();
@@ -83,7 +82,7 @@ async fn a_collector_sees_the_request_its_turn_and_what_that_asked_of_redis() {
         .json(&join_request("m"));
     assert!(api.send(request).await.status.is_success());
     api.get("/coord/v1/streams/none/groups/none").await;
-    // The end of the process sends what is left.
+    // Shutdown flushes the exporter.
     daemon.terminate();
     assert_eq!(daemon.wait_for_exit().code(), Some(0));
 
@@ -115,12 +114,12 @@ async fn a_collector_sees_the_request_its_turn_and_what_that_asked_of_redis() {
 }
 
 #[actix_web::test]
-async fn a_collector_that_is_not_there_disturbs_nobody() {
+async fn tolerates_unreachable_collector() {
     let mut daemon = Daemon::memory().set("telemetry", "otlp-endpoint", "http://127.0.0.1:9").start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
     Member::new(&api, &group, "m").heartbeat().await;
-    wait_until("it is said on the log", async || daemon.log().contains("opentelemetry")).await;
+    wait_until("the export error is logged", async || daemon.log().contains("opentelemetry")).await;
     daemon.terminate();
     assert_eq!(daemon.wait_for_exit().code(), Some(0));
 }

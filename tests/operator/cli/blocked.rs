@@ -1,5 +1,4 @@
-//! Redis that takes no writes, and a group whose mutex cannot be used: whoever asks is told so and what to do, no member is blamed, and
-//! dry runs promise nothing.
+//! CLI output when a group's metadata cannot be written.
 
 use std::time::Duration;
 
@@ -13,14 +12,14 @@ use rsc_protocol::keys::Keys;
 
 const HEALTH: &str = "/coord/v1/monitoring/health";
 
-/// What blames members for what nobody can record.
+/// Phrases that are wrong while heartbeats cannot be persisted.
 const MISLEADING: [&str; 4] = ["no heartbeat has come", "gone at", "is stable", "fenced if"];
 
 async fn stdout_of(cli: &Cli, arguments: &[&str]) -> String {
     cli.run(arguments).await.expect_success().stdout
 }
 
-/// Every place where an operator asks why names this.
+/// Asserts that every status command reports `cause` exactly once.
 async fn expect_cause_reported(cli: &Cli, cause: &str) {
     for arguments in [
         &["explain", "orders", "g"][..],
@@ -47,17 +46,20 @@ async fn expect_cause_reported(cli: &Cli, cause: &str) {
     );
 }
 
-/// A dry run is refused as the change itself is.
+/// Asserts that each command fails with and without `--dry-run`.
 async fn expect_rejected(cli: &Cli, changes: &[&[&str]], code: &str) {
     for &change in changes {
         let (planned, real) = (cli.run(&[change, &["--dry-run"]].concat()).await, cli.run(change).await);
         assert_eq!((planned.code, real.code), (5, 5), "{change:?} {planned:?} {real:?}");
-        assert_eq!(planned.stdout, "dry run, nothing was changed: it would be refused\n", "{change:?}");
+        assert_eq!(
+            planned.stdout, "dry run, nothing was changed: the request would be rejected\n",
+            "{change:?}"
+        );
         assert!(planned.stderr.contains(code), "{change:?} {planned:?}");
     }
 }
 
-/// A stable group of two members, and a lease that is over soon.
+/// Creates a stable group with two members and a short lease.
 async fn stable_group(redis: &RedisServer) -> (Daemon, GroupKey) {
     let daemon = Daemon::redis(redis).lease(4_000, 60_000).start();
     let api = daemon.api();
@@ -71,10 +73,9 @@ async fn stable_group(redis: &RedisServer) -> (Daemon, GroupKey) {
     (daemon, group)
 }
 
-/// Members go on sending heartbeats, in vain, until more than a lease is over.
 async fn fail_heartbeats_for_one_lease(api: &Api, group: &GroupKey) {
     let started = std::time::Instant::now();
-    wait_until("a lease is over", async || {
+    wait_until("one lease has elapsed", async || {
         for member in ["m1", "m2"] {
             assert!(!api.try_heartbeat(group, &join_request(member)).await.status.is_success());
         }
@@ -84,7 +85,7 @@ async fn fail_heartbeats_for_one_lease(api: &Api, group: &GroupKey) {
 }
 
 #[tokio::test]
-async fn a_redis_that_is_full_is_told_wherever_somebody_asks_why() {
+async fn reports_redis_out_of_memory() {
     let redis = RedisServer::start();
     let (daemon, group) = stable_group(&redis).await;
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
@@ -108,16 +109,15 @@ async fn a_redis_that_is_full_is_told_wherever_somebody_asks_why() {
     assert!(members["blocked"].as_str().unwrap().contains(reason), "{members}");
 
     redis.command::<Value>(&["CONFIG", "SET", "maxmemory", "0"]).await;
-    wait_until("it is over", async || {
+    wait_until("the group recovers", async || {
         !stdout_of(&cli, &["explain", "orders", "g"]).await.contains("maxmemory")
     })
     .await;
     cli.run(&["create", "new", "--dry-run"]).await.expect_success();
 }
 
-/// Nobody has tried to write since: the dry run itself finds out.
 #[tokio::test]
-async fn a_dry_run_on_a_full_redis_that_nobody_writes_to_promises_nothing() {
+async fn dry_run_detects_full_redis_without_prior_write() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
@@ -131,8 +131,8 @@ async fn a_dry_run_on_a_full_redis_that_nobody_writes_to_promises_nothing() {
     ];
     let cli = Cli::for_daemon(&daemon);
     for change in changes {
-        // The servers are asked once a second at most.
-        wait_until(&format!("{change:?} promises nothing"), async || {
+        // The write probe is cached for one second.
+        wait_until(&format!("{change:?} is rejected"), async || {
             let planned = cli.run(&[change, &["--dry-run"]].concat()).await;
             planned.code == 5 && planned.stderr.contains("maxmemory")
         })
@@ -141,7 +141,7 @@ async fn a_dry_run_on_a_full_redis_that_nobody_writes_to_promises_nothing() {
 }
 
 #[tokio::test]
-async fn a_mutex_that_is_none_is_told_wherever_somebody_asks_why() {
+async fn reports_mutex_key_of_wrong_type() {
     let redis = RedisServer::start();
     let (daemon, group) = stable_group(&redis).await;
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
@@ -157,9 +157,9 @@ async fn a_mutex_that_is_none_is_told_wherever_somebody_asks_why() {
     expect_rejected(&cli, &changes, "REDIS_UNAVAILABLE").await;
 }
 
-/// One that stays is taken over; here there is always another.
+/// The token keeps changing, because the coordinator would take over a stale mutex.
 #[tokio::test]
-async fn a_mutex_that_others_always_have_is_told_wherever_somebody_asks_why() {
+async fn reports_contended_mutex() {
     let redis = RedisServer::start();
     let (daemon, group) = stable_group(&redis).await;
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
@@ -174,7 +174,7 @@ async fn a_mutex_that_others_always_have_is_told_wherever_somebody_asks_why() {
         }
     };
     let operator = async {
-        wait_until("the coordinator has tried often enough", async || {
+        wait_until("the group becomes unhealthy", async || {
             api.try_heartbeat(&group, &join_request("m1")).await;
             !api.group(&group).await.healthy
         })

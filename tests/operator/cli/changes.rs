@@ -1,4 +1,4 @@
-//! `rsc create`, `delete`, `evict`, `rollback`: what they do, and that a dry run does nothing.
+//! `rsc create`, `delete`, `evict` and `rollback`, with and without `--dry-run`.
 
 use crate::support::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 use rsc_protocol::GroupKey;
@@ -6,7 +6,7 @@ use rsc_protocol::admin::GroupState;
 use rsc_protocol::resharding::MigrationState;
 
 #[tokio::test]
-async fn a_dry_run_changes_nothing() {
+async fn dry_run_changes_nothing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", "60s");
     let daemon =
@@ -31,8 +31,8 @@ async fn a_dry_run_changes_nothing() {
         (vec!["create", "moving", "c"], 4, "ACTIVE_MIGRATION_EXISTS"),
         (vec!["scale", "orders", "2", "--reason", "r"], 0, "4 -> 2"),
         (vec!["scale", "orders", "6", "--reason", "r", "--retire", "delete"], 0, "deleted"),
-        (vec!["scale", "moving", "6", "--reason", "r"], 4, "would be refused"),
-        // The same again carries it on.
+        (vec!["scale", "moving", "6", "--reason", "r"], 4, "would be rejected"),
+        // Repeating the request resumes the migration.
         (vec!["scale", "moving", "3", "--reason", "r"], 0, "2 -> 3"),
         (vec!["scale", "moving", "3", "--reason", "r", "--retire", "delete"], 4, "retire KEEP"),
         (vec!["create", "new", "--shards", "0"], 2, "1 to 9 are allowed"),
@@ -48,13 +48,9 @@ async fn a_dry_run_changes_nothing() {
         ),
         (vec!["delete", "orders", "a", "--reason", ""], 2, "reason is blank"),
         (vec!["rollback", "moving", "g", &id, "--reason", &long], 2, "reason has 5000 bytes"),
-        (vec!["scale", "orders", "0", "--reason", "r"], 0, "publishing fails from then on"),
-        (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "shards 0-3 would be held until 20"),
-        (
-            vec!["evict", "orders", "a", "m1", "--reason", "r"],
-            0,
-            "nobody would read them then until a consumer joins",
-        ),
+        (vec!["scale", "orders", "0", "--reason", "r"], 0, "publishing would fail"),
+        (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "shards 0-3 would be on hold for "),
+        (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "then unowned until a consumer joins"),
         (vec!["evict", "orders", "a", "m2", "--reason", "r"], 3, "no member \"m2\""),
         (vec!["delete", "orders", "a", "--reason", "r"], 4, "GROUP_HAS_ACTIVE_MEMBERS"),
         (vec!["delete", "orders", "a", "--reason", "r", "--force"], 0, "1 live member"),
@@ -69,9 +65,9 @@ async fn a_dry_run_changes_nothing() {
         assert!(run.stdout.contains(expected) || run.stderr.contains(expected), "{arguments:?} {run:?}");
         let is_planned = [0, 4].contains(&code);
         assert!(!is_planned || run.stdout.contains("dry run, nothing was changed"), "{arguments:?} {run:?}");
-        let promises = ["would be created", "would be deleted", "would go back"];
+        let promises = ["would be created", "would be deleted", "would be rolled back"];
         let is_promised = promises.iter().any(|promise| run.stdout.contains(promise));
-        assert!(code != 4 || !is_promised, "it is refused, and says nothing else: {arguments:?} {run:?}");
+        assert!(code != 4 || !is_promised, "rejected plan predicts success: {arguments:?} {run:?}");
         let json = cli.run(&[arguments.as_slice(), &["--dry-run", "--output", "json"]].concat()).await;
         assert_eq!(json.code, code, "{json:?}");
         assert!(!is_planned || json.json()["dryRun"] == true, "{json:?}");
@@ -80,9 +76,8 @@ async fn a_dry_run_changes_nothing() {
     assert_eq!(redis.dump_all().await, before);
 }
 
-/// What a newer program has written, or somebody has broken (docs/upgrading.md, "The way back").
 #[tokio::test]
-async fn a_group_whose_record_cannot_be_read_goes_by_force_alone_and_comes_again() {
+async fn deleting_corrupt_group_requires_force() {
     let redis = RedisServer::start();
     let metadata_key = "redis-stream:coord:{since:since}:metadata";
     redis.command::<()>(&["HSET", metadata_key, "aggregate", "x", "revision", "9"]).await;
@@ -110,12 +105,12 @@ async fn a_group_whose_record_cannot_be_read_goes_by_force_alone_and_comes_again
 }
 
 #[tokio::test]
-async fn what_is_refused_after_redis_lost_everything_is_refused_in_a_dry_run() {
+async fn dry_run_predicts_rejection_after_flush() {
     expect_rejections_after(&["FLUSHALL"]).await;
 }
 
 #[tokio::test]
-async fn what_is_refused_after_redis_lost_a_record_is_refused_in_a_dry_run() {
+async fn dry_run_predicts_rejection_after_metadata_loss() {
     expect_rejections_after(&["DEL", "redis-stream:coord:{orders:billing}:metadata"]).await;
 }
 
@@ -136,8 +131,11 @@ async fn expect_rejections_after(loss: &[&str]) {
     ] {
         let dry = cli.run(&[arguments, &["--dry-run"]].concat()).await;
         assert_eq!(dry.code, 5, "{arguments:?} {dry:?}");
-        assert_eq!(dry.stdout, "dry run, nothing was changed: it would be refused\n", "{arguments:?}");
-        assert!(dry.stderr.contains("it would be refused: GROUP_METADATA_MISSING"), "{arguments:?} {dry:?}");
+        assert_eq!(
+            dry.stdout, "dry run, nothing was changed: the request would be rejected\n",
+            "{arguments:?}"
+        );
+        assert!(dry.stderr.contains("would be rejected: GROUP_METADATA_MISSING"), "{arguments:?} {dry:?}");
         let real = cli.run(arguments).await;
         assert!(real.code == 5 && real.stderr.contains("GROUP_METADATA_MISSING"), "{arguments:?} {real:?}");
     }
@@ -148,7 +146,7 @@ async fn expect_rejections_after(loss: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_dry_run_refuses_the_groups_that_the_coordinator_refuses() {
+async fn dry_run_validates_group_list() {
     let daemon = Daemon::memory().long_lease().start();
     let cli = Cli::for_daemon(&daemon);
     let flags = |names: &[String]| -> Vec<String> {
@@ -172,7 +170,7 @@ async fn a_dry_run_refuses_the_groups_that_the_coordinator_refuses() {
 }
 
 #[tokio::test]
-async fn streams_and_groups_come_and_go() {
+async fn creates_and_deletes_groups() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
@@ -194,7 +192,7 @@ async fn streams_and_groups_come_and_go() {
 }
 
 #[tokio::test]
-async fn an_evicted_member_is_fenced_and_its_shards_are_held() {
+async fn evict_fences_member_and_holds_shards() {
     let daemon = Daemon::memory().long_lease().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = Stream::create(&api, "orders", 4, &["g"]).await.group().clone();
@@ -203,10 +201,10 @@ async fn an_evicted_member_is_fenced_and_its_shards_are_held() {
     let arguments = ["evict", "orders", "g", "m1", "--reason", "hangs", "--requested-by", "me"];
     let evicted = cli.run(&arguments).await.expect_success();
     assert!(
-        evicted.stdout.contains("\"m1\" is FENCED") && evicted.stdout.contains("are held"),
+        evicted.stdout.contains("\"m1\" is FENCED") && evicted.stdout.contains("are on hold"),
         "{evicted:?}"
     );
-    assert!(!evicted.stdout.contains("nobody reads"), "m2 does: {evicted:?}");
+    assert!(!evicted.stdout.contains("unowned"), "m2 takes over: {evicted:?}");
     let shown = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
     assert!(shown.lines().any(|line| line.starts_with("m1 ") && line.contains("FENCED")), "{shown}");
     let explanation = cli.run(&["explain", "orders", "g", "--member", "m1"]).await.expect_success().stdout;
@@ -215,21 +213,21 @@ async fn an_evicted_member_is_fenced_and_its_shards_are_held() {
         "{explanation}"
     );
     let again = cli.run(&arguments).await.expect_success();
-    assert!(again.stdout.contains("already: nothing was changed"), "{again:?}");
+    assert!(again.stdout.contains("already FENCED: nothing was changed"), "{again:?}");
     assert_eq!(api.group(&group).await.state, GroupState::Reconciling);
     let json = cli.run(&[&arguments[..], &["--output", "json"]].concat()).await.expect_success().json();
     assert_eq!(json["state"], "FENCED");
-    // Nobody is left then.
+    // Evict the last member.
     let last = ["evict", "orders", "g", "m2", "--reason", "hangs"];
     let planned = cli.run(&[&last[..], &["--dry-run"]].concat()).await.expect_success();
-    assert!(!planned.stdout.contains("go to others"), "{planned:?}");
+    assert!(!planned.stdout.contains("reassigned"), "{planned:?}");
     for run in [planned, cli.run(&last).await.expect_success()] {
-        assert!(run.stdout.contains("until a consumer joins: no other is live"), "{run:?}");
+        assert!(run.stdout.contains("then unowned until a consumer joins"), "{run:?}");
     }
 }
 
 #[tokio::test]
-async fn a_migration_goes_back() {
+async fn rolls_back_migration() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
@@ -240,10 +238,10 @@ async fn a_migration_goes_back() {
     let back = cli.run(&["rollback", "orders", "g", id, "--reason", "thought better"]).await.expect_success();
     assert!(back.stdout.contains("producers are back at 2 shards"), "{back:?}");
     stream.wait_for(id, MigrationState::RolledBack).await;
-    // Once more changes nothing, and after its end there is no way back: with and without a dry run.
+    // Rollback is idempotent, and is rejected once a migration has completed.
     let again = ["rollback", "orders", "g", id, "--reason", "r"];
     let planned = cli.run(&[&again[..], &["--dry-run"]].concat()).await.expect_success();
-    assert!(planned.stdout.contains("ROLLED_BACK already: nothing would be changed"), "{planned:?}");
+    assert!(planned.stdout.contains("already ROLLED_BACK: nothing would be changed"), "{planned:?}");
     cli.run(&again).await.expect_success();
     let completed = stream.scale(3).await;
     stream.wait_for(&completed, MigrationState::Deprecated).await;

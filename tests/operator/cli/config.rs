@@ -1,5 +1,6 @@
-//! Black-box tests of the configuration: the binary with files, environment variables and flags
-//! (protocol 12). What each check allows is tested beside the checks; here it is what a person sees.
+//! Configuration through the binary: files, variables, flags and exit codes.
+//!
+//! The individual validation rules have unit tests in `src/config`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -21,8 +22,8 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// The sentence of a refusal: exit code 2, one line on standard error, nothing on standard output. `serve`
-/// and `config show` must say the same as `config check`.
+/// Asserts that `serve`, `config show` and `config check` all exit with 2 and print the same
+/// one-line error, and returns it.
 fn config_error(arguments: &[&str], environment: &[(&str, &str)]) -> String {
     let mut messages = ["serve", "config show", "config check"].map(|command| {
         let arguments: Vec<&str> = command.split(' ').chain(arguments.iter().copied()).collect();
@@ -39,7 +40,7 @@ fn config_error(arguments: &[&str], environment: &[(&str, &str)]) -> String {
     message
 }
 
-/// What `rsc config show` prints.
+/// Returns the output of `rsc config show`.
 fn show(arguments: &[&str], environment: &[(&str, &str)]) -> toml::Table {
     let output = rsc(&[&["config", "show"], arguments].concat(), environment);
     assert!(output.status.success(), "{output:?}");
@@ -106,7 +107,7 @@ fn later_layers_win() {
 }
 
 #[test]
-fn check_says_in_one_line_what_it_looked_at() {
+fn check_lists_sources() {
     let output = rsc(&["config", "check", "--store", "memory"], &[("RSC_SERVER__WORKERS", "2")]);
     assert_eq!(output.status.code(), Some(0));
     assert_eq!(
@@ -117,7 +118,7 @@ fn check_says_in_one_line_what_it_looked_at() {
 }
 
 #[test]
-fn what_is_shown_loads_again_without_secrets() {
+fn show_masks_secrets_and_round_trips() {
     let directory = TempDir::new().unwrap();
     let secrets = [("RSC_REDIS__URLS", "redis://app:hunter2@host:7/1"), ("RSC_SERVER__INSTANCE_ID", "007")];
     let shown = rsc(&["config", "show"], &secrets);
@@ -130,13 +131,13 @@ fn what_is_shown_loads_again_without_secrets() {
 }
 
 #[test]
-fn the_shipped_file_shows_the_defaults() {
+fn sample_file_matches_defaults() {
     let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/rsc.toml");
     assert_eq!(show(&["--config", shipped.to_str().unwrap()], &[]), show(&[], &[]));
 }
 
 #[test]
-fn unknown_keys_are_named_with_their_origin() {
+fn reports_origin_of_unknown_key() {
     let directory = TempDir::new().unwrap();
     let path = file(&directory, "[coordination]\nmember-lease = \"5s\"\n");
     let message = config_error(&["--config", path.to_str().unwrap()], &[]);
@@ -154,7 +155,7 @@ fn unknown_keys_are_named_with_their_origin() {
 }
 
 #[test]
-fn bad_values_are_named_with_their_origin() {
+fn reports_origin_of_invalid_value() {
     let directory = TempDir::new().unwrap();
     let path = file(&directory, "server.workers = \"four\"");
     let message = config_error(&["--config", path.to_str().unwrap()], &[]);
@@ -179,11 +180,15 @@ fn bad_values_are_named_with_their_origin() {
             "nowhere",
             "server.listen (flag --listen): \"nowhere\" is not an IP address with a port",
         ),
-        ("--store", "disk", "store.type (flag --store): \"disk\" is not known; write `redis` or `memory`"),
+        (
+            "--store",
+            "disk",
+            "store.type (flag --store): unknown value \"disk\"; expected `redis` or `memory`",
+        ),
         (
             "--redis-mode",
             "ring",
-            "redis.mode (flag --redis-mode): \"ring\" is not known; write one of `standalone`",
+            "redis.mode (flag --redis-mode): unknown value \"ring\"; expected one of `standalone`",
         ),
         ("--redis-url", "http://h", "redis.urls[0] (flag --redis-url): does not begin with redis://"),
     ] {
@@ -193,7 +198,7 @@ fn bad_values_are_named_with_their_origin() {
 }
 
 #[test]
-fn contradictions_name_both_sides() {
+fn reports_both_conflicting_keys() {
     let directory = TempDir::new().unwrap();
     let path = file(&directory, "coordination.heartbeat-interval = \"4s\"");
     let message =
@@ -204,7 +209,7 @@ fn contradictions_name_both_sides() {
 }
 
 #[test]
-fn files_that_cannot_be_used_are_named() {
+fn reports_unreadable_file() {
     let directory = TempDir::new().unwrap();
     let path = file(&directory, "[server]\nworkers = 2\nlisten = \"127.0.0.1:1\n");
     let message = config_error(&["--config", path.to_str().unwrap()], &[]);
@@ -236,7 +241,7 @@ fn files_that_cannot_be_used_are_named() {
 }
 
 #[test]
-fn does_not_start_without_authentication_on_an_address_that_others_can_reach() {
+fn rejects_unsafe_security_settings() {
     for address in ["0.0.0.0:0", "[::]:0"] {
         let message = config_error(&["--listen", address, "--insecure"], &[]);
         assert!(message.starts_with("server.listen (flag --listen): "), "{message}");
@@ -248,20 +253,20 @@ fn does_not_start_without_authentication_on_an_address_that_others_can_reach() {
 }
 
 #[test]
-fn bad_arguments_end_with_2_and_version_and_help_with_0() {
+fn usage_and_version_exit_codes() {
     for arguments in [&[][..], &["fly"], &["serve", "--colour", "red"], &["config"], &["serve", "--config"]] {
         assert_eq!(rsc(arguments, &[]).status.code(), Some(2), "{arguments:?}");
     }
     let version = rsc(&["--version"], &[]);
     assert_eq!(version.status.code(), Some(0));
-    // A release names its commit behind it (shipping.rs).
+    // Release builds append the commit hash.
     let printed = text(&version.stdout).split(" (").next().unwrap().trim_end().to_owned();
     assert_eq!(printed, format!("rsc {}", env!("CARGO_PKG_VERSION")));
     assert!(text(&rsc(&["serve", "--help"], &[]).stdout).contains("--redis-url"));
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_failure() {
+fn show_ignores_closed_stdout() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let status = Command::new(env!("CARGO_BIN_EXE_rsc"))

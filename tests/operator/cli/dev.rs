@@ -1,4 +1,4 @@
-//! Black-box tests of `rsc dev`: what a person sees, and what is left behind when it ends.
+//! Output and cleanup of `rsc dev`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -11,13 +11,12 @@ use crate::support::wait_until_blocking;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-/// Long enough for anything that happens, on a slow machine that runs other tests beside this one.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running `rsc dev`, killed when it is dropped.
 struct Demo {
     child: Child,
-    /// For its temporary files: killed, it cannot remove them itself.
+    /// Holds the demo's temporary files, which it cannot remove if it is killed.
     _directory: TempDir,
     lines: Receiver<String>,
     seen: Vec<String>,
@@ -51,13 +50,13 @@ impl Demo {
         Demo { child, _directory: directory, lines, seen: Vec::new() }
     }
 
-    /// Reads on until a line contains `text`; returns that line.
+    /// Returns the next line that contains `text`.
     fn until(&mut self, text: &str) -> String {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(line) = self.lines.recv_timeout(left) else {
-                panic!("{text:?} does not show in:\n{}", self.seen.join("\n"));
+                panic!("{text:?} not found in:\n{}", self.seen.join("\n"));
             };
             self.seen.push(line.clone());
             if line.contains(text) {
@@ -66,13 +65,13 @@ impl Demo {
         }
     }
 
-    /// Reads to the end; returns everything.
+    /// Waits for the demo to exit and returns its status and full output.
     fn finish(&mut self) -> (ExitStatus, String) {
         self.seen.extend(self.lines.iter());
         (self.child.wait().unwrap(), self.seen.join("\n"))
     }
 
-    /// The port of the private redis-server, as the demo says.
+    /// Reads the private redis-server's port from the banner.
     fn redis_port(&mut self) -> u16 {
         let line = self.until("store ");
         line.rsplit(' ').next().unwrap().parse().unwrap_or_else(|_| panic!("no port in {line:?}"))
@@ -84,7 +83,7 @@ impl Demo {
 }
 
 fn wait_until_closed(port: u16) {
-    wait_until_blocking("the private redis-server is gone", || {
+    wait_until_blocking("the private redis-server exits", || {
         TcpStream::connect(("127.0.0.1", port)).is_err().then_some(())
     });
 }
@@ -92,15 +91,13 @@ fn wait_until_closed(port: u16) {
 fn assert_shows_handoff(output: &str) {
     for name in ["consumer-a", "consumer-b", "consumer-c"] {
         assert!(output.contains(&format!("{name} joined with epoch")), "{name} in:\n{output}");
-        assert!(output.contains(&format!("{name} left, with everything given back")), "{name} in:\n{output}");
+        assert!(output.contains(&format!("{name} left gracefully")), "{name} in:\n{output}");
     }
-    for step in
-        ["consumer-a is asked to drain", "consumer-a has drained", "moved from consumer-a to consumer-b"]
-    {
+    for step in ["consumer-a is draining", "consumer-a released", "moved from consumer-a to consumer-b"] {
         assert!(output.contains(step), "{step:?} in:\n{output}");
     }
     assert!(output.contains("STABLE"), "{output}");
-    assert!(!output.contains('\u{1b}'), "colour although this is no terminal:\n{output}");
+    assert!(!output.contains('\u{1b}'), "colour codes in piped output:\n{output}");
     let (_, table) = output.split_once(" time group").unwrap();
     for line in table.lines() {
         assert!(!line.contains("TWO") && !line.contains('#'), "{line:?}");
@@ -109,7 +106,7 @@ fn assert_shows_handoff(output: &str) {
 }
 
 #[test]
-fn with_a_redis_server_on_the_path_it_uses_a_private_one_and_leaves_nothing_behind() {
+fn runs_and_stops_private_redis() {
     let mut demo = Demo::start(&["--seconds", "12"], None);
     let port = demo.redis_port();
     assert!(TcpStream::connect(("127.0.0.1", port)).is_ok());
@@ -119,13 +116,13 @@ fn with_a_redis_server_on_the_path_it_uses_a_private_one_and_leaves_nothing_behi
     let counts =
         output.lines().filter_map(|line| line.rsplit(' ').next()?.split_once('/')).next_back().unwrap();
     let (read, sent): (u64, u64) = (counts.0.parse().unwrap(), counts.1.parse().unwrap());
-    assert!(0 < read && read <= sent, "{read} of {sent} records were read:\n{output}");
+    assert!(0 < read && read <= sent, "{read} of {sent} messages were read:\n{output}");
     assert_eq!(status.code(), Some(0));
     assert!(TcpStream::connect(("127.0.0.1", port)).is_err(), "the redis-server was left behind");
 }
 
 #[test]
-fn without_a_redis_server_it_uses_the_memory_store_and_says_so() {
+fn falls_back_to_memory_without_redis() {
     let mut demo = Demo::start(&["--seconds", "12"], Some(""));
     let (status, output) = demo.finish();
     assert!(output.contains("store        memory, because there is no redis-server on the PATH"), "{output}");
@@ -134,9 +131,9 @@ fn without_a_redis_server_it_uses_the_memory_store_and_says_so() {
 }
 
 #[test]
-fn a_crash_is_announced_and_its_shards_move_only_after_the_lease() {
+fn reassigns_crashed_consumer_after_lease() {
     let mut demo = Demo::start(&[], Some(""));
-    demo.until("consumer-c crashed without a word: its lease must run out first");
+    demo.until("consumer-c crashed; its lease expires in");
     let moved = demo.until("moved from consumer-c to");
     let output = demo.seen.join("\n");
     assert!(output.lines().any(|line| line.contains("  x")), "no row shows the waiting shards:\n{output}");
@@ -144,7 +141,7 @@ fn a_crash_is_announced_and_its_shards_move_only_after_the_lease() {
 }
 
 #[test]
-fn a_signal_ends_it_in_good_order() {
+fn shuts_down_gracefully_on_signal() {
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let mut demo = Demo::start(&[], None);
         let port = demo.redis_port();
@@ -158,7 +155,7 @@ fn a_signal_ends_it_in_good_order() {
 }
 
 #[test]
-fn even_killed_it_leaves_no_redis_server_behind() {
+fn stops_redis_when_killed() {
     let mut demo = Demo::start(&[], None);
     let port = demo.redis_port();
     demo.until("time group");
@@ -168,18 +165,18 @@ fn even_killed_it_leaves_no_redis_server_behind() {
 }
 
 #[test]
-fn the_death_of_its_redis_server_is_announced_and_everybody_stops_by_the_lease() {
+fn consumers_stop_after_redis_exits() {
     let mut demo = Demo::start(&["--log-filter", "off"], None);
     let port = demo.redis_port();
-    demo.until("consumer-a starts to read");
+    demo.until("consumer-a started reading");
     let mut redis = TcpStream::connect(("127.0.0.1", port)).unwrap();
     redis.write_all(b"SHUTDOWN NOSAVE\r\n").unwrap();
-    demo.until("redis-server has died");
-    demo.until("consumer-a heard nothing for a lease: it stops reading");
+    demo.until("redis-server exited");
+    demo.until("consumer-a stopped reading: lease expired");
 }
 
 #[test]
-fn a_taken_port_is_one_clear_sentence() {
+fn reports_address_in_use() {
     let taken = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let mut child = Command::new(env!("CARGO_BIN_EXE_rsc"))
@@ -193,24 +190,24 @@ fn a_taken_port_is_one_clear_sentence() {
     child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(1));
     assert_eq!((out.as_str(), stderr.lines().count()), ("", 1), "{stderr}");
-    assert!(stderr.contains(&format!("{address} is taken by another process")), "{stderr}");
+    assert!(stderr.contains(&format!("{address} is already in use")), "{stderr}");
     assert!(stderr.contains("--listen"), "{stderr}");
 }
 
 #[test]
-fn a_redis_server_that_does_not_run_is_no_obstacle() {
+fn falls_back_to_memory_if_redis_fails_to_start() {
     let directory = tempfile::tempdir().unwrap();
     let program = directory.path().join("redis-server");
     std::fs::write(&program, "#!/bin/sh\nexit 3\n").unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     let mut demo = Demo::start(&["--seconds", "0"], directory.path().to_str());
     let line = demo.until("store ");
-    assert!(line.contains("memory, because") && line.contains("does not run"), "{line}");
+    assert!(line.contains("memory, because") && line.contains("failed to start"), "{line}");
     assert_eq!(demo.finish().0.code(), Some(0));
 }
 
 #[test]
-fn bad_arguments_are_refused_with_2() {
+fn rejects_invalid_arguments() {
     let bad: [&[&str]; 4] = [
         &["--listen", "0.0.0.0:0"],
         &["--listen", "localhost:0"],

@@ -1,12 +1,11 @@
-//! The exit codes of docs/command-line.md, several coordinators, completions.
+//! Exit codes, coordinator failover and shell completions.
 
 use crate::support::{Cli, DEADLINE, Daemon, RedisServer, Stream, wait_until};
 
-/// An address where nobody listens.
 const UNREACHABLE: &str = "http://127.0.0.1:9";
 
 #[tokio::test]
-async fn each_failure_has_its_code_and_says_what_to_do() {
+async fn maps_failures_to_exit_codes() {
     let daemon = Daemon::memory().long_lease().start();
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let cli = Cli::for_daemon(&daemon);
@@ -17,9 +16,9 @@ async fn each_failure_has_its_code_and_says_what_to_do() {
         (vec!["scale", "orders", "-1", "--reason", "r"], 2, "INVALID_REQUEST"),
         (vec!["scale", "orders", "3", "--reason", " "], 2, "INVALID_REQUEST"),
         (vec!["groups", "--coordinator", "host:80"], 2, "http://"),
-        (vec!["group", "..", "g"], 2, "cannot stand in a URL"),
+        (vec!["group", "..", "g"], 2, "not a valid URL path segment"),
         (vec!["groups", "--user", "me"], 2, "RSC_PASSWORD"),
-        (vec!["groups", "--user", "me", "--token", "t"], 2, "give one of them"),
+        (vec!["groups", "--user", "me", "--token", "t"], 2, "cannot be used together"),
         (vec!["groups", "--coordinator-ca-file", "/x"], 2, "https://"),
         (vec!["group", "orders", "nope"], 3, "GROUP_NOT_FOUND"),
         (vec!["scale", "nope", "3", "--reason", "r"], 3, "STREAM_NOT_FOUND"),
@@ -29,8 +28,8 @@ async fn each_failure_has_its_code_and_says_what_to_do() {
         (vec!["explain", "orders", "g", "--member", "m"], 3, "no member \"m\""),
         (vec!["create", "orders"], 4, "STREAM_PREFIX_ALREADY_EXISTS"),
         (vec!["create", "orders", "g"], 4, "GROUP_ALREADY_EXISTS"),
-        (vec!["groups", "--coordinator", UNREACHABLE], 5, "no coordinator answers"),
-        (vec!["watch", "--coordinator", UNREACHABLE], 5, "no coordinator answers"),
+        (vec!["groups", "--coordinator", UNREACHABLE], 5, "no coordinator is available"),
+        (vec!["watch", "--coordinator", UNREACHABLE], 5, "no coordinator is available"),
     ] {
         let run = cli.run(&arguments).await;
         assert_eq!(run.code, code, "{arguments:?} {run:?}");
@@ -40,12 +39,12 @@ async fn each_failure_has_its_code_and_says_what_to_do() {
     cli.run(&[&["scale", "orders", "2"][..], &reason].concat()).await.expect_success();
     for command in ["groups", "scale", "login", "explain"] {
         let help = cli.run(&[command, "--help"]).await.expect_success().stdout;
-        assert!(help.contains("Exit codes:") && help.contains("no coordinator answers"), "{help}");
+        assert!(help.contains("Exit codes:") && help.contains("coordinator unavailable"), "{help}");
     }
 }
 
 #[tokio::test]
-async fn the_next_coordinator_is_asked_when_one_is_away_or_ends() {
+async fn fails_over_to_next_coordinator() {
     let redis = RedisServer::start();
     let one = Daemon::redis(&redis).long_lease().set("server", "shutdown-drain-delay", "20s").start();
     let two = Daemon::redis(&redis).long_lease().start();
@@ -54,16 +53,19 @@ async fn the_next_coordinator_is_asked_when_one_is_away_or_ends() {
     let groups = dead_first.run(&["groups"]).await.expect_success();
     assert!(groups.stdout.contains("orders") && groups.stderr.is_empty(), "{groups:?}");
     dead_first.run(&["create", "other", "--shards", "1"]).await.expect_success();
-    // One that ends still answers reads, and refuses what changes something.
+    // A terminating coordinator serves reads but rejects mutations.
     one.terminate();
     let api = one.api();
-    wait_until("the first one ends", async || !api.get("/readyz").await.status.is_success()).await;
+    wait_until("the first coordinator is terminating", async || {
+        !api.get("/readyz").await.status.is_success()
+    })
+    .await;
     let terminating_first = Cli::for_urls(&[&one.url(), &two.url()]);
     terminating_first.run(&["create", "third", "--shards", "1"]).await.expect_success();
     let alone = Cli::for_urls(&[&one.url()]);
     let rejected = alone.run(&["create", "fourth", "--shards", "1"]).await;
     assert_eq!(rejected.code, 5, "{rejected:?}");
-    // Who stands still is passed by, too.
+    // A paused coordinator is skipped too.
     let mut third = Daemon::redis(&redis).long_lease().start();
     third.pause();
     let paused_first = Cli::for_urls(&[&third.url(), &two.url()]);
@@ -74,7 +76,7 @@ async fn the_next_coordinator_is_asked_when_one_is_away_or_ends() {
 }
 
 #[tokio::test]
-async fn a_reader_that_has_gone_away_is_no_failure() {
+async fn broken_pipe_exits_successfully() {
     let daemon = Daemon::memory().long_lease().start();
     let cli = Cli::for_daemon(&daemon);
     let rsc = env!("CARGO_BIN_EXE_rsc");
@@ -86,7 +88,7 @@ async fn a_reader_that_has_gone_away_is_no_failure() {
 }
 
 #[tokio::test]
-async fn every_shell_gets_its_completions() {
+async fn generates_completions_for_all_shells() {
     let cli = Cli::for_urls(&[UNREACHABLE]);
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = cli.run(&["completions", shell]).await.expect_success().stdout;
@@ -96,11 +98,11 @@ async fn every_shell_gets_its_completions() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), script).unwrap();
     let status = cli.command(&["bash", "-n"], &[file.path().to_str().unwrap()]).status().unwrap();
-    assert!(status.success(), "bash reads it");
+    assert!(status.success(), "invalid bash syntax");
 }
 
 #[test]
-fn a_usage_error_does_not_ask_for_what_the_environment_has_set() {
+fn usage_omits_options_set_in_environment() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_rsc"));
     let output =
         command.args(["scale", "orders", "2"]).env("RSC_COORDINATOR", "http://127.0.0.1:1").output().unwrap();

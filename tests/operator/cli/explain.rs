@@ -1,4 +1,4 @@
-//! `rsc explain`: why a group is not stable, and who has a shard.
+//! `rsc explain`.
 
 use crate::support::{Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 use rsc_protocol::{GroupKey, Timestamp};
@@ -7,11 +7,11 @@ async fn group(api: &Api, shards: u32) -> GroupKey {
     Stream::create(api, "orders", shards, &["g"]).await.group().clone()
 }
 
-/// Runs `rsc explain orders g` with more, and demands every part.
+/// Runs `rsc explain orders g` with `more` arguments until the output contains all `parts`.
 async fn expect(cli: &Cli, more: &[&str], parts: &[&str]) -> String {
     let mut shown = String::new();
-    // What the history said is kept for a second.
-    wait_until(&format!("{more:?} says {parts:?}"), async || {
+    // History responses are cached for one second.
+    wait_until(&format!("{more:?} prints {parts:?}"), async || {
         shown = cli.run(&[&["explain", "orders", "g"], more].concat()).await.expect_success().stdout;
         parts.iter().all(|part| shown.contains(part))
     })
@@ -20,7 +20,7 @@ async fn expect(cli: &Cli, more: &[&str], parts: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn a_stable_group_says_so_and_an_empty_one_what_it_lacks() {
+async fn explains_empty_and_stable_groups() {
     let daemon = Daemon::memory().long_lease().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 3).await;
@@ -45,7 +45,7 @@ async fn a_stable_group_says_so_and_an_empty_one_what_it_lacks() {
 }
 
 #[tokio::test]
-async fn a_consumer_that_refuses_to_drain_is_named_with_shard_in_flight_and_deadline() {
+async fn explains_stuck_drain() {
     let daemon = Daemon::memory().long_lease().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 4).await;
@@ -55,13 +55,13 @@ async fn a_consumer_that_refuses_to_drain_is_named_with_shard_in_flight_and_dead
     stubborn.drains_slowly = true;
     let mut waiting = Member::new(&api, &group, "waiting");
     waiting.heartbeat().await;
-    wait_until("it drains and never ends", async || {
+    wait_until("the member is draining", async || {
         stubborn.heartbeat().await;
         waiting.heartbeat().await;
         stubborn.draining.len() == 2
     })
     .await;
-    // Once more, so that it has reported what is in flight.
+    // The next heartbeat reports the in-flight count.
     stubborn.heartbeat().await;
     let shards: Vec<u32> = stubborn.draining.keys().copied().collect();
     let shard = shards[0].to_string();
@@ -79,7 +79,7 @@ async fn a_consumer_that_refuses_to_drain_is_named_with_shard_in_flight_and_dead
         &deadline,
     ];
     expect(&cli, &["--shard", &shard], &parts).await;
-    // What is so for both is said once.
+    // Both shards share one line.
     let parts = [&*format!("- {named} go to somebody else"), "2 records in flight", &deadline];
     expect(&cli, &["--member", "stubborn"], &parts).await;
     let parts = [&*format!("- {named} are not its own yet"), "\"stubborn\"", "waiting joined"];
@@ -88,18 +88,17 @@ async fn a_consumer_that_refuses_to_drain_is_named_with_shard_in_flight_and_dead
     expect(&cli, &["--member", "stubborn", "--shard", &shard], &[&still, &deadline]).await;
     let not_yet = format!("\"waiting\" should own shard {shard} and does not yet");
     expect(&cli, &["--member", "waiting", "--shard", &shard], &[&not_yet]).await;
-    // And in the table.
     let table = cli.run(&["assignments", "orders", "g"]).await.expect_success().stdout;
     let row = table.lines().find(|line| line.starts_with(&format!("{shard} "))).unwrap();
     for part in ["waiting", "stubborn", "DRAINING", "its holder"] {
         assert!(row.contains(part), "{part}: {row}");
     }
-    // Another may read it when the member has been fenced and its lease has run out, 60 s each.
+    // The deadline is the rebalance timeout plus the lease, 60 s each.
     assert!(row.contains(" 1m ") || row.contains(" 2m 0s"), "{row}");
 }
 
 #[tokio::test]
-async fn a_heartbeat_that_is_missing_is_named() {
+async fn explains_pending_grant() {
     let daemon = Daemon::memory().long_lease().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 2).await;
@@ -108,7 +107,7 @@ async fn a_heartbeat_that_is_missing_is_named() {
     let [mut m1] = members;
     let mut m2 = Member::new(&api, &group, "m2");
     m2.heartbeat().await;
-    // It gives back at once; who should get it is silent.
+    // m1 releases the shard, but m2 sends no further heartbeat.
     m1.heartbeat().await;
     m1.heartbeat().await;
     let free = (0..2).find(|shard| !m1.owned.contains(shard)).unwrap().to_string();
@@ -119,7 +118,7 @@ async fn a_heartbeat_that_is_missing_is_named() {
 }
 
 #[tokio::test]
-async fn a_member_that_expired_says_when_and_why() {
+async fn explains_expired_member() {
     let daemon = Daemon::memory().fast().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 2).await;
@@ -130,9 +129,9 @@ async fn a_member_that_expired_says_when_and_why() {
     expect(&cli, &["--member", "gone", "--shard", "0"], &["does not own shard 0: it expired"]).await;
 }
 
-/// Nobody writes any more, and a coordinator that has just started expires nobody for one lease (protocol 4.1 rule 1).
+/// A restarted coordinator suspends expiry for one lease (protocol: "Heartbeat processing").
 #[tokio::test]
-async fn who_crashed_alone_is_named_and_gone_no_earlier_than_a_new_coordinator_can_tell() {
+async fn explains_expiry_delayed_by_grace_period() {
     const LEASE_MS: i64 = 12_000;
     let redis = RedisServer::start();
     let start = || Daemon::redis(&redis).lease(12_000, 60_000).start();
@@ -153,5 +152,5 @@ async fn who_crashed_alone_is_named_and_gone_no_earlier_than_a_new_coordinator_c
     assert!(until >= restarted_at.plus(LEASE_MS), "{until} {restarted_at}");
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
     assert!(members.contains("it expires and fences nobody before 20"), "{members}");
-    wait_until("it is gone", async || daemon.api().group(&group).await.live_members == 0).await;
+    wait_until("the member expires", async || daemon.api().group(&group).await.live_members == 0).await;
 }

@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 #[tokio::test]
-async fn health_says_whether_work_can_be_taken_and_whether_the_process_lives() {
+async fn reports_readiness_and_liveness() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port()).await;
     let builder = Daemon::builder(&["--redis-url", &proxy.redis_url()]).fast();
@@ -16,7 +16,7 @@ async fn health_says_whether_work_can_be_taken_and_whether_the_process_lives() {
     assert_eq!(run.stdout, format!("{} is ready\n", daemon.url()));
 
     proxy.set_upstream(None);
-    wait_until("Redis is missed", async || cli.run(&["health"]).await.code == 5).await;
+    wait_until("the Redis outage is detected", async || cli.run(&["health"]).await.code == 5).await;
     let run = cli.run(&["health", "--output", "json"]).await;
     assert_eq!((run.code, &run.json()["coordinators"][0]["healthy"]), (5, &false.into()), "{run:?}");
     assert!(run.stderr.contains("not ready") && run.stderr.contains(&daemon.url()), "{run:?}");
@@ -25,13 +25,13 @@ async fn health_says_whether_work_can_be_taken_and_whether_the_process_lives() {
 }
 
 #[tokio::test]
-async fn no_coordinator_stands_in_for_another_and_nothing_else_for_any() {
+async fn fails_unless_every_address_is_a_ready_coordinator() {
     let daemon = Daemon::memory().long_lease().start();
     let run = Cli::for_urls(&[&daemon.url(), "http://127.0.0.1:9"]).run(&["health"]).await;
     assert_eq!(run.code, 5, "{run:?}");
     assert!(run.stdout.contains(&daemon.url()) && run.stderr.contains("127.0.0.1:9"), "{run:?}");
 
-    // Says 200 to everything.
+    // An unrelated server that always responds with 200.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let serving = tokio::spawn(async move {
@@ -42,6 +42,6 @@ async fn no_coordinator_stands_in_for_another_and_nothing_else_for_any() {
     });
     let run = Cli::for_urls(&[&url]).run(&["health"]).await;
     assert_eq!(run.code, 1, "{run:?}");
-    assert!(run.stderr.contains("not a coordinator's"), "{run:?}");
+    assert!(run.stderr.contains("not from a coordinator"), "{run:?}");
     serving.await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! `rsc login` and `logout`: where tokens are kept, who uses them, and what is said when one is refused.
+//! `rsc login`, `rsc logout` and authentication errors.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -9,7 +9,7 @@ const USERS: &str = "[security]\nusers = [\n\
     { username = 'eye', password = 'pw-eye', roles = ['READ'] },\n]\n";
 
 #[tokio::test]
-async fn a_token_is_kept_for_its_owner_alone_and_used() {
+async fn stores_and_uses_private_token() {
     let daemon = Daemon::memory().secure(USERS).start();
     let cli = Cli::for_daemon(&daemon);
     let rejected = cli.run(&["groups"]).await;
@@ -27,11 +27,11 @@ async fn a_token_is_kept_for_its_owner_alone_and_used() {
     let mode = |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(file), mode(&cli.sessions_dir())), (0o600, 0o700));
     cli.run(&["create", "orders", "--shards", "2"]).await.expect_success();
-    // Who is logged in is who asks.
+    // The requester defaults to the logged-in user.
     let audit = cli.run(&["audit", "--output", "json"]).await.expect_success().json();
     assert_eq!(audit["entries"][0]["entry"]["user"], "ops");
     assert_eq!(audit["entries"][0]["entry"]["requestedBy"], "ops");
-    // Others could use it now.
+    // A world-readable token file is rejected.
     std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o644)).unwrap();
     let open = cli.run(&["groups"]).await;
     assert!(open.code == 1 && open.stderr.contains("644") && open.stderr.contains("rsc login"), "{open:?}");
@@ -39,24 +39,24 @@ async fn a_token_is_kept_for_its_owner_alone_and_used() {
     assert_eq!(mode(file), 0o600);
     cli.run(&["groups"]).await.expect_success();
     let logout = cli.run(&["logout"]).await.expect_success();
-    assert!(logout.stdout.contains("is removed") && !file.exists(), "{logout:?}");
-    assert!(cli.run(&["logout"]).await.expect_success().stdout.contains("there is no token"));
+    assert!(logout.stdout.contains("removed the token") && !file.exists(), "{logout:?}");
+    assert!(cli.run(&["logout"]).await.expect_success().stdout.contains("no token is stored"));
     assert_eq!(cli.run(&["groups"]).await.code, 1);
 }
 
 #[tokio::test]
-async fn a_refused_token_says_that_rsc_login_is_what_to_do() {
+async fn rejected_token_suggests_login() {
     let first = Daemon::memory().secure(USERS).start();
     let cli = Cli::for_daemon(&first);
     cli.run_with_stdin(&["login"], "eye\npw-eye\n").await.expect_success();
-    // A signature that nobody here has made: as after a restart without security.token-secret.
+    // Invalidate the signature, as a restart without security.token-secret would.
     let file = std::fs::read_dir(cli.sessions_dir()).unwrap().next().unwrap().unwrap().path();
     let kept = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, kept.replace("\"accessToken\": \"", "\"accessToken\": \"x")).unwrap();
     for arguments in [&["groups"][..], &["watch"]] {
         let rejected = cli.run(arguments).await;
         assert_eq!(rejected.code, 1, "{rejected:?}");
-        for part in ["UNAUTHORIZED", "\"eye\"", "good until 20", "rsc login --coordinator http://127"] {
+        for part in ["UNAUTHORIZED", "\"eye\"", "valid until 20", "rsc login --coordinator http://127"] {
             assert!(rejected.stderr.contains(part), "{part}: {rejected:?}");
         }
     }
@@ -67,7 +67,7 @@ async fn a_refused_token_says_that_rsc_login_is_what_to_do() {
 }
 
 #[tokio::test]
-async fn a_user_and_a_printed_token_do_without_the_file() {
+async fn explicit_credentials_need_no_token_file() {
     let daemon = Daemon::memory().secure(USERS).start();
     let printed = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw-eye");
     let token = printed.run(&["login", "--user", "eye", "--print"]).await.expect_success().stdout;
@@ -76,18 +76,18 @@ async fn a_user_and_a_printed_token_do_without_the_file() {
     printed.run(&["groups", "--user", "eye"]).await.expect_success();
     let with_token = Cli::for_daemon(&daemon).env("RSC_TOKEN", token.trim());
     with_token.run(&["groups"]).await.expect_success();
-    // May read, and not write.
+    // This user is read-only.
     let rejected = with_token.run(&["create", "orders"]).await;
     assert!(rejected.code == 1 && rejected.stderr.contains("FORBIDDEN"), "{rejected:?}");
     let wrong = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "x").run(&["groups", "--user", "eye"]).await;
-    assert!(wrong.code == 1 && wrong.stderr.contains("password is wrong"), "{wrong:?}");
+    assert!(wrong.code == 1 && wrong.stderr.contains("wrong user name or password"), "{wrong:?}");
     let in_url = daemon.url().replace("http://", "http://eye:pw-eye@");
     let run = Cli::for_urls(&[&in_url]).run(&["groups"]).await.expect_success();
     assert!(!run.stdout.contains("pw-eye"));
 }
 
 #[tokio::test]
-async fn nobody_logs_in_where_nobody_has_to() {
+async fn reports_login_errors() {
     let daemon = Daemon::memory().start();
     let run = Cli::for_daemon(&daemon).run_with_stdin(&["login"], "a\nb\n").await;
     assert!(run.code == 2 && run.stderr.contains("--insecure"), "{run:?}");
@@ -98,7 +98,7 @@ async fn nobody_logs_in_where_nobody_has_to() {
 }
 
 #[tokio::test]
-async fn a_dry_run_promises_nothing_to_who_may_only_read() {
+async fn dry_run_requires_write_permission() {
     let daemon = Daemon::memory().secure(USERS).start();
     let operator = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw ops");
     operator.run(&["create", "orders", "--group", "g", "--user", "ops"]).await.expect_success();
@@ -117,13 +117,13 @@ async fn a_dry_run_promises_nothing_to_who_may_only_read() {
         assert!(planned.code == 1 && planned.stderr.contains(forbidden), "{arguments:?} {planned:?}");
         assert_eq!((planned.code, &planned.stderr), (done.code, &done.stderr), "{arguments:?}");
     }
-    // What was tried is on record, whatever the command.
+    // Every rejected attempt is audited.
     let trail = reader.run(&["audit", "--user", "eye", "--output", "json"]).await.expect_success().json();
     let entries = trail["entries"].as_array().unwrap().iter().map(|row| &row["entry"]);
     let rejected = entries.filter(|entry| entry["outcome"] == "REFUSED" && entry["dryRun"] != true);
     let mut tried: Vec<&str> = rejected.map(|entry| entry["action"].as_str().unwrap()).collect();
     tried.sort_unstable();
-    // Of scale the dry run is one of the coordinator's.
+    // `scale` appears twice, because its dry run is also sent to the coordinator.
     tried.dedup();
     assert_eq!(
         tried,

@@ -1,4 +1,4 @@
-//! `rsc groups`, `group`, `members`, `assignments`, `migrations`, `history`, `audit`: both outputs of each, and what is never printed.
+//! Text and JSON output of the read-only commands.
 
 use crate::support::{
     Cli, Daemon, Member, RedisServer, Stream, group_path, heartbeat_until_stable, join_request,
@@ -6,10 +6,10 @@ use crate::support::{
 };
 use serde_json::Value;
 
-/// A name that would colour, clear and turn a terminal.
+/// A name with terminal escape sequences and a bidirectional override.
 const EVIL: &str = "x\u{1b}[2J\u{9b}31m\u{202e}y";
 
-/// Without what is another one at each reading.
+/// Removes the fields that depend on the time of the request.
 fn without_times(mut response: Value) -> Value {
     if let Some(response) = response.as_object_mut() {
         response.retain(|name, _| !["readAt", "expiresNobodyBefore"].contains(&name.as_str()));
@@ -21,7 +21,7 @@ fn without_times(mut response: Value) -> Value {
 }
 
 #[tokio::test]
-async fn each_read_is_a_table_and_the_apis_own_answer() {
+async fn prints_tables_and_api_responses() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -39,11 +39,7 @@ async fn each_read_is_a_table_and_the_apis_own_answer() {
         (vec!["members", "orders", "billing"], format!("{monitored}/members"), vec!["m1", "m2", "ACTIVE"]),
         (vec!["assignments", "orders", "billing"], format!("{monitored}/assignments"), vec!["OWNED"]),
         (vec!["migrations", "orders", "billing"], format!("{monitored}/migrations"), vec!["no migration"]),
-        (
-            vec!["history", "orders", "billing"],
-            format!("{monitored}/history"),
-            vec!["m1 joined", "gave back"],
-        ),
+        (vec!["history", "orders", "billing"], format!("{monitored}/history"), vec!["m1 joined", "released"]),
         (vec!["audit"], format!("{all}/audit"), vec!["create_stream", "DONE", "orders"]),
     ] {
         let text = cli.run(&arguments).await.expect_success();
@@ -56,7 +52,7 @@ async fn each_read_is_a_table_and_the_apis_own_answer() {
         let response: Value = cli.run(&with_json).await.expect_success().json();
         assert_eq!(without_times(response), without_times(api.get(&path).await.success()), "{arguments:?}");
     }
-    // One record is behind the cursor; of a stream that is not there nothing is known.
+    // One message is undelivered. Deleting a shard's key makes the totals unknown.
     let line = async |name: &str| {
         let text = cli.run(&["group", "orders", "billing"]).await.expect_success().stdout;
         text.lines()
@@ -67,16 +63,16 @@ async fn each_read_is_a_table_and_the_apis_own_answer() {
             .unwrap()
             .to_owned()
     };
-    // What Redis said is kept for a second.
-    wait_until("one record is behind", async || line("undelivered").await == "1").await;
+    // Offsets are cached for one second.
+    wait_until("one message is undelivered", async || line("undelivered").await == "1").await;
     assert_eq!(line("pending").await, "0");
     redis.command::<u64>(&["DEL", &stream.key(2)]).await;
-    wait_until("nothing is known", async || line("undelivered").await == "unknown").await;
-    wait_until("nothing is known", async || line("pending").await == "unknown").await;
+    wait_until("the total is unknown", async || line("undelivered").await == "unknown").await;
+    wait_until("the total is unknown", async || line("pending").await == "unknown").await;
 }
 
 #[tokio::test]
-async fn a_page_is_followed_by_the_next() {
+async fn paginates_history_and_audit() {
     let daemon = Daemon::memory().long_lease().start();
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
@@ -84,7 +80,7 @@ async fn a_page_is_followed_by_the_next() {
     heartbeat_until_stable(&api, &group, &mut members).await;
     let cli = Cli::for_daemon(&daemon);
     let first = cli.run(&["history", "orders", "g", "--limit", "1"]).await.expect_success().stdout;
-    let before = first.lines().last().unwrap().strip_prefix("there is more: --before ").unwrap();
+    let before = first.lines().last().unwrap().strip_prefix("next page: --before ").unwrap();
     let arguments = ["history", "orders", "g", "--limit", "1", "--before", before, "--output", "json"];
     let second = cli.run(&arguments).await.expect_success().json();
     let id = second["entries"][0]["id"].as_str().unwrap();
@@ -92,11 +88,11 @@ async fn a_page_is_followed_by_the_next() {
     let rejected = cli.run(&["history", "orders", "g", "--limit", "0"]).await;
     assert_eq!(rejected.code, 2, "{rejected:?}");
     let page = cli.run(&["audit", "--limit", "1", "--before", "0-1"]).await.expect_success();
-    assert!(page.stdout.contains("there is nothing"), "{page:?}");
+    assert!(page.stdout.contains("no entries"), "{page:?}");
 }
 
 #[tokio::test]
-async fn migrations_of_a_stream_are_those_of_all_its_groups() {
+async fn lists_migrations_of_all_groups() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", "60s").start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
@@ -108,7 +104,7 @@ async fn migrations_of_a_stream_are_those_of_all_its_groups() {
         2,
         "{text}"
     );
-    assert!(text.contains("waits: "), "{text}");
+    assert!(text.contains("is waiting: "), "{text}");
     let document = cli.run(&["migrations", "orders", "--output", "json"]).await.expect_success().json();
     let groups: Vec<_> =
         document["groups"].as_array().unwrap().iter().map(|row| &row["consumerGroup"]).collect();
@@ -118,7 +114,7 @@ async fn migrations_of_a_stream_are_those_of_all_its_groups() {
 }
 
 #[tokio::test]
-async fn a_terminal_is_never_sent_what_a_client_calls_itself() {
+async fn escapes_client_supplied_names() {
     let daemon = Daemon::memory().long_lease().start();
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
@@ -155,7 +151,7 @@ async fn a_terminal_is_never_sent_what_a_client_calls_itself() {
         text.contains("m\\u{202e}\\u{200b}1") && text.contains("x\\u{1b}[2J\\u{9b}31m\\u{202e}y"),
         "{text}"
     );
-    // A program gets the same name all the same.
+    // JSON escaping preserves the value.
     let members: Value = serde_json::from_str(&printed[5]).unwrap();
     assert_eq!(members["members"][0]["memberId"], "m\u{202e}\u{200b}1");
     assert_eq!(members["members"][0]["memberName"], EVIL);

@@ -1,4 +1,4 @@
-//! `rsc scale --wait`: until a migration is over, and what is said of one that is stuck.
+//! `rsc scale --wait` and reports about blocked migrations.
 
 use crate::support::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 
@@ -7,20 +7,20 @@ fn daemon(redis: &RedisServer) -> Daemon {
 }
 
 #[tokio::test]
-async fn it_is_waited_until_the_migration_is_over() {
+async fn waits_for_completion() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let stream = Stream::create(&daemon.api(), "orders", 4, &["a", "b"]).await;
     let cli = Cli::for_daemon(&daemon);
     let up = cli.run(&["scale", "orders", "6", "--reason", "r", "--wait"]).await.expect_success();
-    assert!(up.stdout.contains("is over: orders has 6 shards"), "{up:?}");
+    assert!(up.stdout.contains("completed: orders has 6 shards"), "{up:?}");
     stream.expect_settled_at(6).await;
     let arguments =
         ["scale", "orders", "3", "--reason", "r", "--wait", "--retire", "delete", "--timeout", "1m"];
     let down = cli.run(&arguments).await.expect_success();
-    assert!(down.stdout.contains("is over: orders has 3 shards"), "{down:?}");
-    // Without a terminal it is lines.
-    assert!(down.stderr.contains(" waits: ") && !down.stderr.contains('\u{1b}'), "{down:?}");
+    assert!(down.stdout.contains("completed: orders has 3 shards"), "{down:?}");
+    // Without a terminal, progress is printed as plain lines.
+    assert!(down.stderr.contains(" is waiting: ") && !down.stderr.contains('\u{1b}'), "{down:?}");
     stream.expect_settled_at(3).await;
     assert_eq!(stream.shard_keys(&redis).await.len(), 3);
     let same = cli.run(&["scale", "orders", "3", "--reason", "r", "--wait"]).await.expect_success();
@@ -28,11 +28,11 @@ async fn it_is_waited_until_the_migration_is_over() {
 }
 
 #[tokio::test]
-async fn a_stuck_migration_says_for_which_shard_and_group_and_why() {
+async fn reports_backlog_of_unmanaged_group() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let stream = Stream::create(&daemon.api(), "orders", 3, &["g"]).await;
-    // Somebody whom no coordinator knows has not read a record of the shard that goes.
+    // An unmanaged consumer group has a backlog on the shard being removed.
     redis.command::<String>(&["XADD", &stream.key(2), "*", "a", "b"]).await;
     redis.command::<String>(&["XGROUP", "CREATE", &stream.key(2), "foreign", "0"]).await;
     redis.command::<redis::Value>(&["XGROUP", "SETID", &stream.key(2), "g", "$"]).await;
@@ -40,33 +40,31 @@ async fn a_stuck_migration_says_for_which_shard_and_group_and_why() {
     let short = ["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"];
     let run = cli.run(&short).await;
     assert_eq!(run.code, 1, "{run:?}");
-    assert!(run.stderr.contains("is not over after 0s"), "{run:?}");
-    wait_until("the proof was tried", async || {
+    assert!(run.stderr.contains("did not complete within 0s"), "{run:?}");
+    wait_until("the drain check has run", async || {
         cli.run(&["explain", "orders", "g"]).await.stdout.contains("\"foreign\"")
     })
     .await;
-    let parts =
-        ["shard 2 (orders:2)", "\"foreign\", which no coordinator knows", "1 undelivered", "UNDELIVERED"];
+    let parts = ["shard 2 (orders:2)", "\"foreign\" (unmanaged)", "1 undelivered", "UNDELIVERED"];
     let explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
     let of_shard = cli.run(&["explain", "orders", "g", "--shard", "2"]).await.expect_success().stdout;
-    // Asked for again it is carried on, and waited for again.
+    // Repeating the command waits for the same migration.
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "2s"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
-    assert!(waited.stderr.contains("XGROUP DESTROY from orders:2"), "{waited:?}");
-    assert!(waited.stderr.contains("it goes on if readers that no coordinator knows do"), "{waited:?}");
+    assert!(waited.stderr.contains("XGROUP DESTROY on orders:2"), "{waited:?}");
+    assert!(waited.stderr.contains("it depends on unmanaged consumer groups"), "{waited:?}");
     for text in [&explained, &of_shard, &waited.stderr] {
         for part in parts {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
     }
-    assert!(of_shard.contains("producers are not told of it"), "{of_shard}");
+    assert!(of_shard.contains("the shard is being removed"), "{of_shard}");
     redis.command::<redis::Value>(&["XGROUP", "DESTROY", &stream.key(2), "foreign"]).await;
     cli.run(&["scale", "orders", "2", "--reason", "r", "--wait"]).await.expect_success();
 }
 
-/// Each group has a reader of its own, and only its record tells who that is.
 #[tokio::test]
-async fn a_removed_shard_is_read_by_whom_its_own_group_names() {
+async fn reports_reader_per_group() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let api = daemon.api();
@@ -78,10 +76,10 @@ async fn a_removed_shard_is_read_by_whom_its_own_group_names() {
     let cli = Cli::for_daemon(&daemon);
     let wait_for_backlog = async |arguments: &[&str]| {
         let mut shown = String::new();
-        wait_until("the proof was tried for both", async || {
+        wait_until("the drain check has run for both groups", async || {
             shown = cli.run(arguments).await.expect_success().stdout;
             let is_listed = |group: &&str| shown.contains(&format!("consumer group \"{group}\" has"));
-            ["idle", "reads"].iter().all(is_listed) && !shown.contains("is to be drained")
+            ["idle", "reads"].iter().all(is_listed) && !shown.contains("is waiting to drain")
         })
         .await;
         shown
@@ -90,21 +88,20 @@ async fn a_removed_shard_is_read_by_whom_its_own_group_names() {
     let line = |shown: &str, group: &str| {
         let needle = format!("consumer group \"{group}\" has");
         let lines: Vec<&str> = shown.lines().filter(|line| line.contains(&needle)).collect();
-        assert_eq!(lines.len(), 1, "each is told once: {shown}");
+        assert_eq!(lines.len(), 1, "expected one line per group: {shown}");
         lines[0].to_owned()
     };
-    assert!(line(&shown, "idle").contains("(orders:1), read by nobody, drains since"), "{shown}");
-    assert!(line(&shown, "reads").contains("(orders:1), read by \"m\", drains since"), "{shown}");
+    assert!(line(&shown, "idle").contains("(orders:1), with no owner, is draining since"), "{shown}");
+    assert!(line(&shown, "reads").contains("(orders:1), read by \"m\", is draining since"), "{shown}");
     let shown = wait_for_backlog(&["migrations", "orders", "idle"]).await;
     assert!(
-        line(&shown, "reads").contains("(orders:1) drains since"),
-        "who reads is not known here: {shown}"
+        line(&shown, "reads").contains("(orders:1) is draining since"),
+        "the other group's reader is unknown: {shown}"
     );
 }
 
-/// Who is next has nothing to do with it yet.
 #[tokio::test]
-async fn who_holds_a_removed_shard_and_does_not_give_it_back_is_named() {
+async fn reports_owner_that_does_not_release_removed_shard() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let api = daemon.api();
@@ -116,13 +113,13 @@ async fn who_holds_a_removed_shard_and_does_not_give_it_back_is_named() {
     redis.command::<String>(&["XADD", &stream.key(3), "*", "a", "b"]).await;
     let id = stream.scale(2).await;
     let mut next = Member::new(&api, stream.group(), "next");
-    // Shard 2 is empty and gone from the target, shard 3 is not; both are still held.
+    // Shard 2 is drained and shard 3 is not. The member still owns both.
     stream
-        .wait_until("one is proven empty", &id, |row| {
+        .wait_until("shard 2 is drained", &id, |row| {
             row.retired_shards.iter().any(|shard| shard.shard_index == 2)
         })
         .await;
-    wait_until("shard 3 is to go to the other one", async || {
+    wait_until("shard 3 is reassigned", async || {
         slow.heartbeat().await;
         next.heartbeat().await;
         let row = &stream.migration(&id).await[0];
@@ -136,53 +133,52 @@ async fn who_holds_a_removed_shard_and_does_not_give_it_back_is_named() {
     let explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
     for text in [waited.stderr, migrations, explained] {
         for part in [
-            "shard 2 (orders:2) is empty, and \"slow\" has yet to give it back",
-            "shard 3 (orders:3), held by \"slow\", which has to give it back to be read by \"next\", drains",
+            "shard 2 (orders:2) is empty, but \"slow\" has not released it",
+            "shard 3 (orders:3), moving from \"slow\" to \"next\", is draining",
         ] {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
-        // "next" reads nothing yet, whoever is told of it.
+        // The next owner must not be reported as reading yet.
         assert!(!text.contains(", read by"), "{text}");
     }
 }
 
 #[tokio::test]
-async fn a_migration_that_nobody_carries_on_says_who_has_to_do_what() {
+async fn advises_on_group_without_consumers() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let stream = Stream::create(&daemon.api(), "orders", 2, &["idle"]).await;
     redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
     let cli = Cli::for_daemon(&daemon);
     let planned = cli.run(&["scale", "orders", "1", "--reason", "r", "--dry-run"]).await.expect_success();
-    let forecast = "it would not end by itself: nobody reads for consumer group \"idle\", which has 1 record left in shard 1";
+    let forecast = "would stall: consumer group \"idle\" has no consumers and 1 message left in shard 1";
     assert!(planned.stdout.contains(forecast), "{planned:?}");
     let deletion =
         cli.run(&["delete", "orders", "idle", "--reason", "r", "--dry-run"]).await.expect_success();
     for plan in [planned, deletion] {
-        assert!(plan.stdout.contains("XGROUP DESTROY"), "to delete it is not enough: {plan:?}");
+        assert!(plan.stdout.contains("XGROUP DESTROY"), "{plan:?}");
     }
     let id = stream.scale(1).await;
-    stream.wait_until("the proof was tried", &id, |row| !row.drain.is_empty()).await;
+    stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
     let waited = cli.run(&["scale", "orders", "1", "--reason", "r", "--wait", "--timeout", "0s"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
     for part in [
-        "it does not go on by itself",
-        "nobody reads for consumer group \"idle\": start a consumer, or take the change back:",
+        "it needs operator action",
+        "consumer group \"idle\" has no consumers: start one, or roll back:",
         &format!("  rsc rollback orders idle {id} --reason TEXT"),
-        "then remove it with XGROUP DESTROY from orders:1:",
+        "then run XGROUP DESTROY on orders:1:",
         "  rsc delete orders idle --force --reason TEXT",
     ] {
         assert!(waited.stderr.contains(part), "{part} is missing in {waited:?}");
     }
-    // With a consumer it does.
+    // Starting a consumer unblocks the migration.
     Member::new(&daemon.api(), stream.group(), "m").heartbeat().await;
     let waited = cli.run(&["scale", "orders", "1", "--reason", "r", "--wait", "--timeout", "0s"]).await;
-    assert!(waited.stderr.contains("it goes on as its consumers read what is left"), "{waited:?}");
+    assert!(waited.stderr.contains("it will complete once consumers have read the backlog"), "{waited:?}");
 }
 
-/// What stands still in one group stands in the way in all of them.
 #[tokio::test]
-async fn whoever_reads_hears_of_the_group_that_nobody_reads() {
+async fn reports_blocker_in_other_group() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let api = daemon.api();
@@ -191,7 +187,7 @@ async fn whoever_reads_hears_of_the_group_that_nobody_reads() {
     heartbeat_until_stable(&api, reads, &mut [Member::new(&api, reads, "m")]).await;
     redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
     let id = stream.scale(1).await;
-    stream.wait_until("the proof was tried", &id, |row| !row.drain.is_empty()).await;
+    stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
     let cli = Cli::for_daemon(&daemon);
     for arguments in [
         &["migrations", "orders", "reads"][..],
@@ -200,17 +196,17 @@ async fn whoever_reads_hears_of_the_group_that_nobody_reads() {
     ] {
         let shown = cli.run(arguments).await.expect_success().stdout;
         for part in [
-            "nobody reads for consumer group \"idle\": start a consumer, or take the change back:",
+            "consumer group \"idle\" has no consumers: start one, or roll back:",
             &format!("  rsc rollback orders idle {id} --reason TEXT"),
         ] {
             assert!(shown.contains(part), "{arguments:?}: {part} is missing in {shown}");
         }
-        assert!(!shown.contains("nobody reads for consumer group \"reads\""), "{shown}");
+        assert!(!shown.contains("consumer group \"reads\" has no consumers"), "{shown}");
     }
 }
 
 #[tokio::test]
-async fn what_is_on_its_way_back_is_not_to_be_taken_back() {
+async fn does_not_suggest_rollback_during_rollback() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let stream = Stream::create(&daemon.api(), "orders", 2, &["idle"]).await;
@@ -220,21 +216,21 @@ async fn what_is_on_its_way_back_is_not_to_be_taken_back() {
     let id = stream.migrations_of(stream.group()).await.active_resharding_id.unwrap();
     let dry_run = ["rollback", "orders", "idle", &id, "--reason", "r", "--dry-run"];
     let planned = cli.run(&dry_run).await.expect_success();
-    assert!(!planned.stdout.contains("would not end"), "{planned:?}");
+    assert!(!planned.stdout.contains("would stall"), "{planned:?}");
     redis.command::<String>(&["XADD", &stream.key(2), "*", "a", "b"]).await;
-    let forecast = "it would not end by itself: nobody reads for consumer group \"idle\", which has 1 record left in shard 2";
-    wait_until("the record has been seen", async || {
+    let forecast = "would stall: consumer group \"idle\" has no consumers and 1 message left in shard 2";
+    wait_until("the backlog is detected", async || {
         cli.run(&dry_run).await.expect_success().stdout.contains(forecast)
     })
     .await;
     stream.roll_back(&id).await;
-    stream.wait_until("the proof was tried", &id, |row| !row.drain.is_empty()).await;
+    stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
     for arguments in [&["migrations", "orders"][..], &["explain", "orders", "idle"]] {
         let shown = cli.run(arguments).await.expect_success().stdout;
-        assert!(shown.contains("nobody reads for consumer group \"idle\": start a consumer\n"), "{shown}");
+        assert!(shown.contains("consumer group \"idle\" has no consumers: start one\n"), "{shown}");
         assert!(!shown.contains("rsc rollback"), "{shown}");
     }
-    // Shard 2 is still read, and no new one.
+    // Shard 2 still exists, so it does not count as added.
     let planned = cli.run(&["scale", "orders", "4", "--reason", "r", "--dry-run", "--output", "json"]).await;
     assert_eq!(planned.code, 4, "{planned:?}");
     assert!(
@@ -245,22 +241,21 @@ async fn what_is_on_its_way_back_is_not_to_be_taken_back() {
     assert_eq!(planned.json()["shardsToDrain"], serde_json::json!([{"shardIndex": 1}, {"shardIndex": 2}]));
 }
 
-/// The time for which a shard drains does not begin anew when producers have stopped writing into it.
 #[tokio::test]
-async fn a_shard_that_producers_may_still_write_into_does_not_drain_yet() {
+async fn drain_starts_after_producer_caches_expire() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().set("producer", "publish-margin", "60s").start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["idle"]).await;
     redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
     let id = stream.scale(1).await;
-    stream.wait_until("the proof was tried", &id, |row| !row.drain.is_empty()).await;
+    stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
     assert_eq!(stream.migration(&id).await[0].drain[0].since, None);
     let shown = Cli::for_daemon(&daemon).run(&["migrations", "orders"]).await.expect_success().stdout;
-    assert!(shown.contains("shard 1 (orders:1), read by nobody, is to be drained: "), "{shown}");
+    assert!(shown.contains("shard 1 (orders:1), with no owner, is waiting to drain: "), "{shown}");
 }
 
 #[tokio::test]
-async fn who_waits_hears_of_a_rollback() {
+async fn wait_fails_on_rollback() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);
     let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;

@@ -1,25 +1,24 @@
-//! Consumers that send heartbeats and do not read, and what a coordinator says of a group that another one serves.
+//! Reports about stalled consumers and about groups served by another coordinator.
 
 use crate::support::{
     Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, monitoring_path, wait_until,
 };
 use serde_json::Value;
 
-/// Beats a member that never starts to read.
 async fn heartbeat_without_reading(lazy: &mut Member) {
     lazy.heartbeat().await;
     lazy.owned.clear();
 }
 
 #[tokio::test]
-async fn a_member_that_never_reads_what_it_was_granted_is_named_with_what_to_do_everywhere() {
+async fn reports_unconfirmed_grant() {
     let daemon = Daemon::memory().lease(8_000, 20_000).start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = Stream::create(&api, "orders", 4, &["g"]).await;
     let mut lazy = Member::new(&api, stream.group(), "lazy");
     let granted = "member \"lazy\" was granted shards 0-3 and has not reported yet that it reads, since 20";
     let mut explained = String::new();
-    wait_until("it does not just take its time", async || {
+    wait_until("the grant is overdue", async || {
         heartbeat_without_reading(&mut lazy).await;
         explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
         explained.contains("though it sends heartbeats")
@@ -48,14 +47,14 @@ async fn a_member_that_never_reads_what_it_was_granted_is_named_with_what_to_do_
         of_member.contains("- it was granted shards 0-3 and has not reported yet that it reads, since 20"),
         "{of_member}"
     );
-    // However many heartbeats it has sent.
+    // Heartbeats must not add history entries.
     let history = api.get(&format!("{}/history?limit=100", monitoring_path(stream.group()))).await.success();
     let entries = history["entries"].as_array().unwrap();
     assert!(entries.len() <= 5, "{history}");
 }
 
 #[tokio::test]
-async fn a_removed_shard_whose_reader_reads_nothing_is_said_to_stand_still() {
+async fn reports_stalled_drain() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(8_000, 20_000).short_routing_ttl().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
@@ -67,28 +66,25 @@ async fn a_removed_shard_whose_reader_reads_nothing_is_said_to_stand_still() {
     }
     stream.scale(2).await;
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"]).await;
-    assert!(!waited.stderr.contains("by itself"), "it takes a consumer: {waited:?}");
+    assert!(!waited.stderr.contains("in the background"), "{waited:?}");
     let mut explained = String::new();
-    wait_until("it has stood still for long", async || {
+    wait_until("the stall is detected", async || {
         members[0].heartbeat().await;
         explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
-        explained.contains("nothing has moved since")
+        explained.contains("no progress since")
     })
     .await;
     members[0].heartbeat().await;
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"]).await;
-    assert!(
-        waited.stderr.contains("nothing has moved for long: look at who has to read what is left"),
-        "{waited:?}"
-    );
+    assert!(waited.stderr.contains("draining has stalled: check the consumers"), "{waited:?}");
     members[0].heartbeat().await;
     let migrations = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
     for text in [&explained, &waited.stderr, &migrations] {
         for part in [
-            "\"w1\" has to read shards 2-3 (orders:2 to orders:3) for consumer group \"g\", and nothing has moved there since 20",
-            "look at that consumer first. It may have a long record in hand",
-            "  shards 2-3 (orders:2 to orders:3), read by \"w1\", drain since 20",
-            " has 2 undelivered and 0 pending records (UNDELIVERED); nothing has moved since 20",
+            "\"w1\" of consumer group \"g\" has made no progress on shards 2-3 (orders:2 to orders:3) since 20",
+            "Check the consumer first: evicting it during a slow message",
+            "  shards 2-3 (orders:2 to orders:3), read by \"w1\", are draining since 20",
+            " has 2 undelivered and 0 pending messages (UNDELIVERED); no progress since 20",
             "  rsc evict orders g w1 --reason TEXT",
         ] {
             assert!(text.contains(part), "{part} is missing in {text}");
@@ -99,21 +95,21 @@ async fn a_removed_shard_whose_reader_reads_nothing_is_said_to_stand_still() {
     let reported = api.get(&path).await.success()["migrations"][0].clone();
     assert_eq!(reported["waitsFor"], "shards 2-3 are not proven empty", "{reported}");
     let since = |shard: usize| reported["drain"][shard]["waitsFor"][0]["stillSince"].as_str().unwrap();
-    assert_eq!(since(0), since(1), "one reader, one last movement: {reported}");
-    // It reads after all. It works on one shard after the other: who moves in one of them is not stuck in the other.
+    assert_eq!(since(0), since(1), "progress is tracked per reader: {reported}");
+    // A consumer may read shards sequentially, so progress on one clears the stall on both.
     let read = ["XREADGROUP", "GROUP", "g", "w1", "STREAMS", &stream.key(3), ">"];
     redis.command::<redis::Value>(&read).await;
-    wait_until("it moves", async || {
+    wait_until("the stall clears", async || {
         members[0].heartbeat().await;
         let shown = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
-        !shown.contains("nothing has moved") && !shown.contains("rsc evict")
+        !shown.contains("no progress") && !shown.contains("rsc evict")
     })
     .await;
 }
 
-/// An instance that nobody talks to knows the leases, and not whether the other one is in service.
+/// A standby knows the leases, but not whether the active instance is in a grace period.
 #[tokio::test]
-async fn whoever_watches_another_coordinator_serve_a_group_announces_no_end_that_does_not_hold() {
+async fn standby_reports_accurate_expiry_time() {
     const LEASE_MS: i64 = 6_000;
     let redis = RedisServer::start();
     let start = || Daemon::redis(&redis).lease(6_000, 60_000).start();
@@ -127,7 +123,7 @@ async fn whoever_watches_another_coordinator_serve_a_group_announces_no_end_that
     let [mut a, b] = members;
     drop(b);
     let mut seen = Value::Null;
-    wait_until("one is silent, and the other one at work", async || {
+    wait_until("the standby reports b as silent", async || {
         a.heartbeat().await;
         seen = assignments().await;
         seen["reasons"][0]["reason"] == "SILENT" && seen["servedElsewhere"] == true
@@ -140,9 +136,9 @@ async fn whoever_watches_another_coordinator_serve_a_group_announces_no_end_that
     let message = seen["reasons"][0]["message"].as_str().unwrap();
     assert!(message.contains("another coordinator serves the group"), "{message}");
 
-    // Both fall silent, for who served them is gone: the other one takes over, no earlier than it says.
+    // The standby takes over and must not expire the member earlier than it announced.
     active.kill();
-    wait_until("it tells of a, too", async || {
+    wait_until("the standby reports a as silent", async || {
         seen = assignments().await;
         seen["reasons"]
             .as_array()
@@ -158,13 +154,13 @@ async fn whoever_watches_another_coordinator_serve_a_group_announces_no_end_that
         "{reported}"
     );
     let mut terminated_at = Value::Null;
-    wait_until("a is gone", async || {
+    wait_until("a expires", async || {
         let members = standby.api().get(&format!("{}/members", monitoring_path(&group))).await.success();
         terminated_at = members["members"][0]["terminatedAt"].clone();
         !terminated_at.is_null()
     })
     .await;
     let (announced, terminated_at) = (instant(&reported["until"]), instant(&terminated_at));
-    // Announced times are rounded up by less than that.
-    assert!(terminated_at.since(announced) > -200, "{terminated_at}, and announced was {announced}");
+    // Allow for rounding of the announced time.
+    assert!(terminated_at.since(announced) > -200, "expired at {terminated_at}, announced {announced}");
 }

@@ -1,4 +1,4 @@
-//! The operators' commands on a terminal: width, colours, questions, passwords.
+//! Terminal behaviour of the admin commands: width, colours and prompts.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,7 +17,7 @@ use crate::support::{
     ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, heartbeat_until_stable,
 };
 
-/// A command on a terminal of its own.
+/// A command running on a pseudo-terminal.
 struct PtyCommand {
     master: File,
     chunks: Receiver<Vec<u8>>,
@@ -34,7 +34,7 @@ impl PtyCommand {
         let name = ptsname(&master, Vec::new()).unwrap();
         let name = std::path::Path::new(std::ffi::OsStr::from_bytes(name.as_bytes()));
         let open = || File::options().read(true).write(true).open(name).unwrap();
-        // A session of its own: passwords are asked for on the terminal that rules the process.
+        // Password prompts use the controlling terminal, which requires a new session.
         let mut command = cli.command(&["setsid", "--ctty", "--wait", env!("CARGO_BIN_EXE_rsc")], arguments);
         let child = command.stdin(open()).stdout(open()).stderr(open()).spawn().unwrap();
         drop(command);
@@ -43,7 +43,7 @@ impl PtyCommand {
         let (sender, chunks) = channel();
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
-            // At its end the other side is closed, which is an error of its own.
+            // The read fails once the child closes the terminal.
             while let Ok(read) = reader.read(&mut buffer) {
                 if read == 0 || sender.send(buffer[..read].to_vec()).is_err() {
                     break;
@@ -68,7 +68,7 @@ impl PtyCommand {
         self.master.write_all(text.as_bytes()).unwrap();
     }
 
-    /// What it has shown, and how it ended.
+    /// Waits for the command to exit and returns its output and status.
     fn end(mut self) -> (String, ExitStatus) {
         while let Ok(chunk) = self.chunks.recv_timeout(DEADLINE) {
             self.shown.push_str(&String::from_utf8_lossy(&chunk));
@@ -77,7 +77,7 @@ impl PtyCommand {
     }
 }
 
-/// What a terminal shows, without colours.
+/// Strips colour codes.
 fn plain(shown: &str) -> String {
     let parts = shown.split('\u{1b}').enumerate().map(|(at, part)| match at {
         0 => part,
@@ -87,7 +87,7 @@ fn plain(shown: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_has_colours_unless_they_are_not_wanted_and_names_stay_whole_where_they_fit() {
+async fn colours_tables_unless_no_color_is_set() {
     let daemon = Daemon::memory().long_lease().start();
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 4, &["g"]).await.group().clone();
@@ -106,7 +106,7 @@ async fn a_table_has_colours_unless_they_are_not_wanted_and_names_stay_whole_whe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_member_id_is_shortened_and_not_broken_in_two() {
+async fn abbreviates_long_member_id() {
     let daemon = Daemon::memory().long_lease().start();
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 4, &["g"]).await.group().clone();
@@ -122,7 +122,7 @@ async fn a_long_member_id_is_shortened_and_not_broken_in_two() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_shown_fits_a_narrow_terminal_and_no_word_of_it_is_broken() {
+async fn fits_narrow_terminal_without_splitting_words() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -132,12 +132,12 @@ async fn what_is_shown_fits_a_narrow_terminal_and_no_word_of_it_is_broken() {
         [Member::new(&api, &group, "checkout-eu-1"), Member::new(&api, &group, "checkout-us-1")];
     heartbeat_until_stable(&api, &group, &mut members).await;
     let id = stream.scale(9).await;
-    // Somebody waits for shards that are not given back.
+    // Start a handoff that never completes.
     Member::new(&api, &group, "checkout-us-2").heartbeat().await;
     let cli = Cli::for_daemon(&daemon);
     let words = |text: &str| -> BTreeSet<String> {
         let words = text.split([' ', '\n', '\r']).flat_map(|word| word.split_inclusive(','));
-        // Some numbers move on.
+        // Numbers change between runs.
         words.filter(|word| !word.starts_with(|it: char| it.is_ascii_digit())).map(str::to_owned).collect()
     };
     for arguments in [
@@ -156,31 +156,30 @@ async fn what_is_shown_fits_a_narrow_terminal_and_no_word_of_it_is_broken() {
             let (shown, status) = PtyCommand::run(&cli, arguments, columns).end();
             assert!(status.success(), "{shown}");
             let shown = plain(&shown);
-            // A line that begins with an id may stick out below a table.
+            // A note that starts with the migration id may exceed the width.
             let lines = shown.lines().filter(|line| !line.trim_start().starts_with(&id));
-            // Spaces count: what they push over the edge begins a line of its own.
+            // Trailing spaces count, because they would wrap too.
             let widest = lines.map(|line| line.chars().count()).max().unwrap();
             assert!(widest <= usize::from(columns), "{widest} of {columns}:\n{shown}");
             let (table, left_out) = shown.split_once("(too narrow for").unwrap_or((&shown, ""));
-            // The id of a migration is wider than what is left for what happened.
+            // The migration id does not fit in the EVENTS column and may be split.
             let is_whole = |word: &String| whole.contains(word) || id.contains(word.trim_end_matches(':'));
             let broken: Vec<_> = words(table).into_iter().filter(|word| !is_whole(word)).collect();
             assert!(broken.is_empty(), "{broken:?} in {columns}:\n{shown}\nof\n{piped}");
             let is_time = |word: &&str| word.starts_with("20") && word.contains('T') || word.ends_with('Z');
             let mut times = shown.split_whitespace().filter(is_time);
             assert!(times.all(|time| time.len() >= "2026-12-01T02:42:50.859Z".len()), "{shown}");
-            // What the next command has to be given.
+            // The full id is needed for `rsc rollback`.
             if arguments[0] == "migrations" {
                 assert!(shown.contains(&id), "{shown}");
-                assert!(left_out.contains("ASKED AT"), "{shown}");
+                assert!(left_out.contains("STARTED"), "{shown}");
             }
         }
     }
 }
 
-/// With names as orchestrators give them there is no room for everything.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_matters_while_a_drain_hangs_is_there_before_what_repeats_a_name() {
+async fn keeps_drain_columns_by_abbreviating_names() {
     let daemon = Daemon::memory().long_lease().start();
     let api = daemon.api();
     let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
@@ -192,31 +191,31 @@ async fn what_matters_while_a_drain_hangs_is_there_before_what_repeats_a_name() 
     members[0].heartbeat().await;
     let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["assignments", "orders", "g"], 120).end();
     let shown = plain(&shown);
-    assert!(shown.contains("DRAINING") && shown.contains("(too narrow for whole names)"), "{shown}");
+    assert!(shown.contains("DRAINING") && shown.contains("(too narrow for full names)"), "{shown}");
     let head = shown.lines().find(|line| line.starts_with("SHARD")).unwrap();
     assert!(["WAITS FOR", "IN FLIGHT", "TIME LEFT"].iter().all(|name| head.contains(name)), "{shown}");
     assert!(shown.lines().all(|line| line.chars().count() <= 120), "{shown}");
-    // Where names leave no room at all they lose their middle, alike in both columns.
+    // Both name columns use the same abbreviation.
     let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["assignments", "orders", "g"], 80).end();
     let shown = plain(&shown);
     assert!(shown.lines().all(|line| line.chars().count() <= 80), "{shown}");
-    assert!(shown.contains("(too narrow for whole names)"), "{shown}");
+    assert!(shown.contains("(too narrow for full names)"), "{shown}");
     let head = shown.lines().find(|line| line.starts_with("SHARD")).unwrap();
     assert!(["WAITS FOR", "IN FLIGHT", "TIME LEFT"].iter().all(|name| head.contains(name)), "{shown}");
     let row = shown.lines().find(|line| line.contains("DRAINING")).unwrap();
     let columns: Vec<&str> = row.split_whitespace().collect();
     assert!(columns[1].contains('…') && columns[1].ends_with("-p4tzw"), "the target: {shown}");
     assert!(columns[2].contains('…') && columns[2].ends_with("-xk2lq"), "the holder: {shown}");
-    // Whole they are in the table of members.
+    // The members table has enough space for the full names.
     let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["members", "orders", "g"], 80).end();
     let shown = plain(&shown);
     assert!(names.iter().all(|name| shown.contains(name)), "{shown}");
     assert!(shown.lines().all(|line| line.chars().count() <= 80), "{shown}");
 }
 
-/// Nothing but their middle tells the members apart, and a stream, a group and a member have names as long as a line.
+/// The names are nearly a line long, and the member ids differ only in the middle.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_table_fits_whatever_names_are_like() {
+async fn fits_tables_with_very_long_names() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
@@ -238,7 +237,7 @@ async fn every_table_fits_whatever_names_are_like() {
         (&["members", stream, group], &["STATE", "LEASE LEFT"]),
         (&["assignments", stream, group], &["HOLDER", "WAITS FOR", "IN FLIGHT", "TIME LEFT"]),
         (&["migrations", stream], &["STATE", "DRAINING"]),
-        (&["history", stream, group], &["WHAT HAPPENED"]),
+        (&["history", stream, group], &["EVENTS"]),
     ] {
         let (shown, _) = PtyCommand::run(&cli, arguments, 80).end();
         let shown = plain(&shown);
@@ -256,7 +255,7 @@ async fn every_table_fits_whatever_names_are_like() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_progress_bar_says_in_full_what_it_waits_for() {
+async fn progress_bar_shows_full_status() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 3, &["billing"]).await;
@@ -264,7 +263,7 @@ async fn a_progress_bar_says_in_full_what_it_waits_for() {
     let cli = Cli::for_daemon(&daemon);
     let arguments = ["scale", "orders", "2", "--reason", "r", "--yes", "--wait"];
     let mut waiting = PtyCommand::run(&cli, &arguments, 80);
-    // The end of the longest sentence.
+    // This is the end of the longest status line.
     waiting.wait_for("(UNDELIVERED)");
     for part in ["0/1 shards drained", "\"billing\"", "1 undelivered"] {
         assert!(waiting.shown.contains(part), "{part}: {}", waiting.shown);
@@ -275,7 +274,7 @@ async fn a_progress_bar_says_in_full_what_it_waits_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_does_not_confirm_changes_nothing() {
+async fn declined_confirmation_changes_nothing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
@@ -285,26 +284,26 @@ async fn whoever_does_not_confirm_changes_nothing() {
     let cli = Cli::for_daemon(&daemon);
     let before = redis.dump_all().await;
     for (arguments, expected) in [
-        (vec!["evict", "orders", "g", "m1", "--reason", "r"], "shards 0-3 would be held until"),
+        (vec!["evict", "orders", "g", "m1", "--reason", "r"], "shards 0-3 would be on hold for"),
         (vec!["delete", "orders", "g", "--reason", "r", "--force"], "would be deleted"),
-        // The member may be gone a moment later.
-        (vec!["delete", "orders", "g", "--reason", "r"], "it would be refused: GROUP_HAS_ACTIVE_MEMBERS"),
+        // Prompt despite the conflict, because the member might leave in the meantime.
+        (vec!["delete", "orders", "g", "--reason", "r"], "would be rejected: GROUP_HAS_ACTIVE_MEMBERS"),
         (vec!["scale", "orders", "2", "--reason", "r"], "2-3 are drained and removed"),
     ] {
         let mut prompt = PtyCommand::run(&cli, &arguments, 200);
-        prompt.wait_for("do it? [y/N]");
+        prompt.wait_for("continue? [y/N]");
         prompt.type_in("n\n");
         let (shown, status) = prompt.end();
         assert_eq!(status.code(), Some(1), "{shown}");
         assert!(shown.contains(expected) && shown.contains("nothing was changed"), "{shown}");
     }
     assert_eq!(redis.dump_all().await, before);
-    // What takes nothing away is not asked about, and --yes says it all.
+    // Scaling out needs no confirmation, and --yes skips it.
     let (shown, status) =
         PtyCommand::run(&cli, &["scale", "orders", "5", "--reason", "r", "--wait"], 200).end();
     assert!(status.success() && !shown.contains("[y/N]"), "{shown}");
     let mut prompt = PtyCommand::run(&cli, &["evict", "orders", "g", "m1", "--reason", "r"], 200);
-    prompt.wait_for("do it? [y/N]");
+    prompt.wait_for("continue? [y/N]");
     prompt.type_in("y\n");
     let (shown, status) = prompt.end();
     assert!(status.success() && shown.contains("is FENCED"), "{shown}");
@@ -313,9 +312,9 @@ async fn whoever_does_not_confirm_changes_nothing() {
     assert!(status.success() && !shown.contains("[y/N]"), "{shown}");
 }
 
-/// The running migration may be over a moment later.
+/// The running migration might complete before the request is sent.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_would_be_refused_now_is_asked_about() {
+async fn scale_prompts_despite_predicted_conflict() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 3, &["g"]).await;
@@ -324,28 +323,28 @@ async fn what_would_be_refused_now_is_asked_about() {
     let cli = Cli::for_daemon(&daemon);
     for count in ["1", "4"] {
         let mut prompt = PtyCommand::run(&cli, &["scale", "orders", count, "--reason", "r"], 400);
-        prompt.wait_for("do it? [y/N]");
+        prompt.wait_for("continue? [y/N]");
         prompt.type_in("n\n");
         let (shown, status) = prompt.end();
         assert_eq!(status.code(), Some(1), "{shown}");
-        assert!(shown.contains("it would be refused: ") && shown.contains("is running"), "{shown}");
+        assert!(shown.contains("would be rejected: ") && shown.contains("is running"), "{shown}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_password_is_not_shown() {
+async fn does_not_echo_password() {
     let users = "[security]\nusers = [{ username = 'ops', password = 'pw-ops', roles = ['WRITE'] }]\n";
     let daemon = Daemon::memory().secure(users).start();
     let cli = Cli::for_daemon(&daemon);
     let mut login = PtyCommand::run(&cli, &["login"], 200);
     login.wait_for("user: ");
     login.type_in("ops\n");
-    login.wait_for("password of ops: ");
+    login.wait_for("password for ops: ");
     login.type_in("pw-ops\n");
     let (shown, status) = login.end();
     assert!(status.success() && shown.contains("logged in") && !shown.contains("pw-ops"), "{shown}");
     let mut groups = PtyCommand::run(&cli, &["groups", "--user", "ops"], 200);
-    groups.wait_for("password of ops: ");
+    groups.wait_for("password for ops: ");
     groups.type_in("pw-ops\n");
     let (shown, status) = groups.end();
     assert!(status.success() && !shown.contains("pw-ops"), "{shown}");

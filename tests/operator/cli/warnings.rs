@@ -1,19 +1,19 @@
-//! Consumers that do not do as they are told, until their processes end (ADR 0030).
+//! Warnings about consumers that violate the protocol (ADR 0030).
 
 use crate::support::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 
-/// One heartbeat of a consumer that reads all shards, whatever it is told.
+/// Sends a heartbeat that claims all shards, regardless of the assignment.
 async fn report_all_shards(member: &mut Member) {
     member.owned = (0..6).collect();
     member.draining.clear();
     let mut request = member.request();
-    // Else it would tell of a state that is no longer there.
+    // A stale token would be treated as evidence of metadata loss.
     request.metadata_token = None;
     member.send(&request).await;
 }
 
 #[tokio::test]
-async fn who_comes_back_after_each_fence_is_named_with_all_that_it_reads_and_what_helps() {
+async fn warns_about_repeatedly_fenced_member() {
     let daemon = Daemon::memory().lease(8_000, 20_000).start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = Stream::create(&api, "orders", 6, &["g"]).await;
@@ -35,7 +35,7 @@ async fn who_comes_back_after_each_fence_is_named_with_all_that_it_reads_and_wha
         "If it stops, ",
     ];
     let mut output = Vec::new();
-    wait_until("everything is said", async || {
+    wait_until("the warning is reported", async || {
         report_all_shards(&mut stubborn).await;
         good.heartbeat().await;
         output.clear();
@@ -52,14 +52,14 @@ async fn who_comes_back_after_each_fence_is_named_with_all_that_it_reads_and_wha
     report_all_shards(&mut stubborn).await;
     let plan = cli.run(&["evict", "orders", "g", "reader1", "--reason", "hangs", "--dry-run"]).await;
     let plan = plan.expect_success().stdout;
-    assert!(plan.contains("is FENCED already") && plan.contains(&instance), "{plan}");
+    assert!(plan.contains("would have no lasting effect") && plan.contains(&instance), "{plan}");
 
-    // Its process has ended.
+    // The misbehaving consumer stops sending heartbeats.
     wait_until_warning_clears(&cli, &mut good).await;
 }
 
 async fn wait_until_warning_clears(cli: &Cli, survivor: &mut Member) {
-    wait_until("nobody is blamed", async || {
+    wait_until("the warning clears", async || {
         survivor.heartbeat().await;
         let output = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
         output == "orders/g is stable: 1 member reads 6 shards\n"
@@ -68,7 +68,7 @@ async fn wait_until_warning_clears(cli: &Cli, survivor: &mut Member) {
 }
 
 #[tokio::test]
-async fn who_keeps_its_epoch_and_reads_on_is_told_of_by_every_command_at_every_coordinator() {
+async fn all_commands_warn_about_zombie() {
     let redis = RedisServer::start();
     let [serving, other] = [(); 2].map(|()| Daemon::redis(&redis).lease(4_000, 20_000).start());
     let (api, cli) = (serving.api(), Cli::for_daemon(&other));
@@ -78,7 +78,7 @@ async fn who_keeps_its_epoch_and_reads_on_is_told_of_by_every_command_at_every_c
     let ([mut zombie], mut good) = (members, Member::new(&api, stream.group(), "good"));
     let evicted =
         cli.run(&["evict", "orders", "g", "deaf", "--reason", "hangs"]).await.expect_success().stdout;
-    assert!(evicted.contains("can end a hold at once"), "{evicted}");
+    assert!(evicted.contains("may end the hold early"), "{evicted}");
     let two = "shards 0-5 are granted to \"good\": two may be reading there";
     for (command, part) in [
         ("explain orders g", "is stable, but needs a person"),
@@ -103,12 +103,12 @@ async fn who_keeps_its_epoch_and_reads_on_is_told_of_by_every_command_at_every_c
 }
 
 #[tokio::test]
-async fn two_processes_with_one_id_are_named_as_the_reason() {
+async fn warns_about_duplicate_member_id() {
     let daemon = Daemon::memory().lease(4_000, 20_000).start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = Stream::create(&api, "orders", 6, &["g"]).await;
     let [mut one, mut other] = [(); 2].map(|()| Member::without_instance_id(&api, stream.group(), "twin"));
-    wait_until("it is said", async || {
+    wait_until("the warning is reported", async || {
         one.heartbeat().await;
         other.heartbeat().await;
         let output = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
@@ -119,7 +119,7 @@ async fn two_processes_with_one_id_are_named_as_the_reason() {
 }
 
 #[tokio::test]
-async fn who_takes_all_shards_away_is_warned_also_where_nobody_is_asked() {
+async fn warns_when_scaling_to_zero() {
     let daemon = Daemon::memory().start();
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let output = Cli::for_daemon(&daemon)
@@ -127,11 +127,11 @@ async fn who_takes_all_shards_away_is_warned_also_where_nobody_is_asked() {
         .await
         .expect_success()
         .stderr;
-    assert!(output.contains("publishing fails from now on"), "{output}");
+    assert!(output.contains("publishing will fail"), "{output}");
 }
 
 #[tokio::test]
-async fn neither_a_hold_that_is_renewed_nor_a_migration_behind_it_is_promised_an_end() {
+async fn renewed_hold_has_no_deadline() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(15_000, 60_000).short_routing_ttl().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
@@ -142,12 +142,13 @@ async fn neither_a_hold_that_is_renewed_nor_a_migration_behind_it_is_promised_an
     let [mut bad, mut good] = ["bad", "good"].map(|id| Member::without_instance_id(&api, stream.group(), id));
     bad.heartbeat().await;
     cli.run(&["evict", "orders", "g", "bad", "--reason", "hangs"]).await.expect_success();
-    wait_until("waiting says who is in the way", async || {
+    wait_until("--wait names the blocking member", async || {
         good.heartbeat().await;
         report_all_shards(&mut bad).await;
         let output =
             cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "100ms"]).await.stderr;
-        output.contains("it may not go on by itself") && output.contains("member \"bad\" was fenced")
+        output.contains("a misbehaving consumer may be blocking it")
+            && output.contains("member \"bad\" was fenced")
     })
     .await;
     let output = cli.run(&["migrations", "orders"]).await.expect_success().stdout;

@@ -1,4 +1,4 @@
-//! `rsc watch`: events as lines, and that a cut loses nothing.
+//! `rsc watch`: output formats and resuming after a disconnect.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, channel};
 use crate::support::{ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, wait_until};
 use serde_json::Value;
 
-/// Lines of a command that runs.
+/// A running `rsc watch` and its output lines.
 struct Watcher {
     lines: Receiver<String>,
     stderr: Receiver<String>,
@@ -31,7 +31,7 @@ fn watch(cli: &Cli, arguments: &[&str]) -> Watcher {
 
 impl Watcher {
     fn next(&self) -> String {
-        self.lines.recv_timeout(DEADLINE).expect("an event comes")
+        self.lines.recv_timeout(DEADLINE).expect("timed out waiting for an event")
     }
 
     fn id(&self) -> String {
@@ -41,7 +41,7 @@ impl Watcher {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_are_lines_for_people_and_programs() {
+async fn prints_events_as_text_and_json() {
     let daemon = Daemon::memory().long_lease().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
@@ -60,25 +60,27 @@ async fn events_are_lines_for_people_and_programs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_does_not_exist_is_told_and_waited_for() {
+async fn waits_for_missing_group() {
     let daemon = Daemon::memory().long_lease().start();
     let cli = Cli::for_daemon(&daemon);
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     for (arguments, expected) in [
-        (&["ordres"][..], "no group exists on stream ordres: it is waited for"),
-        (&["orders", "billin"], "group orders/billin does not exist: it is waited for"),
+        (&["ordres"][..], "no group exists on stream ordres; waiting"),
+        (&["orders", "billin"], "group orders/billin does not exist; waiting"),
     ] {
-        let line = watch(&cli, arguments).stderr.recv_timeout(DEADLINE).expect("it is said");
+        let line = watch(&cli, arguments).stderr.recv_timeout(DEADLINE).expect("expected a notice");
         assert!(line.contains(expected), "{line}");
     }
     let watcher = watch(&cli, &["later"]);
-    watcher.stderr.recv_timeout(DEADLINE).expect("it is said");
+    watcher.stderr.recv_timeout(DEADLINE).expect("expected a notice");
     Stream::create(&daemon.api(), "later", 2, &["g"]).await;
     assert!(watcher.next().contains("later/g EMPTY"));
 }
 
-/// Two coordinators on one Redis. Somebody listens at the second one all the time: what has happened there is told to nobody again who
-/// does not ask for it.
+/// Two coordinators sharing one Redis.
+///
+/// `reference` stays subscribed to the second, so that past events reach a new subscriber only if
+/// it asks to resume.
 struct TwoCoordinators {
     one: Daemon,
     two: Daemon,
@@ -94,14 +96,15 @@ impl TwoCoordinators {
         let watcher = watch(&Cli::for_urls(&[&one.url(), &two.url()]), &["--output", "json"]);
         for daemon in [&one, &two] {
             let api = daemon.api();
-            wait_until("it is listened", async || api.metric("rsc_sse_clients").await == 1.0).await;
+            wait_until("the watcher is subscribed", async || api.metric("rsc_sse_clients").await == 1.0)
+                .await;
         }
         TwoCoordinators { one, two, reference, watcher }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_cut_it_goes_on_at_the_next_coordinator_and_misses_nothing() {
+async fn resumes_at_next_coordinator_without_gaps() {
     let redis = RedisServer::start();
     let mut both = TwoCoordinators::start(&redis).await;
     let api = both.two.api();
@@ -120,17 +123,16 @@ async fn after_a_cut_it_goes_on_at_the_next_coordinator_and_misses_nothing() {
     assert_eq!(received, expected);
     let stderr: Vec<String> = (0..2).map(|_| both.watcher.stderr.recv_timeout(DEADLINE).unwrap()).collect();
     assert!(stderr[0].contains(&both.one.url()), "{stderr:?}");
-    assert_eq!(stderr[1], format!("goes on at {}", both.two.url()));
-    // And on.
+    assert_eq!(stderr[1], format!("resumed at {}", both.two.url()));
+    // New events still arrive.
     Member::new(&api, &group, "m4").heartbeat().await;
     assert_eq!(both.watcher.id(), both.reference.id());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_happens_between_the_beginning_and_a_cut_is_not_lost() {
+async fn resumes_after_disconnect_before_first_event() {
     let redis = RedisServer::start();
     let mut both = TwoCoordinators::start(&redis).await;
-    // Nothing was heard yet.
     both.one.pause();
     Stream::create(&both.two.api(), "orders", 2, &["g"]).await;
     let created = both.reference.id();

@@ -1,5 +1,4 @@
-//! `rsc backup` and `rsc restore` when something is in the way: a backup that was killed, a history that is none, an index that
-//! cannot be written; and numbers that no float holds.
+//! Partial failures and counter limits in `rsc backup` and `rsc restore`.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -9,7 +8,7 @@ use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};
 use serde_json::Value;
 
-/// A Redis with one group that nobody changes.
+/// Starts Redis with one group and no running coordinator.
 async fn fixture() -> (RedisServer, GroupKey) {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).long_lease().start();
@@ -28,11 +27,11 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_a_killed_backup_leaves_is_removed_by_the_next_one() {
+async fn removes_temporary_file_of_killed_backup() {
     let (redis, _) = fixture().await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("groups.jsonl");
-    // So many keys take the gentle scan a while.
+    // Enough keys to keep the throttled scan running.
     let many = |command: &str| format!("for number = 1, 200000 do redis.call({command}) end");
     redis.command::<redis::Value>(&["EVAL", &many("'SET', 'key:' .. number, ''"), "0"]).await;
     let mut killed = Command::new(env!("CARGO_BIN_EXE_rsc"))
@@ -40,7 +39,7 @@ async fn what_a_killed_backup_leaves_is_removed_by_the_next_one() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("it has begun", async || !names(directory.path()).is_empty()).await;
+    wait_until("the backup has started", async || !names(directory.path()).is_empty()).await;
     killed.kill().unwrap();
     killed.wait().unwrap();
     redis.command::<redis::Value>(&["EVAL", &many("'DEL', 'key:' .. number"), "0"]).await;
@@ -51,21 +50,21 @@ async fn what_a_killed_backup_leaves_is_removed_by_the_next_one() {
 }
 
 #[tokio::test]
-async fn a_history_of_another_type_is_told_and_the_rest_is_saved() {
+async fn backs_up_group_whose_history_has_wrong_type() {
     let (redis, group) = fixture().await;
     let key = Keys::default().history(&group);
     redis.command::<redis::Value>(&["DEL", &key]).await;
     redis.command::<redis::Value>(&["SET", &key, "x"]).await;
     let run = Tool::on(&redis).run(&["backup", "-", "--history"]).await;
     assert_eq!(run.code, 1, "{run:?}");
-    assert!(run.stderr.contains(&key) && run.stderr.contains("saved without one"), "{run:?}");
+    assert!(run.stderr.contains(&key) && run.stderr.contains("saved without its history"), "{run:?}");
     let lines: Vec<Value> = run.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!((lines.len(), &lines[1]["streamPrefix"]), (3, &"orders".into()), "{run:?}");
     Tool::on(&redis).run(&["backup", "-"]).await.expect_success();
 }
 
 #[tokio::test]
-async fn a_restored_record_that_the_index_does_not_name_is_told_as_that() {
+async fn restore_reports_index_failure() {
     let (redis, group) = fixture().await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("b");
@@ -89,10 +88,9 @@ async fn a_restored_record_that_the_index_does_not_name_is_told_as_that() {
     );
 }
 
-/// Counters end at 2^53, where floats lose digits: what is beyond was written by nobody, and is not put back; what is at the end
-/// could not be written once more.
+/// Counters are limited to 2^53. A restore increments the live revision, so it must be below that.
 #[tokio::test]
-async fn a_live_revision_beyond_what_counters_reach_is_never_restored_and_can_be_replaced() {
+async fn restore_enforces_live_revision_limit() {
     const END: u64 = 1 << 53;
     let (redis, group) = fixture().await;
     let key = Keys::default().metadata(&group);
@@ -112,7 +110,7 @@ async fn a_live_revision_beyond_what_counters_reach_is_never_restored_and_can_be
     let run = tool.run(&["backup", &file("beyond")]).await;
     assert!(run.code == 1 && run.stderr.contains("liveRevision"), "{run:?}");
 
-    // Over a record that nobody can read only by force; then each digit is as it was, and one more.
+    // Overwriting corrupt metadata requires --force. The counter keeps its full precision.
     let run = tool.run(&["restore", &file("good")]).await;
     assert!(run.code == 1 && run.stdout.starts_with("refused"), "{run:?}");
     assert_eq!(stored().await, END + 1);
@@ -126,10 +124,10 @@ async fn a_live_revision_beyond_what_counters_reach_is_never_restored_and_can_be
     }
     tool.run(&["restore", &file("good")]).await.expect_success();
     assert_eq!(stored().await, END - 1);
-    // A coordinator reads it, and goes on.
+    // A coordinator can serve the restored group.
     let daemon = Daemon::redis(&redis).fast().start();
     let mut member = Member::new(&daemon.api(), &group, "m");
     assert_eq!(member.heartbeat().await.status, Status::Ok);
-    // Time may have made it write once more by now.
+    // Background maintenance may have written again.
     assert!(stored().await >= END);
 }

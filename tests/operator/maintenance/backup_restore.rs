@@ -1,5 +1,5 @@
-//! `rsc backup` and `rsc restore` without anybody at work: what is in the file, what is put back, what is refused
-//! (protocol 3 and 12). With coordinators and members at work: `scenario_restore.rs`.
+//! `rsc backup` and `rsc restore` with no coordinator running. The scenario tests cover live
+//! restores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,8 +14,7 @@ use rsc_protocol::keys::Keys;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// A Redis with the groups `orders:a` (two members), `orders:b` and the deleted `gone:gone`, which nobody changes; and
-/// a place for files.
+/// Redis with the groups `orders:a` (two members), `orders:b` and the deleted `gone:gone`.
 struct Fixture {
     redis: RedisServer,
     directory: TempDir,
@@ -39,7 +38,7 @@ impl Fixture {
         let deleted_group = api.create_stream("gone", 1).await;
         let body = json!({"requestedBy": "test", "reason": "test"});
         api.delete(&group_path(&deleted_group), &body).await.success();
-        // Killed in a section it would leave a mutex behind, for longer than anybody here waits.
+        // Shut down gracefully: a killed coordinator could leave a mutex behind.
         daemon.terminate();
         daemon.wait_for_exit();
         Fixture { redis, directory: tempfile::tempdir().unwrap(), a, b, deleted_group }
@@ -65,13 +64,12 @@ impl Fixture {
         self.hash(&Keys::default().metadata(group)).await
     }
 
-    /// `rsc backup` into the file of that name.
     async fn backup(&self, name: &str, more: &[&str]) -> CommandOutput {
         let file = self.file(name);
         self.tool().run(&[&["backup", file.to_str().unwrap()], more].concat()).await
     }
 
-    /// `rsc restore` of the file of that name: for each group the outcome.
+    /// Runs `rsc restore` and returns the outcome for each group.
     async fn restore(&self, name: &str, more: &[&str]) -> (CommandOutput, BTreeMap<String, String>) {
         let file = self.file(name);
         let arguments = [&["restore", file.to_str().unwrap(), "--output", "json"], more].concat();
@@ -84,7 +82,6 @@ impl Fixture {
         (run, outcomes)
     }
 
-    /// The lines of a file.
     fn lines(&self, name: &str) -> Vec<Value> {
         let text = std::fs::read_to_string(self.file(name)).unwrap();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -114,10 +111,10 @@ fn json_of(hash: &Hash, field: &str) -> Value {
 }
 
 #[tokio::test]
-async fn what_was_lost_is_put_back_byte_for_byte_and_a_round_begins() {
+async fn restores_all_fields_and_starts_correction() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
-    // What other implementations may have written.
+    // An unknown binary field, as another implementation might write.
     let mut odd = redis::cmd("HSET");
     odd.arg(keys.metadata(&fixture.a)).arg("odd").arg(&[0_u8, 255, 10, 13][..]);
     odd.exec_async(&mut fixture.redis.connection().await).await.unwrap();
@@ -154,7 +151,7 @@ async fn what_was_lost_is_put_back_byte_for_byte_and_a_round_begins() {
     assert!(format!("{:?}", restored.pop().unwrap()).contains("RESTORED"));
     assert_eq!(restored, history);
 
-    // The next structural write of its own, by nobody who is known, and a round in it.
+    // The restore is a new metadata write that starts a correction.
     let number = |hash: &Hash, field: &str| -> u64 { String::from_utf8_lossy(&hash[field]).parse().unwrap() };
     for field in ["revision", "liveRevision"] {
         assert_eq!(number(&now, field), number(&before, field) + 1, "{field}");
@@ -163,7 +160,7 @@ async fn what_was_lost_is_put_back_byte_for_byte_and_a_round_begins() {
     let (mut aggregate, mut aggregate_before) = (json_of(&now, "aggregate"), json_of(&before, "aggregate"));
     assert!(aggregate["metadataCorrection"].is_object());
     assert_eq!(aggregate["storeRevision"].as_u64(), Some(number(&now, "revision")));
-    // The live fields have been merged into it, as with every structural write.
+    // Lease fields are merged into `members`, as in any full write.
     for name in ["metadataCorrection", "storeRevision", "updatedAt", "members"] {
         aggregate.as_object_mut().unwrap().remove(name);
         aggregate_before.as_object_mut().unwrap().remove(name);
@@ -175,14 +172,14 @@ async fn what_was_lost_is_put_back_byte_for_byte_and_a_round_begins() {
         now.remove(field);
         rest.remove(field);
     }
-    assert_eq!(now, rest, "every other field, the members' and the odd one's too");
+    assert_eq!(now, rest, "all other fields are unchanged");
     assert_eq!(rest["odd"], [0, 255, 10, 13]);
     assert!(rest.contains_key("live:m0") && rest.contains_key("live:m1"));
     assert_eq!(Tool::on(&fixture.redis).doctor().await.level("records"), Some("ok"));
 }
 
 #[tokio::test]
-async fn file_is_whole_or_not_there_and_replaced_only_when_asked() {
+async fn backup_is_atomic_and_overwrites_only_with_force() {
     let fixture = Fixture::new().await;
     fixture.backup("b", &[]).await.expect_success();
     let first = std::fs::read(fixture.file("b")).unwrap();
@@ -191,7 +188,7 @@ async fn file_is_whole_or_not_there_and_replaced_only_when_asked() {
     assert!(run.stderr.contains("--force"), "{run:?}");
     assert_eq!(std::fs::read(fixture.file("b")).unwrap(), first);
     fixture.backup("b", &["--force"]).await.expect_success();
-    assert_ne!(std::fs::read(fixture.file("b")).unwrap(), first, "another instant");
+    assert_ne!(std::fs::read(fixture.file("b")).unwrap(), first, "the timestamps differ");
 
     let run = fixture.tool().run(&["backup", "-"]).await.expect_success();
     let lines: Vec<Value> = run.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -209,7 +206,7 @@ async fn file_is_whole_or_not_there_and_replaced_only_when_asked() {
     );
     assert_eq!(lines[3], json!({"type": "end", "groups": 2, "tombstones": 0}));
 
-    // A Redis that stops answering in the middle leaves no file, under whatever name.
+    // If Redis hangs during the backup, no file is left behind.
     let proxy = Proxy::start(fixture.redis.port()).await;
     let _held = proxy.delay_next(&Keys::default().metadata(&fixture.b));
     let tool =
@@ -225,7 +222,7 @@ async fn file_is_whole_or_not_there_and_replaced_only_when_asked() {
 }
 
 #[tokio::test]
-async fn backup_has_what_the_index_has_lost_and_says_what_is_missing() {
+async fn backup_includes_unindexed_groups_and_reports_gaps() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
     fixture.run(&["DEL", &keys.groups()]).await;
@@ -247,36 +244,36 @@ async fn backup_has_what_the_index_has_lost_and_says_what_is_missing() {
     assert_eq!(groups("only-b"), ["b"]);
     let run = fixture.backup("none", &["--stream-prefix", "other"]).await;
     assert_eq!((run.code, groups("none").len()), (1, 0), "{run:?}");
-    assert!(run.stderr.contains("no group is of the names asked for"), "{run:?}");
+    assert!(run.stderr.contains("no group matches"), "{run:?}");
     let run = Tool::on(&RedisServer::start()).run(&["backup", "-"]).await.expect_success();
     assert!(run.stderr.contains("there are no groups"), "{run:?}");
 
     fixture.run(&["HSET", &keys.metadata(&fixture.a), "revision", "x"]).await;
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
     let run = fixture.backup("gaps", &[]).await;
-    assert_eq!(run.code, 1, "what should be there is not: {run:?}");
+    assert_eq!(run.code, 1, "the backup is incomplete: {run:?}");
     assert!(
         run.stderr.contains("GROUP_METADATA_MISSING") && run.stderr.contains("cannot be restored"),
         "{run:?}"
     );
-    assert_eq!(groups("gaps"), ["a"], "what could be read is there");
+    assert_eq!(groups("gaps"), ["a"], "readable groups are included");
     let (_, done) = fixture.restore("gaps", &["--force"]).await;
     assert_eq!(done, expected(&[("orders:a", "refused")]), "even with --force");
-    // A gap is one only where it is asked for.
+    // Groups excluded by the filter are not reported.
     fixture.run(&["HSET", &keys.metadata(&fixture.b), "revision", "x"]).await;
     let run = fixture.backup("not-concerned", &["--stream-prefix", "other"]).await;
     assert!(!run.stderr.contains("cannot be restored"), "{run:?}");
 }
 
 #[tokio::test]
-async fn what_is_not_older_is_refused_unless_forced_and_the_rest_is_restored() {
+async fn overwriting_newer_metadata_requires_force() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
     fixture.backup("b", &[]).await.expect_success();
     let (_, done) = fixture.restore("b", &["--force"]).await;
     assert_eq!(done, expected(&[("orders:a", "unchanged"), ("orders:b", "unchanged")]));
 
-    // Written since, if only one lease; and the other group is gone.
+    // One group has a newer lease write, and the other is lost.
     fixture.run(&["HSET", &keys.metadata(&fixture.a), "liveRevision", "1000", "writeId", "other"]).await;
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
     let before = fixture.redis.dump(&keys.metadata(&fixture.a)).await;
@@ -287,7 +284,7 @@ async fn what_is_not_older_is_refused_unless_forced_and_the_rest_is_restored() {
         assert!(run.stdout.contains("--force"), "{run:?}");
         assert_eq!(fixture.redis.dump(&keys.metadata(&fixture.a)).await, before);
         let mutex: bool = fixture.redis.command(&["EXISTS", &keys.mutex(&fixture.a)]).await;
-        assert!(!mutex, "the mutex is given back");
+        assert!(!mutex, "the mutex is released");
     }
     fixture.run(&["HSET", &keys.metadata(&fixture.a), "live:later", "{}", "left", "over"]).await;
     let (_, done) = fixture.restore("b", &["--force", "--consumer-group", "a"]).await;
@@ -295,13 +292,13 @@ async fn what_is_not_older_is_refused_unless_forced_and_the_rest_is_restored() {
     let now = fixture.metadata(&fixture.a).await;
     assert!(
         !now.contains_key("live:later") && !now.contains_key("left"),
-        "nothing of what it replaces stays"
+        "fields of the replaced metadata are removed"
     );
     let text = fixture.tool().run(&["restore", fixture.file("b").to_str().unwrap()]).await;
     assert_eq!(text.code, 1);
     assert!(text.stdout.lines().all(|line| line.starts_with("refused       orders:")), "{text:?}");
 
-    // Redis has lost writes: what is stored is older in every respect.
+    // After lost writes, the stored metadata is strictly older.
     let aged = fixture.lines("b");
     fixture.run(&["DEL", &keys.metadata(&fixture.a)]).await;
     let mut older: Value = serde_json::from_str(aged[1]["fields"]["aggregate"].as_str().unwrap()).unwrap();
@@ -314,7 +311,7 @@ async fn what_is_not_older_is_refused_unless_forced_and_the_rest_is_restored() {
 }
 
 #[tokio::test]
-async fn deleted_unreadable_and_foreign_things_are_replaced_only_by_force() {
+async fn overwriting_deleted_or_corrupt_group_requires_force() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
     let (key, tombstone) = (keys.metadata(&fixture.b), keys.tombstone(&fixture.b));
@@ -342,9 +339,9 @@ async fn deleted_unreadable_and_foreign_things_are_replaced_only_by_force() {
             json_of(&metadata, "aggregate")["metadataCorrection"]["observedMetadataVersion"].clone();
         assert_eq!(observed, json!(if broken == "deleted" { 70 } else { 1 }), "{broken}");
         let exists: bool = fixture.redis.command(&["EXISTS", &tombstone]).await;
-        assert!(!exists, "a tombstone beside a living record");
+        assert!(!exists, "the tombstone is removed");
     }
-    // The pair whose names give the same key is another group, and healthy.
+    // Another group that maps to the same key is never overwritten.
     fixture.run(&["DEL", &key]).await;
     let daemon = Daemon::redis(&fixture.redis).start();
     let (one, other) = (GroupKey::new("x:y", "z").unwrap(), GroupKey::new("x", "y:z").unwrap());
@@ -357,11 +354,11 @@ async fn deleted_unreadable_and_foreign_things_are_replaced_only_by_force() {
     drop(daemon);
     let (run, done) = fixture.restore("one", &["--force"]).await;
     assert_eq!(done, expected(&[("x:y:z", "refused")]), "{run:?}");
-    assert!(run.stdout.contains("x:y:z, whose names"), "{run:?}");
+    assert!(run.stdout.contains("x:y:z, whose name maps"), "{run:?}");
 }
 
 #[tokio::test]
-async fn files_that_are_not_right_are_refused() {
+async fn rejects_invalid_files() {
     let fixture = Fixture::new().await;
     fixture.backup("b", &[]).await.expect_success();
     let good = fixture.lines("b");
@@ -373,15 +370,15 @@ async fn files_that_are_not_right_are_refused() {
         assert_eq!(fixture.redis.dump_all().await.len(), 0, "{name}");
     };
     fixture.write_lines("cut", &good[..3]);
-    assert_file_rejected("cut", 1, "not whole").await;
+    assert_file_rejected("cut", 1, "incomplete backup").await;
     fixture.write_lines("less", &[&good[..1], &good[2..]].concat());
-    assert_file_rejected("less", 1, "not whole").await;
+    assert_file_rejected("less", 1, "incomplete backup").await;
     let mut twice = [&good[..2], &good[1..]].concat();
     twice.last_mut().unwrap()["groups"] = json!(3);
     fixture.write_lines("twice", &twice);
-    assert_file_rejected("twice", 1, "orders:a is in it twice, on lines 2 and 3").await;
+    assert_file_rejected("twice", 1, "duplicate group orders:a on lines 2 and 3").await;
     std::fs::write(fixture.file("other"), "{\"a\": 1}\n").unwrap();
-    assert_file_rejected("other", 1, "not a file of rsc backup").await;
+    assert_file_rejected("other", 1, "not an rsc backup").await;
     assert_file_rejected("absent", 1, "cannot read").await;
     let mut changed = good.clone();
     changed[0]["keyPrefix"] = json!("elsewhere");
@@ -392,7 +389,7 @@ async fn files_that_are_not_right_are_refused() {
     fixture.write_lines("later", &changed);
     assert_file_rejected("later", 1, "format version 2").await;
 
-    // A single record that is not right is refused, the others are restored.
+    // One invalid group does not prevent restoring the others.
     for (field, value) in
         [("aggregate", json!("{")), ("revision", json!("77")), ("schemaVersion", json!("2"))]
     {
@@ -404,16 +401,16 @@ async fn files_that_are_not_right_are_refused() {
         fixture.run(&["FLUSHALL"]).await;
     }
     let mut foreign = good.clone();
-    foreign[1]["consumerGroup"] = json!("somebody");
+    foreign[1]["consumerGroup"] = json!("renamed");
     fixture.write_lines("foreign", &foreign);
     let (run, done) = fixture.restore("foreign", &["--force"]).await;
-    assert_eq!(done, expected(&[("orders:somebody", "refused"), ("orders:b", "restored")]), "{run:?}");
+    assert_eq!(done, expected(&[("orders:renamed", "refused"), ("orders:b", "restored")]), "{run:?}");
     let keys: Vec<String> = fixture.redis.command(&["KEYS", "*:metadata"]).await;
     assert_eq!(keys, [Keys::default().metadata(&fixture.b)]);
 }
 
 #[tokio::test]
-async fn mutex_of_somebody_else_is_waited_for_and_not_broken() {
+async fn restore_waits_for_group_mutex() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
     fixture.backup("b", &["--consumer-group", "b"]).await.expect_success();
@@ -424,7 +421,7 @@ async fn mutex_of_somebody_else_is_waited_for_and_not_broken() {
     assert_eq!(done, expected(&[("orders:b", "restored")]));
     assert!(started.elapsed() > Duration::from_millis(800), "{:?}", started.elapsed());
 
-    // One without an end lasts as long as the tool itself may hold one.
+    // A mutex without a TTL is capped at the configured TTL.
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
     fixture.run(&["SET", &keys.mutex(&fixture.b), "other:token"]).await;
     let started = Instant::now();
@@ -432,7 +429,7 @@ async fn mutex_of_somebody_else_is_waited_for_and_not_broken() {
     assert_eq!(done, expected(&[("orders:b", "restored")]));
     assert!(started.elapsed() > Duration::from_millis(800), "{:?}", started.elapsed());
 
-    // A holder that lives renews it; then the tool gives up.
+    // The restore fails if the holder keeps renewing the mutex.
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
     let mutex = keys.mutex(&fixture.b);
     let mut connection = fixture.redis.connection().await;
@@ -444,7 +441,7 @@ async fn mutex_of_somebody_else_is_waited_for_and_not_broken() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    wait_until("it is held", async || {
+    wait_until("the mutex is held", async || {
         fixture.redis.command::<u64>(&["EXISTS", &keys.mutex(&fixture.b)]).await == 1
     })
     .await;
@@ -455,7 +452,7 @@ async fn mutex_of_somebody_else_is_waited_for_and_not_broken() {
     assert_eq!(fixture.redis.dump(&keys.metadata(&fixture.b)).await, None);
 }
 
-/// How many scripts were sent with their text.
+/// Returns the number of `EVAL` calls.
 async fn evals(redis: &RedisServer) -> u64 {
     let stats: String = redis.command(&["INFO", "commandstats"]).await;
     let line = stats.lines().find(|line| line.starts_with("cmdstat_eval:calls="));
@@ -463,12 +460,12 @@ async fn evals(redis: &RedisServer) -> u64 {
 }
 
 #[tokio::test]
-async fn restore_whose_answer_is_lost_is_done_once() {
+async fn restore_is_applied_once_despite_lost_reply() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
     fixture.backup("b", &["--consumer-group", "b"]).await.expect_success();
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
-    // The script arrives, its answer does not.
+    // The script runs, but its reply is dropped.
     let blackhole = Deaf::to(&fixture.redis, "'restored'").await;
     blackhole.release();
     let tool = Tool::at(&blackhole.url).set("redis", "command-timeout", "500ms").set(
@@ -479,12 +476,12 @@ async fn restore_whose_answer_is_lost_is_done_once() {
     let file = fixture.file("b");
     let run = tool.run(&["restore", file.to_str().unwrap(), "--output", "json"]).await;
     assert_eq!(outcomes(&run.json()), expected(&[("orders:b", "restored")]), "{run:?}");
-    assert!(run.stdout.contains("its answer was lost"), "{run:?}");
+    assert!(run.stdout.contains("the reply was lost"), "{run:?}");
     let before: u64 = fixture.lines("b")[1]["fields"]["revision"].as_str().unwrap().parse().unwrap();
     let metadata = fixture.metadata(&fixture.b).await;
     assert_eq!(String::from_utf8_lossy(&metadata["revision"]), (before + 1).to_string(), "once");
 
-    // The script is held up on its way, and arrives when somebody else has done the work.
+    // The script is delayed and arrives after the retry has succeeded.
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
     let proxy = Proxy::start(fixture.redis.port()).await;
     let mut held = proxy.delay_next("'restored'");
@@ -493,7 +490,7 @@ async fn restore_whose_answer_is_lost_is_done_once() {
     let arguments = ["restore", file.to_str().unwrap(), "--output", "json"];
     let late = async {
         held.reached().await;
-        wait_until("it was done by a second attempt", async || {
+        wait_until("the retry has restored the group", async || {
             fixture.redis.dump(&keys.metadata(&fixture.b)).await.is_some()
         })
         .await;
@@ -509,14 +506,14 @@ async fn restore_whose_answer_is_lost_is_done_once() {
 }
 
 #[tokio::test]
-async fn server_that_refuses_the_write_is_left_as_it_was() {
+async fn rejected_write_changes_nothing() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
     fixture.backup("b", &[]).await.expect_success();
     fixture.run(&["HSET", &keys.metadata(&fixture.a), "liveRevision", "1000"]).await;
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
     let before = fixture.redis.dump_all().await;
-    // The mutex can be taken, the record not be written.
+    // The user can take the mutex but cannot write the metadata.
     fixture.run(&["ACL", "SETUSER", "anna", "on", ">pw", "~*", "+@all", "-hset"]).await;
     let tool = Tool::at(&format!("redis://anna:pw@127.0.0.1:{}", fixture.redis.port()));
     let file = fixture.file("b");

@@ -1,5 +1,4 @@
-//! `rsc doctor` on servers, connections, rights, clocks and configuration; what it says about groups is in
-//! `doctor_groups.rs` (protocol 12; docs/doctor.md).
+//! `rsc doctor` checks of servers, connections, permissions, clocks and configuration.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +6,7 @@ use crate::support::{Daemon, Proxy, RedisServer, Tool, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A server as it should be: append-only file and all.
+/// Starts a server that passes every check.
 async fn healthy() -> RedisServer {
     let redis = RedisServer::start();
     redis.command::<()>(&["CONFIG", "SET", "appendonly", "yes"]).await;
@@ -18,13 +17,12 @@ async fn healthy() -> RedisServer {
     redis
 }
 
-/// The defaults: nothing can be said against them.
 fn default_tool(redis: &RedisServer) -> Tool {
     Tool::on(redis)
 }
 
 #[tokio::test]
-async fn nothing_is_found_where_everything_is_as_it_should_be() {
+async fn healthy_deployment_has_no_problems() {
     let redis = healthy().await;
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 4).await;
@@ -41,7 +39,7 @@ async fn nothing_is_found_where_everything_is_as_it_should_be() {
     assert_eq!(ok, areas.split(' ').collect::<Vec<_>>());
     report.expect("version", "info", &redis.port().to_string());
     report.expect("commands.ack", "info", "XACKDEL");
-    assert_eq!(redis.dump_all().await, before, "nothing is written, and nothing left behind");
+    assert_eq!(redis.dump_all().await, before, "the doctor leaves the data unchanged");
 
     let document = &report.document;
     assert_eq!((&document["version"], &document["level"]), (&1.into(), &"info".into()));
@@ -58,7 +56,7 @@ async fn nothing_is_found_where_everything_is_as_it_should_be() {
 }
 
 #[tokio::test]
-async fn who_is_out_of_reach_or_lets_nobody_in_is_the_only_finding() {
+async fn connection_failure_is_the_only_finding() {
     let mut redis = RedisServer::start();
     redis.command::<()>(&["ACL", "SETUSER", "anna", "on", ">right", "~*", "+@all"]).await;
     let only = async |url: &str, part: &str| {
@@ -82,7 +80,7 @@ async fn who_is_out_of_reach_or_lets_nobody_in_is_the_only_finding() {
 }
 
 #[tokio::test]
-async fn bad_configuration_and_arguments_are_code_2() {
+async fn invalid_arguments_exit_with_2() {
     for (arguments, part) in [
         (&["doctor", "--store", "memory"][..], "store.type"),
         (&["backup", "-", "--store", "memory"][..], "store.type"),
@@ -99,18 +97,18 @@ async fn bad_configuration_and_arguments_are_code_2() {
 }
 
 #[tokio::test]
-async fn server_of_another_kind_is_named_and_its_keys_are_left_alone() {
+async fn wrong_mode_skips_key_checks() {
     let redis = RedisServer::start_with(&["--cluster-enabled", "yes"]);
     let report = default_tool(&redis).doctor().await;
     let finding = report.expect("mode", "error", "runs as cluster");
     assert!(finding.hint.as_ref().unwrap().contains("redis.mode to cluster"), "{finding:?}");
     for id in ["acl", "index", "records", "mutexes", "shards"] {
-        report.expect(id, "unknown", "see mode");
+        report.expect(id, "unknown", "see the `mode` check");
     }
 }
 
 #[tokio::test]
-async fn server_that_stops_answering_is_named() {
+async fn reports_unresponsive_server() {
     let redis = healthy().await;
     let proxy = Proxy::start(redis.port()).await;
     let _held = proxy.delay_next("PING");
@@ -121,7 +119,7 @@ async fn server_that_stops_answering_is_named() {
 }
 
 #[tokio::test]
-async fn replica_configured_as_standalone_and_what_its_master_promises() {
+async fn reports_replication_problems() {
     let (master, replica) = (healthy().await, healthy().await);
     replica.command::<()>(&["REPLICAOF", "127.0.0.1", &master.port().to_string()]).await;
     wait_until("the replica is connected", async || {
@@ -142,9 +140,8 @@ async fn replica_configured_as_standalone_and_what_its_master_promises() {
     default_tool(&master).doctor().await.expect("writes", "error", "NOREPLICAS");
 }
 
-/// The cause is told once, by its own name; nobody is sent to look for rights that are there.
 #[tokio::test]
-async fn server_that_takes_no_writes_is_not_blamed_on_rights() {
+async fn rejected_writes_are_not_reported_as_acl_errors() {
     let redis = healthy().await;
     let daemon = Daemon::redis(&redis).start();
     for stream in ["orders", "bills", "mails"] {
@@ -161,13 +158,13 @@ async fn server_that_takes_no_writes_is_not_blamed_on_rights() {
         report.expect("shards", "unknown", message);
         assert_eq!(report.level("shard.rights"), None, "{report:#?}");
         let lines = report.findings.iter().filter(|finding| finding.id == "shards").count();
-        assert_eq!(lines, 1, "one line for one cause: {report:#?}");
+        assert_eq!(lines, 1, "one finding per cause: {report:#?}");
         report.expect("shards", "unknown", "3 streams: bills, mails, orders");
     }
 }
 
 #[tokio::test]
-async fn missing_commands_are_named() {
+async fn reports_missing_commands() {
     let redis = RedisServer::start_with(&[
         "--rename-command",
         "XPENDING",
@@ -182,7 +179,7 @@ async fn missing_commands_are_named() {
     let report = Tool::on(&redis).doctor().await;
     report.expect("commands", "error", ": XPENDING, UNLINK");
     report.expect("commands.consumers", "warning", ": XAUTOCLAIM");
-    // No right gives a command that is not there.
+    // A missing command is not an ACL problem.
     assert_eq!(report.level("acl"), Some("ok"), "{report:#?}");
     for name in ["EVALSHA", "EVAL"] {
         let redis = RedisServer::start_with(&["--rename-command", name, ""]);
@@ -194,7 +191,7 @@ async fn missing_commands_are_named() {
 }
 
 #[tokio::test]
-async fn memory_that_ends_is_an_error_with_eviction_and_a_warning_without() {
+async fn reports_eviction_policy_and_memory_pressure() {
     let redis = healthy().await;
     let set = async |name: &str, value: &str| redis.command::<()>(&["CONFIG", "SET", name, value]).await;
     set("maxmemory-policy", "allkeys-lru").await;
@@ -211,12 +208,12 @@ async fn memory_that_ends_is_an_error_with_eviction_and_a_warning_without() {
 }
 
 #[tokio::test]
-async fn persistence_is_told_as_it_is() {
+async fn reports_persistence_status() {
     let redis = RedisServer::start();
     default_tool(&redis).doctor().await.expect("persistence", "warning", "neither");
     redis.command::<()>(&["CONFIG", "SET", "save", "3600 1"]).await;
     default_tool(&redis).doctor().await.expect("persistence", "info", "save 3600 1");
-    // Its directory is gone when the snapshot is to be written.
+    // Make the snapshot fail by removing its directory.
     let directory: BTreeMap<String, String> = redis.command(&["CONFIG", "GET", "dir"]).await;
     std::fs::remove_dir_all(&directory["dir"]).unwrap();
     redis.command::<()>(&["SET", "something", "to save"]).await;
@@ -229,7 +226,7 @@ async fn persistence_is_told_as_it_is() {
 }
 
 #[tokio::test]
-async fn settings_of_the_server_that_close_or_refuse_are_named() {
+async fn reports_risky_server_timeouts() {
     let redis = healthy().await;
     for (name, value) in [("timeout", "30"), ("tcp-keepalive", "0"), ("lua-time-limit", "100")] {
         let before: BTreeMap<String, String> = redis.command(&["CONFIG", "GET", name]).await;
@@ -242,7 +239,7 @@ async fn settings_of_the_server_that_close_or_refuse_are_named() {
 }
 
 #[tokio::test]
-async fn durations_that_do_not_go_together_are_named() {
+async fn reports_conflicting_timeouts() {
     let redis = healthy().await;
     let short = default_tool(&redis).set("producer", "publish-margin", "4s").doctor().await;
     short.expect("timeouts", "warning", "producer.publish-margin");
@@ -251,7 +248,7 @@ async fn durations_that_do_not_go_together_are_named() {
     assert!(finding.hint.unwrap().contains("1666ms"));
 }
 
-/// The last line of a user's rights as docs/operations.md lists them.
+/// The required permissions listed in docs/operations.md.
 const PERMISSIONS: &str = "+evalsha +eval +script|load +time +type +get +set +del +pttl +pexpire +persist +hgetall +hmget +hset \
     +hdel +xadd +xrevrange +smembers +sismember +sadd +srem +xgroup|create +xinfo|groups +xinfo|stream +xrange +xpending +xack \
     +unlink";
@@ -263,13 +260,13 @@ async fn user(redis: &RedisServer, rules: &str) -> Tool {
 }
 
 #[tokio::test]
-async fn what_may_not_be_asked_is_unknown_and_never_ok() {
+async fn denied_server_queries_are_unknown() {
     let redis = healthy().await;
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 2).await;
     let anna = user(&redis, &format!("~redis-stream:coord:* ~orders:* {PERMISSIONS}")).await;
     let report = anna.doctor().await;
-    assert_eq!(report.problems(), [""; 0], "the documented rights are enough: {report:#?}");
+    assert_eq!(report.problems(), [""; 0], "the documented permissions suffice: {report:#?}");
     for id in
         ["mode", "role", "version", "commands", "eviction", "persistence", "replicas", "server-timeouts"]
     {
@@ -279,13 +276,12 @@ async fn what_may_not_be_asked_is_unknown_and_never_ok() {
     report.expect("index", "unknown", "SCAN".to_lowercase().as_str());
     report.expect("acl", "ok", "user anna");
     report.expect("acl.optional", "info", "CLIENT|SETNAME, MEMORY|USAGE");
-    report.expect("records", "ok", "1 record");
+    report.expect("records", "ok", "1 group");
     report.expect("shards", "ok", "2 shards");
 }
 
-/// What a missing right keeps from being looked at is unknown, never well and never broken.
 #[tokio::test]
-async fn what_a_missing_right_hides_is_unknown() {
+async fn checks_blocked_by_acl_are_unknown() {
     let redis = healthy().await;
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 2).await;
@@ -308,7 +304,7 @@ async fn what_a_missing_right_hides_is_unknown() {
 }
 
 #[tokio::test]
-async fn rights_that_are_missing_are_named() {
+async fn reports_missing_permissions() {
     let redis = healthy().await;
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 2).await;
@@ -343,13 +339,13 @@ async fn rights_that_are_missing_are_named() {
         let finding = report.expect("acl", "error", named);
         assert!(finding.hint.as_ref().unwrap().contains("'~redis-stream:coord:*'"), "{finding:?}");
     }
-    // Also where the probe may not be deleted it does not stay.
+    // The probe key expires even if the user cannot delete it.
     user(&redis, &without(all, "+del +unlink +pexpire")).await.doctor().await;
     wait_until("the probe is gone", async || {
         redis.command::<Vec<String>>(&["KEYS", "*doctor*"]).await.is_empty()
     })
     .await;
-    // What is needed on shards alone is tried there, and the remedy gives it there alone.
+    // Shard commands are checked on the shards, and the hint grants them only there.
     for (keys, revoked, named) in [
         (all, "+xack +xinfo|stream", "on its shards: XINFO|STREAM, XACK"),
         ("~redis-stream:coord:*", "", "on its shards: EVALSHA, TYPE, XINFO|GROUPS, XINFO|STREAM, XRANGE,"),
@@ -361,11 +357,11 @@ async fn rights_that_are_missing_are_named() {
         assert!(rule.starts_with("(~orders:* +") && rule.ends_with(')'), "{hint}");
         redis.command::<()>(&["ACL", "SETUSER", "anna", rule]).await;
         let report = Tool::at(&format!("redis://anna:pw@127.0.0.1:{}", redis.port())).doctor().await;
-        assert_eq!(report.problems(), [""; 0], "the remedy is enough: {report:#?}");
+        assert_eq!(report.problems(), [""; 0], "the suggested rule suffices: {report:#?}");
     }
 }
 
-/// Passes everything on to a Redis, whose `TIME` is so many seconds ahead.
+/// Starts a proxy that adds `seconds` to `TIME` replies, and returns its URL.
 async fn clock_skew_proxy(redis: &RedisServer, seconds: i64) -> String {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let url = format!("redis://{}", listener.local_addr().unwrap());
@@ -379,7 +375,7 @@ async fn clock_skew_proxy(redis: &RedisServer, seconds: i64) -> String {
             tokio::spawn(async move {
                 let mut buffer = vec![0; 64 * 1024];
                 while let Ok(count @ 1..) = from_server.read(&mut buffer).await {
-                    // The answer to TIME: a list of two texts, the first one of ten digits.
+                    // A `TIME` reply is an array of two strings, the first with ten digits.
                     const HEAD: &[u8] = b"*2\r\n$10\r\n";
                     if buffer[..count].starts_with(HEAD) {
                         let digits = &mut buffer[HEAD.len()..HEAD.len() + 10];
@@ -397,7 +393,7 @@ async fn clock_skew_proxy(redis: &RedisServer, seconds: i64) -> String {
 }
 
 #[tokio::test]
-async fn clocks_that_disagree_are_named() {
+async fn reports_clock_skew() {
     let redis = healthy().await;
     for (seconds, part) in [(100, "ms ahead of"), (-100, "ms behind")] {
         let url = clock_skew_proxy(&redis, seconds).await;

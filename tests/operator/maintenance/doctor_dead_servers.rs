@@ -1,5 +1,4 @@
-//! `rsc doctor` where servers, sentinels or most of a cluster are dead: all of it is told, and nothing is called well that could
-//! not be looked at (docs/doctor.md).
+//! `rsc doctor` with failed cluster nodes and sentinels.
 
 use crate::support::redis_topologies::{RedisCluster, RedisSentinel};
 use crate::support::{DoctorReport, Tool, wait_until};
@@ -9,10 +8,10 @@ fn in_cluster(urls: &[String]) -> Tool {
     Tool::at_all(urls).set("redis", "mode", "cluster").set("redis", "command-timeout", "1s")
 }
 
-/// Waits until the doctor says of this server that it does not answer: the others have to notice first.
+/// Polls the doctor, because the other nodes take time to detect a failure.
 async fn wait_until_reported_down(tool: &Tool, port: u16) -> DoctorReport {
     let mut last = None;
-    wait_until("the dead server is named", async || {
+    wait_until("the dead server is reported", async || {
         let report = tool.doctor().await;
         let is_target = |subject: &str| subject.ends_with(&format!(":{port}"));
         let is_reported = report
@@ -27,7 +26,7 @@ async fn wait_until_reported_down(tool: &Tool, port: u16) -> DoctorReport {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_of_a_cluster_that_died_and_was_replaced_is_named() {
+async fn reports_replaced_cluster_master() {
     let cluster = RedisCluster::start();
     let slot = cluster.slot_of(&Keys::default().groups());
     let dead = cluster.master_of_slot(slot);
@@ -36,22 +35,22 @@ async fn a_master_of_a_cluster_that_died_and_was_replaced_is_named() {
     cluster.kill(dead);
     cluster.wait_for_failover(slot, dead);
     let report = wait_until_reported_down(&in_cluster(&seeds), cluster.node(dead).port()).await;
-    assert_eq!(report.level("writes"), None, "the others serve everything: {report:#?}");
+    assert_eq!(report.level("writes"), None, "the remaining nodes accept writes: {report:#?}");
     drop(cluster);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_serves_nothing_has_no_records_that_are_well() {
+async fn key_checks_are_unknown_when_cluster_is_down() {
     let cluster = RedisCluster::start();
     let masters = cluster.masters();
-    let [alive, dead @ ..] = &masters[..] else { panic!("there are three") };
-    // Replicas first: none of them is to take over.
+    let [alive, dead @ ..] = &masters[..] else { panic!("expected three masters") };
+    // Kill the replicas first to prevent a failover.
     let replicas: Vec<usize> = dead.iter().map(|master| cluster.replica_of(*master)).collect();
     for node in replicas.iter().chain(dead) {
         cluster.kill(*node);
     }
     let tool = in_cluster(&[cluster.node(*alive).url()]).set("redis", "command-timeout", "500ms");
-    wait_until("the last master gives up", async || {
+    wait_until("the cluster is down", async || {
         cluster.command::<String>(*alive, &["CLUSTER", "INFO"]).contains("cluster_state:fail")
     })
     .await;
@@ -69,7 +68,7 @@ async fn a_cluster_that_serves_nothing_has_no_records_that_are_well() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_servers_and_sentinels_are_named() {
+async fn reports_dead_servers_and_sentinels() {
     let redis = RedisSentinel::start();
     let tool = Tool::at_all(&redis.sentinel_urls()).set("redis", "mode", "sentinel");
     let tool = tool.set("redis", "sentinel-master", redis.name()).set("redis", "command-timeout", "1s");
@@ -88,7 +87,7 @@ async fn dead_servers_and_sentinels_are_named() {
     for sentinel in dead {
         sentinel.kill();
     }
-    wait_until("the last sentinel misses the others", async || {
+    wait_until("the last sentinel loses its quorum", async || {
         let report = tool.doctor().await;
         for sentinel in dead {
             report.expect("sentinels", "error", &format!(":{}", sentinel.port()));

@@ -1,4 +1,4 @@
-//! `rsc doctor` on the index, records, mutexes and shards (protocol 12; docs/doctor.md).
+//! `rsc doctor` checks of the index, metadata, mutexes and shards.
 
 use crate::support::{
     Daemon, DoctorReport, Member, Proxy, RedisServer, Stream, Tool, group_path, heartbeat_until_stable,
@@ -8,7 +8,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use serde_json::{Value, json};
 
-/// A stream of four shards with the groups `a` and `b`, the first with two members; nobody changes it any more.
+/// A four-shard stream with groups `a` (two members) and `b`, and no running coordinator.
 struct Fixture {
     redis: RedisServer,
     groups: Vec<GroupKey>,
@@ -23,7 +23,7 @@ impl Fixture {
         let group = stream.group();
         let mut members = vec![Member::new(&api, group, "m0"), Member::new(&api, group, "m1")];
         heartbeat_until_stable(&api, group, &mut members).await;
-        // Killed within a turn it would leave a mutex, which the doctor names.
+        // Shut down gracefully: a killed coordinator could leave a mutex behind.
         daemon.terminate();
         daemon.wait_for_exit();
         Fixture { redis, groups: stream.groups }
@@ -37,12 +37,12 @@ impl Fixture {
         self.redis.command::<redis::Value>(command).await;
     }
 
-    /// Replaces one field of the record of `a`.
+    /// Sets a metadata field of group `a`.
     async fn set(&self, field: &str, value: &str) {
         self.run(&["HSET", &self.key(), field, value]).await;
     }
 
-    /// Changes its aggregate.
+    /// Edits the snapshot of group `a`.
     async fn change(&self, change: impl FnOnce(&mut Value)) {
         let mut aggregate = self.redis.snapshot(&self.groups[0]).await.unwrap();
         change(&mut aggregate);
@@ -53,7 +53,7 @@ impl Fixture {
         Tool::on(&self.redis).set("producer", "publish-margin", "7s").doctor().await
     }
 
-    /// Demands one complaint besides the one about persistence.
+    /// Asserts that this is the only problem apart from `persistence`.
     async fn expect(&self, id: &str, level: &str, part: &str) {
         let report = self.doctor().await;
         report.expect(id, level, part);
@@ -62,7 +62,7 @@ impl Fixture {
         assert_eq!(problems, [""; 0], "{report:#?}");
     }
 
-    /// Puts the record of `a` back as it was.
+    /// Runs `corrupt` and `verify`, then restores the metadata of group `a`.
     async fn with_corruption(&self, corrupt: impl AsyncFnOnce(), verify: impl AsyncFnOnce()) {
         let dump = self.redis.dump(&self.key()).await.unwrap();
         corrupt().await;
@@ -72,7 +72,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn index_and_keys_that_do_not_fit_are_named() {
+async fn reports_index_inconsistencies() {
     let fixture = Fixture::new().await;
     let (key, index) = (fixture.key(), Keys::default().groups());
     fixture.run(&["SREM", &index, &key]).await;
@@ -89,9 +89,9 @@ async fn index_and_keys_that_do_not_fit_are_named() {
     fixture.run(&[&["HSET", &tombstone][..], &names].concat()).await;
     let report = fixture.doctor().await;
     report.expect("index.deleted", "info", "deleted at 2026-01-31T12:00:00.000Z");
-    assert_eq!(report.problems(), ["persistence"], "nobody has to do anything");
+    assert_eq!(report.problems(), ["persistence"], "a deleted group needs no action");
 
-    // The tombstone beside a record that lives again.
+    // A restored group that still has its tombstone.
     fixture.redis.restore(&key, &dump).await;
     fixture.expect("record.tombstone", "warning", &key).await;
     fixture.run(&["DEL", &tombstone]).await;
@@ -103,19 +103,19 @@ async fn index_and_keys_that_do_not_fit_are_named() {
 }
 
 #[tokio::test]
-async fn redis_that_lost_everything_is_not_as_it_should_be() {
+async fn reports_empty_index() {
     let fixture = Fixture::new().await;
     fixture.run(&["FLUSHALL"]).await;
     fixture.expect("index.empty", "info", "If there were groups, Redis has lost them: rsc restore").await;
-    assert_eq!(fixture.doctor().await.level("index"), None, "nothing says that every group is there");
+    assert_eq!(fixture.doctor().await.level("index"), None, "an empty index is not reported as ok");
 }
 
 #[tokio::test]
-async fn group_that_is_just_being_created_is_no_finding() {
+async fn ignores_group_that_is_being_created() {
     let fixture = Fixture::new().await;
     let (key, index) = (fixture.key(), Keys::default().groups());
     fixture.run(&["SREM", &index, &key]).await;
-    // It is missing when the doctor reads the index, and there by its second look.
+    // The entry is missing at the first read and present at the recheck.
     let proxy = Proxy::start(fixture.redis.port()).await;
     let mut scan = proxy.delay_next("SCAN");
     let tool =
@@ -130,7 +130,7 @@ async fn group_that_is_just_being_created_is_no_finding() {
 }
 
 #[tokio::test]
-async fn records_that_cannot_be_used_are_named_by_what_is_wrong() {
+async fn reports_corrupt_metadata() {
     let fixture = Fixture::new().await;
     let key = fixture.key();
     fixture
@@ -198,11 +198,11 @@ async fn records_that_cannot_be_used_are_named_by_what_is_wrong() {
             async || fixture.expect("record.type", "error", "holds a list").await,
         )
         .await;
-    assert_eq!(fixture.doctor().await.problems(), ["persistence"], "the test puts everything back");
+    assert_eq!(fixture.doctor().await.problems(), ["persistence"], "the metadata was restored");
 }
 
 #[tokio::test]
-async fn records_that_break_rules_are_named_by_the_rule() {
+async fn reports_invariant_violations() {
     let fixture = Fixture::new().await;
     let key = fixture.key();
     fixture.run(&["PEXPIRE", &key, "600000"]).await;
@@ -277,7 +277,7 @@ async fn records_that_break_rules_are_named_by_the_rule() {
             },
         )
         .await;
-    // Two groups of a stream that disagree, and nothing on record that would explain it.
+    // Shard counts differ although no resharding is in progress.
     fixture
         .with_corruption(
             async || {
@@ -295,13 +295,13 @@ async fn records_that_break_rules_are_named_by_the_rule() {
 }
 
 #[tokio::test]
-async fn mutexes_that_nobody_gives_back_are_named() {
+async fn reports_stuck_mutexes() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
-    let forgotten = GroupKey::new("nobody", "nowhere").unwrap();
+    let forgotten = GroupKey::new("unknown", "nowhere").unwrap();
     for mutex in [keys.mutex(&fixture.groups[1]), keys.stream_mutex("orders"), keys.mutex(&forgotten)] {
         fixture.run(&["SET", &mutex, "i:token", "PX", "5000"]).await;
-        assert_eq!(fixture.doctor().await.problems(), ["persistence"], "somebody works under it");
+        assert_eq!(fixture.doctor().await.problems(), ["persistence"], "a normal TTL is not a problem");
         fixture.run(&["SET", &mutex, "i:token", "PX", "3600000"]).await;
         fixture.expect("mutex.ttl", "error", &mutex).await;
         fixture.run(&["SET", &mutex, "i:token"]).await;
@@ -314,7 +314,7 @@ async fn mutexes_that_nobody_gives_back_are_named() {
 }
 
 #[tokio::test]
-async fn shards_that_cannot_be_read_are_named() {
+async fn reports_broken_shards() {
     let fixture = Fixture::new().await;
     fixture.run(&["XGROUP", "DESTROY", "orders:1", "a"]).await;
     fixture.run(&["XGROUP", "DESTROY", "orders:2", "a"]).await;
@@ -331,24 +331,24 @@ async fn shards_that_cannot_be_read_are_named() {
 }
 
 #[tokio::test]
-async fn records_that_nobody_will_read_are_named() {
+async fn reports_messages_in_removed_shards() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(2_000, 4_000).short_routing_ttl().start();
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 4, &["a", "b"]).await;
     stream.scale_with(2, &json!({})).await;
-    wait_until("the shards are given up", async || {
+    wait_until("the shards are retired", async || {
         let migrations =
             format!("{}/migrations", group_path(stream.group()).replace("/v1/", "/v1/monitoring/"));
         api.get(&migrations).await.success()["migrations"][0]["state"] == "DEPRECATED"
     })
     .await;
     let tool = Tool::on(&redis).set("producer", "publish-margin", "7s");
-    assert_eq!(tool.doctor().await.problems(), ["persistence"], "an empty deprecated shard is no news");
+    assert_eq!(tool.doctor().await.problems(), ["persistence"], "an empty removed shard is not a problem");
     let run = async |command: &str| {
         redis.command::<redis::Value>(&command.split(' ').collect::<Vec<_>>()).await;
     };
-    // A producer with an old route; and one shard beyond everything on record, of an activation that was lost.
+    // Write to a removed shard, and to one that the metadata has never listed.
     run("XADD orders:3 7-0 k v").await;
     run("XADD orders:9 8-0 k v").await;
     let report = tool.doctor().await;
@@ -356,7 +356,7 @@ async fn records_that_nobody_will_read_are_named() {
     let finding = report.expect("shard.unread", "warning", "orders:9");
     assert!(finding.message.contains("group a: 1 undelivered"), "{finding:?}");
     assert!(finding.message.contains("group b: 1 undelivered"), "{finding:?}");
-    // Delivered and not acknowledged is unread too, as long as the record is there.
+    // Pending messages count as unconsumed too.
     run("DEL orders:9").await;
     run("XGROUP SETID orders:3 b 7-0").await;
     run("XREADGROUP GROUP a m STREAMS orders:3 >").await;

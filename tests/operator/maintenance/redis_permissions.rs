@@ -1,4 +1,4 @@
-//! deploy/redis/users.acl: a real server reads it, a daemon lives with exactly those rights, and none of them is there for nothing.
+//! Verifies that the permissions in deploy/redis/users.acl are sufficient and minimal.
 
 use std::path::Path;
 
@@ -15,17 +15,17 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
 }
 
-/// Rights for what does not happen here: a script that the server has forgotten, a cluster, replicas to wait for.
+/// Only needed after `NOSCRIPT`, in a cluster, or with `redis.wait-replicas`.
 const NOT_EXERCISED: [&str; 4] = ["eval", "cluster|slots", "asking", "wait"];
 
-/// The rights of a user, as the file has them.
+/// Returns the rules for `user` in the ACL file.
 fn permissions(user: &str) -> String {
     let text = read("deploy/redis/users.acl");
     let line = text.lines().find_map(|line| line.strip_prefix(&format!("user {user} off >"))).unwrap();
     line.split_once(' ').unwrap().1.to_owned()
 }
 
-/// A server that has read the file. The tests themselves come as the default user, which is turned off there.
+/// Starts Redis with the ACL file, keeping the default user enabled for the test itself.
 fn server(directory: &tempfile::TempDir) -> RedisServer {
     let path = directory.path().join("users.acl");
     let users = read("deploy/redis/users.acl");
@@ -39,13 +39,13 @@ fn daemon(redis: &RedisServer) -> DaemonBuilder {
     daemon.set("redis", "password", PASSWORD).set("audit", "sink", "redis").long_lease().short_routing_ttl()
 }
 
-/// What was refused for want of a right, with the reason and the command or key.
+/// Returns the entries of `ACL LOG`.
 async fn refused(redis: &RedisServer) -> Vec<String> {
     let rows: Vec<Vec<redis::Value>> = redis.command(&["ACL", "LOG"]).await;
     rows.iter().map(|row| format!("{row:?}")).collect()
 }
 
-/// Commands that the coordinator may use and that nobody has used.
+/// Returns the granted commands that have never run.
 async fn unused(redis: &RedisServer) -> Vec<String> {
     let used: String = redis.command(&["INFO", "COMMANDSTATS"]).await;
     let permissions = permissions("coordinator");
@@ -55,7 +55,6 @@ async fn unused(redis: &RedisServer) -> Vec<String> {
     unused.map(str::to_owned).collect()
 }
 
-/// Everything that a coordinator does with Redis.
 async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     let stream = Stream::create(api, "orders", 2, &["billing", "mail"]).await;
     let mut memberships = Vec::new();
@@ -98,7 +97,7 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
 }
 
 #[tokio::test]
-async fn a_coordinator_is_refused_nothing_with_the_rights_of_the_file() {
+async fn coordinator_needs_exactly_the_shipped_permissions() {
     let directory = tempfile::tempdir().unwrap();
     let redis = server(&directory);
     let daemon = daemon(&redis).start();
@@ -108,9 +107,9 @@ async fn a_coordinator_is_refused_nothing_with_the_rights_of_the_file() {
     assert!(!daemon.log().contains("rights are missing"), "{}", daemon.log());
 }
 
-/// Every runbook ends with `0 error`: that has to be within reach of the user that the project recommends.
+/// The runbooks end with a clean doctor run, so that must be possible for the recommended user.
 #[tokio::test]
-async fn the_doctor_finds_nothing_wrong_with_the_rights_of_the_file() {
+async fn doctor_passes_with_shipped_permissions() {
     let directory = tempfile::tempdir().unwrap();
     let redis = server(&directory);
     let tool = Tool::at(&format!("redis://coordinator:{PASSWORD}@127.0.0.1:{}", redis.port()));

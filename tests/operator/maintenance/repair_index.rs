@@ -1,4 +1,4 @@
-//! `rsc repair index` (protocol 2, 3 and 12): the index can always be rebuilt, and what fails closed stays closed.
+//! `rsc repair index`.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ async fn run(redis: &RedisServer, command: &[&str]) {
     redis.command::<redis::Value>(command).await;
 }
 
-/// What `repair index` did: action and key.
+/// Runs the repair and returns its `(action, key)` pairs.
 async fn repair(tool: &Tool, arguments: &[&str]) -> Vec<(String, String)> {
     let run =
         tool.run(&[&["repair", "index", "--output", "json"], arguments].concat()).await.expect_success();
@@ -40,11 +40,11 @@ async fn deleted(api: &Api, group: &GroupKey) {
 }
 
 #[tokio::test]
-async fn index_key_that_holds_something_else_is_named_with_what_to_do() {
+async fn reports_index_of_wrong_type() {
     let redis = RedisServer::start();
     let index = Keys::default().groups();
     run(&redis, &["SET", &index, "something"]).await;
-    // A backup needs the index only where it cannot scan.
+    // The backup succeeds because it can scan instead.
     for (command, code) in [(&["repair", "index"][..], 1), (&["backup", "-"], 0)] {
         let run = Tool::on(&redis).run(command).await;
         assert_eq!(run.code, code, "{run:?}");
@@ -52,15 +52,11 @@ async fn index_key_that_holds_something_else_is_named_with_what_to_do() {
             assert!(run.stderr.contains(part), "{part}: {run:?}");
         }
     }
-    assert_eq!(
-        redis.command::<String>(&["GET", &index]).await,
-        "something",
-        "nobody removes what he does not know"
-    );
+    assert_eq!(redis.command::<String>(&["GET", &index]).await, "something", "the key is left unchanged");
 }
 
 #[tokio::test]
-async fn ttl_of_the_index_is_found_and_removed() {
+async fn removes_index_ttl() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 1).await;
@@ -69,7 +65,7 @@ async fn ttl_of_the_index_is_found_and_removed() {
     run(&redis, &["EXPIRE", &key, "1000"]).await;
     let left = async || redis.command::<i64>(&["TTL", &key]).await;
     let tool = Tool::on(&redis);
-    tool.doctor().await.expect("index.ttl", "error", "will vanish");
+    tool.doctor().await.expect("index.ttl", "error", "has a TTL");
     let expected = vec![("persist".to_owned(), key.clone())];
     assert_eq!(repair(&tool, &["--dry-run"]).await, expected);
     assert!(left().await > 0, "a dry run does nothing");
@@ -84,7 +80,7 @@ async fn lost_index_is_rebuilt_from_the_keys() {
     let redis = RedisServer::start();
     let groups = {
         let daemon = Daemon::redis(&redis).start();
-        // Names that are patterns, and many keys of others in between.
+        // Include glob characters in the names.
         let names = ["orders", "with[brackets]*?", "a:b", "ü"];
         let mut groups = Vec::new();
         for name in names {
@@ -100,7 +96,7 @@ async fn lost_index_is_rebuilt_from_the_keys() {
     let tool = Tool::on(&redis);
     assert_eq!(repair(&tool, &[]).await, []);
     let text = tool.run(&["repair", "index"]).await.expect_success().stdout;
-    assert_eq!(text, "nothing to repair: the index names every group and nothing else\n");
+    assert_eq!(text, "nothing to repair: the index matches the stored groups\n");
 
     run(&redis, &["DEL", &Keys::default().groups()]).await;
     let added: BTreeSet<(String, String)> = whole.iter().map(|key| ("add".to_owned(), key.clone())).collect();
@@ -111,7 +107,7 @@ async fn lost_index_is_rebuilt_from_the_keys() {
     assert!(text.lines().all(|line| line.starts_with("would add    redis-stream:coord:{")), "{text}");
     assert_eq!(text.lines().count(), 4);
 
-    // Page by page: some 3,000 keys in small steps, how small is the server's choice.
+    // `COUNT` is only a hint, so the number of calls is approximate.
     let done = repair(&tool, &["--scan-count", "10", "--scan-pause", "0ms"]).await;
     assert_eq!(done.into_iter().collect::<BTreeSet<_>>(), added);
     assert_eq!(index(&redis).await, whole);
@@ -144,7 +140,7 @@ async fn other_prefixes_are_left_alone() {
 }
 
 #[tokio::test]
-async fn group_without_record_stays_in_the_index_and_closed_unless_somebody_insists() {
+async fn keeps_entry_of_lost_group_unless_remove_missing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().start();
     let api = daemon.api();
@@ -174,7 +170,7 @@ async fn group_without_record_stays_in_the_index_and_closed_unless_somebody_insi
 }
 
 #[tokio::test]
-async fn only_records_that_say_that_they_are_this_keys_are_added() {
+async fn indexes_only_metadata_that_matches_its_key() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     let group = daemon.api().create_stream("orders", 1).await;
@@ -184,7 +180,7 @@ async fn only_records_that_say_that_they_are_this_keys_are_added() {
     let (copied, newer, garbage, list) = (other("copied"), other("newer"), other("garbage"), other("list"));
     run(&redis, &["COPY", &key_of(&group), &copied]).await;
     run(&redis, &["COPY", &key_of(&group), &newer]).await;
-    // Unreadable, and yet that group's: it exists, and needs an operator.
+    // Unreadable metadata that names the right group is still indexed.
     let aggregate =
         json!({"streamPrefix": "newer", "consumerGroup": "newer", "schemaVersion": 9}).to_string();
     run(&redis, &["HSET", &newer, "aggregate", &aggregate]).await;
@@ -207,7 +203,7 @@ async fn only_records_that_say_that_they_are_this_keys_are_added() {
 }
 
 #[tokio::test]
-async fn scan_that_takes_too_long_is_given_up() {
+async fn scan_stops_at_time_limit() {
     let redis = RedisServer::start();
     let others: Vec<String> = (0..100).map(|number| format!("other:{number}")).collect();
     let pairs: Vec<&str> = others.iter().flat_map(|key| [key.as_str(), "x"]).collect();
@@ -220,7 +216,7 @@ async fn scan_that_takes_too_long_is_given_up() {
 }
 
 #[tokio::test]
-async fn index_that_is_rebuilt_beside_a_running_coordinator_is_the_same() {
+async fn repairs_while_coordinator_runs() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().start();
     let group = daemon.api().create_stream("orders", 1).await;

@@ -1,18 +1,17 @@
-//! `rsc restore` of files that somebody has edited: what is stored is compared field by field, and what no coordinator would have
-//! written is refused. Bad configuration is exit code 2 with every tool.
+//! Validation of edited backups and of the maintenance commands' configuration.
 
 use crate::support::{CommandOutput, Daemon, Member, RedisServer, Tool, heartbeat_until_stable};
 use rsc_protocol::keys::Keys;
 use serde_json::{Value, json};
 
-/// The lines of a backup of `orders:orders` (4 shards, one member), with its aggregate.
+/// A backup of `orders:orders`, with four shards and one member.
 struct Saved {
     lines: Vec<Value>,
     directory: tempfile::TempDir,
 }
 
 impl Saved {
-    /// Restores the file with its aggregate changed.
+    /// Restores the backup after applying `change` to its snapshot.
     async fn restore(&self, tool: &Tool, more: &[&str], change: impl FnOnce(&mut Value)) -> CommandOutput {
         let mut lines = self.lines.clone();
         let fields = &mut lines[1]["fields"];
@@ -26,7 +25,7 @@ impl Saved {
 }
 
 #[tokio::test]
-async fn an_edited_file_is_neither_unchanged_nor_believed() {
+async fn rejects_edited_backup() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -40,15 +39,15 @@ async fn an_edited_file_is_neither_unchanged_nor_believed() {
     let lines = run.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let saved = Saved { lines, directory: tempfile::tempdir().unwrap() };
 
-    // Nothing of the content is another.
+    // Reformatting the JSON is not a change.
     let run = saved.restore(&tool, &[], |_| ()).await.expect_success();
     assert!(run.stdout.starts_with("unchanged"), "{run:?}");
-    // Another content under the same stamp.
+    // Different content at the same version.
     let before = redis.dump(&key).await;
     for dry_run in [&["--dry-run"][..], &[]] {
         let edit = |aggregate: &mut Value| aggregate["members"]["m"]["memberName"] = json!("edited");
         let run = saved.restore(&tool, dry_run, edit).await;
-        assert!(run.code == 1 && run.stdout.contains("somebody has edited one of the two"), "{run:?}");
+        assert!(run.code == 1 && run.stdout.contains("one of them was edited"), "{run:?}");
     }
     assert_eq!(redis.dump(&key).await, before);
     let run =
@@ -62,7 +61,7 @@ async fn an_edited_file_is_neither_unchanged_nor_believed() {
         (|it| it["shardCount"] = json!(0), "breaks an invariant (legal-target", true),
         (|it| it["shardCount"] = json!(999_999), "streams.max-shard-count is 10000", true),
         (
-            |it| it["targetAssignments"]["nobody"] = json!([{"shardIndex": 0}]),
+            |it| it["targetAssignments"]["unknown"] = json!([{"shardIndex": 0}]),
             "breaks an invariant (legal-target",
             true,
         ),
@@ -87,9 +86,8 @@ async fn an_edited_file_is_neither_unchanged_nor_believed() {
     saved.restore(&tool, &[], |_| ()).await.expect_success();
 }
 
-/// A Redis that cannot be used as configured is the configuration's fault, whatever was asked for.
 #[tokio::test]
-async fn bad_configuration_is_code_2_with_every_tool() {
+async fn misconfigured_redis_exits_with_2() {
     let redis = RedisServer::start();
     Daemon::redis(&redis).fast().start().api().create_stream("orders", 1).await;
     let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,4 @@
-//! The operator's tools on a Redis Cluster and behind sentinels (protocol 12): every server is looked at, every master is
-//! scanned, each key is found where it lies.
+//! Maintenance commands against Redis Cluster and Sentinel.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +11,7 @@ fn tool(cluster: &RedisCluster) -> Tool {
     Tool::at(&cluster.urls()[0]).set("redis", "mode", "cluster").set("redis", "command-timeout", "1s")
 }
 
-/// Complaints besides the one that these servers keep nothing on disk.
+/// Returns the problems other than `persistence`, which the test servers disable.
 fn problems(report: &crate::support::DoctorReport) -> BTreeSet<&str> {
     report.problems().into_iter().filter(|id| *id != "persistence").collect()
 }
@@ -22,7 +21,7 @@ fn masters_of(cluster: &RedisCluster, keys: impl Iterator<Item = String>) -> BTr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_examined_repaired_and_restored_on_all_its_masters() {
+async fn commands_cover_all_cluster_masters() {
     let cluster = RedisCluster::start();
     let keys = Keys::default();
     let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]).start();
@@ -46,15 +45,15 @@ async fn a_cluster_is_examined_repaired_and_restored_on_all_its_masters() {
     ] {
         assert_eq!(report.level(id), Some("ok"), "{id}: {report:#?}");
     }
-    report.expect("records", "ok", "9 records");
+    report.expect("records", "ok", "9 groups");
     report.expect("shards", "ok", "18 shards");
     assert_eq!(
         report.findings.iter().filter(|finding| finding.id == "replicas").count(),
         3,
-        "of each master"
+        "one finding per master"
     );
 
-    // The index, which lies on one of them, is rebuilt from all.
+    // The index is rebuilt from the keys of all masters.
     let index = cluster.master_of(&keys.groups());
     cluster.command::<redis::Value>(index, &["DEL", &keys.groups()]);
     let unindexed = tool(&cluster).doctor().await;
@@ -78,24 +77,24 @@ async fn a_cluster_is_examined_repaired_and_restored_on_all_its_masters() {
         assert!(exists, "{group}");
     }
     let report = tool(&cluster).doctor().await;
-    assert_eq!(problems(&report), BTreeSet::from(["shard.missing"]), "the streams are in no backup");
+    assert_eq!(problems(&report), BTreeSet::from(["shard.missing"]), "streams are not backed up");
     assert_eq!(report.level("records"), Some("ok"));
     drop(cluster);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_that_have_nothing_yet_and_such_as_are_away_are_nodes_too() {
+async fn discovers_new_and_dead_replicas() {
     let cluster = RedisCluster::start();
     tool(&cluster).doctor().await.expect("connection", "ok", "6 servers known");
     let replica = cluster.replica_of(cluster.masters()[0]);
     let port = cluster.node(replica).port().to_string();
     cluster.kill(replica);
-    wait_until("the others have noticed", async || {
+    wait_until("the cluster detects the failure", async || {
         let nodes: String = cluster.command(cluster.masters()[0], &["CLUSTER", "NODES"]);
         nodes.lines().any(|line| line.contains(&format!(":{port}@")) && line.contains(",fail "))
     })
     .await;
-    wait_until("the dead one is named", async || {
+    wait_until("the dead replica is reported", async || {
         let report = tool(&cluster).set("redis", "command-timeout", "500ms").doctor().await;
         report.level("nodes") == Some("error")
     })
@@ -103,9 +102,8 @@ async fn replicas_that_have_nothing_yet_and_such_as_are_away_are_nodes_too() {
     drop(cluster);
 }
 
-/// A record that is on its way to another master is neither missing nor broken.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_is_being_moved_is_unknown_until_it_has_arrived() {
+async fn migrating_slot_is_unknown() {
     let cluster = RedisCluster::start();
     let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]).start();
     let group = daemon.api().create_stream("orders", 2).await;
@@ -114,7 +112,7 @@ async fn a_slot_that_is_being_moved_is_unknown_until_it_has_arrived() {
     let from = cluster.master_of(&key);
     let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
     let moving = cluster.start_slot_move(cluster.slot_of(&key), to);
-    // The others of the slot are still there: commands on several of its keys are answered TRYAGAIN.
+    // Multi-key commands get `TRYAGAIN` while the slot is partly migrated.
     moving.move_key(&key);
     let report = tool(&cluster).doctor().await;
     report.expect("records", "unknown", "TRYAGAIN");
@@ -122,13 +120,12 @@ async fn a_slot_that_is_being_moved_is_unknown_until_it_has_arrived() {
     moving.finish();
     let report = tool(&cluster).doctor().await;
     assert_eq!(problems(&report), BTreeSet::new(), "{report:#?}");
-    report.expect("records", "ok", "1 record");
+    report.expect("records", "ok", "1 group");
     drop(cluster);
 }
 
-/// What lies on the others is looked at, and the connection is not what is wrong.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_dead_master_hides_nothing_of_the_others() {
+async fn dead_master_does_not_hide_other_findings() {
     let cluster = RedisCluster::start();
     let keys = Keys::default();
     let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]).start();
@@ -138,18 +135,18 @@ async fn one_dead_master_hides_nothing_of_the_others() {
     }
     drop(daemon);
     let index = cluster.master_of(&keys.groups());
-    let dead = cluster.masters().into_iter().find(|master| *master != index).expect("there are three");
+    let dead = cluster.masters().into_iter().find(|master| *master != index).expect("three masters");
     let (on_dead, others): (Vec<GroupKey>, Vec<GroupKey>) =
         groups.into_iter().partition(|group| cluster.master_of(&keys.metadata(group)) == dead);
     assert!(!on_dead.is_empty() && !others.is_empty());
-    // Something that only a look at the record shows.
+    // A problem that is only found by reading the metadata.
     let damaged = keys.metadata(&others[0]);
     let _: i64 = cluster.command(cluster.master_of(&damaged), &["EXPIRE", &damaged, "1000"]);
-    // The others go on serving their slots.
+    // Keep the remaining masters serving their slots.
     for node in cluster.indices() {
         let _: String = cluster.command(node, &["CONFIG", "SET", "cluster-require-full-coverage", "no"]);
     }
-    // Its replica must not take over while the doctor looks.
+    // Prevent a failover.
     cluster.kill(cluster.replica_of(dead));
     let seed = cluster.urls()[index].clone();
     cluster.kill(dead);
@@ -162,16 +159,16 @@ async fn one_dead_master_hides_nothing_of_the_others() {
     assert_eq!(connections.len(), 1, "{report:#?}");
     report.expect("connection", "ok", "known");
     report.expect("records", "unknown", "could not be read");
-    let found = report.expect("record.ttl", "error", "will vanish");
+    let found = report.expect("record.ttl", "error", "has a TTL");
     assert_eq!(found.subject, damaged, "{report:#?}");
-    // The checks that come after it are made too.
+    // The later checks still run.
     for id in ["mutexes", "shards"] {
         assert!(report.findings.iter().any(|finding| finding.id == id), "{id}: {report:#?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_without_slots_is_told_from_one_that_is_out_of_reach() {
+async fn distinguishes_unassigned_slots_from_unreachable_node() {
     let node = RedisServer::start_with(&["--cluster-enabled", "yes"]);
     let report = Tool::on(&node).set("redis", "mode", "cluster").doctor().await;
     let finding = report.expect("connection", "error", "no node that serves slots");
@@ -181,14 +178,14 @@ async fn node_without_slots_is_told_from_one_that_is_out_of_reach() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_wrong_with_single_nodes_is_named() {
+async fn reports_problems_per_node() {
     let cluster = RedisCluster::start();
     let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]).start();
     daemon.api().create_stream("orders", 6).await;
     drop(daemon);
     let [.., master] = cluster.masters()[..] else { panic!() };
     let port = |index: usize| cluster.node(index).port().to_string();
-    // A right that is missing on one master only.
+    // Revoke a permission on one master only.
     for index in cluster.indices() {
         let rules = ["ACL", "SETUSER", "anna", "on", ">pw", "~*", "+@all"];
         cluster.command::<redis::Value>(index, &rules);
@@ -218,7 +215,7 @@ async fn what_is_wrong_with_single_nodes_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn announced_addresses_that_lead_nowhere_are_named_and_can_be_mapped() {
+async fn unreachable_announced_addresses_can_be_mapped() {
     let settings = ClusterSettings { announced: Announced::Ports, ..ClusterSettings::default() };
     let cluster = RedisCluster::start_with(settings);
     let report = tool(&cluster).doctor().await;
@@ -237,12 +234,12 @@ async fn announced_addresses_that_lead_nowhere_are_named_and_can_be_mapped() {
     let rows: String = mappings.iter().map(|(from, to)| format!("\"{from}\" = \"{to}\"\n")).collect();
     std::fs::write(&file, format!("[redis.node-mappings]\n{rows}")).unwrap();
     let run = tool(&cluster).run(&["doctor", "--config", file.to_str().unwrap()]).await.expect_success();
-    assert!(run.stdout.contains("every server answers where it is announced"), "{run:?}");
+    assert!(run.stdout.contains("all servers are reachable"), "{run:?}");
     drop(cluster);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_wrong_kind_of_deployment_is_the_only_finding() {
+async fn wrong_mode_is_the_only_finding() {
     let server = RedisServer::start();
     for mode in ["cluster", "sentinel"] {
         let tool = Tool::on(&server).set("redis", "mode", mode).set("redis", "sentinel-master", "main");
@@ -254,7 +251,7 @@ async fn the_wrong_kind_of_deployment_is_the_only_finding() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_behind_sentinels_are_examined_and_the_master_is_restored() {
+async fn commands_work_through_sentinels() {
     let redis = RedisSentinel::start();
     let tool = Tool::at(&redis.sentinel_urls()[0]).set("redis", "mode", "sentinel").set(
         "redis",

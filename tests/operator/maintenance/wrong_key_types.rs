@@ -1,5 +1,4 @@
-//! Keys of the coordinator's own that hold something else than they are for: the API, `rsc doctor` and `rsc restore` say which, and
-//! what to do, and nothing claims to have succeeded.
+//! How the API, `rsc doctor` and `rsc restore` report coordinator keys of the wrong Redis type.
 
 use crate::support::{Daemon, RedisServer, Tool, monitoring_path};
 use reqwest::StatusCode;
@@ -12,7 +11,7 @@ async fn run(redis: &RedisServer, command: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_history_or_tombstone_of_another_type_is_told() {
+async fn reports_wrong_type_of_history_and_tombstone() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -39,15 +38,15 @@ async fn a_history_or_tombstone_of_another_type_is_told() {
     assert_eq!((finding.subject.as_str(), report.level("records")), (tombstone.as_str(), None));
     assert!(finding.hint.as_ref().unwrap().ends_with(&format!("DEL '{tombstone}'")), "{finding:?}");
 
-    // Nobody is told that all of it was restored.
+    // A restore that cannot write the history must not report full success.
     let restored = tool.run(&["restore", "--force", file]).await;
-    assert_eq!(restored.code, 0, "what is stored is what the file has: {restored:?}");
+    assert_eq!(restored.code, 0, "the metadata is unchanged: {restored:?}");
     run(&redis, &["DEL", &keys.metadata(&group)]).await;
     let restored = tool.run(&["restore", "--force", "--output", "json", file]).await;
     assert_eq!(restored.code, 1, "{restored:?}");
     assert_eq!(restored.json()["groups"][0]["outcome"], "restored-without-history");
     assert!(restored.stdout.contains("WRONGTYPE") && restored.stdout.contains(&history), "{restored:?}");
-    assert!(redis.command::<bool>(&["EXISTS", &keys.metadata(&group)]).await, "the record is back");
+    assert!(redis.command::<bool>(&["EXISTS", &keys.metadata(&group)]).await, "the metadata is restored");
     run(&redis, &["DEL", &history]).await;
     tool.run(&["restore", "--force", file]).await.expect_success();
     api.get(&format!("{}/history", monitoring_path(&group))).await.success();
@@ -55,7 +54,7 @@ async fn a_history_or_tombstone_of_another_type_is_told() {
 }
 
 #[tokio::test]
-async fn mutexes_and_an_index_of_another_type_are_named_to_whoever_asks() {
+async fn reports_wrong_type_of_mutex_and_index() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -74,7 +73,7 @@ async fn mutexes_and_an_index_of_another_type_are_named_to_whoever_asks() {
         run(&redis, &["DEL", &key]).await;
     }
     let index = keys.groups();
-    // Every entry without a record is named (protocol 8), whatever it is.
+    // Every index entry without metadata is listed, even an invalid one.
     run(&redis, &["SADD", &index, "junk", "redis-stream:coord:{a}:metadata"]).await;
     let list = api.get("/coord/v1/monitoring/groups").await.success();
     assert_eq!(list["missing"], json!(["junk", "redis-stream:coord:{a}:metadata"]), "{list}");

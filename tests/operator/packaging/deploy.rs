@@ -1,5 +1,5 @@
-//! What deploy/ says exists: metrics, runbooks and their chapters, a test for each alert. The expressions themselves are read by Prometheus' own
-//! tool, in `scripts/check-rules`.
+//! Checks that the alerts, dashboard and runbooks refer to things that exist. `scripts/check-rules`
+//! validates the PromQL.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,14 +18,14 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// What follows `key` on each line that begins with it; list dashes do not count.
+/// Returns the value of each YAML line that starts with `key`, ignoring list dashes.
 fn values<'t>(text: &'t str, key: &'t str) -> impl Iterator<Item = &'t str> {
     text.lines()
         .filter_map(move |line| line.trim_start().trim_start_matches("- ").strip_prefix(key))
         .map(str::trim)
 }
 
-/// Names of metrics that `text` mentions, without what Prometheus appends to histograms.
+/// Returns the metric names in `text`, without histogram suffixes.
 fn metrics(text: &str) -> BTreeSet<String> {
     let part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     text.match_indices("rsc_")
@@ -39,7 +39,7 @@ fn metrics(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Metrics that a table or a sentence documents, in backticks.
+/// Returns the metrics that the documentation mentions in backticks.
 fn documented() -> BTreeSet<String> {
     ["docs/metrics.md", "docs/producing.md", "docs/consuming.md", "crates/client/src/consumer/mod.rs"]
         .iter()
@@ -50,7 +50,7 @@ fn documented() -> BTreeSet<String> {
         .collect()
 }
 
-/// Every expression of the board, and every query of its variables.
+/// Collects the dashboard's panel and variable queries.
 fn expressions(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
@@ -90,13 +90,13 @@ fn anchors(page: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_metric_of_rules_and_board_is_documented() {
+fn alerts_and_dashboard_use_documented_metrics() {
     let known = documented();
     let mut queries = Vec::new();
     expressions(&dashboard(), &mut queries);
-    assert!(queries.len() > 50, "only {} expressions found on the board", queries.len());
+    assert!(queries.len() > 50, "only {} expressions found in the dashboard", queries.len());
     for (file, text) in [(RULES, read(RULES)), (TESTS, read(TESTS)), (DASHBOARD, queries.join("\n"))] {
-        // Groups of rules are called rsc-…, alerts Rsc…; recording rules there are none.
+        // There are no recording rules, so every `rsc_` name is a metric.
         let used = metrics(&text);
         assert!(used.len() > 30, "only {} metrics found in {file}", used.len());
         let unknown: Vec<_> = used.difference(&known).collect();
@@ -105,11 +105,10 @@ fn every_metric_of_rules_and_board_is_documented() {
 }
 
 #[test]
-fn every_alert_leads_to_a_chapter_of_a_runbook() {
+fn every_alert_links_to_a_runbook_section() {
     let rules = read(RULES);
     let urls: Vec<_> = values(&rules, "runbook_url: ").collect();
     assert!(urls.len() > 40, "only {} runbooks found", urls.len());
-    // One for each, and each in its own alert.
     for block in rules.split("- alert: ").skip(1) {
         for key in ["expr: ", "severity: ", "summary: ", "description: ", "runbook_url: docs/runbooks/"] {
             assert_eq!(block.matches(key).count(), 1, "{key} in alert {}", block.lines().next().unwrap());
@@ -118,12 +117,12 @@ fn every_alert_leads_to_a_chapter_of_a_runbook() {
     for url in urls {
         let (path, section) = url.split_once('#').unwrap_or((url, ""));
         let page = read(path);
-        assert!(section.is_empty() || anchors(&page).contains(section), "{url}: no such chapter");
+        assert!(section.is_empty() || anchors(&page).contains(section), "{url}: no such section");
     }
 }
 
 #[test]
-fn every_alert_has_a_runbook_that_names_it() {
+fn runbooks_mention_their_alerts() {
     let rules = read(RULES);
     for block in rules.split("- alert: ").skip(1) {
         let name = block.lines().next().unwrap();
@@ -133,7 +132,7 @@ fn every_alert_has_a_runbook_that_names_it() {
 }
 
 #[test]
-fn runbooks_name_only_alerts_that_exist() {
+fn runbooks_mention_only_existing_alerts() {
     let rules = read(RULES);
     let known: BTreeSet<_> = alerts(&rules).into_iter().collect();
     for entry in std::fs::read_dir(root().join("docs/runbooks")).unwrap() {
@@ -145,7 +144,7 @@ fn runbooks_name_only_alerts_that_exist() {
 }
 
 #[test]
-fn chapters_that_runbooks_link_to_exist() {
+fn runbook_anchors_resolve() {
     let mut seen = 0;
     for entry in std::fs::read_dir(root().join("docs/runbooks")).unwrap() {
         let path = entry.unwrap().path();
@@ -155,14 +154,14 @@ fn chapters_that_runbooks_link_to_exist() {
             let page = if page.is_empty() { path.clone() } else { path.parent().unwrap().join(page) };
             let page = std::fs::read_to_string(&page).unwrap_or_else(|error| panic!("{target}: {error}"));
             seen += 1;
-            assert!(anchors(&page).contains(section), "{}: {target}: no such chapter", path.display());
+            assert!(anchors(&page).contains(section), "{}: {target}: no such section", path.display());
         }
     }
     assert!(seen > 20, "only {seen} links found");
 }
 
 #[test]
-fn every_alert_is_tested_both_ways() {
+fn every_alert_has_firing_and_quiet_tests() {
     let (rules, tests) = (read(RULES), read(TESTS));
     let quiet: BTreeSet<_> = tests
         .lines()
@@ -174,13 +173,13 @@ fn every_alert_is_tested_both_ways() {
         .filter_map(|line| line.trim_start().strip_prefix("- { labels: '{alertname=\"")?.split('"').next())
         .collect();
     let known: BTreeSet<_> = alerts(&rules).into_iter().collect();
-    assert_eq!(known.len(), alerts(&rules).len(), "two alerts have one name");
-    assert_eq!(quiet, known, "when it does not fire");
-    assert_eq!(fires, known, "when it fires");
+    assert_eq!(known.len(), alerts(&rules).len(), "duplicate alert name");
+    assert_eq!(quiet, known, "alerts with a non-firing test");
+    assert_eq!(fires, known, "alerts with a firing test");
 }
 
 #[test]
-fn the_board_never_shows_what_is_missing_as_zero() {
+fn dashboard_never_shows_missing_data_as_zero() {
     let dashboard = dashboard();
     let mut seen = 0;
     for panel in dashboard["panels"].as_array().unwrap() {
@@ -195,7 +194,7 @@ fn the_board_never_shows_what_is_missing_as_zero() {
         assert!(spans.is_null() || spans == false, "{title} draws over gaps");
         for target in panel["targets"].as_array().unwrap() {
             let expression = target["expr"].as_str().unwrap();
-            assert!(!expression.contains("vector("), "{title} makes up values: {expression}");
+            assert!(!expression.contains("vector("), "{title} substitutes a default value: {expression}");
             assert_eq!(target["datasource"]["uid"], "${datasource}", "{title}");
         }
     }

@@ -1,4 +1,4 @@
-//! Documentation and code agree: error pages, links, section numbers, routes of the README.
+//! Checks that the documentation matches the code.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ fn read(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Files of the tree whose names end in one of `endings`; build output, what npm has installed and hidden directories are left out.
+/// Lists the source files with one of the given suffixes.
 fn files(endings: &[&str]) -> Vec<PathBuf> {
     let (mut found, mut todo) = (Vec::new(), vec![root().to_owned()]);
     while let Some(directory) = todo.pop() {
@@ -34,18 +34,18 @@ fn files(endings: &[&str]) -> Vec<PathBuf> {
     found
 }
 
-/// What follows each `before` in `text`.
+/// Returns the text after each occurrence of `before`.
 fn after<'t>(text: &'t str, before: &'t str) -> impl Iterator<Item = &'t str> {
     text.match_indices(before).map(move |(at, _)| &text[at + before.len()..])
 }
 
 #[test]
-fn every_error_code_has_a_page_that_says_what_the_table_says() {
+fn every_error_code_has_a_matching_page() {
     for code in ErrorCode::ALL {
         let page = read(format!("docs/errors/{}.md", code.as_str()));
         let action = serde_json::to_string(&code.client_action()).unwrap().replace('"', "");
         let retry = match (code, code.retry_after_seconds()) {
-            // Computed for each answer; `http_access.rs` looks at them.
+            // The value varies per response and is covered by the API tests.
             (ErrorCode::RateLimitExceeded, _) => {
                 ", `Retry-After`: the seconds that are left to wait".to_owned()
             }
@@ -65,7 +65,7 @@ fn every_error_code_has_a_page_that_says_what_the_table_says() {
 }
 
 #[test]
-fn every_error_page_is_about_a_code_that_exists() {
+fn every_error_page_has_a_code() {
     for entry in std::fs::read_dir(root().join("docs/errors")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         let code = name.strip_suffix(".md").unwrap_or(&name);
@@ -74,7 +74,7 @@ fn every_error_page_is_about_a_code_that_exists() {
 }
 
 #[test]
-fn every_relative_link_leads_somewhere() {
+fn relative_links_resolve() {
     let mut seen = 0;
     for file in files(&[".md"]) {
         let text = read(&file);
@@ -85,7 +85,7 @@ fn every_relative_link_leads_somewhere() {
             }
             seen += 1;
             let directory = file.parent().unwrap();
-            assert!(directory.join(path).exists(), "{}: {target} leads nowhere", file.display());
+            assert!(directory.join(path).exists(), "{}: broken link {target}", file.display());
         }
     }
     assert!(seen > 20, "only {seen} links found");
@@ -114,7 +114,7 @@ fn leading_number(text: &str) -> &str {
 }
 
 #[test]
-fn every_reference_to_the_protocol_names_a_section_that_exists() {
+fn protocol_references_resolve() {
     let sections = sections_of_the_protocol();
     for expected in ["1", "4.1.1", "4.1.11", "4.5", "12"] {
         assert!(sections.contains(expected), "{expected} is not among {sections:?}");
@@ -144,13 +144,13 @@ fn every_reference_to_the_protocol_names_a_section_that_exists() {
     assert!(seen > 100, "only {seen} references found");
 }
 
-/// The words of every `curl` command of a text's code blocks; a line that ends in a backslash goes on.
+/// Returns the arguments of each `curl` command in the code blocks of `text`.
 fn curl_commands(text: &str) -> Vec<Vec<String>> {
     let blocks = text.split("```").skip(1).step_by(2).map(|block| block.replace("\\\n", " "));
     blocks.filter(|block| block.trim_start().starts_with("curl ")).map(|block| shell_words(&block)).collect()
 }
 
-/// Words as a shell splits them, as far as single quotes are concerned.
+/// Splits a shell command into words. Supports only single quotes.
 fn shell_words(command: &str) -> Vec<String> {
     let mut words = Vec::new();
     for (at, part) in command.split('\'').enumerate() {
@@ -164,7 +164,7 @@ fn shell_words(command: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_request_of_the_readme_works_in_its_order() {
+async fn readme_requests_succeed() {
     let daemon = Daemon::memory().start();
     rsc_client::install_crypto_provider();
     let http = reqwest::Client::new();
@@ -192,7 +192,7 @@ async fn every_request_of_the_readme_works_in_its_order() {
     }
 }
 
-/// Names of the daemon's metrics in the sources: string literals, tests left out. The clients' own are on their pages.
+/// Returns the metric names in the daemon's non-test string literals.
 fn metrics_in_code() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for path in files(&[".rs"]) {
@@ -208,7 +208,7 @@ fn metrics_in_code() -> BTreeSet<String> {
         for rest in after(code, "\"rsc_") {
             let name: String = rest.chars().take_while(|it| it.is_ascii_lowercase() || *it == '_').collect();
             let ends = rest[name.len()..].starts_with('"');
-            // Names of crates, and the target of spans, stand in filters of the log.
+            // Skip crate names and span targets, which appear in log filters.
             let is_crate =
                 ["actors", "client", "core", "link", "protocol", "store", "trace"].contains(&name.as_str());
             if ends && !is_crate && !name.starts_with("client_") && !name.contains("__") {
@@ -220,7 +220,7 @@ fn metrics_in_code() -> BTreeSet<String> {
 }
 
 #[test]
-fn every_metric_is_on_its_page_and_nothing_else() {
+fn metrics_page_matches_the_code() {
     let page = read("docs/metrics.md");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `rsc_")?.split('`').next());
     let documented: BTreeSet<_> = rows.map(|name| format!("rsc_{name}")).collect();

@@ -1,5 +1,5 @@
-//! What deploy/kubernetes tells the daemon: a configuration that it takes, times that fit it, a Secret that is described. Whether the objects
-//! are what Kubernetes understands is looked at by `scripts/check-kubernetes`.
+//! Checks the daemon configuration in `deploy/kubernetes`. `scripts/check-kubernetes` validates the
+//! manifests themselves.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(root.join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// The variables of a file of settings, or of a kustomization's literals.
+/// Parses the `RSC_*` variables of an env file or a kustomization.
 fn variables(text: &str) -> Vec<(String, String)> {
     text.lines()
         .filter_map(|line| line.trim_start().trim_start_matches("- ").split_once('='))
@@ -23,7 +23,7 @@ fn variables(text: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// What stands behind the first `key` of the Deployment.
+/// Returns the first value of `key` in the Deployment.
 fn deployment_value(key: &str) -> String {
     let text = read(&format!("{BASE}/deployment.yaml"));
     let line = text.lines().map(|line| line.trim_start().trim_start_matches("- "));
@@ -31,7 +31,7 @@ fn deployment_value(key: &str) -> String {
     found.unwrap_or_else(|| panic!("the Deployment has no {key}")).trim().to_owned()
 }
 
-/// The variables that come out of the Secret, with the values that the page gives its keys.
+/// Returns the variables taken from the Secret, with the example values from the README.
 fn secrets() -> Vec<(String, String)> {
     let (deployment, page) = (read(&format!("{BASE}/deployment.yaml")), read(PAGE));
     let secrets: Vec<(String, String)> = deployment
@@ -50,7 +50,6 @@ fn secrets() -> Vec<(String, String)> {
     secrets
 }
 
-/// The configuration that a pod of this overlay has.
 fn effective_config(overlay: &str) -> toml::Table {
     let own = variables(&read(&format!("deploy/kubernetes/overlays/{overlay}/kustomization.yaml")));
     let base = variables(&read(&format!("{BASE}/rsc.env")));
@@ -67,7 +66,7 @@ fn seconds(value: &toml::Value) -> u64 {
 }
 
 #[test]
-fn every_overlay_is_a_configuration_whose_times_fit_the_deployment() {
+fn overlays_are_valid_and_match_the_deployment() {
     let entries = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/kubernetes/overlays"));
     let overlays: Vec<String> =
         entries.unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
@@ -85,16 +84,16 @@ fn every_overlay_is_a_configuration_whose_times_fit_the_deployment() {
         assert_eq!(config["redis"]["mode"].as_str(), Some(mode));
     }
     let image = format!("redis-stream-coordinator:{}", env!("CARGO_PKG_VERSION"));
-    assert_eq!(deployment_value("image:"), image, "the Deployment takes the image of this version");
+    assert_eq!(deployment_value("image:"), image, "the image tag must match the crate version");
 }
 
 #[tokio::test]
-async fn a_daemon_with_the_configuration_of_a_pod_serves_the_users_of_the_secret() {
+async fn pod_configuration_serves_probes_and_logins() {
     let redis = RedisServer::start();
     redis.command::<()>(&["ACL", "SETUSER", "coordinator", "on", ">secret", "~*", "+@all"]).await;
     let mut daemon = Daemon::redis(&redis).secure("");
     let settings = variables(&read(&format!("{BASE}/rsc.env"))).into_iter().chain(secrets());
-    // The helper reads the address from a log in words.
+    // `Daemon` reads the listen address from the text log format.
     for (name, value) in settings.filter(|(name, _)| name != "RSC_TELEMETRY__LOG_FORMAT") {
         let (section, key) = name.strip_prefix("RSC_").unwrap().split_once("__").unwrap();
         daemon = daemon.set(section, key, &value);
@@ -114,7 +113,7 @@ async fn a_daemon_with_the_configuration_of_a_pod_serves_the_users_of_the_secret
 }
 
 #[test]
-fn the_alerts_are_those_of_prometheus() {
+fn alerts_match_the_prometheus_rules() {
     let output =
         Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/kubernetes-alerts")).output();
     let generated = String::from_utf8(output.unwrap().stdout).unwrap();

@@ -1,4 +1,4 @@
-//! What is shipped beside the daemon: the commit in its version, manual pages, the unit for systemd.
+//! Release artifacts: the commit in the version string, manual pages and the systemd unit.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ fn run(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// The build script by itself, and places that it could be run in.
+/// The compiled `build.rs` and a scratch directory to run it in.
 struct BuildScript {
     directory: TempDir,
     script: PathBuf,
@@ -42,7 +42,7 @@ impl BuildScript {
             .args(arguments))
     }
 
-    /// A repository with one commit, whose hash is returned as it is shown.
+    /// Creates a repository with one commit and returns the abbreviated hash.
     fn repository(&self, name: &str) -> String {
         let repository = self.directory.path().join(name);
         std::fs::create_dir_all(&repository).unwrap();
@@ -56,7 +56,8 @@ impl BuildScript {
         self.git(name, &["rev-parse", "HEAD"])[..12].to_owned()
     }
 
-    /// What is appended to the version of a build there.
+    /// Runs the script in the directory `within` and returns the suffix that it adds to the
+    /// version.
     fn version_suffix(&self, within: &str, profile: &str, commit: Option<&str>) -> String {
         let mut script = Command::new(&self.script);
         script
@@ -72,15 +73,15 @@ impl BuildScript {
 }
 
 #[test]
-fn a_release_knows_its_commit_from_git_from_an_archive_or_from_whoever_builds_it() {
+fn version_includes_the_commit() {
     let build = BuildScript::new();
     let commit = build.repository("tree");
     assert_eq!(build.version_suffix("tree", "release", None), format!("({commit})"));
     assert_eq!(build.version_suffix("tree", "release", Some("0123abcd")), "(0123abcd)");
-    // Else every commit would compile the tests anew.
+    // Debug builds omit it, so that committing does not trigger a rebuild.
     assert_eq!(build.version_suffix("tree", "debug", None), "");
 
-    // An archive knows it too, also when it is unpacked within another repository.
+    // An archive keeps its commit, even when unpacked inside another repository.
     let archive = build.directory.path().join("archive.tar");
     build.git("tree", &["archive", "-o", archive.to_str().unwrap(), "HEAD"]);
     build.repository("other");
@@ -93,7 +94,7 @@ fn a_release_knows_its_commit_from_git_from_an_archive_or_from_whoever_builds_it
 
     std::fs::write(build.directory.path().join("tree/Cargo.toml"), "# changed").unwrap();
     assert_eq!(build.version_suffix("tree", "release", None), format!("({commit}-dirty)"));
-    // A copy of the files without either.
+    // A plain copy has no commit.
     std::fs::create_dir(build.directory.path().join("copy")).unwrap();
     std::fs::copy(root().join(".commit"), build.directory.path().join("copy/.commit")).unwrap();
     assert_eq!(build.version_suffix("copy", "release", None), "");
@@ -121,7 +122,7 @@ fn every_command_has_a_manual_page() {
 }
 
 #[test]
-fn the_unit_gives_the_daemon_the_time_to_end() {
+fn systemd_stop_timeout_covers_shutdown() {
     let unit = std::fs::read_to_string(root().join("deploy/systemd/rsc.service")).unwrap();
     let config = std::fs::read_to_string(root().join("config/rsc.toml")).unwrap();
     let seconds = |text: &str, key: &str| -> u64 {

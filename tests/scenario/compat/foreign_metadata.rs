@@ -1,5 +1,5 @@
-//! Scenarios of a record that another implementation of the protocol has written: schema 1, layout 1, none of
-//! our additions (protocol 2).
+//! Metadata written by another implementation: schema 1, layout 1, no optional fields (protocol:
+//! "Redis layout").
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ fn member(id: &str, state: &str, current: &[u32], now: Timestamp) -> Value {
     })
 }
 
-/// Two members that own two shards each, one that has gone; written straight into Redis.
+/// Stores a group with one expired member and two that own two shards each. Returns the key.
 async fn write_metadata(redis: &RedisServer, group: &GroupKey) -> String {
     let time: (String, String) = redis.command(&["TIME"]).await;
     let now = Timestamp::from_millis(time.0.parse::<i64>().unwrap() * 1_000);
@@ -87,7 +87,7 @@ async fn write_metadata(redis: &RedisServer, group: &GroupKey) -> String {
     key
 }
 
-/// The members of the record, as they were when the other implementation last answered them.
+/// Returns the active members with local state that matches the metadata.
 fn members(api: &Api, group: &GroupKey) -> Vec<Member> {
     let member = |id: &str, owned: [u32; 2]| {
         let mut member = Member::without_instance_id(api, group, id);
@@ -99,7 +99,7 @@ fn members(api: &Api, group: &GroupKey) -> Vec<Member> {
     vec![member("a", [0, 1]), member("b", [2, 3])]
 }
 
-/// The group is served as if it had always been ours, and nothing of the record gets lost.
+/// Asserts that the group works normally and that unknown fields are preserved.
 async fn expect_served(redis: &RedisServer, api: &Api, group: &GroupKey) {
     let mut members = members(api, group);
     for member in &mut members {
@@ -114,7 +114,6 @@ async fn expect_served(redis: &RedisServer, api: &Api, group: &GroupKey) {
     let routing = api.get(&format!("{}/producer-routing", group_path(group))).await.success();
     assert_eq!((&routing["shardCount"], &routing["metadataVersion"]), (&json!(4), &json!(VERSION)));
 
-    // Life goes on: one joins, one leaves.
     members.push(Member::new(api, group, "c"));
     heartbeat_until_stable(api, group, &mut members).await;
     assert!(members.iter().all(|member| !member.owned.is_empty()));
@@ -139,14 +138,14 @@ async fn expect_served(redis: &RedisServer, api: &Api, group: &GroupKey) {
 }
 
 #[tokio::test]
-async fn record_of_another_implementation_is_found_in_the_index_served_and_kept_whole() {
+async fn discovers_indexed_group_and_preserves_unknown_fields() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let group = GroupKey::new("orders", "billing").unwrap();
     let key = write_metadata(&redis, &group).await;
     redis.command::<i64>(&["SADD", &Keys::default().groups(), &key]).await;
-    wait_until("the index has led to the group", async || {
+    wait_until("the group is discovered", async || {
         let actor = api.get(&format!("{}/actor", monitoring_path(&group))).await;
         actor.status.is_success() && actor.json()["running"] == true
     })
@@ -155,7 +154,7 @@ async fn record_of_another_implementation_is_found_in_the_index_served_and_kept_
 }
 
 #[tokio::test]
-async fn record_of_another_implementation_that_the_index_does_not_name_is_served_and_indexed() {
+async fn serves_and_indexes_unindexed_group() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();

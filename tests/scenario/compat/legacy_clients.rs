@@ -1,5 +1,4 @@
-//! Scenarios of clients that were written before anything was added to the protocol: `old_client.py` talks to
-//! the coordinator beside clients of today.
+//! Legacy and current clients in the same group.
 
 use std::collections::BTreeSet;
 
@@ -17,9 +16,9 @@ fn start(daemon: &Daemon, group: &GroupKey, id: &str) -> LegacyClient {
     LegacyClient::start(&daemon.url(), group, id, LEASE_MS as f64 / 1_000.0)
 }
 
-/// Waits until the group is `STABLE` with exactly these members and each shard is read by one of them, evenly.
+/// Waits until the group is `STABLE` and its shards are spread evenly across exactly these members.
 async fn settle(api: &Api, group: &GroupKey, old: &[&LegacyClient], modern: &[&Consumer]) {
-    wait_until("everybody has its share", async || {
+    wait_until("the shards are balanced", async || {
         let response = api.get(&group_path(group)).await;
         if !response.status.is_success() {
             return false;
@@ -40,7 +39,7 @@ async fn settle(api: &Api, group: &GroupKey, old: &[&LegacyClient], modern: &[&C
 }
 
 #[tokio::test]
-async fn old_clients_and_modern_ones_share_a_group_and_never_a_shard() {
+async fn mixed_clients_never_share_a_shard() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(LEASE_MS, 3_000).start();
     let api = daemon.api();
@@ -63,7 +62,7 @@ async fn old_clients_and_modern_ones_share_a_group_and_never_a_shard() {
     settle(&api, &group, &[&old[2], &late], &[&m0, &m1, &m2]).await;
 
     m0.crash().await;
-    // Under the name of the one that was killed.
+    // Reuse the id of the killed client.
     let again = start(&daemon, &group, "o1");
     settle(&api, &group, &[&old[2], &late, &again], &[&m1, &m2]).await;
 

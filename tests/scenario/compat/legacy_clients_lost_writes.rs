@@ -1,7 +1,4 @@
-//! Scenarios of `old_client.py`, which knows none of the additions, while Redis loses writes in every way that
-//! protocol 5 names, loses the key, or the group is deleted and created again.
-
-// The proxies of a test run on while it waits for a process.
+//! Legacy clients during metadata loss and group recreation (protocol: "Metadata correction").
 
 use std::collections::BTreeSet;
 
@@ -14,13 +11,13 @@ use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::keys::Keys;
 use serde_json::json;
 
-/// Short, where a test waits for its end.
+/// Lease for tests that wait for expiry.
 const SHORT_MS: u64 = 2_000;
-/// Long, where a test must do something before it ends.
+/// Lease for tests that must act before expiry.
 const LONG_MS: u64 = 5_000;
 const SHARDS: usize = 6;
 
-/// Old clients that reach whichever coordinator the proxy leads to.
+/// A group whose clients connect through `front`, so that the coordinator can be replaced.
 struct Fixture {
     redis: RedisServer,
     daemon: Daemon,
@@ -41,7 +38,7 @@ impl Fixture {
         Fixture::on(redis, &url, shards, lease_ms).await
     }
 
-    /// The same with a coordinator that reaches Redis by `url`.
+    /// Like [`Self::start`], with the coordinator connecting to Redis at `url`.
     async fn on(redis: RedisServer, url: &str, shards: usize, lease_ms: u64) -> Self {
         let daemon = daemon(url, lease_ms);
         let api = daemon.api();
@@ -54,7 +51,7 @@ impl Fixture {
         Keys::default().metadata(&self.group)
     }
 
-    /// Its own lease is what ADR 0012 tells such clients: nine tenths of the coordinator's.
+    /// Starts a client whose lease is 90% of the coordinator's (ADR 0012).
     fn client(&self, id: &str) -> LegacyClient {
         let url = format!("http://127.0.0.1:{}", self.front.port());
         LegacyClient::start(&url, &self.group, id, self.lease_ms as f64 / 1_000.0 * 0.9)
@@ -68,7 +65,7 @@ impl Fixture {
         self.redis.restore(&self.key(), dump).await;
     }
 
-    /// The coordinator is gone, and whatever it knew: Redis falls back to `dump`.
+    /// Disconnects the clients, restores `dump` and replaces the coordinator.
     async fn roll_back_with_new_coordinator(&mut self, dump: &[u8]) {
         self.front.set_upstream(None);
         self.daemon.kill();
@@ -89,10 +86,10 @@ impl Fixture {
         self.api.metric(name).await
     }
 
-    /// The group is `STABLE`, without a round, and these members read all of it, each shard once.
+    /// Waits until the group is `STABLE`, no correction is active and each shard has one reader.
     async fn settle(&self, clients: &[&LegacyClient], shards: usize) {
         let path = group_path(&self.group);
-        wait_until("everybody has its share and no round is on", async || {
+        wait_until("the clients have settled", async || {
             let response = self.api.get(&path).await;
             let Some(snapshot) = self.redis.snapshot(&self.group).await else { return false };
             if !response.status.is_success() || snapshot["metadataCorrection"].is_object() {
@@ -111,7 +108,7 @@ impl Fixture {
     }
 }
 
-/// They leave in good order; what they have read when.
+/// Stops the clients gracefully and returns their read intervals.
 fn journal_of(clients: Vec<LegacyClient>) -> OwnershipJournal {
     let journal = OwnershipJournal::default();
     for mut client in clients {
@@ -126,7 +123,7 @@ fn event_count(client: &LegacyClient, event: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_join_and_higher_versions_are_noticed_by_a_coordinator_that_saw_nothing() {
+async fn new_coordinator_detects_lost_join() {
     let mut fixture = Fixture::start(SHARDS, LONG_MS).await;
     let (o0, o1) = (fixture.client("o0"), fixture.client("o1"));
     fixture.settle(&[&o0, &o1], SHARDS).await;
@@ -138,18 +135,19 @@ async fn lost_join_and_higher_versions_are_noticed_by_a_coordinator_that_saw_not
     fixture.settle(&[&o0, &o1, &o2], SHARDS).await;
     assert!(
         fixture.metric("rsc_evidence_of_loss_total").await >= 2.0,
-        "of the known ones and the unknown one"
+        "both known and unknown members report the loss"
     );
     assert!(fixture.metric("rsc_correction_begun_total").await >= 1.0);
     assert_eq!(fixture.metric("rsc_metadata_version_regression_total").await, 0.0);
     assert!(event_count(&o2, "UNKNOWN_MEMBER_ID") >= 1);
     assert!(event_count(&o0, "SYNC_METADATA") + event_count(&o1, "SYNC_METADATA") >= 1);
-    // What o0 reads in the record, o2 reads in the lost future: granted to nobody in the young round.
+    // `o2` reads shards that the restored metadata assigns to `o0`. The grace period prevents an
+    // overlap.
     journal_of(vec![o0, o1, o2]).expect_no_overlap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn higher_epoch_at_the_stored_version_brings_an_old_client_back_without_a_break() {
+async fn higher_epoch_resyncs_without_interruption() {
     let mut fixture = Fixture::start(1, LONG_MS).await;
     let o0 = fixture.client("o0");
     fixture.settle(&[&o0], 1).await;
@@ -161,7 +159,8 @@ async fn higher_epoch_at_the_stored_version_brings_an_old_client_back_without_a_
         let live = fixture.redis.metadata_field(&fixture.group, "live:o0").await.unwrap();
         epoch_of(&live)
     };
-    // A standby joins; o0's new epoch is recorded with its next lease, and moves no version. That lease is lost.
+    // A standby joins. The new epoch of `o0` is stored with its next renewal, which does not change
+    // the version. Take a dump before that renewal.
     let mut standbys = 0;
     let (before, old, version) = loop {
         let old = epoch().await;
@@ -174,33 +173,33 @@ async fn higher_epoch_at_the_stored_version_brings_an_old_client_back_without_a_
             break (dump, old, version);
         }
     };
-    wait_until("o0's new epoch is recorded", async || epoch().await > old).await;
-    // The answer that told it may still be on its way; the next one is not.
+    wait_until("the new epoch of o0 is stored", async || epoch().await > old).await;
+    // Wait for two responses, because one may already be in flight.
     let responses = event_count(&o0, "OK");
     wait_until("o0 has its new epoch", async || event_count(&o0, "OK") >= responses + 2).await;
     assert_eq!(fixture.version().await, version);
     fixture.roll_back_with_new_coordinator(&before).await;
     fixture.reconnect_clients();
-    wait_until("the loss is noticed", async || fixture.metric("rsc_evidence_of_loss_total").await > 0.0)
+    wait_until("the loss is detected", async || fixture.metric("rsc_evidence_of_loss_total").await > 0.0)
         .await;
     assert_eq!(fixture.version().await, version);
-    wait_until("o0 is told", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
-    // Who stood by says nothing more and expires.
+    wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
+    // The standbys expire.
     fixture.settle(&[&o0], 1).await;
     assert_eq!(event_count(&o0, "lease over"), 0);
     assert_eq!(event_count(&o0, "FENCED_MEMBER_EPOCH"), 0);
     journal_of(vec![o0]).expect_no_overlap();
 }
 
-/// Redis forgets that `o0` was given half of the shards, which it reads; it has no newer epoch for that. The
-/// coordinator is another one. Also returned: the version that was reached.
+/// Grants half of the shards to `o0` without changing its epoch, then loses that write and replaces
+/// the coordinator. Also returns the lost version.
 async fn lose_grant() -> (Fixture, LegacyClient, u64) {
     let mut fixture = Fixture::start(SHARDS, LONG_MS).await;
-    let mut old_owner = Member::new(&fixture.api, &fixture.group, "giver");
+    let mut old_owner = Member::new(&fixture.api, &fixture.group, "old-owner");
     old_owner.drains_slowly = true;
     old_owner.heartbeat().await;
     let o0 = fixture.client("o0");
-    wait_until("o0 waits for half of the shards, and has the epoch that they come with", async || {
+    wait_until("o0 has the new epoch and pending shards", async || {
         old_owner.heartbeat().await;
         old_owner.draining.len() == SHARDS / 2 && event_count(&o0, "OK") >= 2
     })
@@ -216,24 +215,25 @@ async fn lose_grant() -> (Fixture, LegacyClient, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn higher_version_alone_brings_an_old_client_back_to_what_redis_has() {
+async fn higher_version_resyncs_to_stored_assignment() {
     let (fixture, o0, _) = lose_grant().await;
     fixture.reconnect_clients();
-    wait_until("o0 is told Redis's truth", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
+    wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
     assert_eq!(fixture.metric("rsc_correction_begun_total").await, 1.0);
     assert_eq!(fixture.metric("rsc_metadata_version_regression_total").await, 0.0);
     let told = o0.lines().into_iter().find(|line| line.event == "SYNC_METADATA").unwrap();
-    assert!(told.reading.is_empty(), "the giver has it all in the record: {told:?}");
-    // The giver is silent and expires; then everything is o0's.
+    assert!(told.reading.is_empty(), "the restored metadata grants nothing to o0: {told:?}");
+    // The old owner expires.
     fixture.settle(&[&o0], SHARDS).await;
     assert_eq!(event_count(&o0, "FENCED_MEMBER_EPOCH"), 0);
     journal_of(vec![o0]).expect_no_overlap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_history_of_the_same_version_is_seen_by_what_an_old_client_claims() {
+async fn fences_client_with_divergent_ownership() {
     let (fixture, o0, version) = lose_grant().await;
-    // As many transitions as were lost, but others. Without a token the numbers say nothing.
+    // Reach the same version through different transitions. Without a token, the divergence is not
+    // visible in the version.
     let mut newcomers = Vec::new();
     while fixture.version().await < version {
         newcomers.push(Member::new(&fixture.api, &fixture.group, &format!("n{}", newcomers.len())));
@@ -242,36 +242,35 @@ async fn another_history_of_the_same_version_is_seen_by_what_an_old_client_claim
     assert_eq!(fixture.version().await, version);
     assert!(!newcomers.is_empty());
     fixture.reconnect_clients();
-    wait_until("o0 is fenced for what it cannot have", async || event_count(&o0, "FENCED_MEMBER_EPOCH") >= 1)
-        .await;
+    wait_until("o0 is fenced", async || event_count(&o0, "FENCED_MEMBER_EPOCH") >= 1).await;
     assert_eq!(fixture.metric("rsc_ownership_violation_total").await, 1.0);
-    assert_eq!(fixture.metric("rsc_correction_begun_total").await, 0.0, "nothing else shows it");
+    assert_eq!(fixture.metric("rsc_correction_begun_total").await, 0.0, "no other evidence of loss exists");
     for newcomer in &mut newcomers {
         newcomer.leave().await;
     }
-    // The giver is in the record again, and expires.
+    // The old owner expires.
     fixture.settle(&[&o0], SHARDS).await;
     journal_of(vec![o0]).expect_no_overlap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn losses_that_the_running_actor_notices_cost_an_old_client_nothing() {
+async fn loss_detected_by_actor_does_not_interrupt_reads() {
     let fixture = Fixture::start(SHARDS, LONG_MS).await;
     let (o0, o1) = (fixture.client("o0"), fixture.client("o1"));
     fixture.settle(&[&o0, &o1], SHARDS).await;
     let read = [o0.settled_shards(), o1.settled_shards()];
-    // Some renewals are lost; then everything is the same but the history.
+    // First lose some renewals, then change only the write id.
     let dump = fixture.dump().await;
     let renewals = event_count(&o0, "OK");
     wait_until("o0 has renewed its lease", async || event_count(&o0, "OK") > renewals).await;
     fixture.restore(&dump).await;
-    wait_until("the actor has noticed", async || {
+    wait_until("the actor detects the loss", async || {
         fixture.metric("rsc_metadata_version_regression_total").await == 1.0
     })
     .await;
     fixture.settle(&[&o0, &o1], SHARDS).await;
     fixture.redis.command::<()>(&["HSET", &fixture.key(), "writeId", "another history"]).await;
-    wait_until("the actor has noticed", async || {
+    wait_until("the actor detects the loss", async || {
         fixture.metric("rsc_metadata_version_regression_total").await == 2.0
     })
     .await;
@@ -287,7 +286,7 @@ async fn losses_that_the_running_actor_notices_cost_an_old_client_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_dumps_put_back_again_and_again_under_one_coordinator_make_no_second_reader() {
+async fn repeated_losses_cause_no_overlapping_reads() {
     let fixture = Fixture::start(SHARDS, SHORT_MS).await;
     let empty = fixture.dump().await;
     let mut clients = vec![fixture.client("o0"), fixture.client("o1")];
@@ -295,10 +294,9 @@ async fn older_dumps_put_back_again_and_again_under_one_coordinator_make_no_seco
     let two = fixture.dump().await;
     clients.push(fixture.client("o2"));
     fixture.settle(&clients.iter().collect::<Vec<_>>(), SHARDS).await;
-    // A record of two of them, one of none, and one of the two again, older than what has happened since.
     for (number, dump) in [&two, &empty, &two].into_iter().enumerate() {
         fixture.restore(dump).await;
-        wait_until("the actor has noticed", async || {
+        wait_until("the actor detects the loss", async || {
             fixture.metric("rsc_metadata_version_regression_total").await > number as f64
         })
         .await;
@@ -308,19 +306,19 @@ async fn older_dumps_put_back_again_and_again_under_one_coordinator_make_no_seco
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn group_deleted_and_created_again_takes_its_old_clients_in_as_newcomers() {
+async fn clients_rejoin_recreated_group() {
     let fixture = Fixture::start(SHARDS, SHORT_MS).await;
     let (o0, o1) = (fixture.client("o0"), fixture.client("o1"));
     fixture.settle(&[&o0, &o1], SHARDS).await;
     let api = fixture.api.clone();
     let forced = json!({"requestedBy": "test", "reason": "to begin again", "force": true});
-    // o1 hears of it, o0 does not: it reads on for its lease, and nobody is granted anything meanwhile.
+    // The disconnected clients read until their leases expire. Nothing may be granted before then.
     fixture.front.set_upstream(None);
     api.delete(&group_path(&fixture.group), &forced).await.success();
     api.create_group(&fixture.group, SHARDS as u32).await;
     let mut newcomer = Member::new(&api, &fixture.group, "newcomer");
     let granted_at = async {
-        wait_until("the newcomer is granted something", async || {
+        wait_until("the newcomer is granted a shard", async || {
             newcomer.heartbeat().await;
             !newcomer.owned.is_empty()
         })
@@ -340,7 +338,7 @@ async fn group_deleted_and_created_again_takes_its_old_clients_in_as_newcomers()
         until_us: granted_at + 2,
     });
     let lease_over = [&o0, &o1].iter().all(|client| event_count(client, "lease over") == 1);
-    assert!(lease_over, "both read until their leases were over");
+    assert!(lease_over, "both clients read until their leases expire");
     for mut client in [o0, o1] {
         assert_eq!(client.leave().code(), Some(0));
         client.record_in(&journal);
@@ -349,7 +347,7 @@ async fn group_deleted_and_created_again_takes_its_old_clients_in_as_newcomers()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn key_that_is_lost_for_longer_than_a_lease_stops_old_clients_until_it_is_back() {
+async fn missing_metadata_stops_clients_until_restored() {
     let fixture = Fixture::start(SHARDS, SHORT_MS).await;
     let (o0, o1) = (fixture.client("o0"), fixture.client("o1"));
     fixture.settle(&[&o0, &o1], SHARDS).await;
@@ -361,14 +359,14 @@ async fn key_that_is_lost_for_longer_than_a_lease_stops_old_clients_until_it_is_
             .all(|client| event_count(client, "lease over") == 1 && event_count(client, "refused") > 3)
     })
     .await;
-    assert!(fixture.redis.dump(&fixture.key()).await.is_none(), "their joins create nothing");
+    assert!(fixture.redis.dump(&fixture.key()).await.is_none(), "joins must not recreate the metadata");
     fixture.restore(&dump).await;
     fixture.settle(&[&o0, &o1], SHARDS).await;
     journal_of(vec![o0, o1]).expect_no_overlap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn key_that_vanishes_between_enter_and_commit_and_comes_back_costs_an_old_client_nothing() {
+async fn brief_metadata_loss_does_not_interrupt_reads() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port()).await;
     let url = format!("redis://127.0.0.1:{}", proxy.port());
@@ -381,7 +379,7 @@ async fn key_that_vanishes_between_enter_and_commit_and_comes_back_costs_an_old_
         let dump = fixture.dump().await;
         fixture.redis.command::<()>(&["DEL", &fixture.key()]).await;
         commit.release();
-        wait_until("the client is refused", async || event_count(&o0, "refused") >= attempt).await;
+        wait_until("the heartbeat is rejected", async || event_count(&o0, "refused") >= attempt).await;
         assert!(fixture.redis.dump(&fixture.key()).await.is_none());
         fixture.restore(&dump).await;
         fixture.settle(&[&o0], SHARDS).await;

@@ -1,5 +1,5 @@
-//! Scenarios of clocks that are wrong: those of the coordinators, which decide nothing, and that of Redis, by which everything
-//! is decided (protocol 2: all deadlines come from Redis `TIME`; back: nobody expires; forward: out of service).
+//! Clock skew and jumps. All deadlines come from Redis `TIME`, so coordinator clocks must not
+//! matter (protocol: "Redis layout").
 #![cfg(target_os = "linux")]
 
 use std::collections::BTreeMap;
@@ -22,20 +22,19 @@ async fn actor(api: &Api, group: &GroupKey) -> Value {
     api.get(&format!("{}/actor", monitoring_path(group))).await.success()
 }
 
-/// Waits until each of them judges members.
+/// Waits until the expiry grace period has ended on every coordinator.
 async fn wait_for_expiry_enabled(apis: &[Api], group: &GroupKey) {
     for api in apis {
-        wait_until("it is in service", async || actor(api, group).await["inService"] == true).await;
+        wait_until("expiry is enabled", async || actor(api, group).await["inService"] == true).await;
     }
 }
 
-/// Waits for so many leases.
 async fn wait_leases(leases: f64) {
     let started = Instant::now();
     wait_until("leases have passed", async || started.elapsed() > LEASE.mul_f64(leases)).await;
 }
 
-/// The history, oldest first: Redis's own time of the entry, and the entry.
+/// Returns the history entries with their Redis timestamps, oldest first.
 async fn history(redis: &RedisServer, group: &GroupKey) -> Vec<(Timestamp, Value)> {
     let key = Keys::default().history(group);
     let entries: Vec<(String, BTreeMap<String, String>)> = redis.command(&["XRANGE", &key, "-", "+"]).await;
@@ -50,7 +49,6 @@ fn instant(text: &Value) -> Timestamp {
     serde_json::from_value(text.clone()).unwrap()
 }
 
-/// When this member was expired.
 fn expired_at(history: &[(Timestamp, Value)], member: &str) -> Option<Timestamp> {
     let matches = |transition: &Value| {
         transition["type"] == "MEMBER_GONE"
@@ -62,7 +60,7 @@ fn expired_at(history: &[(Timestamp, Value)], member: &str) -> Option<Timestamp>
     entry.map(|(_, entry)| instant(&entry["at"]))
 }
 
-/// Until when the record lets this member live.
+/// Returns the member's stored lease deadline.
 async fn lease_end(redis: &RedisServer, group: &GroupKey, member: &str) -> Timestamp {
     let live = redis.metadata_field(group, &format!("live:{member}")).await.unwrap();
     instant(&serde_json::from_str::<Value>(&live).unwrap()["memberLeaseExpiresAt"])
@@ -74,7 +72,7 @@ fn take_consumer(consumers: &mut Vec<Consumer>, member: &str) -> Consumer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn coordinators_whose_clocks_are_hours_apart_agree_about_every_deadline() {
+async fn coordinator_clock_skew_does_not_affect_deadlines() {
     let redis = RedisServer::start();
     let clocks = [ShiftedClock::with_offset_secs(-5 * HOUR), ShiftedClock::with_offset_secs(7 * HOUR)];
     let daemons =
@@ -86,7 +84,7 @@ async fn coordinators_whose_clocks_are_hours_apart_agree_about_every_deadline() 
     factory.versions = Some(observer.versions());
     let mut consumers = factory.start_many(4);
     settle(&apis[0], &group, &consumers, SHARDS).await;
-    // The clocks are what this is about.
+    // Confirm that the clocks really differ.
     let dates = [0, 1].map(|at| apis[at].clone());
     let mut hours = Vec::new();
     for api in dates {
@@ -99,16 +97,15 @@ async fn coordinators_whose_clocks_are_hours_apart_agree_about_every_deadline() 
     wait_for_expiry_enabled(&apis, &group).await;
     wait_leases(1.5).await;
     let before = apis[0].group(&group).await;
-    // One falls silent.
     take_consumer(&mut consumers, "m2").crash().await;
     let end = lease_end(&redis, &group, "m2").await;
-    wait_until("it is expired", async || expired_at(&history(&redis, &group).await, "m2").is_some()).await;
+    wait_until("m2 expires", async || expired_at(&history(&redis, &group).await, "m2").is_some()).await;
     for api in &apis {
         settle(api, &group, &consumers, SHARDS).await;
     }
     let history = history(&redis, &group).await;
     let expired = expired_at(&history, "m2").unwrap();
-    assert!(expired >= end, "expired at {expired}, and its lease was to end at {end}");
+    assert!(expired >= end, "expired at {expired}, before the lease ended at {end}");
     for (at, entry) in &history {
         let skew = at.since(instant(&entry["at"]));
         assert!((0..60_000).contains(&skew), "redis wrote it at {at}: {entry}");
@@ -116,12 +113,12 @@ async fn coordinators_whose_clocks_are_hours_apart_agree_about_every_deadline() 
     let observed = observer.stop().await;
     assert_eq!(observed.replay.forced_removals(), BTreeMap::from([("MEMBER_GONE LEASE_EXPIRED", 1)]));
     let after = apis[1].group(&group).await;
-    assert_eq!(after.group_epoch, before.group_epoch + 1, "nothing else has happened");
+    assert_eq!(after.group_epoch, before.group_epoch + 1, "only the expiry changes the epoch");
     factory.journal.expect_no_overlap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn redis_time_that_jumps_back_an_hour_expires_nobody_and_takes_nothing_back() {
+async fn backward_redis_jump_suspends_expiry() {
     let clock = ShiftedClock::with_offset_secs(0);
     let redis = RedisServer::start_with_clock(&clock);
     let daemons = [(); 2].map(|()| Daemon::redis(&redis).lease(3_000, 30_000).start());
@@ -135,7 +132,7 @@ async fn redis_time_that_jumps_back_an_hour_expires_nobody_and_takes_nothing_bac
     wait_for_expiry_enabled(&apis, &group).await;
 
     clock.set_offset_ms(-HOUR * 1_000);
-    // Who is silent now stays: nobody knows how long it has been.
+    // The crashed member is not expired, because the elapsed time is unknown.
     take_consumer(&mut consumers, "m1").crash().await;
     wait_leases(1.5).await;
     for api in &apis {
@@ -143,21 +140,18 @@ async fn redis_time_that_jumps_back_an_hour_expires_nobody_and_takes_nothing_bac
         assert!(behind.is_some_and(|behind| behind > 3_000_000), "{behind:?}");
         assert_eq!(api.group(&group).await.live_members, 4);
     }
-    // Coming and going is possible meanwhile.
+    // Joining and leaving still work.
     consumers.push(factory.start("late"));
     take_consumer(&mut consumers, "m2").leave().await;
-    wait_until("the late one reads what those who are there have given back", async || {
+    wait_until("the new member reads the released shards", async || {
         let stats = consumers.iter().find(|consumer| consumer.id() == "late").unwrap().stats();
         stats.settled && !stats.reading.is_empty()
     })
     .await;
 
-    // Back to where it was: a jump forward.
+    // Restoring the clock is a forward jump.
     clock.set_offset_ms(0);
-    wait_until("the silent one is expired", async || {
-        expired_at(&history(&redis, &group).await, "m1").is_some()
-    })
-    .await;
+    wait_until("m1 expires", async || expired_at(&history(&redis, &group).await, "m1").is_some()).await;
     for api in &apis {
         settle(api, &group, &consumers, SHARDS).await;
         assert!(actor(api, &group).await["redisTimeBehindMs"].is_null());
@@ -167,10 +161,9 @@ async fn redis_time_that_jumps_back_an_hour_expires_nobody_and_takes_nothing_bac
     factory.journal.expect_no_overlap();
 }
 
-/// The mutex of an instance that was killed in its section was to last for a second; by the clock that went back it lasts for
-/// an hour and a second.
+/// A backward jump of an hour extends the TTL of a crashed coordinator's mutex by an hour.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mutex_left_behind_when_redis_time_jumps_back_keeps_nobody_out_for_long() {
+async fn backward_redis_jump_does_not_prolong_orphaned_mutex() {
     let clock = ShiftedClock::with_offset_secs(0);
     let redis = RedisServer::start_with_clock(&clock);
     let proxy = Proxy::start(redis.port()).await;
@@ -186,12 +179,12 @@ async fn a_mutex_left_behind_when_redis_time_jumps_back_keeps_nobody_out_for_lon
     killed.kill();
     clock.set_offset_ms(-HOUR * 1_000);
     let mut second = Member::new(&other.api(), &group, "second");
-    wait_until("the group is free again", async || second.heartbeat().await.status == Status::Ok).await;
+    wait_until("the group is unlocked", async || second.heartbeat().await.status == Status::Ok).await;
     drop(commit);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn redis_time_that_jumps_forward_gives_no_shard_away_that_is_still_read() {
+async fn forward_redis_jump_does_not_reassign_leased_shards() {
     let clock = ShiftedClock::with_offset_secs(0);
     let redis = RedisServer::start_with_clock(&clock);
     let daemons = [(); 2].map(|()| Daemon::redis(&redis).lease(3_000, 30_000).start());
@@ -204,11 +197,11 @@ async fn redis_time_that_jumps_forward_gives_no_shard_away_that_is_still_read() 
     settle(&apis[0], &group, &consumers, SHARDS).await;
     let lease_ms = i64::try_from(LEASE.as_millis()).unwrap();
     let mut noticed = Vec::new();
-    // More than a lease, and half of one: what is left of the leases then is over too early as well.
+    // Even a jump of half a lease would end the stored leases too early.
     for (round, ahead_ms) in [HOUR * 1_000, HOUR * 1_000 + lease_ms / 2].into_iter().enumerate() {
         wait_for_expiry_enabled(&apis, &group).await;
         let before = clock_jump_counts(&apis).await;
-        // It goes on reading until its lease is over, and says nothing more.
+        // The crashed member keeps reading until its local lease expires.
         take_consumer(&mut consumers, &format!("m{round}")).crash().await;
         clock.set_offset_ms(ahead_ms);
         consumers.push(factory.start(&format!("late{round}")));
@@ -223,7 +216,7 @@ async fn redis_time_that_jumps_forward_gives_no_shard_away_that_is_still_read() 
     }
     factory.journal.expect_no_overlap();
     let observed = observer.stop().await;
-    // The silent ones, and nobody else.
+    // Only the crashed members expire.
     assert_eq!(observed.replay.forced_removals(), BTreeMap::from([("MEMBER_GONE LEASE_EXPIRED", 2)]));
     assert_eq!(noticed, [true, true], "both instances saw time jump");
     assert_eq!(
@@ -233,7 +226,7 @@ async fn redis_time_that_jumps_forward_gives_no_shard_away_that_is_still_read() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn redis_time_that_jumps_forward_takes_no_shard_from_producers_whose_route_is_still_good() {
+async fn forward_redis_jump_does_not_shorten_routing_leases() {
     let cache = Duration::from_secs(4);
     let clock = ShiftedClock::with_offset_secs(0);
     let redis = RedisServer::start_with_clock(&clock);
@@ -255,12 +248,12 @@ async fn redis_time_that_jumps_forward_takes_no_shard_from_producers_whose_route
     let route = apis[1].get(&format!("{}/producer-routing", group_path(stream.group()))).await.success();
     let fetched_at = Instant::now();
     assert_eq!(route["routingCacheTtlMs"], 4_000);
-    wait_until("the count is changed", async || {
+    wait_until("the migration starts", async || {
         stream.try_scale(&scale_body(2)).await.status == StatusCode::ACCEPTED
     })
     .await;
     clock.set_offset_ms(HOUR * 1_000);
-    wait_until("the removed shards are given up", async || {
+    wait_until("the removed shards are retired", async || {
         let view = apis[0].get(&format!("{}/migrations", monitoring_path(stream.group()))).await.success();
         let state = view["migrations"][0]["state"].clone();
         assert!(
@@ -273,7 +266,6 @@ async fn redis_time_that_jumps_forward_takes_no_shard_from_producers_whose_route
     .await;
 }
 
-/// How often each has found that time had jumped.
 async fn clock_jump_counts(apis: &[Api]) -> Vec<usize> {
     let mut counts = Vec::new();
     for api in apis {

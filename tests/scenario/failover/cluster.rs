@@ -1,4 +1,4 @@
-//! Scenarios of a Redis Cluster: a group's master dies, slots move, and a stream is resharded over all nodes.
+//! Failover and slot migration on Redis Cluster.
 
 use crate::support::redis_topologies::RedisCluster;
 use crate::support::{ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Stream, settle, wait_until};
@@ -10,7 +10,7 @@ const LEASE_MS: u64 = 6_000;
 
 fn daemon(cluster: &RedisCluster) -> DaemonBuilder {
     Daemon::builder(&["--redis-mode", "cluster"])
-        // Two of them are enough to find the others.
+        // Two seed nodes are enough to discover the others.
         .set("redis", "urls", &cluster.urls()[..2].join(","))
         .lease(LEASE_MS, 30_000)
         .short_routing_ttl()
@@ -19,7 +19,7 @@ fn daemon(cluster: &RedisCluster) -> DaemonBuilder {
 }
 
 #[tokio::test]
-async fn the_death_of_a_groups_master_is_survived() {
+async fn group_survives_master_failure() {
     let cluster = RedisCluster::start();
     let (one, other) = (daemon(&cluster).start(), daemon(&cluster).start());
     let group = one.api().create_stream("orders", 6).await;
@@ -37,8 +37,7 @@ async fn the_death_of_a_groups_master_is_survived() {
     .unwrap();
     let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
     for (consumer, ok_count) in consumers.iter().zip(ok_count) {
-        wait_until("everybody is answered again", async || consumer.response_count("OK") > ok_count + 2)
-            .await;
+        wait_until("heartbeats succeed again", async || consumer.response_count("OK") > ok_count + 2).await;
     }
     settle(&one.api(), &group, &consumers, 6).await;
     let double = factory.journal.overlaps(LEASE_MS * 1_000);
@@ -50,7 +49,7 @@ async fn the_death_of_a_groups_master_is_survived() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_is_resharded_over_all_nodes_while_slots_move() {
+async fn reshards_while_slots_migrate() {
     let cluster = RedisCluster::start();
     let (one, other) = (daemon(&cluster).start(), daemon(&cluster).start());
     let stream = Stream::create(&one.api(), "orders", 6, &["billing", "audit"]).await;
@@ -67,7 +66,7 @@ async fn a_stream_is_resharded_over_all_nodes_while_slots_move() {
     };
     settled(6).await;
     for (number, (target, retire)) in [(20, "KEEP"), (4, "DELETE"), (9, "KEEP")].into_iter().enumerate() {
-        // The slots of the group's record, of the index and of a shard, one after the other.
+        // Each iteration moves a different slot: metadata, index, then a shard.
         let moved = [Keys::default().metadata(stream.group()), Keys::default().groups(), stream.key(3)];
         let slot = cluster.slot_of(&moved[number]);
         let from = cluster.master_of_slot(slot);
@@ -82,7 +81,7 @@ async fn a_stream_is_resharded_over_all_nodes_while_slots_move() {
             tokio::task::block_in_place(|| moving.finish());
         };
         let (response, ()) = tokio::join!(scaling, finishing);
-        // In the middle of a move it may be refused; asking again carries it on.
+        // The request may fail during the slot migration. A retry resumes it.
         let id = if response.status.is_success() {
             response.json()["migrations"][0]["reshardingId"].as_str().unwrap().to_owned()
         } else {

@@ -1,5 +1,4 @@
-//! Scenarios of a coordinator that is killed with `kill -9`: the next one continues from the record alone
-//! (protocol 9).
+//! After a coordinator is killed, its successor continues from the stored metadata.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
 use serde_json::Value;
 
-/// Numbers that never go back, from the record.
+/// Returns the counters that must never decrease.
 fn counters(snapshot: &Value) -> [u64; 4] {
     ["metadataVersion", "groupEpoch", "assignmentEpoch", "storeRevision"]
         .map(|field| snapshot[field].as_u64().unwrap())
@@ -25,7 +24,7 @@ fn is_one_reader_per_shard(members: &[Member]) -> bool {
 }
 
 #[tokio::test]
-async fn rebalance_goes_on_from_the_record_when_every_heartbeat_meets_a_new_process() {
+async fn rebalance_resumes_after_coordinator_crash() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).long_lease().start();
     let group = daemon.api().create_stream("orders", 6).await;
@@ -43,7 +42,7 @@ async fn rebalance_goes_on_from_the_record_when_every_heartbeat_meets_a_new_proc
             for (was, is) in counters(&before).into_iter().zip(counters(&now)) {
                 assert!(is >= was, "{before} then {now}");
             }
-            // Decided once, when the last one has joined.
+            // The target is fixed once the last member has joined.
             if round > 0 {
                 assert_eq!(target.get_or_insert(now["targetAssignments"].clone()), &now["targetAssignments"]);
             }
@@ -57,14 +56,14 @@ async fn rebalance_goes_on_from_the_record_when_every_heartbeat_meets_a_new_proc
 }
 
 #[tokio::test]
-async fn kills_at_random_moments_under_load_never_give_a_shard_to_two() {
+async fn random_crashes_cause_no_overlapping_reads() {
     let redis = RedisServer::start();
     let start = || Daemon::redis(&redis).lease(1_500, 3_000).start();
     let mut daemon = start();
     let group = daemon.api().create_stream("orders", 24).await;
     let balancer = LoadBalancer::new(&[&daemon.api()]);
     let mut factory = ConsumerFactory::new(&group, &balancer);
-    // Many more heartbeats than usual, so that most kills hit a critical section.
+    // Frequent heartbeats make most kills interrupt a transaction.
     factory.interval = Duration::from_millis(20);
     factory.request_timeout = Duration::from_millis(500);
     let mut consumers = factory.start_many(6);
@@ -73,13 +72,13 @@ async fn kills_at_random_moments_under_load_never_give_a_shard_to_two() {
     let mut rng = rand::rng();
     let mut stopping = Vec::new();
     for kill in 0..10 {
-        // Something to rebalance: one comes, one goes.
+        // Replace one member to trigger a rebalance.
         consumers.push(factory.start(&format!("n{kill}")));
         let removed = consumers.swap_remove(rng.random_range(0..consumers.len()));
         match kill % 3 {
             0 => stopping.push(tokio::spawn(removed.leave())),
             1 => stopping.push(tokio::spawn(removed.crash())),
-            // Crashed and at once started again under the same name.
+            // Crash and restart with the same member id.
             _ => {
                 let id = removed.id().to_owned();
                 removed.crash().await;
@@ -90,7 +89,7 @@ async fn kills_at_random_moments_under_load_never_give_a_shard_to_two() {
         daemon.kill();
         daemon = start();
         balancer.set_backends(&[&daemon.api()]);
-        // Now and then long enough for a new process to expire who has crashed.
+        // Occasionally let the coordinator run long enough to expire crashed members.
         if kill % 5 == 4 {
             settle(&daemon.api(), &group, &consumers, 24).await;
         }

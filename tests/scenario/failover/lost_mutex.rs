@@ -1,5 +1,5 @@
-//! Scenarios of an instance that loses its mutex within its critical section: it stands still there, the mutex is taken away
-//! by hand, another instance is in there too. What it commits late is not written, and nothing is lost (protocol 2).
+//! A coordinator loses the group mutex during a transaction. Its late commit must be rejected and
+//! retried.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
 use tokio::task::JoinHandle;
 
-/// Nobody expires, and a mutex is soon over.
+/// Uses long leases and a short mutex TTL.
 fn configure(builder: DaemonBuilder) -> DaemonBuilder {
     builder
         .long_lease()
@@ -22,7 +22,7 @@ fn configure(builder: DaemonBuilder) -> DaemonBuilder {
         .set("redis", "command-timeout", "900ms")
 }
 
-/// A group with two members, and two coordinators, each with a proxy before its Redis.
+/// A group with two members and two coordinators, each behind its own Redis proxy.
 struct Fixture {
     redis: RedisServer,
     proxies: [Proxy; 2],
@@ -37,13 +37,13 @@ impl Fixture {
         let redis = RedisServer::start();
         let proxies = [Proxy::start(redis.port()).await, Proxy::start(redis.port()).await];
         let start = |proxy: &Proxy| configure(Daemon::builder(&["--redis-url", &proxy.redis_url()])).start();
-        // The proxies run on this thread, too.
         let daemons = tokio::task::block_in_place(|| [start(&proxies[0]), start(&proxies[1])]);
         let api = daemons[0].api();
         let group = api.create_stream("orders", 12).await;
         let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
         heartbeat_until_stable(&api, &group, &mut members).await;
-        // Both know the group, so that what either does next is a section of a heartbeat.
+        // Load the group on both coordinators, so that their next Redis command belongs to a
+        // heartbeat.
         for member in &mut members {
             member.connect_to(&daemons[1].api());
             assert_eq!(member.heartbeat().await.status, Status::Ok);
@@ -57,8 +57,8 @@ impl Fixture {
         [keys.metadata(&self.group), keys.history(&self.group), keys.mutex(&self.group)]
     }
 
-    /// Somebody joins through one of the two, and the answer is still to come. Refusals are not the end: the request is
-    /// sent again as it was.
+    /// Joins in the background through the given coordinator, retrying the same request until it
+    /// succeeds.
     fn join(&self, through: usize, id: &str) -> JoinHandle<Member> {
         let (api, group) = (self.daemons[through].api(), self.group.clone());
         let mut member = Member::new(&api, &group, id);
@@ -83,7 +83,7 @@ impl Fixture {
         })
     }
 
-    /// Record and history as they are.
+    /// Dumps the metadata and the history.
     async fn stored(&self) -> [Option<Vec<u8>>; 2] {
         let [metadata, history, _] = self.keys();
         [self.redis.dump(&metadata).await, self.redis.dump(&history).await]
@@ -93,14 +93,13 @@ impl Fixture {
         self.redis.command(&["GET", &self.keys()[2]]).await
     }
 
-    /// How many scripts Redis has run.
     async fn scripts_run(&self) -> u64 {
         let stats: String = self.redis.command(&["INFO", "commandstats"]).await;
         let calls = |line: &str| line.strip_prefix("cmdstat_evalsha:calls=")?.split(',').next()?.parse().ok();
         stats.lines().find_map(calls).unwrap_or(0)
     }
 
-    /// Everybody is there, the shards are spread, and the record has come about without a gap.
+    /// Asserts that the group stabilizes and that its history contains each join exactly once.
     async fn expect_settled(mut self, joined: Vec<Member>) {
         let joins = joined.len();
         self.members.extend(joined);
@@ -113,30 +112,30 @@ impl Fixture {
     }
 }
 
-/// How often it has decided on a batch again, since the state had moved or an answer was lost.
+/// Counts the transactions retried after a conflict or an unknown outcome.
 async fn retry_count(api: &Api, group: &GroupKey) -> u64 {
     let actor = api.get(&format!("{}/actor", monitoring_path(group))).await.success();
     ["conflicts", "unknownOutcomes"].iter().map(|count| actor[count].as_u64().unwrap()).sum()
 }
 
-/// Where in its section an instance stands still.
+/// The point in a transaction at which the coordinator is paused.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PausePoint {
-    /// It holds the mutex, and has not seen yet what is stored.
+    /// The mutex is acquired, but the reply has not been read.
     BeforeLoad,
-    /// It has decided, and its commit is on the way.
+    /// The commit is in flight.
     DuringCommit,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_that_stood_still_in_its_section_writes_nothing_over_what_the_other_has_done() {
+async fn paused_coordinator_does_not_overwrite_newer_commit() {
     let fixture = Fixture::new().await;
     let [_, history, mutex] = fixture.keys();
     let mut joined = Vec::new();
     for (round, at) in [PausePoint::BeforeLoad, PausePoint::DuringCommit].into_iter().enumerate() {
         let (late, quick) = (["late0", "late1"][round], ["quick0", "quick1"][round]);
         let retries_before = retry_count(&fixture.daemons[0].api(), &fixture.group).await;
-        // A commit is the only one of the two that names the history.
+        // Only the commit script uses the history key.
         let pattern = if at == PausePoint::BeforeLoad { &mutex } else { &history };
         let mut delayed = fixture.proxies[0].delay_next(pattern);
         let response = fixture.join(0, late);
@@ -145,16 +144,15 @@ async fn an_instance_that_stood_still_in_its_section_writes_nothing_over_what_th
         let mut in_flight = Some(delayed);
         if at == PausePoint::BeforeLoad {
             in_flight.take().into_iter().for_each(crate::support::Interception::release);
-            wait_until("it holds the mutex", async || fixture.mutex().await.is_some()).await;
+            wait_until("the mutex is acquired", async || fixture.mutex().await.is_some()).await;
         }
-        wait_until("its mutex is over", async || fixture.mutex().await.is_none()).await;
+        wait_until("the mutex expires", async || fixture.mutex().await.is_none()).await;
         joined.push(fixture.join(1, quick).await.unwrap());
         let stored = fixture.stored().await;
         if let Some(delayed) = in_flight {
             let run_before = fixture.scripts_run().await;
             delayed.release();
-            wait_until("its commit has come to redis", async || fixture.scripts_run().await > run_before)
-                .await;
+            wait_until("the commit reaches Redis", async || fixture.scripts_run().await > run_before).await;
             assert!(fixture.stored().await == stored, "a late commit was written");
         }
         assert!(!response.is_finished());
@@ -168,10 +166,10 @@ async fn an_instance_that_stood_still_in_its_section_writes_nothing_over_what_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mutex_that_is_taken_away_between_enter_and_commit_costs_no_transition() {
+async fn retries_commit_after_losing_mutex() {
     let fixture = Fixture::new().await;
     let [_, history, mutex] = fixture.keys();
-    // The last one without an end: it gets one.
+    // The last mutex has no TTL, so the coordinator must add one.
     let takeovers: [&[&str]; 3] =
         [&["DEL", &mutex], &["SET", &mutex, "other:1", "PX", "600"], &["SET", &mutex, "other:2"]];
     let mut joined = Vec::new();
@@ -184,11 +182,10 @@ async fn a_mutex_that_is_taken_away_between_enter_and_commit_costs_no_transition
         fixture.redis.command::<()>(takeover).await;
         let run_before = fixture.scripts_run().await;
         delayed.release();
-        wait_until("its commit has come to redis", async || fixture.scripts_run().await > run_before).await;
+        wait_until("the commit reaches Redis", async || fixture.scripts_run().await > run_before).await;
         let then = fixture.stored().await;
-        // Somebody works in there, as far as anybody can tell.
         if fixture.mutex().await.is_some_and(|holder| holder.starts_with("other")) {
-            assert!(then == stored, "written under another's mutex");
+            assert!(then == stored, "committed without holding the mutex");
         }
         joined.push(response.await.unwrap());
         assert!(retry_count(&fixture.daemons[0].api(), &fixture.group).await > retries_before);
@@ -196,9 +193,9 @@ async fn a_mutex_that_is_taken_away_between_enter_and_commit_costs_no_transition
     fixture.expect_settled(joined).await;
 }
 
-/// The mutex was deleted while one was in the section, so that the other came in: whoever commits first, it is one.
+/// Deleting the mutex lets both coordinators start a transaction. Both commit orders are tested.
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_in_the_section_at_once_one_commits_and_the_other_decides_anew() {
+async fn serializes_concurrent_transactions() {
     let fixture = Fixture::new().await;
     let [_, history, mutex] = fixture.keys();
     let mut joined = Vec::new();
@@ -215,8 +212,7 @@ async fn of_two_in_the_section_at_once_one_commits_and_the_other_decides_anew() 
         for index in [first, 1 - first] {
             let run_before = fixture.scripts_run().await;
             commits[index].take().into_iter().for_each(crate::support::Interception::release);
-            wait_until("the commit has come to redis", async || fixture.scripts_run().await > run_before)
-                .await;
+            wait_until("the commit reaches Redis", async || fixture.scripts_run().await > run_before).await;
         }
         for response in responses.into_iter().flatten() {
             joined.push(response.await.unwrap());

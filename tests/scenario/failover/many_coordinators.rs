@@ -1,5 +1,5 @@
-//! Scenarios of two and three coordinators on one Redis, each heartbeat going to any of them: no transition is lost, doubled
-//! or overwritten, and nothing that is recorded goes back.
+//! Member churn with heartbeats spread across coordinators. No transition may be lost, duplicated
+//! or overwritten.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,6 @@ use serde_json::json;
 
 const SHARDS: u32 = 30;
 const MEMBERS: usize = 12;
-/// How long members come and go.
 const CHURN: Duration = Duration::from_secs(6);
 
 #[tokio::test]
@@ -46,14 +45,13 @@ async fn members_converge_through(coordinators: usize) {
         started += 1;
     };
     let churn = Instant::now();
-    // Each of the three ways to go comes about as often as the others.
     for exit in (0..3).cycle() {
         let removed = consumers.swap_remove(rng.random_range(0..consumers.len()));
         let id = removed.id().to_owned();
         match exit {
             0 => stopping.push(tokio::spawn(removed.leave())),
             1 => stopping.push(tokio::spawn(removed.crash())),
-            // Crashed and at once started again under the same name.
+            // Crash and restart with the same member id.
             _ => {
                 removed.crash().await;
                 consumers.push(factory.start(&id));
@@ -80,7 +78,10 @@ async fn members_converge_through(coordinators: usize) {
     for api in &apis {
         settle(api, &group, &consumers, SHARDS as usize).await;
         let actor = api.get(&format!("{}/actor", monitoring_path(&group))).await.success();
-        assert!(actor["turns"].as_u64().is_some_and(|turns| turns > 50), "each had its share: {actor}");
+        assert!(
+            actor["turns"].as_u64().is_some_and(|turns| turns > 50),
+            "every coordinator serves heartbeats: {actor}"
+        );
     }
     for consumer in consumers {
         consumer.leave().await;

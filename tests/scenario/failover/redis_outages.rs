@@ -1,5 +1,5 @@
-//! Scenarios of Redis that is restarted again and again, that hangs, or behind a network that swallows everything: requests
-//! are answered in time, the process stays alive, and it goes on by itself when Redis is back.
+//! Redis restarts, hangs and network partitions. The coordinator must respond in time and recover
+//! automatically.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ async fn wait_for_heartbeats(consumers: &[Consumer]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_restarts_of_redis_in_a_row_under_load_cost_nobody_a_shard() {
+async fn repeated_restarts_move_no_shard() {
     const SHARDS: usize = 24;
     let mut redis = RedisServer::start_durable();
     let daemons = [(); 2].map(|()| {
@@ -49,10 +49,10 @@ async fn ten_restarts_of_redis_in_a_row_under_load_cost_nobody_a_shard() {
 
     let mut timings = Vec::new();
     for round in 0..10 {
-        // In the other group there is always something going on.
+        // Keep the second group rebalancing.
         churn_consumers.push(churn_factory.start(&format!("n{round}")));
         let leaves = tokio::spawn(churn_consumers.remove(0).leave());
-        // With nothing lost of what was answered, even when it is killed.
+        // With `appendfsync always`, even SIGKILL loses no acknowledged write.
         let signal = if round % 2 == 0 { Signal::TERM } else { Signal::KILL };
         tokio::task::block_in_place(|| redis.restart(signal));
         let back_us = monotonic_us();
@@ -63,8 +63,8 @@ async fn ten_restarts_of_redis_in_a_row_under_load_cost_nobody_a_shard() {
             consumers.iter().chain(&churn_consumers).map(|consumer| consumer.stats().last_failure_us).max();
         timings.push(Duration::from_micros(failed_us.unwrap().saturating_sub(back_us)));
     }
-    eprintln!("errors ended so long after redis had answered again: {timings:?}");
-    // One of them may meet a moment at which this machine does something else.
+    eprintln!("recovery times: {timings:?}");
+    // Use the median, to tolerate scheduling delays.
     timings.sort();
     assert!(timings[4] < Duration::from_secs(2), "{timings:?}");
 
@@ -81,17 +81,17 @@ async fn ten_restarts_of_redis_in_a_row_under_load_cost_nobody_a_shard() {
         assert!(!stats.responses.contains_key("lease over"), "{stats:?}");
         rejected += stats.responses.get("REDIS_UNAVAILABLE").copied().unwrap_or(0);
     }
-    assert!(rejected > 10, "so often the outages were met: {rejected}");
-    assert_eq!(factory.journal.len() - moved_before, SHARDS, "each has read what it read without a gap");
+    assert!(rejected > 10, "too few heartbeats hit an outage: {rejected}");
+    assert_eq!(factory.journal.len() - moved_before, SHARDS, "each shard is read without interruption");
     factory.journal.expect_no_overlap();
     churn_factory.journal.expect_no_overlap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mutex_that_outlives_a_restart_of_redis_is_given_back_at_once() {
+async fn releases_mutex_that_survives_restart() {
     let mut redis = RedisServer::start_durable();
     let proxy = Proxy::start(redis.port()).await;
-    // The mutex lasts for two minutes, longer than anything is waited for here.
+    // The mutex TTL is two minutes, so the test cannot pass by waiting for it.
     let start = |url: &str| {
         let builder = Daemon::builder(&["--redis-url", url]).lease(300_000, 300_000);
         let builder = builder.set("redis", "command-timeout", "1s").set("redis", "connect-timeout", "1s");
@@ -103,7 +103,7 @@ async fn a_mutex_that_outlives_a_restart_of_redis_is_given_back_at_once() {
     let mut members = [Member::new(&apis[0], &group, "m0"), Member::new(&apis[1], &group, "m1")];
     heartbeat_until_stable(&apis[0], &group, &mut members).await;
 
-    // Redis goes down between a critical section's beginning and its end.
+    // Kill Redis in the middle of a transaction.
     let mut commit = proxy.delay_next(&Keys::default().history(&group));
     let (api, target, request) = (apis[0].clone(), group.clone(), members[0].request());
     let interrupted = tokio::spawn(async move { api.try_heartbeat(&target, &request).await.status });
@@ -116,9 +116,10 @@ async fn a_mutex_that_outlives_a_restart_of_redis_is_given_back_at_once() {
         assert_eq!(rejected.status, StatusCode::SERVICE_UNAVAILABLE);
     }
     tokio::task::block_in_place(|| redis.start_again());
-    // The other instance first: nobody asks the one that has left it.
+    // Try the other coordinator first: the holder must release the mutex without receiving a
+    // request.
     for (at, member) in members.iter_mut().enumerate().rev() {
-        wait_until("the member is told OK", async || {
+        wait_until("a heartbeat succeeds", async || {
             let response = apis[at].try_heartbeat(&group, &member.request()).await;
             response.status == StatusCode::OK && response.parse::<HeartbeatResponse>().status == Status::Ok
         })
@@ -126,20 +127,20 @@ async fn a_mutex_that_outlives_a_restart_of_redis_is_given_back_at_once() {
     }
 }
 
-/// A third of it is twice what a commit without an answer and the look after it take here, with the default `command-timeout`.
+/// A third of this is twice the time that a commit and the following reload take to time out.
 const LEASE: Duration = Duration::from_secs(20);
-/// Shorter than each outage, so that what comes late comes too late.
+/// Shorter than the outage, so that the delayed commit is rejected.
 const MUTEX_TTL: Duration = Duration::from_secs(3);
-/// Requests at a time: many times more than the two threads of the HTTP server.
+/// Concurrent requests, far more than the two HTTP workers.
 const BURST: usize = 128;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn redis_that_hangs_keeps_no_request_waiting_for_more_than_a_third_of_a_lease() {
+async fn responds_in_time_while_redis_hangs() {
     expect_timely_responses(|redis, _| redis.pause(), |redis, _| redis.resume()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_that_swallows_everything_keeps_no_request_waiting_for_more_than_a_third_of_a_lease() {
+async fn responds_in_time_during_network_partition() {
     expect_timely_responses(|_, proxy| proxy.set_partitioned(true), |_, proxy| proxy.set_partitioned(false))
         .await;
 }
@@ -160,14 +161,14 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
     });
     let api = daemon.api();
     let group = api.create_stream("orders", 12).await;
-    // A group that this instance does not work on yet is looked up first.
-    api.create_stream("unheard", 12).await;
+    // Requests for an idle group need an extra lookup.
+    api.create_stream("idle", 12).await;
     let mut members: Vec<Member> = (0..4).map(|at| Member::new(&api, &group, &format!("m{at}"))).collect();
     heartbeat_until_stable(&api, &group, &mut members).await;
     let before = api.group(&group).await;
     let owned: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
 
-    // It hangs in the middle of whatever there is: a commit, and what people read.
+    // Start the outage with a commit and some reads in flight.
     let mut commit = proxy.delay_next(&Keys::default().history(&group));
     let reading = proxy.delay_next("XRANGE");
     let mut in_flight = JoinSet::new();
@@ -180,7 +181,7 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
     let (stop, stopped) = watch::channel(false);
     let alive = tokio::spawn(probe_liveness(daemon.address().to_owned(), stopped));
     let outage_start = Instant::now();
-    // At once, while connections are open, and when none can be made any more.
+    // The first wave uses open connections; later waves have to reconnect.
     for wave in 0..3 {
         let mut requests = std::mem::take(&mut in_flight);
         for at in 0..BURST {
@@ -191,21 +192,21 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
         assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
         assert!(ready.elapsed() < LEASE / 3, "{:?}", ready.elapsed());
         let slowest = requests.join_all().await.into_iter().max().unwrap();
-        eprintln!("wave {wave}: the slowest answer took {slowest:?}");
+        eprintln!("wave {wave}: the slowest response took {slowest:?}");
         assert!(slowest < LEASE / 3, "{slowest:?}");
     }
-    wait_until("its mutex is over", async || outage_start.elapsed() > MUTEX_TTL).await;
+    wait_until("the mutex expires", async || outage_start.elapsed() > MUTEX_TTL).await;
     let _ = stop.send(true);
     let probes = alive.await.unwrap();
     assert!(probes > 10, "{probes}");
 
     end(&redis, &proxy);
-    // Too late: its mutex is long over.
+    // The delayed commit must be rejected.
     commit.release();
     reading.release();
-    wait_until("it is ready again", async || api.get("/readyz").await.status == StatusCode::OK).await;
+    wait_until("the coordinator is ready", async || api.get("/readyz").await.status == StatusCode::OK).await;
     for (member, owned) in members.iter_mut().zip(&owned) {
-        wait_until("the member is told OK", async || {
+        wait_until("a heartbeat succeeds", async || {
             let request = member.request();
             let http = api.try_heartbeat(&group, &request).await;
             if http.status != StatusCode::OK {
@@ -227,10 +228,10 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
     .await;
 }
 
-/// One of all kinds of requests; returns how long it took. None of them can succeed.
+/// Sends the request selected by `at`, asserts that it fails as retryable, and returns its latency.
 async fn timed_request(api: Api, wave: usize, at: usize, heartbeat: HeartbeatRequest) -> Duration {
     let orders = GroupKey::new("orders", "orders").unwrap();
-    let idle = GroupKey::new("unheard", "unheard").unwrap();
+    let idle = GroupKey::new("idle", "idle").unwrap();
     let admin_body = json!({"requestedBy": "test", "reason": "test", "targetShardCount": 20});
     let get = |path: String| api.request(Method::GET, &path);
     let post = |path: String, body: &serde_json::Value| api.request(Method::POST, &path).json(body);
@@ -262,18 +263,18 @@ async fn timed_request(api: Api, wave: usize, at: usize, heartbeat: HeartbeatReq
     took
 }
 
-/// Asks for records of a shard, each time for others.
+/// Reads messages with a distinct query, to bypass caching, and returns the latency.
 async fn read_messages(api: Api, at: usize) -> Duration {
     let orders = GroupKey::new("orders", "orders").unwrap();
     let path = format!("{}/shards/{}/messages?limit={}", monitoring_path(&orders), at % 12, at + 1);
     let sent_at = Instant::now();
     let response = api.get(&path).await;
-    // It may have come before.
+    // The read may complete before the outage starts.
     assert!(response.status == StatusCode::OK || response.status == StatusCode::SERVICE_UNAVAILABLE);
     sent_at.elapsed()
 }
 
-/// Asks over a new connection each time, whichever thread takes it, whether the process is alive. Returns how often.
+/// Polls `/livez` on new connections until stopped. Returns the number of probes.
 async fn probe_liveness(address: String, stopped: watch::Receiver<bool>) -> usize {
     let mut probes = 0;
     while !*stopped.borrow() {

@@ -1,5 +1,4 @@
-//! The scenarios of a rolling update: a new coordinator starts, the old one is told to stop, or killed, while it serves
-//! (protocol 9).
+//! Replacing a coordinator while it serves heartbeats (protocol: "Shutdown").
 
 use std::time::Duration;
 
@@ -13,8 +12,8 @@ use tokio::task::JoinSet;
 
 const TERMINATING: &str = "COORDINATOR_TERMINATING";
 
-/// Heartbeats to the old coordinator until it says that it is terminating, from then on to the new one.
-/// Each must be answered. Returns how many answers each coordinator gave.
+/// Heartbeats to `old` until it reports that it is terminating, then to `new`. Returns the number
+/// of responses from each.
 async fn heartbeat_through_update(
     mut member: Member,
     old: Api,
@@ -34,7 +33,7 @@ async fn heartbeat_through_update(
             member.apply(&request, &response);
         } else {
             assert_eq!((http.status.as_u16(), &http.json()["errorCode"]), (503, &TERMINATING.into()));
-            assert!(!terminating, "the new one does not terminate");
+            assert!(!terminating, "the new coordinator is terminating");
             terminating = true;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -43,9 +42,9 @@ async fn heartbeat_through_update(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rolling_update_under_load_answers_every_request_and_leaves_no_mutex() {
+async fn graceful_shutdown_drops_no_request_and_leaves_no_mutex() {
     let redis = RedisServer::start();
-    // Long enough for everybody to hear of it, as a load balancer would.
+    // The drain delay gives every member time to switch.
     let start = || Daemon::redis(&redis).long_lease().set("server", "shutdown-drain-delay", "1500ms").start();
     let mut old = start();
     let groups = [old.api().create_stream("orders", 8).await, old.api().create_stream("parcels", 8).await];
@@ -61,7 +60,7 @@ async fn rolling_update_under_load_answers_every_request_and_leaves_no_mutex() {
     for (member, group) in members {
         running.spawn(heartbeat_through_update(member, old.api(), new.api(), group));
     }
-    // Somebody joins while the one goes and the other comes.
+    // Also join during the update.
     for group in &groups {
         let late = Member::new(&old.api(), group, "late");
         running.spawn(heartbeat_through_update(late, old.api(), new.api(), group.clone()));
@@ -70,7 +69,7 @@ async fn rolling_update_under_load_answers_every_request_and_leaves_no_mutex() {
     let instance = old.ready_field("instance_id").unwrap();
     old.terminate();
     assert_eq!(old.wait_for_exit().code(), Some(0), "{}", old.log());
-    // None of its mutexes is left, though the other one may be at work.
+    // The new coordinator may hold a mutex, but the old one must not.
     for group in &groups {
         let holder: Option<String> = redis.command(&["GET", &Keys::default().mutex(group)]).await;
         assert!(!holder.as_ref().is_some_and(|holder| holder.starts_with(&instance)), "{holder:?}");
@@ -116,7 +115,7 @@ async fn wait_for_heartbeats(consumers: &[Consumer]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rolling_updates_by_signal_and_by_kill_throw_nobody_out_and_move_no_shard() {
+async fn rolling_update_moves_no_shard() {
     const SHARDS: usize = 24;
     let redis = RedisServer::start();
     let port = redis.port();
@@ -145,7 +144,7 @@ async fn rolling_updates_by_signal_and_by_kill_throw_nobody_out_and_move_no_shar
         balancer.set_backends(&[&running.api(), &next.api()]);
         wait_for_heartbeats(&consumers).await;
         if is_killed {
-            // In the middle of a section: its mutex stays until its time is over.
+            // Kill it during a transaction, which leaves its mutex behind.
             let mut commit = proxies[1].delay_next(&Keys::default().history(&group));
             commit.reached().await;
             running.kill();
@@ -153,13 +152,13 @@ async fn rolling_updates_by_signal_and_by_kill_throw_nobody_out_and_move_no_shar
         } else {
             running.terminate();
             let old = running.api();
-            wait_until("the old one says so, or has ended", async || {
+            wait_until("the old coordinator is unready or has exited", async || {
                 let ready = old.try_send(old.request(reqwest::Method::GET, "/readyz")).await;
                 ready.map_or(true, |response| response.status == 503)
             })
             .await;
         }
-        // As a load balancer does it: a moment later.
+        // A real load balancer also reacts with a delay.
         wait_for_heartbeats(&consumers).await;
         balancer.set_backends(&[&next.api()]);
         if !is_killed {
@@ -180,11 +179,11 @@ async fn rolling_updates_by_signal_and_by_kill_throw_nobody_out_and_move_no_shar
     assert_eq!(observed.replay.counts.len(), 0, "{observed:?}");
     let expected = ["OK", "RETRY", TERMINATING, "none"];
     for consumer in consumers {
-        // Leaving would give its shards to the others.
+        // Crash rather than leave, which would move shards.
         let stats = consumer.crash().await;
         assert!(stats.responses.keys().all(|response| expected.contains(&response.as_str())), "{stats:?}");
     }
     factory.journal.expect_no_overlap();
-    // Each has read what it read without a gap.
+    // Each shard was read without interruption.
     assert_eq!(factory.journal.len() - moved_before, SHARDS);
 }

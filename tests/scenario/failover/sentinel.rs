@@ -1,4 +1,4 @@
-//! Scenarios of a Redis behind sentinels: the master dies under load, and what it had acknowledged is lost.
+//! Sentinel failover under load, with and without lost writes.
 
 use crate::support::redis_topologies::{RedisSentinel, SentinelSettings};
 use crate::support::{ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, settle, wait_until};
@@ -15,7 +15,7 @@ fn daemon(redis: &RedisSentinel) -> DaemonBuilder {
 }
 
 #[tokio::test]
-async fn a_failover_that_loses_nothing_moves_no_shard() {
+async fn lossless_failover_moves_no_shard() {
     let redis = RedisSentinel::start();
     let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
     let group = one.api().create_stream("orders", 6).await;
@@ -32,12 +32,11 @@ async fn a_failover_that_loses_nothing_moves_no_shard() {
     let (redis, _second) = failed_over.await.unwrap();
     let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
     for (consumer, ok_count) in consumers.iter().zip(ok_count) {
-        wait_until("everybody is answered again", async || consumer.response_count("OK") > ok_count + 2)
-            .await;
+        wait_until("heartbeats succeed again", async || consumer.response_count("OK") > ok_count + 2).await;
     }
     settle(&one.api(), &group, &consumers, 6).await;
     let after = one.api().group(&group).await;
-    // Only if the failover has lost a write did anything happen; then it was noticed.
+    // A forced failover can still lose a write, which may change the version.
     if after.metadata_version == before.metadata_version {
         assert_eq!(after.group_epoch, before.group_epoch);
     }
@@ -49,7 +48,7 @@ async fn a_failover_that_loses_nothing_moves_no_shard() {
 }
 
 #[tokio::test]
-async fn acknowledged_writes_that_a_failover_loses_begin_a_correction_round() {
+async fn lossy_failover_starts_correction() {
     let redis = RedisSentinel::start_with(SentinelSettings { replicas: 1, ..Default::default() });
     let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
     let group = one.api().create_stream("orders", 6).await;
@@ -59,7 +58,7 @@ async fn acknowledged_writes_that_a_failover_loses_begin_a_correction_round() {
     let before = one.api().group(&group).await;
     redis.server(0).write_replicated(&["SET", "x", "y"], 1);
 
-    // From here on the replica gets nothing: a third member joins, gets shards, and reads.
+    // The third member's join and grants are not replicated.
     redis.cut_replication();
     consumers.push(factory.start("late"));
     settle(&one.api(), &group, &consumers, 6).await;
@@ -74,15 +73,16 @@ async fn acknowledged_writes_that_a_failover_loses_begin_a_correction_round() {
     .await
     .unwrap();
 
-    wait_until("the loss is noticed", async || {
+    wait_until("the loss is detected", async || {
         let view = one.api().get(&crate::support::monitoring_path(&group)).await;
         view.status.is_success() && view.json()["metadataSyncInProgress"] == true
     })
     .await;
     settle(&one.api(), &group, &consumers, 6).await;
-    // Protocol 5, what remains: a grant between the loss and its first sign, for at most one lease.
+    // A grant made before the loss is detected can overlap for up to one lease (protocol: "Metadata
+    // correction").
     let double = factory.journal.overlaps(LEASE_MS * 1_000);
-    assert!(double.is_empty(), "nobody reads beside another for longer than a lease: {double:?}");
+    assert!(double.is_empty(), "reads overlap for more than a lease: {double:?}");
     for consumer in consumers {
         consumer.leave().await;
     }

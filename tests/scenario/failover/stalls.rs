@@ -1,4 +1,5 @@
-//! Scenarios of something that stands still and goes on: a coordinator, Redis (protocol 4.1 rule 1).
+//! A paused coordinator or Redis server must not cause healthy members to expire (protocol:
+//! "Heartbeat processing").
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -33,7 +34,7 @@ fn states(snapshot: &Value) -> BTreeSet<&str> {
 }
 
 #[tokio::test]
-async fn coordinator_that_stood_still_longer_than_a_lease_expires_nobody_who_comes_back_at_once() {
+async fn paused_coordinator_expires_no_members() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(2_000, 30_000).start();
     let api = daemon.api();
@@ -48,8 +49,8 @@ async fn coordinator_that_stood_still_longer_than_a_lease_expires_nobody_who_com
             assert_eq!((response.status, &member.owned), (Status::Ok, &owned), "{response:?}");
         }
     };
-    // It judges: without what this is about it would expire them.
-    wait_until("it is in service", async || {
+    // Wait out the startup grace period, which would hide a wrong expiry.
+    wait_until("expiry is enabled", async || {
         heartbeat_all(&mut members).await;
         expiry_enabled(&api, &group).await
     })
@@ -59,7 +60,7 @@ async fn coordinator_that_stood_still_longer_than_a_lease_expires_nobody_who_com
     daemon.pause();
     outlast_lease(Duration::from_secs(2)).await;
     daemon.resume();
-    wait_until("it is in service again", async || {
+    wait_until("expiry is enabled again", async || {
         heartbeat_all(&mut members).await;
         expiry_enabled(&api, &group).await
     })
@@ -72,7 +73,7 @@ async fn coordinator_that_stood_still_longer_than_a_lease_expires_nobody_who_com
 }
 
 #[tokio::test]
-async fn coordinator_that_stood_still_expires_nobody_who_went_on_with_another_one() {
+async fn paused_coordinator_does_not_expire_members_of_peer() {
     let redis = RedisServer::start();
     let stalled = Daemon::redis(&redis).lease(2_000, 30_000).start();
     let other = Daemon::redis(&redis).lease(2_000, 30_000).start();
@@ -84,10 +85,10 @@ async fn coordinator_that_stood_still_expires_nobody_who_went_on_with_another_on
     let before = other.api().group(&group).await;
 
     balancer.set_backends(&[&other.api()]);
-    // Nobody is in the middle of a conversation with the one that will stand still.
+    // Let requests to the first coordinator finish before pausing it.
     for consumer in &consumers {
         let ok_count = consumer.response_count("OK");
-        wait_until("the other one has answered", async || consumer.response_count("OK") > ok_count + 1).await;
+        wait_until("the peer has responded", async || consumer.response_count("OK") > ok_count + 1).await;
     }
     let transactions = async || {
         let view = stalled.api().get(&format!("{}/actor", monitoring_path(&group))).await.success();
@@ -97,9 +98,9 @@ async fn coordinator_that_stood_still_expires_nobody_who_went_on_with_another_on
     stalled.pause();
     outlast_lease(Duration::from_secs(2)).await;
     stalled.resume();
-    // By what it knew the members' leases are over. It does not judge them: it stood still, and another one serves.
-    wait_until("it has looked at the group again", async || {
-        // A read reminds it of what is overdue, if anything seems to be.
+    // The cached leases have ended, but the peer has renewed them.
+    wait_until("the group is reloaded", async || {
+        // A read triggers any overdue maintenance.
         stalled.api().group(&group).await;
         transactions().await > transactions_before
     })
@@ -116,7 +117,7 @@ async fn coordinator_that_stood_still_expires_nobody_who_went_on_with_another_on
 }
 
 #[tokio::test]
-async fn redis_that_stands_still_gets_quick_refusals_and_costs_nobody_its_membership() {
+async fn paused_redis_fails_fast_and_expires_no_members() {
     let redis = RedisServer::start();
     let lease = Duration::from_secs(3);
     let daemon = Daemon::redis(&redis).lease(3_000, 30_000).set("redis", "command-timeout", "200ms").start();
@@ -125,7 +126,7 @@ async fn redis_that_stands_still_gets_quick_refusals_and_costs_nobody_its_member
     let mut members: Vec<Member> =
         (0..6).map(|index| Member::new(&api, &group, &format!("m{index}"))).collect();
     heartbeat_until_stable(&api, &group, &mut members).await;
-    wait_until("it is in service", async || {
+    wait_until("expiry is enabled", async || {
         for member in &mut members {
             member.heartbeat().await;
         }
@@ -161,7 +162,7 @@ async fn redis_that_stands_still_gets_quick_refusals_and_costs_nobody_its_member
     .await;
     assert!(saw_unready);
     redis.resume();
-    wait_until("it is in service again", async || {
+    wait_until("expiry is enabled again", async || {
         for member in &mut members {
             let request = member.request();
             let http = api.try_heartbeat(&group, &request).await;

@@ -1,5 +1,4 @@
-//! Scenarios of two coordinators on one Redis that know nothing of each other but what is recorded. Many at once, and
-//! members that choose at random: `scenario_many_coordinators`.
+//! Two coordinators that share state only through Redis.
 
 use std::time::Instant;
 
@@ -12,43 +11,39 @@ use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};
 use serde_json::json;
 
-/// Whether this coordinator has an actor for the group; `None` when it says that there is no such group.
+/// Returns whether the group's actor is running, or `None` if the group is unknown.
 async fn is_served(api: &Api, group: &GroupKey) -> Option<bool> {
     let response = api.get(&format!("{}/actor", monitoring_path(group))).await;
     (response.status != StatusCode::NOT_FOUND).then(|| response.success()["running"] == true)
 }
 
 #[tokio::test]
-async fn group_created_through_one_is_found_and_deleted_through_one_is_let_go_by_the_other() {
+async fn peer_discovers_created_and_deleted_groups() {
     let redis = RedisServer::start();
     let daemons = [Daemon::redis(&redis).long_lease().start(), Daemon::redis(&redis).long_lease().start()];
     let apis = daemons.each_ref().map(Daemon::api);
     for round in 0..2 {
         let (here, there) = (&apis[round], &apis[1 - round]);
         let group = here.create_stream(&format!("orders{round}"), 2).await;
-        wait_until("the other one has found the group", async || {
-            is_served(there, &group).await == Some(true)
-        })
-        .await;
+        wait_until("the peer discovers the group", async || is_served(there, &group).await == Some(true))
+            .await;
         let body = json!({"requestedBy": "test", "reason": "test"});
         here.delete(&group_path(&group), &body).await.success();
-        wait_until("the other one has let go", async || is_served(there, &group).await.is_none()).await;
+        wait_until("the peer drops the group", async || is_served(there, &group).await.is_none()).await;
         let response = there.heartbeat(&group, &join_request("late")).await;
         assert_eq!(response.status, rsc_protocol::Status::UnknownMemberId);
     }
 }
 
 #[tokio::test]
-async fn members_of_a_group_whose_only_coordinator_was_killed_are_expired_by_the_other() {
+async fn peer_expires_members_of_crashed_coordinator() {
     let redis = RedisServer::start();
     let mut killed = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let other = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let group = killed.api().create_stream("orders", 6).await;
-    // The other one knows the group as it was born, without members.
-    wait_until("the other one has found the group", async || {
-        is_served(&other.api(), &group).await == Some(true)
-    })
-    .await;
+    // The peer loads the group while it is still empty.
+    wait_until("the peer discovers the group", async || is_served(&other.api(), &group).await == Some(true))
+        .await;
     let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&killed.api()]));
     let consumers = factory.start_many(3);
     settle(&killed.api(), &group, &consumers, 6).await;
@@ -56,9 +51,9 @@ async fn members_of_a_group_whose_only_coordinator_was_killed_are_expired_by_the
     for consumer in consumers {
         consumer.crash().await;
     }
-    // Whoever looks at the group reminds the other one: it had heard of no member and had nothing to wait for.
+    // The peer has no member deadlines scheduled. Reading the group triggers maintenance.
     let api = other.api();
-    wait_until("everybody has expired", async || api.group(&group).await.live_members == 0).await;
+    wait_until("all members expire", async || api.group(&group).await.live_members == 0).await;
     let snapshot = redis.snapshot(&group).await.unwrap();
     for (id, member) in snapshot["members"].as_object().unwrap() {
         assert_eq!(
@@ -72,10 +67,10 @@ async fn members_of_a_group_whose_only_coordinator_was_killed_are_expired_by_the
     factory.journal.expect_no_overlap();
 }
 
-/// Found by an attacker: leases are renewed by lease-only commits, which move no version, so that nobody's report shows
-/// that they were lost; and an instance that only watched had nothing of its own to miss.
+/// Renewals do not change the metadata version, so heartbeats cannot reveal their loss. An idle
+/// peer has to detect it from the versions that it polled.
 #[tokio::test]
-async fn an_instance_that_only_watched_expires_nobody_after_redis_lost_the_others_renewals() {
+async fn idle_peer_detects_lost_renewals() {
     let redis = RedisServer::start();
     let mut serving = Daemon::redis(&redis).lease(3_000, 30_000).start();
     let watching = Daemon::redis(&redis).lease(3_000, 30_000).start();
@@ -86,9 +81,9 @@ async fn an_instance_that_only_watched_expires_nobody_after_redis_lost_the_other
     let started = Instant::now();
     let key = Keys::default().metadata(&group);
     let mut dump = redis.dump(&key).await.unwrap();
-    // Longer than the start of the watching instance forbids it to judge, and longer than a lease after the dump.
+    // Take the dump after the peer's startup grace period, then continue for more than a lease.
     let mut dumped_at = None;
-    wait_until("the members were heard for long enough", async || {
+    wait_until("the leases in the dump have ended", async || {
         for member in &mut members {
             assert_eq!(member.heartbeat().await.status, Status::Ok);
         }
@@ -105,14 +100,14 @@ async fn an_instance_that_only_watched_expires_nobody_after_redis_lost_the_other
     let (a, b) = members.split_at_mut(1);
     b[0].connect_to(&watching.api());
     let response = b[0].heartbeat().await;
-    // It has seen later states than this one: a correction round is on.
-    assert_eq!(response.status, Status::RevokePending, "an innocent member keeps its place: {response:?}");
+    // The peer has seen a newer version, so it starts a correction.
+    assert_eq!(response.status, Status::RevokePending, "the member must not expire: {response:?}");
     let assigned = response.assignment.assigned_shards.iter().map(|shard| shard.shard_index);
     assert!(assigned.into_iter().all(|shard| !kept.contains(&shard)), "a still reads {kept:?}: {response:?}");
     a[0].connect_to(&watching.api());
     assert_eq!(a[0].heartbeat().await.status, Status::RevokePending);
     assert_eq!(a[0].owned, kept);
-    wait_until("the round is over", async || {
+    wait_until("the correction ends", async || {
         let mut statuses = Vec::new();
         for member in a.iter_mut().chain(b.iter_mut()) {
             statuses.push(member.heartbeat().await.status);

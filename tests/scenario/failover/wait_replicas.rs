@@ -1,5 +1,4 @@
-//! Scenarios of `redis.wait-replicas` (protocol 12): what replicas may not have is handed to nobody, and whoever reads goes
-//! on reading.
+//! With `redis.wait-replicas`, unreplicated grants are withheld while current owners keep reading.
 
 use crate::support::redis_topologies::{RedisSentinel, SentinelSettings};
 use crate::support::{Api, Daemon, DaemonBuilder, Member, heartbeat_until_stable, wait_until};
@@ -20,10 +19,10 @@ async fn health(api: &Api) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn nobody_starts_a_shard_that_replicas_may_not_know_of() {
+async fn withholds_unreplicated_grants() {
     let redis = RedisSentinel::start_with(SentinelSettings {
         replicas: 1,
-        // The master stays master, however long the replica is away.
+        // Prevent a failover.
         down_after_ms: 60_000,
         ..Default::default()
     });
@@ -38,7 +37,7 @@ async fn nobody_starts_a_shard_that_replicas_may_not_know_of() {
     let mut newcomer = Member::new(&one.api(), &group, "b");
     assert_eq!(newcomer.heartbeat().await.status, Status::Ok);
     let mut old = members.remove(0);
-    // It gives three back. Whichever instance is asked: its own shards stay its, and the newcomer gets none.
+    // On either coordinator, `a` releases three shards and keeps the rest, but `b` gets none.
     for api in [one.api(), other.api(), one.api(), other.api()] {
         old.connect_to(&api);
         newcomer.connect_to(&api);
@@ -71,8 +70,8 @@ async fn nobody_starts_a_shard_that_replicas_may_not_know_of() {
     for (daemon, member) in [(&one, &mut old), (&other, &mut newcomer)] {
         member.connect_to(&daemon.api());
         assert_eq!(member.heartbeat().await.status, Status::Ok);
-        wait_until("the instance has seen that replicas have it", async || {
-            // The next commit that is waited behind says so.
+        wait_until("the coordinator sees that replication has recovered", async || {
+            // Replication is checked only after a metadata change.
             let mut transient = Member::new(&daemon.api(), &group, "c");
             transient.heartbeat().await;
             transient.leave().await;
@@ -83,9 +82,8 @@ async fn nobody_starts_a_shard_that_replicas_may_not_know_of() {
     }
 }
 
-/// Found by an attacker: waits for a replica that is away held up the lease renewals of all groups.
 #[tokio::test]
-async fn a_dead_replica_holds_up_no_lease_of_many_groups() {
+async fn dead_replica_does_not_delay_renewals() {
     let redis = RedisSentinel::start_with(SentinelSettings {
         replicas: 1,
         down_after_ms: 60_000,
@@ -113,10 +111,9 @@ async fn a_dead_replica_holds_up_no_lease_of_many_groups() {
     });
     for task in tasks.collect::<Vec<_>>() {
         let (id, owned) = task.await.unwrap();
-        // Who reads gives two back, who joins gets nothing.
         assert_eq!(owned, if id == "a" { 2 } else { 0 });
     }
-    // Whoever joins starts with nothing, whatever it claims to read.
+    // Reporting ownership in a join does not bypass the check.
     let group = rsc_protocol::GroupKey::new("orders0", "orders0").unwrap();
     let mut claims = crate::support::join_request("c");
     claims.owned_shards = (0..4).map(|shard_index| rsc_protocol::ShardRef { shard_index }).collect();
@@ -128,5 +125,5 @@ async fn a_dead_replica_holds_up_no_lease_of_many_groups() {
             rsc_protocol::GroupKey::new(format!("orders{number}"), format!("orders{number}")).unwrap();
         api.delete(&crate::support::group_path(&group), &body).await.success();
     }
-    assert_eq!(health(&api).await["unreplicatedGroups"], 0, "deleted groups are nobody's trouble");
+    assert_eq!(health(&api).await["unreplicatedGroups"], 0, "deleted groups are not counted");
 }

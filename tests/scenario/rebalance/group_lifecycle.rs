@@ -1,4 +1,4 @@
-//! Scenarios of many at once at the birth of a group, and of its end and second life (protocol 3, 6, 8).
+//! Concurrent creation, deletion and recreation of groups (protocol: "Group lifecycle").
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-/// Sends all of these at once; the answers in no particular order.
+/// Returns the responses in completion order.
 async fn post_concurrently(requests: Vec<(Api, String, Value)>) -> Vec<Response> {
     let mut running = JoinSet::new();
     for (api, path, body) in requests {
@@ -23,7 +23,7 @@ async fn post_concurrently(requests: Vec<(Api, String, Value)>) -> Vec<Response>
 }
 
 #[tokio::test]
-async fn fifty_parallel_first_heartbeats_all_become_members_with_one_holder_per_shard() {
+async fn concurrent_joins_give_each_shard_one_owner() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -54,11 +54,11 @@ async fn fifty_parallel_first_heartbeats_all_become_members_with_one_holder_per_
 }
 
 #[tokio::test]
-async fn two_parallel_creates_on_an_empty_redis_make_one_group() {
+async fn concurrent_creates_make_one_group() {
     let redis = RedisServer::start();
     let daemons = [Daemon::redis(&redis).long_lease().start(), Daemon::redis(&redis).long_lease().start()];
     let apis = daemons.each_ref().map(Daemon::api);
-    // The same stream twice, through one coordinator and through two; the same group of it likewise.
+    // Race through the same coordinator and through different ones.
     for (index, (first, second)) in [(0, 0), (0, 1), (1, 0), (1, 1)].into_iter().enumerate() {
         let prefix = format!("orders{index}");
         let stream = format!("/coord/v1/streams/{prefix}");
@@ -86,12 +86,12 @@ async fn two_parallel_creates_on_an_empty_redis_make_one_group() {
 }
 
 #[tokio::test]
-async fn twenty_parallel_creates_with_different_counts_on_a_new_prefix_end_with_one_count() {
+async fn concurrent_creates_agree_on_shard_count() {
     let redis = RedisServer::start();
     let daemons = [Daemon::redis(&redis).long_lease().start(), Daemon::redis(&redis).long_lease().start()];
     let apis = daemons.each_ref().map(Daemon::api);
     let group = |index: usize| GroupKey::new("orders", format!("g{index}")).unwrap();
-    // Counts 1 to 8, each twice, and four groups that take what there is.
+    // Request each count from 1 to 8 twice. Four more groups omit the count.
     let requested = |index: usize| (index < 16).then_some(index % 8 + 1);
     let requests = (0..20).map(|index| {
         let body = json!({"initialShardCount": requested(index), "requestedBy": "test"});
@@ -109,7 +109,7 @@ async fn twenty_parallel_creates_with_different_counts_on_a_new_prefix_end_with_
     let counts: BTreeSet<u32> = created.iter().map(|group| group.shard_count).collect();
     assert_eq!(counts.len(), 1, "{created:?}");
     let count = *counts.first().unwrap();
-    // Whoever asked for that very count, or for none, has got it.
+    // A request succeeds if it has the winning count or none.
     for index in 0..20 {
         let exists = created.iter().any(|created| created.consumer_group == format!("g{index}"));
         let fits = requested(index).is_none_or(|requested| requested == count as usize);
@@ -127,7 +127,7 @@ async fn twenty_parallel_creates_with_different_counts_on_a_new_prefix_end_with_
 }
 
 #[tokio::test]
-async fn group_deleted_and_created_again_starts_above_the_old_numbers() {
+async fn recreated_group_continues_version_counters() {
     let redis = RedisServer::start();
     let daemons = [Daemon::redis(&redis).long_lease().start(), Daemon::redis(&redis).long_lease().start()];
     let apis = daemons.each_ref().map(Daemon::api);
@@ -140,7 +140,7 @@ async fn group_deleted_and_created_again_starts_above_the_old_numbers() {
     }
     let mut old = api.group(&group).await;
     assert_eq!(old.state, GroupState::Empty);
-    // Through one and the other: a tombstone is in Redis, not in anybody's memory.
+    // Delete and create through different coordinators, so that the tombstone must come from Redis.
     for (index, creator) in [(0, &apis[1]), (1, &apis[0])] {
         let body = json!({"requestedBy": "test", "reason": "to begin again"});
         let snapshot: GroupResponse = apis[index].delete(&group_path(&group), &body).await.parse();
@@ -152,7 +152,7 @@ async fn group_deleted_and_created_again_starts_above_the_old_numbers() {
         assert!(new.store_revision > old.store_revision, "{new:?} after {old:?}");
         old = new;
     }
-    // Nobody's memory of the old group is taken for anything.
+    // Members of the deleted group are unknown to the new one.
     let response = members[0].heartbeat_ignoring_response().await;
     assert_eq!(response.status, Status::UnknownMemberId);
     let mut members = vec![Member::new(api, &group, "a"), Member::new(&apis[1], &group, "b")];
@@ -160,7 +160,7 @@ async fn group_deleted_and_created_again_starts_above_the_old_numbers() {
 }
 
 #[tokio::test]
-async fn group_with_live_members_is_deleted_by_force_only_and_its_members_are_unknown() {
+async fn deleting_active_group_requires_force() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -170,7 +170,6 @@ async fn group_with_live_members_is_deleted_by_force_only_and_its_members_are_un
     let path = group_path(&group);
     let unforced = json!({"requestedBy": "test", "reason": "not needed"});
     api.delete(&path, &unforced).await.expect_error(ErrorCode::GroupHasActiveMembers);
-    // Nothing has happened by that.
     for member in &mut members {
         assert_eq!((member.heartbeat().await.status, member.owned.len()), (Status::Ok, 2));
     }
@@ -181,11 +180,11 @@ async fn group_with_live_members_is_deleted_by_force_only_and_its_members_are_un
         let response = member.heartbeat().await;
         assert_eq!(response.status, Status::UnknownMemberId);
         assert!(member.owned.is_empty());
-        // Nor does a join bring it back.
+        // Rejoining does not recreate the group.
         assert_eq!(member.heartbeat().await.status, Status::UnknownMemberId);
     }
     api.get(&path).await.expect_error(ErrorCode::GroupNotFound);
-    wait_until("the actor has let go", async || {
+    wait_until("the actor has stopped", async || {
         api.get(&format!("{}/actor", monitoring_path(&group))).await.status == StatusCode::NOT_FOUND
     })
     .await;

@@ -1,5 +1,4 @@
-//! Scenarios of a hand-over: answers that get lost, coordinators and owners that go away (protocol 4.2; the
-//! priority tests of the founding design).
+//! Lost responses and crashes during a shard handoff (protocol: "Shard handoff").
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,7 +10,6 @@ use rsc_protocol::admin::GroupState;
 use rsc_protocol::{GroupKey, HeartbeatResponse, RevokingState, Status};
 use serde_json::{Value, json};
 
-/// Shards that an answer allows to be read.
 fn assigned(response: &HeartbeatResponse) -> BTreeSet<u32> {
     response.assignment.assigned_shards.iter().map(|shard| shard.shard_index).collect()
 }
@@ -24,7 +22,7 @@ fn revoking(response: &HeartbeatResponse) -> BTreeSet<u32> {
     response.assignment.revoking_shards.iter().map(|shard| shard.shard_index).collect()
 }
 
-/// `a` reads both shards of a stream, `b` has just joined: one shard is to move.
+/// Returns `a`, which owns both shards of a new stream, and `b`, which has just joined.
 async fn start_handoff(api: &Api) -> (GroupKey, Member, Member) {
     let group = api.create_stream("orders", 2).await;
     let (mut a, mut b) = (Member::new(api, &group, "a"), Member::new(api, &group, "b"));
@@ -43,23 +41,22 @@ async fn member_row(api: &Api, group: &GroupKey, id: &str) -> Value {
     rows.iter().find(|row| row["memberId"] == id).unwrap().clone()
 }
 
-/// What the record says of one member's grants.
 async fn stored_grants(redis: &RedisServer, group: &GroupKey, id: &str) -> Vec<Value> {
     let snapshot = redis.snapshot(group).await.unwrap();
     snapshot["members"][id]["grantedAssignment"].as_array().unwrap().clone()
 }
 
 #[tokio::test]
-async fn drain_recorded_and_its_answer_lost_is_told_again() {
+async fn repeats_drain_after_lost_response() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let (group, mut a, mut b) = start_handoff(&api).await;
     let before = redis.snapshot(&group).await.unwrap();
 
-    // The record says that `a` was told to drain; `a` never heard it.
+    // The revocation is stored, but `a` does not receive the response.
     heartbeat_and_disconnect(daemon.address(), &group, &a.request()).await;
-    wait_until("the drain is recorded", async || {
+    wait_until("the revocation is stored", async || {
         stored_grants(&redis, &group, "a").await.iter().any(|grant| grant["leftOut"] == true)
     })
     .await;
@@ -71,7 +68,7 @@ async fn drain_recorded_and_its_answer_lost_is_told_again() {
     assert_eq!(again.status, Status::Ok);
     assert_eq!(again.metadata_version, stored["metadataVersion"].as_u64().unwrap());
     assert_eq!((assigned(&again).len(), revoking(&again).len()), (1, 1));
-    // And again: an answer is a view of the record, not a message that is used up.
+    // Responses are derived from the metadata, so they can be repeated any number of times.
     let once_more = a.heartbeat().await;
     let content = |response: &HeartbeatResponse| {
         (response.status, response.member_epoch, response.metadata_version, response.assignment.clone())
@@ -88,7 +85,7 @@ async fn drain_recorded_and_its_answer_lost_is_told_again() {
 }
 
 #[tokio::test]
-async fn drain_delivered_and_the_coordinator_gone_keeps_the_shard_with_its_owner_until_revoked() {
+async fn keeps_shard_revoking_across_coordinator_crash() {
     let redis = RedisServer::start();
     let mut daemon = Daemon::redis(&redis).long_lease().start();
     let (group, mut a, mut b) = start_handoff(&daemon.api()).await;
@@ -123,7 +120,7 @@ async fn drain_delivered_and_the_coordinator_gone_keeps_the_shard_with_its_owner
 }
 
 #[tokio::test]
-async fn revoked_recorded_and_its_answer_lost_gives_the_shard_to_the_new_owner() {
+async fn grants_shard_after_lost_revoked_response() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -133,11 +130,11 @@ async fn revoked_recorded_and_its_answer_lost_gives_the_shard_to_the_new_owner()
     assert_eq!(a.draining.values().collect::<Vec<_>>(), [&RevokingState::Revoked]);
 
     heartbeat_and_disconnect(daemon.address(), &group, &a.request()).await;
-    wait_until("the release is recorded", async || stored_grants(&redis, &group, "a").await.len() == 1).await;
+    wait_until("the release is stored", async || stored_grants(&redis, &group, "a").await.len() == 1).await;
     let response = b.heartbeat().await;
     assert_eq!((response.status, &b.owned), (Status::Ok, &moving));
 
-    // `a` heard nothing and says it again: that releases nothing of the new owner's.
+    // `a` repeats its report, which must not affect the new owner.
     let response = a.heartbeat().await;
     assert_eq!((response.status, assigned(&response).len(), revoking(&response).len()), (Status::Ok, 1, 0));
     assert!(assigned(&response).is_disjoint(&moving));
@@ -147,10 +144,10 @@ async fn revoked_recorded_and_its_answer_lost_gives_the_shard_to_the_new_owner()
 }
 
 #[tokio::test]
-async fn owner_that_expires_while_draining_loses_the_shard_after_its_lease_and_not_before() {
+async fn grants_shard_after_draining_owner_expires() {
     let lease = Duration::from_millis(1_500);
     let redis = RedisServer::start();
-    // So long a rebalance timeout that it is not what ends the drain.
+    // The long rebalance timeout ensures that lease expiry ends the drain.
     let daemon = Daemon::redis(&redis).lease(1_500, 60_000).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
@@ -158,7 +155,7 @@ async fn owner_that_expires_while_draining_loses_the_shard_after_its_lease_and_n
     a.drains_slowly = true;
     a.heartbeat().await;
     b.heartbeat().await;
-    wait_until("a drains, and this coordinator expires whom it may", async || {
+    wait_until("a is draining and expiry is enabled", async || {
         a.heartbeat().await;
         b.heartbeat().await;
         let actor = api.get(&format!("{}/actor", monitoring_path(&group))).await.success();
@@ -172,8 +169,8 @@ async fn owner_that_expires_while_draining_loses_the_shard_after_its_lease_and_n
     assert_eq!(response.assignment_lease_ms, 1_350);
     assert!(b.owned.is_empty());
 
-    // Now `a` is silent.
-    wait_until("the new owner has everything", async || {
+    // `a` stops heartbeating.
+    wait_until("b owns both shards", async || {
         b.heartbeat().await;
         if !b.owned.is_empty() {
             assert!(last_sent.elapsed() >= lease, "granted after {:?}", last_sent.elapsed());
@@ -184,7 +181,6 @@ async fn owner_that_expires_while_draining_loses_the_shard_after_its_lease_and_n
     let row = member_row(&api, &group, "a").await;
     assert_eq!((&row["state"], &row["termination"]), (&json!("EXPIRED"), &json!("LEASE_EXPIRED")), "{row}");
 
-    // Whoever comes back after that has lost its place.
     let response = a.heartbeat().await;
     assert_eq!((response.status, assigned(&response).len()), (Status::FencedMemberEpoch, 0));
     assert!(a.owned.is_empty() && a.draining.is_empty());

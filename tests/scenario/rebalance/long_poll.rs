@@ -1,4 +1,5 @@
-//! Waiting heartbeats (protocol 4.5) on the running daemon: recorded at once, answered when there is news.
+//! Long-polling heartbeats are committed immediately, and return when the assignment changes
+//! (protocol: "Long polling").
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,20 +12,19 @@ use rsc_protocol::{ErrorCode, GroupKey, HeartbeatRequest, HeartbeatResponse, Rev
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-/// Heartbeats wait for so long at most; nobody expires.
+/// Sets the heartbeat interval, which limits the poll duration, and a very long lease.
 fn with_interval(redis: &RedisServer, interval: &str) -> DaemonBuilder {
     Daemon::redis(redis).lease(600_000, 600_000).set("coordination", "heartbeat-interval", interval)
 }
 
-/// Heartbeats wait longer than any test does: an answer that comes was let go by what happened.
+/// Allows polls that outlast the test, so that any response must be caused by an event.
 fn with_long_interval(redis: &RedisServer) -> DaemonBuilder {
     with_interval(redis, "190s")
 }
 
-/// A heartbeat whose answer is held back; the member comes back with it.
 type LongPoll = JoinHandle<(Member, HeartbeatResponse)>;
 
-/// What is recorded of a member's last heartbeat.
+/// Returns the stored state of the member's last heartbeat.
 async fn lease_state(redis: &RedisServer, group: &GroupKey, id: &str) -> Value {
     let lease_only = redis.metadata_field(group, &format!("live:{id}")).await;
     match lease_only {
@@ -33,7 +33,7 @@ async fn lease_state(redis: &RedisServer, group: &GroupKey, id: &str) -> Value {
     }
 }
 
-/// Sends the member's next heartbeat, which may wait for an hour, and comes back when it is recorded.
+/// Starts a long poll and waits until its heartbeat is committed.
 async fn start_long_poll(redis: &RedisServer, mut member: Member) -> LongPoll {
     let request = HeartbeatRequest { wait_ms: Some(3_600_000), ..member.request() };
     let (group, id, sequence) = (member.group().clone(), member.id().to_owned(), request.sequence);
@@ -41,7 +41,7 @@ async fn start_long_poll(redis: &RedisServer, mut member: Member) -> LongPoll {
         let response = member.send(&request).await;
         (member, response)
     });
-    wait_until("the heartbeat is recorded", async || {
+    wait_until("the heartbeat is committed", async || {
         lease_state(redis, &group, &id).await["sequence"].as_u64() == sequence
     })
     .await;
@@ -54,7 +54,7 @@ async fn two_readers(api: &Api) -> (GroupKey, Member, Member) {
     let mut members = [Member::new(api, &group, "a"), Member::new(api, &group, "b")];
     heartbeat_until_stable(api, &group, &mut members).await;
     let [mut a, mut b] = members;
-    // Whatever was said last, they know it.
+    // Bring both members up to the latest version.
     a.heartbeat().await;
     b.heartbeat().await;
     (group, a, b)
@@ -65,9 +65,9 @@ fn shards(refs: &[rsc_protocol::ShardRef]) -> BTreeSet<u32> {
 }
 
 #[tokio::test]
-async fn the_answer_says_how_long_it_may_be_held_back_and_is_when_there_is_no_news() {
+async fn times_out_at_advertised_maximum() {
     let redis = RedisServer::start();
-    // A third of the lease, or an interval where that is less.
+    // The maximum is a third of the lease or one interval, whichever is shorter.
     let daemon =
         Daemon::redis(&redis).lease(7_500, 60_000).set("coordination", "heartbeat-interval", "3s").start();
     let api = daemon.api();
@@ -76,7 +76,7 @@ async fn the_answer_says_how_long_it_may_be_held_back_and_is_when_there_is_no_ne
     let group = api.create_stream("orders", 2).await;
     let mut member = Member::new(&api, &group, "a");
     assert_eq!(member.heartbeat().await.max_wait_ms, 2_500);
-    // However long the next one takes to start: nobody is there to expire the member.
+    // Stop the first coordinator now, so that it cannot expire the member.
     drop(daemon);
     let daemon = with_interval(&redis, "700ms").start();
     let api = daemon.api();
@@ -86,7 +86,7 @@ async fn the_answer_says_how_long_it_may_be_held_back_and_is_when_there_is_no_ne
         let request = HeartbeatRequest { wait_ms: Some(wait_ms), ..member.request() };
         let started = Instant::now();
         let response = member.send(&request).await;
-        // Those that end together may end a little early.
+        // Timeouts are batched and can fire slightly early.
         assert!(started.elapsed() >= Duration::from_millis(expected_ms - 25), "{:?}", started.elapsed());
         assert_eq!((response.status, response.response_to), (Status::Ok, request.request_id));
         assert_eq!(member.owned.len(), 2);
@@ -94,10 +94,8 @@ async fn the_answer_says_how_long_it_may_be_held_back_and_is_when_there_is_no_ne
     assert_eq!(api.metric("rsc_heartbeats_waiting").await, 0.0);
 }
 
-/// A hand-over in which nobody waits for a clock: the owner learns at once that it has to give a shard back, the newcomer that it
-/// may read it.
 #[tokio::test]
-async fn who_gives_a_shard_back_and_who_gets_it_learn_it_at_once() {
+async fn handoff_wakes_old_and_new_owner() {
     let redis = RedisServer::start();
     let daemon = with_long_interval(&redis).start();
     let api = daemon.api();
@@ -113,11 +111,11 @@ async fn who_gives_a_shard_back_and_who_gets_it_learn_it_at_once() {
     let moved = shards(&response.assignment.revoking_shards);
     assert_eq!(moved, owner.draining.keys().copied().collect());
     let newcomer = start_long_poll(&redis, newcomer).await;
-    assert!(!newcomer.is_finished(), "it is still being read");
+    assert!(!newcomer.is_finished(), "the shard has not been released yet");
     owner.heartbeat().await;
     let (newcomer, grant) = newcomer.await.unwrap();
     assert_eq!((grant.status, &newcomer.owned), (Status::Ok, &moved));
-    // What the answer grants is recorded like any other grant, and the state is the newest.
+    // The grant in the response is persisted.
     let snapshot = redis.snapshot(&group).await.unwrap();
     assert_eq!(grant.metadata_version, snapshot["metadataVersion"].as_u64().unwrap());
     let granted = &snapshot["members"]["newcomer"]["grantedAssignment"];
@@ -125,13 +123,13 @@ async fn who_gives_a_shard_back_and_who_gets_it_learn_it_at_once() {
 }
 
 #[tokio::test]
-async fn what_a_member_waits_for_is_news_to_it() {
+async fn wakes_when_pending_shards_change() {
     let redis = RedisServer::start();
     let daemon = with_long_interval(&redis).start();
     let (_, a, mut b) = two_readers(&daemon.api()).await;
     let (own, others) = (a.owned.clone(), b.owned.clone());
     let poll = start_long_poll(&redis, a).await;
-    // Leaves, with records in flight.
+    // `b` starts leaving with messages in flight.
     b.epoch = rsc_protocol::heartbeat::EPOCH_LEAVE;
     b.draining = std::mem::take(&mut b.owned).into_iter().map(|it| (it, RevokingState::Draining)).collect();
     let request = b.request();
@@ -146,7 +144,7 @@ async fn what_a_member_waits_for_is_news_to_it() {
 }
 
 #[tokio::test]
-async fn whose_membership_ends_learns_it_at_once() {
+async fn wakes_when_membership_ends() {
     let redis = RedisServer::start();
     let daemon = with_long_interval(&redis).start();
     let api = daemon.api();
@@ -156,7 +154,7 @@ async fn whose_membership_ends_learns_it_at_once() {
     api.delete(&format!("{}/members/a", group_path(&group)), &body).await.success();
     let (_, response) = a.await.unwrap();
     assert_eq!(response.status, Status::FencedMemberEpoch, "{}", response.reason);
-    // What `a` read is on hold: nothing that `b` could read, but something that it waits for.
+    // The evicted member's shard is on hold, so `b` sees it as pending.
     let (b, response) = b.await.unwrap();
     assert_eq!((response.status, response.assignment.pending_shards.len()), (Status::Ok, 1));
     let b = start_long_poll(&redis, b).await;
@@ -164,24 +162,23 @@ async fn whose_membership_ends_learns_it_at_once() {
     assert_eq!(b.await.unwrap().1.status, Status::UnknownMemberId);
 }
 
-/// The lease is that of the heartbeat, not of its answer.
 #[tokio::test]
-async fn the_lease_is_counted_from_the_heartbeat_however_long_its_answer_is_held_back() {
+async fn lease_starts_at_request_time() {
     let redis = RedisServer::start();
     let daemon = with_interval(&redis, "4s").start();
     let (group, a, _) = two_readers(&daemon.api()).await;
     let before = lease_state(&redis, &group, "a").await;
     let poll = start_long_poll(&redis, a).await;
     let stored = lease_state(&redis, &group, "a").await;
-    assert!(!poll.is_finished(), "recorded before it is answered");
+    assert!(!poll.is_finished(), "the commit precedes the response");
     assert!(stored["memberLeaseExpiresAt"].as_str() > before["memberLeaseExpiresAt"].as_str());
     let (_, response) = poll.await.unwrap();
-    assert_eq!(lease_state(&redis, &group, "a").await, stored, "the answer renews nothing");
-    assert_eq!(response.assignment_lease_ms, 540_000, "to be counted from sending");
+    assert_eq!(lease_state(&redis, &group, "a").await, stored, "the response does not renew the lease");
+    assert_eq!(response.assignment_lease_ms, 540_000, "the wait is not subtracted");
 }
 
 #[tokio::test]
-async fn one_heartbeat_of_a_member_waits() {
+async fn newer_heartbeat_replaces_parked_one() {
     let redis = RedisServer::start();
     let daemon = with_long_interval(&redis).start();
     let api = daemon.api();
@@ -194,22 +191,22 @@ async fn one_heartbeat_of_a_member_waits() {
     let late = member.request();
     let first = HeartbeatRequest { wait_ms: Some(180_000), ..member.request() };
     let original = send(&first);
-    wait_until("it waits", is_parked).await;
-    // The network brings it twice: the copy is the newer one.
+    wait_until("the heartbeat is parked", is_parked).await;
+    // A duplicate replaces the original.
     let copy = send(&first);
     assert_eq!(original.await.unwrap().status, Status::Retry);
-    wait_until("the copy waits", is_parked).await;
-    // One that comes late is told so, and ends nothing.
+    wait_until("the duplicate is parked", is_parked).await;
+    // An older heartbeat is rejected and leaves the poll in place.
     assert_eq!(send(&late).await.unwrap().status, Status::Retry);
     assert!(!copy.is_finished());
-    // The next one, which does not wait.
+    // A regular heartbeat ends the poll.
     let next = send(&member.request()).await.unwrap();
     assert_eq!((next.status, next.assignment.assigned_shards.len()), (Status::Ok, 1));
     assert_eq!(copy.await.unwrap().status, Status::Retry);
 }
 
 #[tokio::test]
-async fn a_client_that_tells_no_incarnation_may_wait_too() {
+async fn works_without_instance_id() {
     let redis = RedisServer::start();
     let daemon = with_long_interval(&redis).start();
     let api = daemon.api();
@@ -220,13 +217,13 @@ async fn a_client_that_tells_no_incarnation_may_wait_too() {
     let mut newer = member.clone();
     let request = HeartbeatRequest { wait_ms: Some(180_000), ..member.request() };
     let poll = tokio::spawn(async move { member.send(&request).await });
-    wait_until("it waits", async || api.metric("rsc_heartbeats_waiting").await == 1.0).await;
+    wait_until("the heartbeat is parked", async || api.metric("rsc_heartbeats_waiting").await == 1.0).await;
     assert_eq!(newer.heartbeat().await.status, Status::Ok);
     assert_eq!(poll.await.unwrap().status, Status::Retry);
 }
 
 #[tokio::test]
-async fn terminating_answers_all_that_wait() {
+async fn shutdown_completes_parked_heartbeats() {
     let redis = RedisServer::start();
     let mut daemon = with_long_interval(&redis).start();
     let api = daemon.api();
@@ -239,7 +236,8 @@ async fn terminating_answers_all_that_wait() {
         let body = serde_json::to_string(&request).unwrap();
         connections.push(tokio::spawn(async move { connection.request("POST", &target, &body).await }));
     }
-    wait_until("both wait", async || api.metric("rsc_heartbeats_waiting").await == 2.0).await;
+    wait_until("both heartbeats are parked", async || api.metric("rsc_heartbeats_waiting").await == 2.0)
+        .await;
     let started = Instant::now();
     daemon.terminate();
     for connection in connections {
@@ -251,30 +249,28 @@ async fn terminating_answers_all_that_wait() {
         assert!(!response.header("retry-after").is_empty());
     }
     assert!(daemon.wait_for_exit().success());
-    assert!(started.elapsed() < Duration::from_secs(20), "nobody was cut off: {:?}", started.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(20), "shutdown took {:?}", started.elapsed());
 }
 
-/// A client that hangs up costs nobody anything: neither its own next heartbeat nor, for longer than a wait, any memory.
 #[tokio::test]
-async fn a_client_that_hangs_up_is_forgotten() {
+async fn discards_poll_of_disconnected_client() {
     let redis = RedisServer::start();
     let daemon = with_interval(&redis, "6s").start();
     let api = daemon.api();
     let (group, mut a, _) = two_readers(&api).await;
     let request = HeartbeatRequest { wait_ms: Some(6_000), ..a.request() };
     heartbeat_and_disconnect(daemon.address(), &group, &request).await;
-    wait_until("it waits", async || api.metric("rsc_heartbeats_waiting").await == 1.0).await;
-    wait_until("it is forgotten", async || api.metric("rsc_heartbeats_waiting").await == 0.0).await;
-    // Whoever hung up and comes back is served as if nothing had been.
+    wait_until("the heartbeat is parked", async || api.metric("rsc_heartbeats_waiting").await == 1.0).await;
+    wait_until("the poll is discarded", async || api.metric("rsc_heartbeats_waiting").await == 0.0).await;
+    // An abandoned poll does not block the member's next heartbeat.
     let request = HeartbeatRequest { wait_ms: Some(6_000), ..a.request() };
     heartbeat_and_disconnect(daemon.address(), &group, &request).await;
     let response = a.heartbeat().await;
     assert_eq!((response.status, a.owned.len()), (Status::Ok, 1));
 }
 
-/// What one coordinator records lets those go who wait with the other one.
 #[tokio::test]
-async fn a_change_recorded_by_another_coordinator_ends_the_waiting() {
+async fn wakes_on_commit_by_peer() {
     let redis = RedisServer::start();
     let daemons = [with_long_interval(&redis).start(), with_long_interval(&redis).start()];
     let [here, there] = daemons.each_ref().map(Daemon::api);
@@ -297,19 +293,18 @@ async fn a_change_recorded_by_another_coordinator_ends_the_waiting() {
     assert_eq!((grant.status, newcomer.owned.len()), (Status::Ok, 1));
 }
 
-/// Whoever may not wait is answered at once, as if it had not asked; whoever asks for nonsense is told.
 #[tokio::test]
-async fn limits_of_waiting() {
+async fn skips_ineligible_polls_and_rejects_invalid_wait() {
     let redis = RedisServer::start();
     let daemon = with_long_interval(&redis).set("coordination", "mailbox-capacity", "1").start();
     let api = daemon.api();
     let (group, a, mut b) = two_readers(&api).await;
     let poll = start_long_poll(&redis, a).await;
-    // As many wait as may wait for a turn.
+    // The mailbox capacity also limits the number of parked heartbeats.
     let request = HeartbeatRequest { wait_ms: Some(180_000), ..b.request() };
     assert_eq!(b.send(&request).await.status, Status::Ok);
     assert!(!poll.is_finished());
-    // A join is in a hurry, and so is a leaver.
+    // Joins and leaves never wait.
     let mut newcomer = Member::new(&api, &group, "c");
     let join = HeartbeatRequest { wait_ms: Some(180_000), ..newcomer.request() };
     assert_eq!(newcomer.send(&join).await.status, Status::Ok);

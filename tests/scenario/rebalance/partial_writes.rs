@@ -1,4 +1,4 @@
-//! Scenarios of groups whose changes write what changed and not the whole group (protocol 2, layout 3).
+//! Large groups, whose changes are stored as deltas (protocol: "Redis layout", layout 3).
 
 use crate::support::{
     Api, Daemon, DaemonBuilder, Member, RedisServer, Tool, heartbeat_until_stable, monitoring_path,
@@ -12,7 +12,7 @@ fn daemon(redis: &RedisServer) -> DaemonBuilder {
     Daemon::redis(redis).long_lease().set("store", "partial-writes-from", "4")
 }
 
-/// Twelve members of four shards: most of them wait for somebody to go, and change nothing for others when they do.
+/// Creates twelve members for four shards, so that most joins and leaves move no shard.
 async fn large_group(api: &Api) -> (GroupKey, Vec<Member>) {
     let group = api.create_stream("orders", 4).await;
     let mut members: Vec<Member> =
@@ -21,7 +21,7 @@ async fn large_group(api: &Api) -> (GroupKey, Vec<Member>) {
     (group, members)
 }
 
-/// Fields that lie over the aggregate.
+/// Returns the hash fields that override the snapshot.
 async fn delta_fields(redis: &RedisServer, group: &GroupKey) -> Vec<String> {
     let fields: Vec<String> = redis.command(&["HKEYS", &Keys::default().metadata(group)]).await;
     let mut found: Vec<_> =
@@ -36,7 +36,7 @@ async fn expect_consistent(api: &Api, group: &GroupKey) {
 }
 
 #[tokio::test]
-async fn coordinators_take_turns_at_a_group_and_one_is_killed() {
+async fn coordinators_read_each_others_deltas() {
     let redis = RedisServer::start();
     let mut daemons = [daemon(&redis).start(), daemon(&redis).start()];
     let apis = daemons.each_ref().map(Daemon::api);
@@ -48,7 +48,7 @@ async fn coordinators_take_turns_at_a_group_and_one_is_killed() {
         assert_eq!(guest.heartbeat().await.status, Status::Ok);
         partial += usize::from(!delta_fields(&redis, &group).await.is_empty());
         guest.connect_to(&apis[1 - round % 2]);
-        assert_eq!(guest.heartbeat().await.status, Status::Ok, "known to the other one");
+        assert_eq!(guest.heartbeat().await.status, Status::Ok, "the other coordinator sees the join");
         guest.leave().await;
         for member in &mut members {
             member.connect_to(api);
@@ -57,12 +57,11 @@ async fn coordinators_take_turns_at_a_group_and_one_is_killed() {
         let views = [apis[0].group(&group).await, apis[1].group(&group).await];
         assert_eq!(views[0].metadata_version, views[1].metadata_version);
     }
-    assert!(partial >= 4, "{partial} of 8 joins left an overlay");
+    assert!(partial >= 4, "{partial} of 8 joins wrote a delta");
     daemons[0].kill();
     for member in &mut members {
         member.connect_to(&apis[1]);
     }
-    // Whoever read keeps what it reads, whatever the killed one left behind.
     let owned: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
     heartbeat_until_stable(&apis[1], &group, &mut members).await;
     assert_eq!(members.iter().map(|member| member.owned.clone()).collect::<Vec<_>>(), owned);
@@ -70,13 +69,13 @@ async fn coordinators_take_turns_at_a_group_and_one_is_killed() {
 }
 
 #[tokio::test]
-async fn tools_read_it_and_a_backup_of_it_is_put_back_whole() {
+async fn tools_and_downgrade_handle_deltas() {
     let redis = RedisServer::start();
     let mut writes_partially = daemon(&redis).start();
     let api = writes_partially.api();
     let (group, mut members) = large_group(&api).await;
     let mut guests = 0;
-    wait_until("something lies over the aggregate", async || {
+    wait_until("a delta is stored", async || {
         guests += 1;
         Member::new(&api, &group, &format!("guest{guests}")).heartbeat().await;
         !delta_fields(&redis, &group).await.is_empty()
@@ -92,7 +91,7 @@ async fn tools_read_it_and_a_backup_of_it_is_put_back_whole() {
     let file = file.to_str().unwrap();
     Tool::on(&redis).run(&["backup", file]).await.expect_success();
 
-    // On the way back to a version that knows no layout 3 it is switched off, and nobody has to change the group for that.
+    // Disabling partial writes before a downgrade converts the group on its next heartbeat.
     writes_partially.terminate();
     writes_partially.wait_for_exit();
     let writes_whole = Daemon::redis(&redis).long_lease().set("store", "partial-writes-from", "0").start();

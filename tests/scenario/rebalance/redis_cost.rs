@@ -1,4 +1,4 @@
-//! Scenarios of what the coordinator costs Redis, and of a Redis that forgets its scripts (protocol 2).
+//! The load that the coordinator puts on Redis, and recovery from `SCRIPT FLUSH`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// What a server has done since its start.
+/// Cumulative server statistics.
 #[derive(Debug)]
 struct Usage {
-    /// Calls by command, those from within scripts included.
+    /// Calls by command, including those made by scripts.
     calls: BTreeMap<String, u64>,
     bytes_received: u64,
 }
@@ -35,7 +35,7 @@ impl Usage {
         usage
     }
 
-    /// Calls since `before`, without those of looking itself.
+    /// Returns the calls since `before`, excluding the test's own.
     fn calls_since(&self, before: &Usage) -> BTreeMap<&str, u64> {
         let since = |(command, calls): (&String, &u64)| calls - before.calls.get(command).unwrap_or(&0);
         self.calls
@@ -46,12 +46,11 @@ impl Usage {
     }
 }
 
-/// What [`RedisServer::command`] and its connection call besides the command asked for.
 fn is_measurement_overhead(command: &str) -> bool {
     command == "info" || command.starts_with("client") || command == "hello" || command == "select"
 }
 
-/// What `MONITOR` tells while something happens, a line per command, those from within scripts included.
+/// Returns the `MONITOR` output produced while `action` runs.
 async fn monitor(redis: &RedisServer, action: impl AsyncFnOnce()) -> Vec<String> {
     let stream = TcpStream::connect(("127.0.0.1", redis.port())).await.unwrap();
     let mut stream = BufReader::new(stream);
@@ -59,11 +58,11 @@ async fn monitor(redis: &RedisServer, action: impl AsyncFnOnce()) -> Vec<String>
     let mut lines = stream.lines();
     assert_eq!(lines.next_line().await.unwrap().unwrap(), "+OK");
     action().await;
-    redis.command::<String>(&["ECHO", "it has happened"]).await;
+    redis.command::<String>(&["ECHO", "end-of-monitor"]).await;
     let mut commands = Vec::new();
     loop {
         let line = lines.next_line().await.unwrap().unwrap();
-        if line.contains("it has happened") {
+        if line.contains("end-of-monitor") {
             return commands;
         }
         commands.push(line);
@@ -71,13 +70,13 @@ async fn monitor(redis: &RedisServer, action: impl AsyncFnOnce()) -> Vec<String>
 }
 
 #[tokio::test]
-async fn steady_heartbeat_costs_two_scripts_and_little_writing_and_moves_nothing() {
+async fn steady_heartbeat_writes_only_the_lease() {
     const HEARTBEATS: u64 = 50;
     let redis = RedisServer::start();
     let daemon =
         Daemon::redis(&redis).long_lease().set("coordination", "index-refresh-interval", "1h").start();
     let api = daemon.api();
-    // A group whose whole record is much more than what a heartbeat may write.
+    // The snapshot must be much larger than the write budget of a heartbeat.
     let group = api.create_stream("orders", 200).await;
     let mut members: Vec<Member> =
         (0..20).map(|index| Member::new(&api, &group, &format!("m{index}"))).collect();
@@ -103,7 +102,7 @@ async fn steady_heartbeat_costs_two_scripts_and_little_writing_and_moves_nothing
     assert!(scripts <= HEARTBEATS * 2, "{scripts} scripts for {HEARTBEATS} heartbeats: {calls:?}");
     assert_eq!(calls.get("hset"), Some(&HEARTBEATS), "each renews a lease: {calls:?}");
     assert_eq!((calls.get("hgetall"), calls.get("xadd")), (None, None), "{calls:?}");
-    // Both scripts with their keys, tokens and framing.
+    // The budget includes keys, tokens and RESP framing.
     let bytes = (after.bytes_received - before.bytes_received) / HEARTBEATS;
     assert!(bytes < 2_048, "a heartbeat sent {bytes} bytes to redis");
 
@@ -114,12 +113,11 @@ async fn steady_heartbeat_costs_two_scripts_and_little_writing_and_moves_nothing
     let written: Vec<String> = written.into_iter().filter(|line| line.contains(r#" lua] "HSET" "#)).collect();
     assert_eq!(written.len(), 1, "{written:?}");
     assert!(written[0].len() < 1_024, "{written:?}");
-    // Not a byte of the record itself has changed.
     assert_eq!(redis.snapshot(&group).await.unwrap(), snapshot);
 }
 
 #[tokio::test]
-async fn idle_groups_cost_redis_nothing_but_looks_at_the_index() {
+async fn idle_groups_are_only_polled() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -131,18 +129,18 @@ async fn idle_groups_cost_redis_nothing_but_looks_at_the_index() {
     member.leave().await;
     for group in [&empty, &left] {
         assert_eq!(api.group(group).await.state, GroupState::Empty);
-        // A group that nobody has spoken to is looked at once.
-        wait_until("the group's actor has looked at it", async || {
+        // Even an idle group is loaded once.
+        wait_until("the actor has loaded the group", async || {
             let view = api.get(&format!("{}/actor", monitoring_path(group))).await.success();
             view["turns"].as_u64().is_some_and(|turns| turns > 0) && view["state"] == "IDLE"
         })
         .await;
     }
     let before = Usage::of(&redis).await;
-    wait_until("the index was looked at ten times", async || {
+    wait_until("the index was polled ten times", async || {
         let now = Usage::of(&redis).await;
         let calls = now.calls_since(&before);
-        // With each look at the index one at each group's stamp.
+        // Each index poll also reads each group's version.
         let (index_polls, version_polls) =
             (calls.get("smembers").unwrap_or(&0), calls.get("hmget").unwrap_or(&0));
         let others: Vec<_> =
@@ -154,7 +152,7 @@ async fn idle_groups_cost_redis_nothing_but_looks_at_the_index() {
 }
 
 #[tokio::test]
-async fn scripts_flushed_again_and_again_cost_nobody_a_heartbeat() {
+async fn script_flushes_do_not_fail_heartbeats() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -176,7 +174,7 @@ async fn scripts_flushed_again_and_again_cost_nobody_a_heartbeat() {
         running.spawn(heartbeats_until_flushed(api, group, format!("m{index}"), flushed));
     }
     running.join_all().await;
-    // Creating and deleting have scripts of their own.
+    // Creation and deletion use different scripts.
     api.create_stream("invoices", 2).await;
     let body = serde_json::json!({"requestedBy": "test", "reason": "test"});
     api.delete("/coord/v1/streams/invoices/groups/invoices", &body).await.success();
@@ -185,17 +183,16 @@ async fn scripts_flushed_again_and_again_cost_nobody_a_heartbeat() {
     let flushes = flushed.load(Ordering::SeqCst);
     assert!(flushes > 100, "{flushes}");
     let after = Usage::of(&redis).await;
-    assert!(after.calls["eval"] > 50, "hardly a script was missing: {after:?}");
+    assert!(after.calls["eval"] > 50, "too few scripts were reloaded: {after:?}");
 }
 
-/// At least sixty, and as many as it takes until the scripts have been flushed often enough, however fast either
-/// goes on this machine.
+/// Sends at least 60 heartbeats, and continues until there have been 200 flushes.
 async fn heartbeats_until_flushed(api: Api, group: GroupKey, id: String, flushed: Arc<AtomicU32>) {
     let mut member = Member::new(&api, &group, &id);
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     let mut sent = 0;
     while sent < 60 || flushed.load(Ordering::SeqCst) <= 200 {
-        assert!(std::time::Instant::now() < deadline, "waited in vain for 200 flushes");
+        assert!(std::time::Instant::now() < deadline, "timed out waiting for 200 flushes");
         sent += 1;
         let response = member.heartbeat().await;
         assert_eq!(response.status, Status::Ok, "{response:?}");

@@ -1,5 +1,5 @@
-//! Scenarios of Redis that lost writes: each kind of evidence begins a correction round, and the round brings
-//! everybody back without a second reader (protocol 5).
+//! Detecting that Redis lost writes, and recovering without overlapping reads (protocol: "Metadata
+//! correction").
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -47,8 +47,7 @@ impl Fixture {
         self.redis.dump(&self.key()).await.unwrap()
     }
 
-    /// Redis falls back to `dump`, and only a coordinator that knows nothing of what was lost is left: whatever
-    /// is noticed is noticed by what members say.
+    /// Restores `dump` and replaces the coordinator, so that only heartbeats can reveal the loss.
     async fn roll_back_with_new_coordinator(&mut self, dump: &[u8], members: &mut [Member]) {
         self.daemon.kill();
         self.redis.restore(&self.key(), dump).await;
@@ -71,7 +70,8 @@ impl Fixture {
         self.snapshot().await["metadataCorrection"].is_object()
     }
 
-    /// Evidence by members, rounds begun, and what the actor noticed itself.
+    /// Returns the counts of losses reported by members, corrections started, and losses detected
+    /// by the actor.
     async fn loss_metrics(&self) -> [f64; 3] {
         [
             self.api.metric("rsc_evidence_of_loss_total").await,
@@ -80,9 +80,9 @@ impl Fixture {
         ]
     }
 
-    /// The round ends, and everybody has a share that nobody else reads.
+    /// Waits for the correction to end, then asserts that every shard has one owner.
     async fn expect_recovery(&self, members: &mut [Member]) {
-        wait_until("the round is over", async || {
+        wait_until("the correction ends", async || {
             heartbeat_until_stable(&self.api, &self.group, members).await;
             !self.correction_active().await
         })
@@ -96,13 +96,13 @@ impl Fixture {
     }
 }
 
-/// `a` has been told to give two of its four shards to `b`, drains them, and everybody has the newest epoch: what
-/// comes now moves the version alone.
+/// Leaves `a` draining two of four shards for `b`. Both have the latest epoch, so finishing the
+/// handoff changes only the version.
 async fn start_handoff(fixture: &Fixture) -> Vec<Member> {
     let (mut a, mut b) = (fixture.member("a"), fixture.member("b"));
     a.drains_slowly = true;
     a.heartbeat().await;
-    wait_until("the hand-over is under way", async || {
+    wait_until("the handoff has started", async || {
         b.heartbeat().await;
         let response = a.heartbeat().await;
         a.draining.len() == 2 && a.epoch == b.epoch && a.epoch as u64 == response.assignment_epoch
@@ -116,7 +116,7 @@ fn assigned(response: &HeartbeatResponse) -> BTreeSet<u32> {
 }
 
 #[tokio::test]
-async fn known_member_with_a_higher_version_is_told_redis_truth_and_admins_wait_until_everybody_is_back() {
+async fn correction_blocks_grants_and_admin_changes() {
     let mut fixture = Fixture::start(4).await;
     let mut members = start_handoff(&fixture).await;
     let dump = fixture.dump().await;
@@ -130,7 +130,7 @@ async fn known_member_with_a_higher_version_is_told_redis_truth_and_admins_wait_
     a.drains_slowly = false;
     let reads = a.owned.clone();
 
-    // Its answer is lost, and told again.
+    // The first response is lost.
     let lost = a.heartbeat_ignoring_response().await;
     let started = Instant::now();
     let response = a.heartbeat().await;
@@ -143,18 +143,18 @@ async fn known_member_with_a_higher_version_is_told_redis_truth_and_admins_wait_
         assert_eq!(
             (response.member_epoch, assigned(response)),
             (epoch, reads.clone()),
-            "what it reads is its own"
+            "the member keeps its shards"
         );
         assert!(response.assignment_lease_ms > 0);
     }
-    assert_eq!(fixture.loss_metrics().await, [2.0, 1.0, 0.0], "evidence, a round, nothing noticed by itself");
+    assert_eq!(fixture.loss_metrics().await, [2.0, 1.0, 0.0], "two reports start one correction");
     let correction = fixture.snapshot().await["metadataCorrection"].clone();
     assert_eq!(correction["targetMetadataVersion"], json!(stored), "{correction}");
     assert!(correction["observedMetadataVersion"].as_u64() > Some(stored), "{correction}");
     let view = fixture.api.get(&format!("{}/assignments", monitoring_path(&fixture.group))).await.success();
     assert_eq!(view["metadataCorrection"], correction);
 
-    // On Redis's version, with the round still on.
+    // The member now has the stored version, but the correction is still active.
     assert_eq!(a.heartbeat().await.status, Status::RevokePending);
     let forced = json!({"requestedBy": "test", "reason": "impatience", "force": true});
     let other = format!("/coord/v1/streams/{}/groups/{}", encode("orders"), encode("another"));
@@ -165,31 +165,31 @@ async fn known_member_with_a_higher_version_is_told_redis_truth_and_admins_wait_
         .await
         .expect_error(ErrorCode::MetadataSyncInProgress);
     fixture.api.post(&other, &create).await.expect_error(ErrorCode::MetadataSyncInProgress);
-    // Producers go on.
+    // Producer routing stays available.
     fixture.api.get(&format!("{}/producer-routing", group_path(&fixture.group))).await.success();
 
-    // Somebody who has nothing to do with it may come, and gets nothing new before the round is over.
+    // A new member can join, but gets no shards until the correction ends.
     let mut d = fixture.member("d");
     let joined = d.heartbeat().await;
     assert_eq!((joined.status, assigned(&joined)), (Status::Ok, BTreeSet::new()));
-    // A further party shows the loss as well: the round's age begins anew.
+    // Evidence from another member restarts the grace period.
     let reads = b.owned.clone();
     let response = b.heartbeat().await;
     assert_eq!(response.status, Status::SyncMetadata);
     assert!(assigned(&response).is_subset(&reads), "{response:?}");
     let started = started.max(Instant::now());
-    wait_until("something is granted", async || {
+    wait_until("a shard is granted", async || {
         a.heartbeat().await;
         b.heartbeat().await;
         d.heartbeat().await;
         let active = fixture.correction_active().await;
-        assert!(!active || d.owned.is_empty(), "granted in a round");
+        assert!(!active || d.owned.is_empty(), "granted during the correction");
         !d.owned.is_empty()
     })
     .await;
     assert!(
         started.elapsed() > LEASE * 9 / 10,
-        "granted {:?} after the last sign of a loss",
+        "granted {:?} after the last evidence of loss",
         started.elapsed()
     );
     members.push(d);
@@ -198,7 +198,7 @@ async fn known_member_with_a_higher_version_is_told_redis_truth_and_admins_wait_
 }
 
 #[tokio::test]
-async fn shards_that_a_forgotten_member_still_reads_are_on_hold_for_one_lease() {
+async fn holds_shards_of_lost_member_for_one_lease() {
     let mut fixture = Fixture::start(4).await;
     let mut members = vec![fixture.member("a"), fixture.member("b")];
     heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
@@ -215,7 +215,7 @@ async fn shards_that_a_forgotten_member_still_reads_are_on_hold_for_one_lease() 
     let reads = c.owned.clone();
     assert!(!reads.is_empty());
 
-    // Redis does not know c any more. The answer is lost: c reads on.
+    // `c` is no longer in the metadata. It misses the response and keeps reading.
     let reported_at = Instant::now();
     assert_eq!(c.heartbeat_ignoring_response().await.status, Status::UnknownMemberId);
     assert_eq!(fixture.loss_metrics().await, [1.0, 1.0, 0.0]);
@@ -245,11 +245,11 @@ async fn shards_that_a_forgotten_member_still_reads_are_on_hold_for_one_lease() 
 }
 
 #[tokio::test]
-async fn unknown_member_from_millions_ahead_is_counted_and_begins_nothing() {
+async fn implausible_version_does_not_start_correction() {
     let fixture = Fixture::start(4).await;
     let mut members = vec![fixture.member("a")];
     heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-    let mut unknown = fixture.member("stranger");
+    let mut unknown = fixture.member("unknown");
     unknown.epoch = 3;
     unknown.metadata_version = fixture.version().await + 2_000_000;
     unknown.owned = BTreeSet::from([0]);
@@ -257,7 +257,7 @@ async fn unknown_member_from_millions_ahead_is_counted_and_begins_nothing() {
     assert_eq!(fixture.loss_metrics().await, [1.0, 0.0, 0.0]);
     assert!(!fixture.correction_active().await);
     assert_eq!(members[0].heartbeat().await.status, Status::Ok);
-    // As far as a loss can reach it is believed.
+    // A version within the plausible range does start one.
     unknown.metadata_version = fixture.version().await + 900_000;
     assert_eq!(unknown.heartbeat_ignoring_response().await.status, Status::UnknownMemberId);
     assert_eq!(fixture.loss_metrics().await, [2.0, 1.0, 0.0]);
@@ -265,11 +265,12 @@ async fn unknown_member_from_millions_ahead_is_counted_and_begins_nothing() {
 }
 
 #[tokio::test]
-async fn known_member_with_a_higher_epoch_at_the_stored_version_begins_a_round() {
+async fn higher_epoch_starts_correction() {
     let mut fixture = Fixture::start(1).await;
     let mut members = vec![fixture.member("a")];
     heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-    // A standby: a's shards do not change, so its new epoch travels with its lease and moves no version.
+    // `b` gets no shard, so the new epoch of `a` is stored with its lease and does not change the
+    // version.
     members.push(fixture.member("b"));
     members[1].heartbeat().await;
     let dump = fixture.dump().await;
@@ -281,19 +282,19 @@ async fn known_member_with_a_higher_epoch_at_the_stored_version_begins_a_round()
     fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
     let response = members[0].heartbeat().await;
     assert_eq!((response.status, response.metadata_version), (Status::SyncMetadata, version));
-    assert_eq!(response.member_epoch as u64, response.assignment_epoch, "handed out anew");
-    assert_eq!(assigned(&response), BTreeSet::from([0]), "what is its own it keeps");
+    assert_eq!(response.member_epoch as u64, response.assignment_epoch, "the epoch is issued again");
+    assert_eq!(assigned(&response), BTreeSet::from([0]), "the member keeps its shard");
     assert_eq!(fixture.loss_metrics().await, [1.0, 1.0, 0.0]);
     assert_eq!(members[0].heartbeat().await.status, Status::RevokePending);
     fixture.expect_recovery(&mut members).await;
 }
 
 #[tokio::test]
-async fn stored_version_with_another_token_is_another_history() {
+async fn token_mismatch_starts_correction() {
     let mut fixture = Fixture::start(4).await;
     let mut members = start_handoff(&fixture).await;
     let dump = fixture.dump().await;
-    // One history: a gives its shards back.
+    // In the lost history, `a` releases its shards.
     let a = &mut members[0];
     a.finish_drains();
     a.heartbeat().await;
@@ -301,11 +302,11 @@ async fn stored_version_with_another_token_is_another_history() {
     let version = a.metadata_version;
     assert_eq!((fixture.version().await, a.owned.len()), (version, 2));
 
-    // The other: c comes instead, and the numbers are the same.
+    // In the new history, `c` joins instead and the same version is reached.
     fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
     let mut c = fixture.member("c");
     c.heartbeat().await;
-    assert_eq!(fixture.version().await, version, "the same number");
+    assert_eq!(fixture.version().await, version, "both histories reach the same version");
     assert_eq!(fixture.loss_metrics().await, [0.0, 0.0, 0.0]);
     let response = members[0].heartbeat().await;
     assert_eq!((response.status, response.metadata_version), (Status::SyncMetadata, version), "{response:?}");
@@ -314,14 +315,12 @@ async fn stored_version_with_another_token_is_another_history() {
     fixture.expect_recovery(&mut members).await;
 }
 
-/// How Redis falls back while its coordinator runs.
+/// The kind of write that Redis loses while the coordinator is running.
 #[derive(Clone, Copy, Debug)]
 enum Loss {
-    /// A newcomer and all that came with it.
     Join,
-    /// Nothing but some renewals of leases.
     Renewals,
-    /// Nothing that a number shows: a write of the same numbers, but another one.
+    /// A different write with the same revisions replaces the last one.
     WriteId,
 }
 
@@ -351,8 +350,8 @@ async fn expect_actor_detects(loss: Loss) {
     }
     assert_eq!([field("revision").await, field("liveRevision").await], numbers);
 
-    // Nobody says anything: the actor looks when the leases in the record end.
-    wait_until("the actor has noticed", async || fixture.loss_metrics().await == [0.0, 1.0, 1.0]).await;
+    // Without heartbeats, the actor reloads the group when the stored leases end.
+    wait_until("the actor detects the loss", async || fixture.loss_metrics().await == [0.0, 1.0, 1.0]).await;
     assert!(fixture.correction_active().await);
     fixture.daemon.wait_for_log("redis lost writes").await;
     let actor = fixture.api.get(&format!("{}/actor", monitoring_path(&fixture.group))).await.success();
@@ -363,33 +362,37 @@ async fn expect_actor_detects(loss: Loss) {
         .delete(&group_path(&fixture.group), &delete)
         .await
         .expect_error(ErrorCode::MetadataSyncInProgress);
-    // Their leases are over in the record, and it is not theirs to pay for.
+    // The stored leases have ended, but the members must not be expired for that.
     for member in &mut members {
-        assert_eq!(member.heartbeat().await.status, Status::RevokePending, "on Redis's version already");
+        assert_eq!(
+            member.heartbeat().await.status,
+            Status::RevokePending,
+            "the member already has the stored version"
+        );
     }
     fixture.expect_recovery(&mut members).await;
     let now: Vec<BTreeSet<u32>> = members.iter().map(|member| member.owned.clone()).collect();
-    assert_eq!(now, owned, "nothing has moved");
-    assert_eq!(fixture.loss_metrics().await, [0.0, 1.0, 1.0], "one loss, one round");
+    assert_eq!(now, owned, "no shard moves");
+    assert_eq!(fixture.loss_metrics().await, [0.0, 1.0, 1.0], "one loss starts one correction");
 }
 
 #[tokio::test]
-async fn running_actor_notices_an_older_revision_by_itself() {
+async fn actor_detects_lost_join() {
     expect_actor_detects(Loss::Join).await;
 }
 
 #[tokio::test]
-async fn running_actor_notices_lost_renewals_by_itself() {
+async fn actor_detects_lost_renewals() {
     expect_actor_detects(Loss::Renewals).await;
 }
 
 #[tokio::test]
-async fn running_actor_notices_another_history_of_the_same_numbers_by_itself() {
+async fn actor_detects_replaced_write() {
     expect_actor_detects(Loss::WriteId).await;
 }
 
 #[tokio::test]
-async fn lease_only_commits_of_another_instance_are_no_loss() {
+async fn renewals_by_another_coordinator_are_not_a_loss() {
     let fixture = Fixture::start(4).await;
     let neighbour = daemon(&fixture.redis);
     let apis = [fixture.api.clone(), neighbour.api()];
@@ -397,7 +400,7 @@ async fn lease_only_commits_of_another_instance_are_no_loss() {
     heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
     let started = Instant::now();
     let mut sent = 0;
-    wait_until("some leases have passed", async || {
+    wait_until("two leases have passed", async || {
         for member in &mut members {
             sent += 1;
             member.connect_to(&apis[sent / 3 % 2]);
@@ -412,9 +415,10 @@ async fn lease_only_commits_of_another_instance_are_no_loss() {
     }
 }
 
-/// The one coordinator that runs looks before it decides: there is no moment between a loss and its first sign.
+/// A running coordinator checks the stored version before each decision, so it never grants from
+/// rolled-back metadata.
 #[tokio::test]
-async fn losses_under_a_running_coordinator_make_no_second_reader() {
+async fn repeated_losses_cause_no_overlapping_reads() {
     let fixture = Fixture::start(8).await;
     let factory = ConsumerFactory::new(&fixture.group, &LoadBalancer::new(&[&fixture.api]));
     let mut consumers = factory.start_many(3);
@@ -429,13 +433,13 @@ async fn losses_under_a_running_coordinator_make_no_second_reader() {
             .await;
         dumps.push(fixture.dump().await);
         fixture.redis.restore(&fixture.key(), &dumps[number]).await;
-        wait_until("the loss is noticed", async || fixture.loss_metrics().await[2] > number as f64).await;
+        wait_until("the loss is detected", async || fixture.loss_metrics().await[2] > number as f64).await;
         settle(&fixture.api, &fixture.group, &consumers, 8).await;
     }
     for consumer in consumers {
         consumer.leave().await;
     }
     factory.journal.expect_no_overlap();
-    // Every shard was read, and what the newcomers got was read anew.
+    // More intervals than shards means that shards did move.
     assert!(factory.journal.len() > 8);
 }

@@ -1,5 +1,5 @@
-//! Scenarios of records that vanish or cannot be read: fail closed, touch nothing, go on by itself when the
-//! record is back (protocol 2 and 3).
+//! Missing or corrupt metadata: the coordinator fails closed, writes nothing, and resumes once the
+//! metadata is restored.
 
 use std::time::Instant;
 
@@ -24,14 +24,14 @@ async fn two_members(api: &Api, stream_prefix: &str) -> (GroupKey, Vec<Member>) 
     let group = api.create_stream(stream_prefix, 4).await;
     let mut members = vec![Member::new(api, &group, "a"), Member::new(api, &group, "b")];
     heartbeat_until_stable(api, &group, &mut members).await;
-    // One more each, so that what follows moves nothing.
+    // One more heartbeat each, so that later ones leave the metadata unchanged.
     for member in &mut members {
         member.heartbeat().await;
     }
     (group, members)
 }
 
-/// Everything that needs the record is refused with `code`; reads say what is wrong.
+/// Asserts that requests fail with `code` and that the group is reported as unhealthy.
 async fn expect_fails_closed(api: &Api, group: &GroupKey, members: &mut [Member], code: ErrorCode) {
     for member in members {
         api.try_heartbeat(group, &member.request()).await.expect_error(code);
@@ -44,7 +44,7 @@ async fn expect_fails_closed(api: &Api, group: &GroupKey, members: &mut [Member]
     assert_eq!((&view["healthy"], &view["errorCode"]), (&json!(false), &json!(code.as_str())), "{view}");
 }
 
-/// The group as before: same members, same numbers, and it works.
+/// Asserts that the group works and still matches `before`.
 async fn expect_untouched(api: &Api, group: &GroupKey, members: &mut [Member], before: &Value) {
     for member in members {
         let owned = member.owned.clone();
@@ -59,7 +59,7 @@ async fn expect_untouched(api: &Api, group: &GroupKey, members: &mut [Member], b
 }
 
 #[tokio::test]
-async fn metadata_key_deleted_fails_closed_rebuilds_nothing_and_goes_on_when_restored() {
+async fn deleted_metadata_fails_closed_until_restored() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(3_000, 30_000).start();
     let api = daemon.api();
@@ -71,7 +71,6 @@ async fn metadata_key_deleted_fails_closed_rebuilds_nothing_and_goes_on_when_res
 
     let deleted_at = Instant::now();
     redis.command::<()>(&["DEL", &key]).await;
-    // For longer than the members' leases.
     wait_until("more than a lease has passed", async || {
         expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
         assert!(redis.dump(&key).await.is_none());
@@ -79,15 +78,15 @@ async fn metadata_key_deleted_fails_closed_rebuilds_nothing_and_goes_on_when_res
     })
     .await;
     assert_eq!(api.get(GROUPS).await.success()["missing"], json!([key]));
-    // Who has never seen the record knows from the index that it should be there.
+    // A new coordinator learns from the index that the metadata should exist.
     let newcomer = Daemon::redis(&redis).lease(3_000, 30_000).start();
     expect_fails_closed(&newcomer.api(), &group, &mut members, ErrorCode::GroupMetadataMissing).await;
     assert!(redis.dump(&key).await.is_none());
 
     redis.restore(&key, &dump).await;
     expect_untouched(&api, &group, &mut members, &before).await;
-    // Nor is anybody expired once this instance judges again.
-    wait_until("the group is in service again", async || {
+    // No member expires after the grace period either.
+    wait_until("expiry is enabled again", async || {
         expect_untouched(&api, &group, &mut members, &before).await;
         api.get(&format!("{}/actor", monitoring_path(&group))).await.success()["inService"] == true
     })
@@ -96,16 +95,16 @@ async fn metadata_key_deleted_fails_closed_rebuilds_nothing_and_goes_on_when_res
 }
 
 #[tokio::test]
-async fn redis_restarted_empty_fails_closed_for_known_groups_until_an_operator_deletes_them() {
+async fn empty_redis_fails_closed_until_group_is_deleted() {
     let mut redis = RedisServer::start();
-    // A lease that ends within the test: the group created again waits for the readers of the lost one.
+    // Use a short lease, because the recreated group waits for the old members' leases.
     let daemon = Daemon::redis(&redis).lease(3_000, 6_000).start();
     let api = daemon.api();
     let (group, mut members) = two_members(&api, "orders").await;
     let before = api.group(&group).await;
     redis.restart_empty();
-    wait_until("the daemon has found the new server", async || {
-        // The group's actor has a connection of its own.
+    wait_until("the daemon has reconnected", async || {
+        // The group actor and the readiness probe use different connections.
         let error = api.try_heartbeat(&group, &join_request("newcomer")).await.json();
         error["errorCode"] != "REDIS_UNAVAILABLE" && api.get("/readyz").await.status == StatusCode::OK
     })
@@ -116,7 +115,7 @@ async fn redis_restarted_empty_fails_closed_for_known_groups_until_an_operator_d
     let keys: Vec<String> = redis.command(&["KEYS", "*:metadata"]).await;
     assert!(keys.is_empty(), "{keys:?}");
 
-    // The operator's way out: delete it, create it anew.
+    // The operator recovers by deleting and recreating the group.
     let body = json!({"requestedBy": "test", "reason": "redis was lost"});
     api.delete(&group_path(&group), &body).await.success();
     let response = api.heartbeat(&group, &members[0].request()).await;
@@ -127,7 +126,7 @@ async fn redis_restarted_empty_fails_closed_for_known_groups_until_an_operator_d
     heartbeat_until_stable(&api, &group, &mut members).await;
 }
 
-/// What a test does to a record: given the server, the key, and the aggregate.
+/// Runs `corrupt(redis, key, snapshot)` and expects an error message that contains `expected`.
 async fn expect_rejected_and_preserved(corrupt: impl AsyncFnOnce(&RedisServer, &str, Value), expected: &str) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
@@ -163,13 +162,13 @@ async fn expect_rejected_and_preserved(corrupt: impl AsyncFnOnce(&RedisServer, &
     expect_untouched(&api, &other, &mut others, &other_before).await;
 }
 
-/// As somebody else's write: it has a `writeId` of its own, so that nobody takes it for what he remembers.
+/// Also changes `writeId`, so that the coordinator does not use its cached copy.
 async fn write_fields(redis: &RedisServer, key: &str, fields: &[&str]) {
-    redis.command::<()>(&[&["HSET", key, "writeId", "somebody else's"], fields].concat()).await;
+    redis.command::<()>(&[&["HSET", key, "writeId", "external"], fields].concat()).await;
 }
 
 #[tokio::test]
-async fn aggregate_of_broken_json_is_refused_and_kept() {
+async fn rejects_invalid_json() {
     let corrupt = async |redis: &RedisServer, key: &str, snapshot: Value| {
         let text = snapshot.to_string();
         let half = &text[..text.len() / 2];
@@ -179,7 +178,7 @@ async fn aggregate_of_broken_json_is_refused_and_kept() {
 }
 
 #[tokio::test]
-async fn aggregate_of_another_revision_is_refused_and_kept() {
+async fn rejects_revision_mismatch() {
     let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
         snapshot["storeRevision"] = json!(snapshot["storeRevision"].as_u64().unwrap() + 1);
         write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
@@ -188,17 +187,17 @@ async fn aggregate_of_another_revision_is_refused_and_kept() {
 }
 
 #[tokio::test]
-async fn record_of_a_newer_schema_is_refused_and_kept() {
+async fn rejects_newer_schema() {
     let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
         snapshot["schemaVersion"] = json!(2);
-        snapshot["members"] = json!("what schema 2 makes of it");
+        snapshot["members"] = json!("an incompatible format");
         write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
     };
     expect_rejected_and_preserved(corrupt, "schemaVersion 2 is not supported").await;
 }
 
 #[tokio::test]
-async fn record_of_a_newer_layout_is_refused_and_kept() {
+async fn rejects_newer_layout() {
     let corrupt = async |redis: &RedisServer, key: &str, _: Value| {
         write_fields(redis, key, &["layoutVersion", "4"]).await;
     };
@@ -206,7 +205,7 @@ async fn record_of_a_newer_layout_is_refused_and_kept() {
 }
 
 #[tokio::test]
-async fn record_of_a_foreign_group_is_refused_and_kept() {
+async fn rejects_metadata_of_another_group() {
     let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
         snapshot["streamPrefix"] = json!("invoices");
         write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
@@ -215,15 +214,15 @@ async fn record_of_a_foreign_group_is_refused_and_kept() {
 }
 
 #[tokio::test]
-async fn key_of_another_type_is_refused_and_kept() {
+async fn rejects_wrong_key_type() {
     let corrupt = async |redis: &RedisServer, key: &str, _: Value| {
-        redis.command::<()>(&["SET", key, "something of somebody else's"]).await;
+        redis.command::<()>(&["SET", key, "not a hash"]).await;
     };
     expect_rejected_and_preserved(corrupt, "string").await;
 }
 
 #[tokio::test]
-async fn time_to_live_on_the_key_is_removed_by_the_next_commit() {
+async fn commit_removes_ttl_from_metadata_key() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();

@@ -1,5 +1,5 @@
-//! Scenarios of `rsc restore` with coordinators and members at work (protocol 3, 5; ADR 0018): the group goes on by
-//! itself, members of the lost future come back by a correction round, and no shard ever has two readers.
+//! `rsc restore` on a running group. Members resynchronize through a metadata correction, without
+//! overlapping reads (ADR 0018).
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ fn daemon(redis: &RedisServer) -> DaemonBuilder {
     Daemon::redis(redis).lease(LEASE.as_millis() as u64, 8_000)
 }
 
-/// A Redis, and a place for one backup.
+/// A Redis server and a directory for one backup.
 struct Fixture {
     redis: RedisServer,
     directory: TempDir,
@@ -70,7 +70,7 @@ async fn expect_recovery(fixture: &Fixture, api: &Api, group: &GroupKey, members
 }
 
 #[tokio::test]
-async fn record_that_was_lost_is_put_back_and_the_group_goes_on_by_itself() {
+async fn group_resumes_after_restore() {
     let fixture = Fixture::new();
     let daemon = daemon(&fixture.redis).start();
     let api = daemon.api();
@@ -90,16 +90,16 @@ async fn record_that_was_lost_is_put_back_and_the_group_goes_on_by_itself() {
     fixture.restore(false).await;
     for (member, owned) in members.iter_mut().zip(&owned) {
         let response = member.heartbeat().await;
-        // Nothing but leases was lost: they speak from the version that is stored, and are synchronised at once.
+        // Only renewals were lost, so the members already have the stored version.
         assert_eq!((response.status, &member.owned), (Status::RevokePending, owned), "{response:?}");
     }
     expect_recovery(&fixture, &api, &group, &mut members).await;
     let kept: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
-    assert_eq!(kept, owned, "nobody had to move");
+    assert_eq!(kept, owned, "no shard moves");
 }
 
 #[tokio::test]
-async fn group_that_was_deleted_is_brought_back_and_grants_nothing_for_a_lease() {
+async fn restored_deleted_group_grants_nothing_for_one_lease() {
     let fixture = Fixture::new();
     let daemon = daemon(&fixture.redis).start();
     let api = daemon.api();
@@ -115,9 +115,9 @@ async fn group_that_was_deleted_is_brought_back_and_grants_nothing_for_a_lease()
 
     fixture.restore(true).await;
     let restored = Instant::now();
-    // `a` reads until its lease is over, and hears nothing of all this.
+    // `a` is unaware of the restore and reads until its lease expires.
     let mut newcomer = Member::new(&api, &group, "c");
-    wait_until("the running coordinator has found the group", async || {
+    wait_until("the coordinator discovers the group", async || {
         let response = api.try_heartbeat(&group, &newcomer.request()).await;
         response.status.is_success() && response.json()["status"] == "OK"
     })
@@ -133,10 +133,10 @@ async fn group_that_was_deleted_is_brought_back_and_grants_nothing_for_a_lease()
     expect_recovery(&fixture, &api, &group, &mut readers).await;
 }
 
-/// The record knows nobody, and neither does the coordinator that starts after the restore: without the round that the
-/// restore has recorded, whoever comes first would be given what somebody reads.
+/// Neither the backup nor the new coordinator knows the reader. Only the correction stored by the
+/// restore protects its shards.
 #[tokio::test]
-async fn coordinator_that_knows_nothing_grants_nothing_of_a_restored_record_for_a_lease() {
+async fn new_coordinator_grants_nothing_for_one_lease() {
     let fixture = Fixture::new();
     let mut first = daemon(&fixture.redis).start();
     let group = first.api().create_stream("orders", 4).await;
@@ -166,7 +166,7 @@ async fn coordinator_that_knows_nothing_grants_nothing_of_a_restored_record_for_
 }
 
 #[tokio::test]
-async fn older_record_over_a_living_one_sends_members_through_sync_metadata() {
+async fn forced_restore_resyncs_members() {
     let fixture = Fixture::new();
     let daemon = daemon(&fixture.redis).start();
     let api = daemon.api();
@@ -187,7 +187,7 @@ async fn older_record_over_a_living_one_sends_members_through_sync_metadata() {
     fixture.restore(true).await;
     let snapshot = fixture.redis.snapshot(&group).await.unwrap();
     let version = snapshot["metadataVersion"].as_u64().unwrap();
-    assert!(version < reached, "no number is raised to match");
+    assert!(version < reached, "the restore keeps the backup's version");
     assert_eq!(snapshot["metadataCorrection"]["observedMetadataVersion"].as_u64(), Some(reached));
     let admin =
         api.delete(&group_path(&group), &json!({"requestedBy": "t", "reason": "t", "force": true})).await;
@@ -199,10 +199,14 @@ async fn older_record_over_a_living_one_sends_members_through_sync_metadata() {
         assert!(response.metadata_version < reached, "{response:?}");
     }
     assert_eq!(statuses, [Status::SyncMetadata, Status::SyncMetadata, Status::UnknownMemberId]);
-    assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0, "the coordinator says so too");
+    assert_eq!(
+        api.metric("rsc_metadata_version_regression_total").await,
+        1.0,
+        "the coordinator detects the loss"
+    );
     expect_recovery(&fixture, &api, &group, &mut members).await;
 
-    // Once more, from the same backup: another write, another round, and nobody takes it for what he remembers.
+    // Restoring the same backup again starts a new correction.
     let write_id = fixture.redis.metadata_field(&group, "writeId").await;
     fixture.restore(true).await;
     assert_ne!(fixture.redis.metadata_field(&group, "writeId").await, write_id);
@@ -210,10 +214,9 @@ async fn older_record_over_a_living_one_sends_members_through_sync_metadata() {
     expect_recovery(&fixture, &api, &group, &mut members).await;
 }
 
-/// Two restores of one backup give the same numbers: only the `writeId` tells the second from what a coordinator may
-/// remember of the first.
+/// Both restores have the same revisions, so only `writeId` can invalidate a coordinator's cache.
 #[tokio::test]
-async fn second_restore_of_a_backup_is_not_the_first() {
+async fn each_restore_has_a_new_write_id() {
     let fixture = Fixture::new();
     let coordinator = daemon(&fixture.redis).start();
     let group = coordinator.api().create_stream("orders", 4).await;
@@ -237,9 +240,8 @@ async fn second_restore_of_a_backup_is_not_the_first() {
     assert_ne!(first_correction, second_correction);
 }
 
-/// Two coordinators, consumers that live by themselves, and records of former times put back again and again.
 #[tokio::test]
-async fn restores_under_load_never_make_two_readers() {
+async fn restores_under_load_cause_no_overlapping_reads() {
     let fixture = Fixture::new();
     let (one, other) = (daemon(&fixture.redis).start(), daemon(&fixture.redis).start());
     let (api, balancer) = (one.api(), LoadBalancer::new(&[&one.api(), &other.api()]));
@@ -249,7 +251,7 @@ async fn restores_under_load_never_make_two_readers() {
     settle(&api, &group, &consumers, 8).await;
     for round in 0..3 {
         fixture.backup().await;
-        // Meanwhile one comes, and one goes, properly or not.
+        // Replace one member after the backup.
         consumers.push(factory.start(&format!("later{round}")));
         let removed = consumers.remove(0);
         if round == 1 {
@@ -262,12 +264,13 @@ async fn restores_under_load_never_make_two_readers() {
             |name: &str| consumers.iter().map(|consumer| consumer.response_count(name)).sum::<u64>();
         let before = response_count("SYNC_METADATA");
         if round == 2 {
-            // Lost altogether for a while.
             fixture.redis.command::<()>(&["DEL", &Keys::default().metadata(&group)]).await;
-            wait_until("somebody is refused", async || response_count("GROUP_METADATA_MISSING") > 0).await;
+            wait_until("a heartbeat is rejected", async || response_count("GROUP_METADATA_MISSING") > 0)
+                .await;
         }
         fixture.restore(round != 2).await;
-        wait_until("somebody is told Redis' truth", async || response_count("SYNC_METADATA") > before).await;
+        wait_until("a member receives SYNC_METADATA", async || response_count("SYNC_METADATA") > before)
+            .await;
         settle(&api, &group, &consumers, 8).await;
         assert_eq!(api.group(&group).await.state, GroupState::Stable);
         assert!(!fixture.correction_active(&group).await);
@@ -277,18 +280,18 @@ async fn restores_under_load_never_make_two_readers() {
         consumer.leave().await;
     }
     factory.journal.expect_no_overlap();
-    assert!(factory.journal.len() > 8, "somebody has read something");
+    assert!(factory.journal.len() > 8, "shards have moved");
 }
 
 #[tokio::test]
-async fn record_of_a_newer_layout_is_left_alone_until_the_backup_is_put_back() {
+async fn restore_replaces_unsupported_layout() {
     let fixture = Fixture::new();
     let mut newer = daemon(&fixture.redis).start();
     let group = newer.api().create_stream("orders", 4).await;
     let mut members = vec![Member::new(&newer.api(), &group, "a"), Member::new(&newer.api(), &group, "b")];
     heartbeat_until_stable(&newer.api(), &group, &mut members).await;
     fixture.backup().await;
-    // As a later version would mark it.
+    // Simulate a write by a newer release.
     let key = Keys::default().metadata(&group);
     let next = (rsc_protocol::LAYOUT_VERSION + 1).to_string();
     newer.terminate();

@@ -1,5 +1,5 @@
-//! Scenarios of an `rsc restore` whose answer is lost while the group lives on (ADR 0018): it is never done twice, and nothing
-//! is said of it that is not so.
+//! `rsc restore` loses the reply from Redis. It must not write twice or misreport the outcome (ADR
+//! 0018).
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use rsc_protocol::keys::Keys;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// A group whose record is newer than its backup, with a member, and a coordinator at work.
+/// A running group whose metadata is newer than its backup.
 struct Fixture {
     redis: RedisServer,
     daemon: Daemon,
@@ -41,7 +41,7 @@ impl Fixture {
         self.directory.path().join("backup")
     }
 
-    /// A forced restore over this way, which may take its time.
+    /// Runs a forced restore through the proxy.
     async fn restore_through(&self, lost_reply: &Deaf) -> CommandOutput {
         let tool = Tool::at(&lost_reply.url).set("redis", "command-timeout", "4s");
         let file = self.file();
@@ -52,7 +52,7 @@ impl Fixture {
         self.redis.snapshot(&self.group).await.unwrap()["metadataCorrection"]["requestedAt"].clone()
     }
 
-    /// How many restores the group's history tells of.
+    /// Counts the restores in the group's history.
     async fn restores(&self) -> usize {
         let history: redis::Value =
             self.redis.command(&["XRANGE", &Keys::default().history(&self.group), "-", "+"]).await;
@@ -60,14 +60,14 @@ impl Fixture {
     }
 }
 
-/// The outcome and the message about the one group.
+/// Returns the outcome and message reported for the group.
 fn outcome(run: &CommandOutput) -> (String, String) {
     let row = &run.json()["groups"][0];
     (row["outcome"].as_str().unwrap().to_owned(), row["message"].as_str().unwrap().to_owned())
 }
 
 #[tokio::test]
-async fn restore_that_coordinators_have_built_upon_is_recognised_and_not_done_again() {
+async fn recognizes_applied_restore_after_later_commits() {
     let mut fixture = Fixture::new().await;
     let lost_reply = Deaf::to(&fixture.redis, "'restored'").await;
     let api = fixture.daemon.api();
@@ -75,9 +75,9 @@ async fn restore_that_coordinators_have_built_upon_is_recognised_and_not_done_ag
     let meanwhile = async {
         lost_reply.reached().await;
         let written = fixture.redis.metadata_field(&fixture.group, "writeId").await;
-        // A structural write and some of leases: nothing is left of the restore's own stamp.
+        // Later commits replace the write id of the restore.
         members.push(Member::new(&api, &fixture.group, "c"));
-        wait_until("the coordinator has built upon it", async || {
+        wait_until("the coordinator commits a join", async || {
             for member in &mut members {
                 member.heartbeat().await;
             }
@@ -95,21 +95,21 @@ async fn restore_that_coordinators_have_built_upon_is_recognised_and_not_done_ag
     let (outcome, message) = outcome(&run);
     assert_eq!((run.code, outcome.as_str()), (0, "restored"), "{run:?}");
     assert!(message.contains("its answer was lost"), "{run:?}");
-    assert_eq!(fixture.correction_start().await, correction_start, "no second round");
+    assert_eq!(fixture.correction_start().await, correction_start, "no second correction starts");
     assert_eq!(fixture.restores().await, 1);
     assert!(fixture.redis.snapshot(&fixture.group).await.unwrap()["members"]["c"].is_object());
 }
 
 #[tokio::test]
-async fn restore_of_which_nothing_is_left_is_not_done_a_second_time_on_a_guess() {
+async fn does_not_repeat_restore_with_unknown_outcome() {
     let fixture = Fixture::new().await;
     let lost_reply = Deaf::to(&fixture.redis, "'restored'").await;
     let metadata = Keys::default().metadata(&fixture.group);
     let meanwhile = async {
         lost_reply.reached().await;
-        // Somebody else has put something in its place since.
+        // Another writer removes all evidence of the restore.
         fixture.redis.command::<()>(&["HDEL", &metadata, "restoreId"]).await;
-        fixture.redis.command::<()>(&["HSET", &metadata, "writeId", "somebody"]).await;
+        fixture.redis.command::<()>(&["HSET", &metadata, "writeId", "external"]).await;
         let stored = fixture.redis.dump(&metadata).await;
         lost_reply.release();
         stored
@@ -118,13 +118,12 @@ async fn restore_of_which_nothing_is_left_is_not_done_a_second_time_on_a_guess()
     let (outcome, message) = outcome(&run);
     assert_eq!((run.code, outcome.as_str()), (1, "failed"), "{run:?}");
     assert!(message.contains("may have been restored") && message.contains("rsc doctor"), "{run:?}");
-    assert!(fixture.redis.dump(&metadata).await == stored, "what somebody else has put there stays");
+    assert!(fixture.redis.dump(&metadata).await == stored, "the external write is preserved");
     assert_eq!(fixture.restores().await, 1);
 }
 
-/// The server goes away with the answer: nobody knows, and that is what is said.
 #[tokio::test]
-async fn restore_after_which_redis_is_away_is_not_called_failed_for_sure() {
+async fn reports_unknown_outcome_when_redis_is_unreachable() {
     let fixture = Fixture::new().await;
     let lost_reply = Deaf::to(&fixture.redis, "'restored'").await;
     let file = fixture.file();

@@ -1,5 +1,4 @@
-//! Scenarios of records that vanish in the middle of a turn, come back from an old dump, or belong to a group that
-//! was deleted and created again (protocol 3 and 5).
+//! The metadata key is deleted or replaced with an old dump behind the coordinator's back.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,7 @@ use rsc_protocol::{ErrorCode, GroupKey, Status};
 use serde_json::json;
 
 const LEASE: Duration = Duration::from_secs(2);
-/// What every commit contains and no other command.
+/// A string that appears only in commits.
 const COMMIT: &str = "memberLeaseExpiresAt";
 
 fn lease_ms() -> u64 {
@@ -37,7 +36,7 @@ async fn expect_recovery(redis: &RedisServer, api: &Api, group: &GroupKey, membe
 }
 
 #[tokio::test]
-async fn key_that_vanishes_between_enter_and_commit_is_not_written_anew() {
+async fn commit_does_not_recreate_deleted_key() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port()).await;
     let url = format!("redis://127.0.0.1:{}", proxy.port());
@@ -48,7 +47,7 @@ async fn key_that_vanishes_between_enter_and_commit_is_not_written_anew() {
     heartbeat_until_stable(&api, &group, &mut members).await;
     let key = metadata_key(&group);
 
-    // A renewal of a lease, and a join, which writes the whole record.
+    // Test both a lease renewal and a full write.
     for newcomer in [false, true] {
         let dump = redis.dump(&key).await.unwrap();
         let before = redis.snapshot(&group).await.unwrap();
@@ -63,7 +62,7 @@ async fn key_that_vanishes_between_enter_and_commit_is_not_written_anew() {
         redis.command::<()>(&["DEL", &key]).await;
         commit.release();
         sending.await.unwrap().expect_error(ErrorCode::GroupMetadataMissing);
-        assert!(redis.dump(&key).await.is_none(), "nothing is written anew");
+        assert!(redis.dump(&key).await.is_none(), "the key must not be recreated");
         for member in &mut members {
             api.try_heartbeat(&group, &member.request()).await.expect_error(ErrorCode::GroupMetadataMissing);
         }
@@ -76,17 +75,15 @@ async fn key_that_vanishes_between_enter_and_commit_is_not_written_anew() {
         }
         let now = redis.snapshot(&group).await.unwrap();
         for field in ["metadataVersion", "groupEpoch", "targetAssignments"] {
-            assert_eq!(now[field], before[field], "{field}: what was not committed has not happened");
+            assert_eq!(now[field], before[field], "{field} changed without a commit");
         }
     }
     members.push(Member::new(&api, &group, "c"));
     heartbeat_until_stable(&api, &group, &mut members).await;
 }
 
-/// The same with a record that is replaced by an older one of itself: nothing that was computed on the lost one is
-/// written over it.
 #[tokio::test]
-async fn record_that_falls_back_between_enter_and_commit_is_noticed_before_anything_is_written() {
+async fn commit_does_not_overwrite_older_metadata() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port()).await;
     let url = format!("redis://127.0.0.1:{}", proxy.port());
@@ -106,7 +103,7 @@ async fn record_that_falls_back_between_enter_and_commit_is_noticed_before_anyth
     commit.reached().await;
     redis.restore(&key, &dump).await;
     commit.release();
-    // c's leave was computed on a record that has it; Redis does not know it any more.
+    // The leave is retried on the restored metadata, which does not contain `c`.
     assert_eq!(sending.await.unwrap().status, Status::UnknownMemberId);
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0);
     assert!(redis.snapshot(&group).await.unwrap()["metadataCorrection"].is_object());
@@ -114,7 +111,7 @@ async fn record_that_falls_back_between_enter_and_commit_is_noticed_before_anyth
 }
 
 #[tokio::test]
-async fn dump_of_other_members_put_back_gives_nobody_a_shard_that_somebody_reads() {
+async fn holds_shards_when_dump_has_different_members() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(lease_ms(), 8_000).start();
     let api = daemon.api();
@@ -132,7 +129,7 @@ async fn dump_of_other_members_put_back_gives_nobody_a_shard_that_somebody_reads
 
     redis.restore(&key, &dump).await;
     let restored = Instant::now();
-    // The record has only x and y, who are long gone; a and b read on, and a hears nothing of this.
+    // The dump contains only `x` and `y`. `a` misses the response and keeps reading.
     let lost = members[0].heartbeat_ignoring_response().await;
     assert_eq!(lost.status, Status::UnknownMemberId);
     assert!(lost.metadata_version < reached);
@@ -140,8 +137,8 @@ async fn dump_of_other_members_put_back_gives_nobody_a_shard_that_somebody_reads
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0);
     let view = api.get(&format!("{}/assignments", monitoring_path(&group))).await.success();
     let held = view["holds"].as_array().unwrap().iter().filter(|hold| hold["cause"] == "LOST_FUTURE").count();
-    assert_eq!(held, 4, "what a and b said to read: {view}");
-    wait_until("somebody reads something anew", async || {
+    assert_eq!(held, 4, "the shards reported by a and b are held: {view}");
+    wait_until("a shard is granted", async || {
         members[1].heartbeat().await;
         !members[1].owned.is_empty()
     })
@@ -154,7 +151,7 @@ async fn dump_of_other_members_put_back_gives_nobody_a_shard_that_somebody_reads
 }
 
 #[tokio::test]
-async fn dump_of_a_deleted_group_put_back_over_its_successor_is_a_loss_like_any_other() {
+async fn dump_of_deleted_group_starts_correction() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(lease_ms(), 8_000).start();
     let api = daemon.api();
@@ -169,7 +166,7 @@ async fn dump_of_a_deleted_group_put_back_over_its_successor_is_a_loss_like_any_
     assert!(redis.dump(&tombstone).await.is_some());
     api.create_group(&group, 4).await;
 
-    // Nobody's memory of the deleted one is evidence of anything.
+    // A heartbeat from a member of the deleted group is not evidence of loss.
     let late = members[0].heartbeat_ignoring_response().await;
     assert_eq!(late.status, Status::UnknownMemberId);
     let mut newcomer = Member::new(&api, &group, "c");
@@ -178,18 +175,22 @@ async fn dump_of_a_deleted_group_put_back_over_its_successor_is_a_loss_like_any_
         !newcomer.owned.is_empty()
     })
     .await;
-    assert!(deleted.elapsed() > LEASE * 9 / 10, "a reads until its lease is over: {:?}", deleted.elapsed());
+    assert!(
+        deleted.elapsed() > LEASE * 9 / 10,
+        "granted after {:?}, while a could still read",
+        deleted.elapsed()
+    );
     assert_eq!(api.metric("rsc_correction_begun_total").await, 0.0);
     assert_eq!(api.metric("rsc_evidence_of_loss_total").await, 0.0);
     newcomer.leave().await;
     heartbeat_until_stable(&api, &group, &mut members).await;
 
-    // An operator's mistake: the deleted record comes back over the living one.
+    // Overwrite the new group with the deleted one.
     redis.restore(&key, &dump).await;
     assert_eq!(members[0].heartbeat().await.status, Status::SyncMetadata);
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0);
     expect_recovery(&redis, &api, &group, &mut members).await;
-    // And it is a group: should it vanish now, that is a loss and no deletion.
+    // The tombstone is removed, so a missing key now means loss rather than deletion.
     assert!(redis.dump(&tombstone).await.is_none());
     redis.command::<()>(&["DEL", &key]).await;
     api.try_heartbeat(&group, &members[0].request()).await.expect_error(ErrorCode::GroupMetadataMissing);

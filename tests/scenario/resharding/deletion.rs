@@ -1,5 +1,5 @@
-//! Scenarios of the moment in which a removed shard's key is deleted (protocol 6, *Finish*): a record that comes right
-//! before it is seen, one that comes right after it is refused by `NOMKSTREAM`.
+//! Messages that race with the retirement of a removed shard are either read or rejected (protocol:
+//! "Resharding").
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
     daemon.lease(3_000, 6_000).short_routing_ttl()
 }
 
-/// A stream of three shards and a coordinator that speaks to Redis through a proxy.
+/// Creates a stream with three shards and a coordinator behind a fault proxy.
 async fn fixture() -> (RedisServer, Daemon, StepFaults, Stream, MessageLedger, Vec<Consumer>) {
     let redis = RedisServer::start();
     let mut creator = configure(Daemon::redis(&redis)).start();
@@ -33,9 +33,9 @@ async fn fixture() -> (RedisServer, Daemon, StepFaults, Stream, MessageLedger, V
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_that_comes_after_the_proof_and_right_before_the_deletion_is_read() {
+async fn reads_message_added_just_before_deletion() {
     let (redis, _daemon, faults, stream, ledger, _consumers) = fixture().await;
-    // The last that is recorded before keys are deleted. Then the key is proven empty once more, and then deleted.
+    // After `begin-delete`, the key is checked once more and then deleted. Inject between the two.
     faults.inject_message(&stream.groups[1], "begin-delete", "orders:2", 1);
     let id = stream.scale_with(1, &json!({"retire": "DELETE"})).await.resharding_id;
     stream.wait_for(&id, MigrationState::Deprecated).await;
@@ -48,9 +48,9 @@ async fn a_record_that_comes_after_the_proof_and_right_before_the_deletion_is_re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_that_comes_right_before_the_proof_at_the_end_is_read_and_the_key_kept() {
+async fn reads_message_added_just_before_final_drain_check() {
     let (redis, _daemon, faults, stream, ledger, _consumers) = fixture().await;
-    // The last that is recorded before the end: nobody is assigned the shard any more.
+    // After `retire`, the shard has no owner.
     faults.inject_message(&stream.groups[1], "retire", "orders:2", 0);
     let id = stream.scale_with(1, &json!({"retire": "KEEP"})).await.resharding_id;
     stream.wait_for(&id, MigrationState::Deprecated).await;
@@ -63,7 +63,7 @@ async fn a_record_that_comes_right_before_the_proof_at_the_end_is_read_and_the_k
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_that_comes_after_the_deletion_is_refused() {
+async fn rejects_message_after_deletion() {
     let (redis, _daemon, _faults, stream, ledger, _consumers) = fixture().await;
     let id = stream.scale_with(1, &json!({"retire": "DELETE"})).await.resharding_id;
     stream.wait_for(&id, MigrationState::Deprecated).await;

@@ -1,5 +1,5 @@
-//! Scenarios of what is in the way of a drain (protocol 6, *Drain* and *Finish*): the migration waits for what is really
-//! left, says so, and ends by itself when nothing is.
+//! Conditions that block the drain of a removed shard, and how they are reported (protocol:
+//! "Resharding").
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationState};
 use serde_json::json;
 
-/// A stream of two shards with one coordinator that nobody produces to: what is in shard 1 the test puts there.
+/// A stream with two shards and no producer. Each test fills shard 1 and then removes it.
 struct Fixture {
     redis: RedisServer,
     daemon: Daemon,
@@ -35,14 +35,14 @@ impl Fixture {
         &self.stream.api
     }
 
-    /// Adds a record to shard 1 and returns its id.
+    /// Adds a message to shard 1 and returns its id.
     async fn add(&self) -> String {
         let id: String = self.redis.command(&["XADD", "orders:1", "*", "k", "v"]).await;
         self.ledger.record_published(("orders:1".to_owned(), id.clone()));
         id
     }
 
-    /// Reads as a consumer that the coordinator knows nothing of, and acknowledges or not.
+    /// Reads shard 1 as a consumer that is not a group member.
     async fn read(&self, group: &str, acknowledges: bool) {
         let read = ["XREADGROUP", "GROUP", group, "dead", "STREAMS", "orders:1", ">"];
         let found: redis::Value = self.redis.command(&read).await;
@@ -60,7 +60,7 @@ impl Fixture {
         }
     }
 
-    /// Consumers that read, in every group, as they do in production.
+    /// Starts one consumer per group.
     async fn readers(&self) -> Vec<Consumer> {
         let reader = ShardReader::new(&self.redis, &self.ledger).await;
         let balancer = LoadBalancer::new(&[self.api()]);
@@ -68,24 +68,25 @@ impl Fixture {
         self.stream.groups.iter().map(|group| factory(group).start("reader")).collect()
     }
 
-    /// Begins to remove shard 1.
+    /// Starts removing shard 1 and returns the migration id.
     async fn remove(&self, retire: &str) -> String {
         self.stream.scale_with(1, &json!({"retire": retire})).await.resharding_id
     }
 
-    /// What each group's record says about shard 1; empty when it is given up.
+    /// Returns each group's drain status for shard 1; empty once the shard is retired.
     async fn rows(&self, id: &str) -> Vec<DrainRow> {
         let rows = self.stream.migration(id).await.into_iter().flat_map(|row| row.drain);
         rows.inspect(|row| assert_eq!((row.shard_index, row.stream_key.as_str()), (1, "orders:1"))).collect()
     }
 
-    /// Waits until every group's record says that shard 1 waits for exactly this, and checks that it goes on waiting.
+    /// Waits until every group reports exactly these blockers, then asserts that the drain stays
+    /// blocked.
     async fn expect_waiting(&self, id: &str, expected: &[Expected<'_>]) {
         let mut last = Vec::new();
         let reported = async || {
             last = self.rows(id).await;
             let matches = |row: &DrainRow| {
-                // It drains when producers have stopped writing into it.
+                // `since` is set once the routing leases have expired.
                 row.since.is_some()
                     && row.waits_for.len() == expected.len()
                     && row.waits_for.iter().zip(expected).all(|(wait, expected)| expected.matches(wait))
@@ -101,7 +102,7 @@ impl Fixture {
         }
     }
 
-    /// Waits until the coordinator has looked so often again.
+    /// Waits for `times` more reconciliation passes.
     async fn wait_for_passes(&self, times: u64) {
         let passed = async || {
             let metrics = String::from_utf8(self.api().get("/metrics").await.body).unwrap();
@@ -109,7 +110,7 @@ impl Fixture {
             metrics.lines().find_map(|line| line.strip_prefix(counter)?.parse::<u64>().ok()).unwrap_or(0)
         };
         let before = passed().await;
-        wait_until("more passes are made", async || passed().await >= before + times).await;
+        wait_until("more passes have run", async || passed().await >= before + times).await;
     }
 
     async fn expect_completed(&self, id: &str) {
@@ -118,13 +119,13 @@ impl Fixture {
     }
 }
 
-/// What a shard waits for, in one Redis group.
+/// An expected drain blocker in one Redis consumer group.
 #[derive(Debug)]
 struct Expected<'e> {
     group: &'e str,
     coordinated: bool,
     reason: &'e str,
-    /// Undelivered, pending, pending without a record.
+    /// Undelivered messages, pending entries, and pending entries whose message was deleted.
     counts: [u64; 3],
 }
 
@@ -143,7 +144,7 @@ const fn waits<'e>(group: &'e str, reason: &'e str, counts: [u64; 3]) -> Expecte
 }
 
 #[tokio::test]
-async fn undelivered_records_without_any_member_are_waited_for_until_somebody_has_read_them() {
+async fn waits_for_undelivered_messages() {
     let fixture = Fixture::new(&["a", "b"]).await;
     fixture.add().await;
     fixture.add().await;
@@ -161,7 +162,7 @@ async fn undelivered_records_without_any_member_are_waited_for_until_somebody_ha
 }
 
 #[tokio::test]
-async fn pending_entries_of_a_dead_consumer_are_waited_for_until_they_are_taken_over() {
+async fn waits_for_pending_entries_of_dead_consumer() {
     let fixture = Fixture::new(&["a"]).await;
     fixture.add().await;
     fixture.add().await;
@@ -178,10 +179,10 @@ async fn pending_entries_of_a_dead_consumer_are_waited_for_until_they_are_taken_
 }
 
 #[tokio::test]
-async fn records_deleted_or_trimmed_before_delivery_are_not_waited_for() {
+async fn ignores_deleted_and_trimmed_messages() {
     for retire in ["KEEP", "DELETE"] {
         let fixture = Fixture::new(&["a"]).await;
-        // Redis does not know the lag any more, and there is nothing to read.
+        // After `XDEL`, Redis cannot compute the lag, although nothing is left to read.
         for _ in 0..3 {
             fixture.add().await;
         }
@@ -195,7 +196,7 @@ async fn records_deleted_or_trimmed_before_delivery_are_not_waited_for() {
     for _ in 0..10 {
         fixture.add().await;
     }
-    // Past the cursor, which has seen nothing.
+    // Trim messages that were never delivered.
     fixture.redis.command::<u64>(&["XTRIM", "orders:1", "MAXLEN", "=", "3"]).await;
     let id = fixture.remove("KEEP").await;
     fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [3, 0, 0])]).await;
@@ -206,21 +207,20 @@ async fn records_deleted_or_trimmed_before_delivery_are_not_waited_for() {
 }
 
 #[tokio::test]
-async fn pending_entries_whose_record_is_gone_are_reported_and_not_waited_for() {
+async fn reports_but_ignores_dangling_pending_entries() {
     let fixture = Fixture::new(&["a"]).await;
     let (deleted, real) = (fixture.add().await, fixture.add().await);
     fixture.read("a", false).await;
     fixture.redis.command::<u64>(&["XDEL", "orders:1", &deleted]).await;
     let id = fixture.remove("DELETE").await;
     fixture.expect_waiting(&id, &[waits("a", "PENDING", [0, 1, 1])]).await;
-    // By an acknowledgement or by a deletion: nothing real is left.
     fixture.redis.command::<u64>(&["XDEL", "orders:1", &real]).await;
     fixture.expect_completed(&id).await;
     assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
 }
 
 #[tokio::test]
-async fn a_redis_group_that_nobody_coordinates_counts_too() {
+async fn waits_for_unmanaged_consumer_groups() {
     let fixture = Fixture::new(&["a"]).await;
     fixture.add().await;
     fixture.redis.command::<()>(&["XGROUP", "CREATE", "orders:1", "reports", "0"]).await;
@@ -232,30 +232,29 @@ async fn a_redis_group_that_nobody_coordinates_counts_too() {
     fixture.read("reports", false).await;
     let foreign = Expected { coordinated: false, ..waits("reports", "PENDING", [0, 1, 0]) };
     fixture.expect_waiting(&id, &[foreign]).await;
-    // An operator does away with it, or it does its work.
     fixture.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", "reports"]).await;
     fixture.expect_completed(&id).await;
     drop(readers);
 }
 
 #[tokio::test]
-async fn a_destroyed_group_is_provisioned_again_at_the_beginning_and_reads_its_records() {
+async fn recreates_destroyed_consumer_group() {
     let fixture = Fixture::new(&["a", "b"]).await;
     fixture.add().await;
     fixture.add().await;
     fixture.read("a", true).await;
     fixture.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", "a"]).await;
     let id = fixture.remove("DELETE").await;
-    // It may have lost what was not read: its cursor is gone.
+    // The group's position is lost, so it restarts from the first message.
     fixture
         .expect_waiting(&id, &[waits("a", "UNDELIVERED", [2, 0, 0]), waits("b", "UNDELIVERED", [2, 0, 0])])
         .await;
-    // Again, while it drains; and both at once.
+    // Repeat during the drain.
     for groups in [&["a"][..], &["b"], &["b", "a"]] {
         for group in groups {
             fixture.redis.command::<u64>(&["XGROUP", "DESTROY", "orders:1", group]).await;
         }
-        wait_until("it is there again", async || {
+        wait_until("the consumer groups are recreated", async || {
             let info: Vec<redis::Value> = fixture.redis.command(&["XINFO", "GROUPS", "orders:1"]).await;
             info.len() == 2
         })
@@ -270,12 +269,12 @@ async fn a_destroyed_group_is_provisioned_again_at_the_beginning_and_reads_its_r
 }
 
 #[tokio::test]
-async fn a_key_that_is_gone_is_read_to_its_end_and_one_of_another_type_is_not() {
+async fn wrong_key_type_blocks_until_key_is_deleted() {
     let fixture = Fixture::new(&["a"]).await;
     fixture.add().await;
     let id = fixture.remove("KEEP").await;
     fixture.redis.command::<()>(&["SET", "orders:1", "not a stream"]).await;
-    wait_until("the type is told", async || {
+    wait_until("WRONG_TYPE is reported", async || {
         let rows = fixture.rows(&id).await;
         rows.first().is_some_and(|row| row.waits_for.iter().all(|wait| wait.reason == "WRONG_TYPE"))
     })
@@ -294,23 +293,23 @@ async fn expect_state(fixture: &Fixture, id: &str, state: MigrationState) {
 }
 
 #[tokio::test]
-async fn a_record_that_slips_into_a_shard_that_was_given_up_is_read_before_the_end() {
+async fn reopens_retired_shard_for_late_message() {
     for retire in ["KEEP", "DELETE"] {
         let fixture = Fixture::new(&["a", "b"]).await;
         let readers = fixture.readers().await;
-        // Both steps are far apart: shards are given up, and the end has to wait.
+        // `deprecatedAfter` keeps the migration active after the shard is retired.
         let now: (u64, u64) = fixture.redis.command(&["TIME"]).await;
         let end = rsc_protocol::Timestamp::from_millis(i64::try_from(now.0).unwrap() * 1_000 + 3_000);
         let extra = json!({"retire": retire, "deprecatedAfter": end});
         let id = fixture.stream.scale_with(1, &extra).await.resharding_id;
         fixture
             .stream
-            .wait_until("it is given up", &id, |row| {
+            .wait_until("the shard is retired", &id, |row| {
                 row.draining_shards.is_empty() && row.retired_shards.len() == 1
             })
             .await;
         expect_state(&fixture, &id, MigrationState::Draining).await;
-        wait_until("it is told what the end waits for", async || {
+        wait_until("the migration waits for deprecatedAfter", async || {
             let rows = fixture.stream.migration(&id).await;
             rows.iter().all(|row| row.waits_for.starts_with("it was asked to end at"))
         })
@@ -326,7 +325,7 @@ async fn a_record_that_slips_into_a_shard_that_was_given_up_is_read_before_the_e
 }
 
 #[tokio::test]
-async fn a_shard_that_a_member_still_drains_is_waited_for_and_comes_back_to_it_with_a_late_record() {
+async fn regrants_revoking_shard_for_late_message() {
     let fixture = Fixture::new(&["a"]).await;
     let mut member = Member::new(fixture.api(), fixture.stream.group(), "m");
     member.drains_slowly = true;
@@ -344,14 +343,14 @@ async fn a_shard_that_a_member_still_drains_is_waited_for_and_comes_back_to_it_w
     }
     fixture.add().await;
     member.finish_drains();
-    wait_until("shard 1 is the member's again", async || {
+    wait_until("shard 1 is granted again", async || {
         member.heartbeat().await;
         member.owned.contains(&1)
     })
     .await;
     fixture.expect_waiting(&id, &[waits("a", "UNDELIVERED", [1, 0, 0])]).await;
     fixture.read("a", true).await;
-    wait_until("it is over", async || {
+    wait_until("the migration finishes", async || {
         member.heartbeat().await;
         member.finish_drains();
         fixture.stream.migration(&id).await[0].state == MigrationState::Deprecated
@@ -362,7 +361,7 @@ async fn a_shard_that_a_member_still_drains_is_waited_for_and_comes_back_to_it_w
 }
 
 #[tokio::test]
-async fn a_producer_that_never_asks_again_loses_nothing_when_shards_are_deleted() {
+async fn non_refreshing_producer_loses_no_messages() {
     let fixture = Fixture::new(&["a", "b"]).await;
     let readers = fixture.readers().await;
     for (consumer, group) in readers.iter().zip(&fixture.stream.groups) {
@@ -376,18 +375,18 @@ async fn a_producer_that_never_asks_again_loses_nothing_when_shards_are_deleted(
                 .await;
         running.push(producer.run(std::time::Duration::from_millis(interval)));
     }
-    wait_until("they write", async || fixture.ledger.len() > 4).await;
+    wait_until("the producers have started", async || fixture.ledger.len() > 4).await;
     let id = fixture.remove("DELETE").await;
     fixture.expect_completed(&id).await;
     let written = fixture.ledger.len();
-    wait_until("they write on", async || fixture.ledger.len() > written + 8).await;
+    wait_until("the producers continue", async || fixture.ledger.len() > written + 8).await;
     let mut rejected = 0;
     for producer in running {
         let stats = producer.stop().await;
         assert_eq!((stats.failed, stats.stalled), (0, 0), "{stats:?}");
         rejected += stats.rejected;
     }
-    // Each of them found the key gone at most once, and asked.
+    // Each producer hits the deleted key at most once.
     assert!((1..=3).contains(&rejected), "{rejected}");
     fixture.ledger.expect_all_read(&fixture.stream.groups).await;
     assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));

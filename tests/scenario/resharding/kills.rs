@@ -1,5 +1,5 @@
-//! Scenarios of `kill -9` at each step of a migration (protocol 6; `docs/architecture.md` names the steps): right before
-//! a group's record of the step is written, and right after, when nobody was told. Whoever is there carries it on.
+//! Kills the coordinator just before and just after it commits each migration step. A restarted or
+//! peer coordinator must resume the migration.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
     let daemon = daemon.lease(3_000, 6_000).short_routing_ttl();
-    // Whoever is killed leaves its mutexes behind.
+    // Killed coordinators leave their mutexes behind.
     daemon.set("coordination", "mutex-ttl", "400ms").set("redis", "command-timeout", "300ms")
 }
 
-/// Coordinators that are killed, and consumers and a producer that go on meanwhile.
+/// A stream with running consumers, and coordinators that crash on demand.
 struct Fixture {
     redis: RedisServer,
     fleet: Fleet,
@@ -51,7 +51,8 @@ impl Fixture {
         Fixture { redis, fleet, faults, stream, balancer, ledger, factories }
     }
 
-    /// Does `ask` while whoever records one of `steps` is killed, and waits until the stream has settled at `shards`.
+    /// Posts `body` to `path`, crashes at each of `steps`, and waits until the stream has `shards`
+    /// shards.
     async fn run_with_crashes(&mut self, steps: &[&str], path: &str, body: &Value, shards: u32) {
         let producer =
             Producer::new(&self.redis, self.stream.group(), &self.balancer, &self.ledger, Refresh::Late)
@@ -69,10 +70,10 @@ impl Fixture {
         self.wait_for_crashes().await;
         self.fleet.wait_for_restarts(before + self.faults.planned_crashes().len()).await;
         self.faults.crash_at(&[]);
-        // One and the same is carried on; none is begun anew because somebody died.
+        // A crash must not start a second migration.
         let is_new = usize::from(path == self.scale_path());
         assert_eq!(self.migrations().await, existing.map(|existing| existing + is_new));
-        wait_until("much is written", async || self.ledger.len() > 50).await;
+        wait_until("enough messages are published", async || self.ledger.len() > 50).await;
         producer.stop().await;
         self.expect_settled_at(shards).await;
         for observer in observers {
@@ -80,13 +81,13 @@ impl Fixture {
         }
     }
 
-    /// The last kill is noted a moment after what it followed can be read.
+    /// The last crash is recorded slightly after its commit becomes visible.
     async fn wait_for_crashes(&self) {
         let planned = self.faults.planned_crashes();
-        wait_until("everybody was killed who was to be", async || self.faults.crashes() == planned).await;
+        wait_until("all planned crashes have happened", async || self.faults.crashes() == planned).await;
     }
 
-    /// How many migrations each group records.
+    /// Returns the number of stored migrations per group.
     async fn migrations(&self) -> [usize; 2] {
         let mut counts = [0; 2];
         for (count, group) in counts.iter_mut().zip(&self.stream.groups) {
@@ -127,7 +128,6 @@ impl Fixture {
     }
 }
 
-/// With one that is started anew after each kill, or with another that is there already.
 async fn scale_out(instances: usize) {
     let mut fixture = Fixture::new(2, instances).await;
     let path = fixture.scale_path();
@@ -138,12 +138,12 @@ async fn scale_out(instances: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_out_goes_on_after_each_step_with_a_fresh_instance() {
+async fn scale_out_resumes_after_restart() {
     scale_out(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_out_goes_on_after_each_step_with_another_instance() {
+async fn scale_out_resumes_on_peer() {
     scale_out(2).await;
 }
 
@@ -160,22 +160,22 @@ const STEPS_BEFORE_DRAIN: [&str; 4] = ["prepare", "provisioned", "activate", "be
 const STEPS_AFTER_DRAIN: [&str; 3] = ["retire", "begin-delete", "finish"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_begins_to_drain_after_each_step_with_a_fresh_instance() {
+async fn scale_in_start_resumes_after_restart() {
     scale_in(1, &STEPS_BEFORE_DRAIN).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_begins_to_drain_after_each_step_with_another_instance() {
+async fn scale_in_start_resumes_on_peer() {
     scale_in(2, &STEPS_BEFORE_DRAIN).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_comes_to_its_end_after_each_step_with_a_fresh_instance() {
+async fn scale_in_finish_resumes_after_restart() {
     scale_in(1, &STEPS_AFTER_DRAIN).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_comes_to_its_end_after_each_step_with_another_instance() {
+async fn scale_in_finish_resumes_on_peer() {
     scale_in(2, &STEPS_AFTER_DRAIN).await;
 }
 
@@ -186,7 +186,7 @@ async fn rollback(instances: usize, from: u32, to: u32) {
     let id =
         fixture.fleet.scale("orders", &body).await["reshardingId"].as_str().unwrap_or_default().to_owned();
     let path = format!("{}/migrations/{}/rollback", group_path(fixture.stream.group()), encode(&id));
-    // Nothing is to drain when what was removed comes back.
+    // Rolling back a scale-in has no shards to drain.
     let steps: &[&str] = if to > from {
         &["rollback", "restore-count", "retire", "finish"]
     } else {
@@ -200,22 +200,22 @@ async fn rollback(instances: usize, from: u32, to: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rollback_of_a_scale_out_goes_on_after_each_step_with_a_fresh_instance() {
+async fn scale_out_rollback_resumes_after_restart() {
     rollback(1, 2, 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rollback_of_a_scale_out_goes_on_after_each_step_with_another_instance() {
+async fn scale_out_rollback_resumes_on_peer() {
     rollback(2, 2, 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rollback_of_a_scale_in_goes_on_after_each_step_with_another_instance() {
+async fn scale_in_rollback_resumes_on_peer() {
     rollback(2, 4, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_record_is_read_although_each_step_back_kills_somebody() {
+async fn reads_late_message_despite_crash_while_reopening() {
     let mut fixture = Fixture::new(3, 2).await;
     let now: (i64, i64) = fixture.redis.command(&["TIME"]).await;
     let mut body = scale_body(1);
@@ -231,7 +231,7 @@ async fn a_late_record_is_read_although_each_step_back_kills_somebody() {
         }
         flags.iter().all(|retired| *retired)
     };
-    fixture.fleet.supervise_until("the shards are given up", retired).await;
+    fixture.fleet.supervise_until("the shards are retired", retired).await;
     fixture.faults.crash_at(&["reopen"]);
     for shard in ["orders:1", "orders:2"] {
         let id: String = fixture.redis.command(&["XADD", shard, "*", "k", "v"]).await;
@@ -244,18 +244,18 @@ async fn a_late_record_is_read_although_each_step_back_kills_somebody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_group_reads_again_what_was_given_up_before_any_producer_is_told() {
+async fn rollback_reassigns_shards_before_restoring_routing() {
     let mut fixture = Fixture::new(4, 1).await;
     let extra = json!({"deprecatedAfter": "2100-01-01T00:00:00Z"});
     fixture.stream.connect_to(&fixture.fleet.api());
     let id = fixture.stream.scale_with(2, &extra).await.resharding_id;
-    fixture.stream.wait_until("shards are given up", &id, |row| row.retired_shards.len() == 2).await;
+    fixture.stream.wait_until("the shards are retired", &id, |row| row.retired_shards.len() == 2).await;
     fixture.faults.crash_at(&["restore-count"]);
     let path = format!("{}/migrations/{}/rollback", group_path(fixture.stream.group()), encode(&id));
     let body = json!({"requestedBy": "test", "reason": "thought better of it"});
     let api = fixture.fleet.api();
     let result = api.try_send(api.request(reqwest::Method::POST, &path).json(&body)).await;
-    assert!(result.is_err(), "the coordinator is dead before the first count is restored: {result:?}");
+    assert!(result.is_err(), "the coordinator must crash before it restores the shard count: {result:?}");
     for group in &fixture.stream.groups {
         let snapshot = fixture.redis.snapshot(group).await.unwrap_or_default();
         let targets = snapshot["targetAssignments"].as_object().cloned().unwrap_or_default();

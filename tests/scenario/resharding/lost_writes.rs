@@ -1,5 +1,5 @@
-//! Scenarios of Redis losing what one group of a stream, or all of them, had recorded of a migration (protocol 5, 6): the
-//! counts agree again by themselves, and what producers were told is read.
+//! Redis loses migration progress in some or all groups. The groups must converge on one shard
+//! count without losing messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,18 +16,17 @@ use serde_json::json;
 type Dumps = BTreeMap<GroupKey, Vec<u8>>;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
-    // A round lasts a lease at least.
+    // A short lease keeps metadata corrections short.
     daemon.lease(1_000, 3_000).short_routing_ttl()
 }
 
-/// What is done to the records.
 trait MetadataLoss {
-    /// A copy of each group's record as it is now.
+    /// Dumps the metadata of every group.
     async fn dump(&self) -> Dumps;
-    /// Redis goes back to the copy, for one group.
     async fn restore(&self, group: &GroupKey, dumps: &Dumps);
     async fn wait_for_correction(&self, group: &GroupKey);
-    /// Waits until every group has one count, no migration and no round; returns the count.
+    /// Waits until all groups agree on the shard count, with no migration or correction, and
+    /// returns it.
     async fn settled(&self) -> u32;
 }
 
@@ -46,7 +45,7 @@ impl MetadataLoss for StreamFixture {
     }
 
     async fn wait_for_correction(&self, group: &GroupKey) {
-        wait_until("the round has begun", async || {
+        wait_until("a correction starts", async || {
             self.redis.snapshot(group).await.is_some_and(|snapshot| !snapshot["metadataCorrection"].is_null())
         })
         .await;
@@ -73,25 +72,26 @@ impl MetadataLoss for StreamFixture {
     }
 }
 
-/// Waits for it, and compares what was written with what is read. After a loss a shard may for a while be read by two,
-/// which protocol 5 says, so that is not looked at.
+/// Asserts the final shard count and that every message was read. Overlapping reads are allowed
+/// after a loss (protocol: "Metadata correction").
 async fn expect_settled_at(fixture: &StreamFixture, shards: u32) {
     assert_eq!(fixture.settled().await, shards);
     fixture.settle(shards).await;
     fixture.ledger.expect_all_read(&fixture.stream.groups).await;
 }
 
-/// Where a migration is when something happens.
+/// The progress of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     NotStarted,
     Active,
-    /// Held there by what consumers do not acknowledge.
+    /// Blocked by unacknowledged messages.
     Draining,
     Finished,
 }
 
-/// Changes the count of a stream; group `b` loses what it recorded since `copied`, when the migration has come to `lost`.
+/// Runs a migration. At the stage `lost`, group `b` is reset to its metadata from the stage
+/// `dumped`.
 async fn one_group_loses(from: u32, to: u32, retire: &str, dumped: Stage, lost: Stage) {
     let mut fixture = StreamFixture::new(from, 2, configure).await;
     let mut running = Vec::new();
@@ -100,7 +100,7 @@ async fn one_group_loses(from: u32, to: u32, retire: &str, dumped: Stage, lost: 
             Producer::new(&fixture.redis, group, &fixture.balancer, &fixture.ledger, refresh).await;
         running.push(producer.run(Duration::from_millis(3)));
     }
-    wait_until("they write", async || fixture.ledger.len() > 40).await;
+    wait_until("the producers have started", async || fixture.ledger.len() > 40).await;
     let mut dumps = fixture.dump().await;
     fixture.reader.keep_pending(lost == Stage::Draining || dumped == Stage::Draining);
     let id = fixture.stream.scale_with(i64::from(to), &json!({"retire": retire})).await.resharding_id;
@@ -138,48 +138,48 @@ async fn one_group_loses(from: u32, to: u32, retire: &str, dumped: Stage, lost: 
 }
 
 #[tokio::test]
-async fn a_group_that_forgets_a_scale_out_is_brought_to_the_streams_count() {
+async fn group_catches_up_with_scale_out() {
     one_group_loses(2, 4, "KEEP", Stage::NotStarted, Stage::Active).await;
     one_group_loses(2, 4, "KEEP", Stage::NotStarted, Stage::Finished).await;
     one_group_loses(2, 4, "KEEP", Stage::Active, Stage::Finished).await;
 }
 
 #[tokio::test]
-async fn a_group_that_forgets_a_running_scale_in_is_brought_to_the_streams_count() {
+async fn group_catches_up_with_running_scale_in() {
     one_group_loses(4, 2, "KEEP", Stage::NotStarted, Stage::Active).await;
     one_group_loses(4, 2, "KEEP", Stage::NotStarted, Stage::Draining).await;
     one_group_loses(4, 2, "KEEP", Stage::Active, Stage::Draining).await;
 }
 
 #[tokio::test]
-async fn a_group_that_forgets_a_finished_scale_in_is_brought_to_the_streams_count() {
+async fn group_catches_up_with_finished_scale_in() {
     one_group_loses(4, 2, "KEEP", Stage::NotStarted, Stage::Finished).await;
     one_group_loses(4, 2, "KEEP", Stage::Active, Stage::Finished).await;
     one_group_loses(4, 2, "KEEP", Stage::Draining, Stage::Finished).await;
 }
 
 #[tokio::test]
-async fn a_group_that_forgets_a_finished_scale_in_that_deleted_keys_is_brought_to_the_streams_count() {
+async fn group_catches_up_after_shard_deletion() {
     one_group_loses(4, 2, "DELETE", Stage::NotStarted, Stage::Finished).await;
     one_group_loses(4, 2, "DELETE", Stage::Active, Stage::Finished).await;
     one_group_loses(2, 4, "DELETE", Stage::NotStarted, Stage::Finished).await;
 }
 
 #[tokio::test]
-async fn groups_that_forget_different_parts_of_a_migration_agree_again() {
+async fn groups_converge_after_different_losses() {
     let fixture = StreamFixture::new(2, 2, configure).await;
     let before = fixture.dump().await;
     let id = fixture.stream.scale(5).await;
     let active = fixture.dump().await;
     fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
-    // One forgets all of it, the other its end.
+    // One group loses the whole migration, the other only its completion.
     fixture.restore(&fixture.stream.groups[0], &before).await;
     fixture.restore(&fixture.stream.groups[1], &active).await;
     expect_settled_at(&fixture, 5).await;
 }
 
 #[tokio::test]
-async fn groups_that_both_forget_a_migration_have_the_count_before_it() {
+async fn loss_in_all_groups_restores_previous_count() {
     let fixture = StreamFixture::new(2, 2, configure).await;
     let before = fixture.dump().await;
     let id = fixture.stream.scale(5).await;
@@ -197,14 +197,13 @@ async fn groups_that_both_forget_a_migration_have_the_count_before_it() {
             fixture.stream.api.get(&format!("{}/migrations/{}", group_path(group), encode(&id))).await;
         response.expect_error(ErrorCode::MigrationNotFound);
     }
-    // And it can be done again.
     let id = fixture.stream.scale(5).await;
     fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
     expect_settled_at(&fixture, 5).await;
 }
 
 #[tokio::test]
-async fn a_group_that_forgets_a_rollback_goes_back_with_the_rest() {
+async fn group_catches_up_with_rollback() {
     for (from, to) in [(2, 4), (4, 2)] {
         let fixture = StreamFixture::new(from, 2, configure).await;
         let extra = json!({"deprecatedAfter": "2100-01-01T00:00:00Z"});
@@ -219,16 +218,16 @@ async fn a_group_that_forgets_a_rollback_goes_back_with_the_rest() {
 }
 
 #[tokio::test]
-async fn changes_are_refused_while_metadata_is_corrected_and_go_through_afterwards() {
+async fn rejects_migrations_during_correction() {
     let redis = RedisServer::start();
-    // A round lasts a lease at least: long enough to ask.
+    // A correction lasts at least one lease, which must cover the requests below.
     let daemon = Daemon::redis(&redis).lease(5_000, 10_000).short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
     let running = Stream::create(&daemon.api(), "running", 2, &["a"]).await;
     let extra = json!({"deprecatedAfter": "2100-01-01T00:00:00Z"});
     let id = running.scale_with(3, &extra).await.resharding_id;
     for group in stream.groups.iter().chain(&running.groups).rev().take(2) {
-        // A member joins, and Redis forgets it.
+        // Start a correction by losing a join.
         let key = Keys::default().metadata(group);
         let dump = redis.dump(&key).await.unwrap_or_default();
         let mut member = Member::new(&daemon.api(), group, "m");
@@ -249,7 +248,7 @@ async fn changes_are_refused_while_metadata_is_corrected_and_go_through_afterwar
     let body = json!({"requestedBy": "test"});
     stream.api.post(&late, &body).await.expect_error(ErrorCode::MetadataSyncInProgress);
     assert_eq!(redis.dump_all().await, before);
-    wait_until("the rounds are over", async || {
+    wait_until("the corrections end", async || {
         let mut over = true;
         for group in [&stream.groups[1], running.group()] {
             let view = stream.api.get(&monitoring_path(group)).await.success();
@@ -264,9 +263,9 @@ async fn changes_are_refused_while_metadata_is_corrected_and_go_through_afterwar
     running.roll_back(&id).await;
 }
 
-/// Found by an attacker: the actor of a group that was created again and that nobody speaks to had nothing to compare with.
+/// The actor must know the version of a recreated group even if it has received no heartbeat.
 #[tokio::test]
-async fn an_older_record_put_over_a_group_created_again_is_noticed_though_nobody_speaks_to_it() {
+async fn detects_loss_in_idle_recreated_group() {
     let redis = RedisServer::start();
     let daemon = configure(Daemon::redis(&redis)).start();
     let api = daemon.api();
@@ -279,15 +278,15 @@ async fn an_older_record_put_over_a_group_created_again_is_noticed_though_nobody
     api.delete(&group_path(&groups[1]), &body).await.success();
     let scale = json!({"targetShardCount": 3, "requestedBy": "test", "reason": "a test"});
     api.post("/coord/v1/streams/orders/scale", &scale).await.success();
-    wait_until("the change is over", async || {
+    wait_until("the migration finishes", async || {
         let view = api.get(&format!("{}/migrations", monitoring_path(&groups[0]))).await.success();
         view["activeReshardingId"].is_null()
     })
     .await;
     api.create_group(&groups[1], 3).await;
     redis.restore(&key, &older).await;
-    // Only Redis is asked: a read through the daemon may wake the actor.
-    wait_until("both records have one count", async || {
+    // Poll Redis directly, because an API request could wake the actor.
+    wait_until("both groups have the same shard count", async || {
         let mut counts = Vec::new();
         for group in &groups {
             counts.push(redis.snapshot(group).await.unwrap()["shardCount"].as_u64());

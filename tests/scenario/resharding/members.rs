@@ -1,5 +1,4 @@
-//! Scenarios of members that come, go, crash and get fenced while the shard count changes, of no members at all, and of
-//! many shards (protocol 4, 6).
+//! Membership changes during a migration (protocol: "Resharding").
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,7 +17,7 @@ fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
 }
 
 #[tokio::test]
-async fn members_join_leave_and_crash_through_every_migration_and_nothing_is_lost() {
+async fn member_churn_loses_no_messages() {
     let redis = RedisServer::start();
     let daemons = [configure(Daemon::redis(&redis)).start(), configure(Daemon::redis(&redis)).start()];
     let apis = daemons.each_ref().map(Daemon::api);
@@ -48,8 +47,8 @@ async fn members_join_leave_and_crash_through_every_migration_and_nothing_is_los
             stream.roll_back(&id).await;
         }
         let mut change = 0;
-        wait_until("the migration is over", async || {
-            // One comes and one goes, in both groups, again and again.
+        wait_until("the migration finishes", async || {
+            // Periodically replace one member of each group.
             change += 1;
             if change % 20 == 1 && change < 120 {
                 for (factory, consumers) in factories.iter().zip(&mut consumers) {
@@ -82,7 +81,7 @@ async fn members_join_leave_and_crash_through_every_migration_and_nothing_is_los
     assert!(ledger.len() > 500, "{}", ledger.len());
 }
 
-/// A stream of three shards in which one member holds a removed shard that is empty, and a migration waits for it.
+/// Starts a scale-in that is blocked because a member has not released the empty shard 2.
 async fn migration_blocked_by_owner(
     redis: &RedisServer,
     daemon: &Daemon,
@@ -92,7 +91,7 @@ async fn migration_blocked_by_owner(
     let mut members: Vec<Member> =
         ["m0", "m1", "m2"].iter().map(|id| Member::new(&daemon.api(), stream.group(), id)).collect();
     members.iter_mut().for_each(|member| member.drains_slowly = true);
-    wait_until("everybody has one shard", async || {
+    wait_until("each member owns one shard", async || {
         for member in &mut members {
             member.heartbeat().await;
             member.finish_drains();
@@ -101,14 +100,14 @@ async fn migration_blocked_by_owner(
     })
     .await;
     let id = stream.scale_with(2, &json!({"retire": "DELETE"})).await.resharding_id;
-    wait_until("one drains the removed shard", async || {
+    wait_until("a member drains the removed shard", async || {
         for member in &mut members {
             member.heartbeat().await;
         }
         members.iter().any(|member| member.draining.contains_key(&2))
     })
     .await;
-    wait_until("the migration waits for it", async || {
+    wait_until("the migration waits for the member", async || {
         for member in &mut members {
             member.heartbeat().await;
         }
@@ -120,7 +119,7 @@ async fn migration_blocked_by_owner(
 }
 
 #[tokio::test]
-async fn a_removed_shard_whose_holder_crashes_leaves_or_is_fenced_is_free_in_the_end() {
+async fn finishes_after_owner_of_removed_shard_terminates() {
     let redis = RedisServer::start();
     let daemon = configure(Daemon::redis(&redis)).start();
     for exit in ["crash", "leave", "fenced", "replaced"] {
@@ -129,7 +128,7 @@ async fn a_removed_shard_whose_holder_crashes_leaves_or_is_fenced_is_free_in_the
         let mut owner = members.swap_remove(at);
         match exit {
             "leave" => assert_eq!(owner.leave().await.status, Status::Ok),
-            // Another process comes up under its id, and the former one goes on.
+            // A new incarnation joins with the same member id.
             "replaced" => {
                 let mut successor = Member::new(&daemon.api(), stream.group(), owner.id());
                 successor.heartbeat().await;
@@ -138,7 +137,7 @@ async fn a_removed_shard_whose_holder_crashes_leaves_or_is_fenced_is_free_in_the
             _ => {}
         }
         let mut responses = BTreeSet::new();
-        wait_until(&format!("the migration ends although its holder is gone: {exit}"), async || {
+        wait_until(&format!("the migration finishes ({exit})"), async || {
             for member in &mut members {
                 member.heartbeat().await;
                 member.finish_drains();
@@ -156,7 +155,7 @@ async fn a_removed_shard_whose_holder_crashes_leaves_or_is_fenced_is_free_in_the
 }
 
 #[tokio::test]
-async fn a_stream_without_any_member_is_scaled_by_what_redis_shows() {
+async fn scales_stream_without_members() {
     let redis = RedisServer::start();
     let daemon = configure(Daemon::redis(&redis)).start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
@@ -167,7 +166,7 @@ async fn a_stream_without_any_member_is_scaled_by_what_redis_shows() {
         stream.expect_settled_at(count).await;
         assert_eq!(stream.shard_keys(&redis).await, (0..count).collect());
     }
-    // Members that come later read from the beginning.
+    // Members that join later read from the first message.
     let ledger = MessageLedger::default();
     let balancer = LoadBalancer::new(&[&daemon.api()]);
     let mut producer = Producer::new(&redis, stream.group(), &balancer, &ledger, Refresh::Late).await;
@@ -182,9 +181,8 @@ async fn a_stream_without_any_member_is_scaled_by_what_redis_shows() {
 }
 
 #[tokio::test]
-async fn a_thousand_shards_and_back_with_twenty_members_whose_heartbeats_keep_flowing() {
+async fn heartbeats_continue_while_scaling_to_1000_shards() {
     let redis = RedisServer::start();
-    // Nobody's lease ends, however slow the machine is.
     let daemon = Daemon::redis(&redis).lease(20_000, 40_000).short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 12, &["a"]).await;
     let balancer = LoadBalancer::new(&[&daemon.api()]);
@@ -200,7 +198,7 @@ async fn a_thousand_shards_and_back_with_twenty_members_whose_heartbeats_keep_fl
         let ended = sent_at.elapsed();
         settle(&daemon.api(), stream.group(), &consumers, usize::try_from(target).unwrap_or_default()).await;
         timings.push(format!(
-            "to {target}: answered after {accepted:?}, ended after {ended:?}, settled after {:?}",
+            "to {target}: accepted after {accepted:?}, finished after {ended:?}, settled after {:?}",
             sent_at.elapsed()
         ));
     }
@@ -211,13 +209,13 @@ async fn a_thousand_shards_and_back_with_twenty_members_whose_heartbeats_keep_fl
         let stats = consumer.leave().await;
         slowest = slowest.max(stats.slowest);
         responses += stats.responses.values().sum::<u64>();
-        // Whoever is busy is told to try again; nobody is put out, and nothing fails.
+        // `RETRY` is acceptable under load; errors and fencing are not.
         let others: Vec<&String> =
             stats.responses.keys().filter(|name| !matches!(name.as_str(), "OK" | "RETRY")).collect();
         assert!(others.is_empty(), "{id}: {:?}", stats.responses);
     }
     factory.journal.expect_no_overlap();
-    report(&format!("{timings:#?}, the slowest of {responses} heartbeats was answered after {slowest:?}"));
+    report(&format!("{timings:#?}, the slowest of {responses} heartbeats took {slowest:?}"));
     assert_eq!(stream.shard_keys(&redis).await, (0..12).collect());
     let view = daemon.api().get(&format!("{}/assignments", monitoring_path(stream.group()))).await.success();
     assert_eq!(view["invariantViolations"], json!([]));
@@ -230,7 +228,7 @@ fn report(timings: &str) {
 }
 
 #[tokio::test]
-async fn a_member_that_joins_while_shards_drain_gets_some_of_them() {
+async fn assigns_draining_shards_to_new_member() {
     let redis = RedisServer::start();
     let daemon = configure(Daemon::redis(&redis)).start();
     let stream = Stream::create(&daemon.api(), "orders", 4, &["a"]).await;
@@ -243,7 +241,10 @@ async fn a_member_that_joins_while_shards_drain_gets_some_of_them() {
     stream.wait_for(&id, MigrationState::Draining).await;
     members.push(Member::new(&daemon.api(), stream.group(), "m1"));
     heartbeat_until_stable(&daemon.api(), stream.group(), &mut members).await;
-    assert!(members.iter().all(|member| member.owned.len() == 2), "what drains is shared like the rest");
+    assert!(
+        members.iter().all(|member| member.owned.len() == 2),
+        "draining shards are balanced like the others"
+    );
     for member in &members {
         let owners = stream.migration(&id).await[0].drain.clone();
         for row in owners.iter().filter(|row| member.owned.contains(&row.shard_index)) {
@@ -253,7 +254,7 @@ async fn a_member_that_joins_while_shards_drain_gets_some_of_them() {
     for shard in [2, 3] {
         redis.command::<u64>(&["XTRIM", &stream.key(shard), "MAXLEN", "0"]).await;
     }
-    wait_until("it is over", async || {
+    wait_until("the migration finishes", async || {
         heartbeat_until_stable(&daemon.api(), stream.group(), &mut members).await;
         stream.migration(&id).await[0].state == MigrationState::Deprecated
     })

@@ -1,5 +1,4 @@
-//! Scenarios of a migration that is taken back at each of its stages (protocol 6, *Rollback*): consumers first, then
-//! producers; what was added is drained before it goes, and nothing is lost on either way.
+//! Rolling back a migration at each stage without losing messages (protocol: "Resharding").
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,16 +11,16 @@ use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationResponse, MigrationState};
 use serde_json::json;
 
-/// Where a migration is when it is taken back.
+/// The stage at which a migration is rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Producers have just been told.
+    /// The new routing has just been published.
     Active,
-    /// No producer uses the former count any more.
+    /// All leases on the previous routing have expired.
     RoutingExpired,
-    /// Removed shards are read to their end, and there is something left.
+    /// The removed shards still have pending entries.
     Draining,
-    /// Every removed shard was proven empty and is nobody's any more.
+    /// The removed shards are drained and unassigned.
     Retired,
 }
 
@@ -39,7 +38,7 @@ async fn wait_for_stage(stream: &Stream, id: &str, stage: Stage) {
     stream.wait_until(&format!("{id} is at {stage:?}"), id, reached).await;
 }
 
-/// Takes a migration back at `stage`, under a producer with a stale cache and one with a fresh one.
+/// Rolls back at `stage` while one fresh and one stale producer are publishing.
 async fn roll_back_at(stage: Stage, from: u32, to: u32, retire: &str) {
     let mut fixture = StreamFixture::new(from, 2, configure).await;
     let producers = [Refresh::Early, Refresh::Late].map(|refresh| fixture.producer(refresh));
@@ -47,7 +46,7 @@ async fn roll_back_at(stage: Stage, from: u32, to: u32, retire: &str) {
     for producer in producers {
         running.push(producer.await.run(Duration::from_millis(2)));
     }
-    wait_until("they write", async || fixture.ledger.len() > 50).await;
+    wait_until("the producers have started", async || fixture.ledger.len() > 50).await;
     if stage == Stage::Draining {
         fixture.reader.keep_pending(true);
     }
@@ -56,7 +55,7 @@ async fn roll_back_at(stage: Stage, from: u32, to: u32, retire: &str) {
     wait_for_stage(&fixture.stream, &id, stage).await;
     let row = fixture.stream.roll_back(&id).await;
     assert!(row.state.is_rollback(), "{row:?}");
-    // Answered when producers are told the former count, in every group.
+    // The response is sent only after every group has restored the shard count.
     for (count, _) in fixture.stream.counts().await {
         assert_eq!(count, from, "{stage:?} {from} to {to}");
     }
@@ -77,37 +76,37 @@ async fn roll_back_at(stage: Stage, from: u32, to: u32, retire: &str) {
 }
 
 #[tokio::test]
-async fn scale_out_is_taken_back_right_after_its_activation() {
+async fn rolls_back_scale_out_after_activation() {
     roll_back_at(Stage::Active, 2, 5, "KEEP").await;
     roll_back_at(Stage::Active, 2, 5, "DELETE").await;
 }
 
 #[tokio::test]
-async fn scale_out_is_taken_back_when_nobody_uses_the_former_count_any_more() {
+async fn rolls_back_scale_out_after_routing_expires() {
     roll_back_at(Stage::RoutingExpired, 3, 4, "KEEP").await;
     roll_back_at(Stage::RoutingExpired, 3, 4, "DELETE").await;
 }
 
 #[tokio::test]
-async fn scale_in_is_taken_back_right_after_its_activation() {
+async fn rolls_back_scale_in_after_activation() {
     roll_back_at(Stage::Active, 5, 2, "KEEP").await;
     roll_back_at(Stage::Active, 5, 2, "DELETE").await;
 }
 
 #[tokio::test]
-async fn scale_in_is_taken_back_while_it_drains() {
+async fn rolls_back_scale_in_while_draining() {
     roll_back_at(Stage::Draining, 4, 2, "KEEP").await;
     roll_back_at(Stage::Draining, 4, 2, "DELETE").await;
 }
 
 #[tokio::test]
-async fn scale_in_is_taken_back_when_its_shards_are_given_up() {
+async fn rolls_back_scale_in_after_retirement() {
     roll_back_at(Stage::Retired, 4, 1, "KEEP").await;
     roll_back_at(Stage::Retired, 4, 1, "DELETE").await;
 }
 
 #[tokio::test]
-async fn the_way_to_zero_and_the_way_from_zero_are_taken_back() {
+async fn rolls_back_to_and_from_zero_shards() {
     roll_back_at(Stage::Active, 3, 0, "DELETE").await;
     roll_back_at(Stage::Retired, 3, 0, "KEEP").await;
     let fixture = StreamFixture::new(1, 2, configure).await;
@@ -125,7 +124,7 @@ async fn the_way_to_zero_and_the_way_from_zero_are_taken_back() {
 }
 
 #[tokio::test]
-async fn what_was_added_is_drained_before_it_goes_and_the_wait_is_told() {
+async fn drains_added_shards_before_removing_them() {
     let mut fixture = StreamFixture::new(2, 2, configure).await;
     let extra = json!({"retire": "DELETE", "deprecatedAfter": "2100-01-01T00:00:00Z"});
     let id = fixture.stream.scale_with(4, &extra).await.resharding_id;
@@ -136,7 +135,7 @@ async fn what_was_added_is_drained_before_it_goes_and_the_wait_is_told() {
     for number in 0..50 {
         producer.publish(&format!("key{number}")).await.unwrap();
     }
-    wait_until("it is delivered", async || {
+    wait_until("the messages are delivered", async || {
         let mut pending = 0;
         for shard in [2, 3] {
             for group in &fixture.stream.groups {
@@ -154,7 +153,7 @@ async fn what_was_added_is_drained_before_it_goes_and_the_wait_is_told() {
     assert!(row.waits_for.contains("until"), "{row:?}");
     fixture
         .stream
-        .wait_until("what it waits for is told", &id, |row| {
+        .wait_until("the pending entries are reported", &id, |row| {
             row.waits_for == "shards 2-3 are not proven empty"
                 && row.drain.len() == 2
                 && row.drain.iter().all(|drain| {
@@ -171,7 +170,7 @@ async fn what_was_added_is_drained_before_it_goes_and_the_wait_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn once_keys_may_be_deleted_there_is_no_way_back() {
+async fn rejects_rollback_once_deletion_starts() {
     let redis = RedisServer::start();
     let (balancer, ledger) = (LoadBalancer::new(&[]), MessageLedger::default());
     let mut creator = configure(Daemon::redis(&redis)).start();
@@ -186,14 +185,14 @@ async fn once_keys_may_be_deleted_there_is_no_way_back() {
     fleet.scale("orders", &body).await;
     let id = stream.counts().await[0].1.clone().unwrap_or_default();
     assert!(!id.is_empty());
-    // The last coordinator dies when both groups have said so and nothing is deleted yet. Then a record comes.
+    // The last crash happens after both groups commit `begin-delete` and before any key is deleted.
     fleet.wait_for_restarts(3).await;
-    wait_until("the last one is dead", async || faults.crashes().len() == 4).await;
+    wait_until("the last coordinator has crashed", async || faults.crashes().len() == 4).await;
     let late: String = redis.command(&["XADD", "orders:1", "NOMKSTREAM", "*", "k", "v"]).await;
     ledger.record_published(("orders:1".to_owned(), late));
     fleet.wait_for_restarts(4).await;
     stream.connect_to(&fleet.api());
-    stream.wait_until("the late record is waited for", &id, |row| row.drain.len() == 1).await;
+    stream.wait_until("the late message blocks the drain", &id, |row| row.drain.len() == 1).await;
     let before = redis.dump_all().await;
     let message = stream.try_roll_back(&id).await.expect_error(ErrorCode::RollbackNotAllowed);
     assert!(message.contains("being deleted"), "{message}");

@@ -1,5 +1,5 @@
-//! Scenarios of a stream whose shard count changes while producers write and consumers read (protocol 6, 7, 11): forth,
-//! back, to zero and back again; whatever Redis acknowledged to a producer is read by every group.
+//! Changing the shard count under load. Every group must read every published message (protocol:
+//! "Resharding").
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,12 +12,11 @@ use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::MigrationState;
 use serde_json::json;
 
-/// Timing in which nobody's lease ends by accident, and producers' caches end soon.
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
     daemon.lease(3_000, 6_000).short_routing_ttl()
 }
 
-/// Publishes until this producer has used every shard it routes to.
+/// Publishes enough distinct keys to reach every shard.
 async fn fill(producer: &mut Producer) {
     for number in 0..100 {
         producer.publish(&format!("key{number}")).await.unwrap();
@@ -25,7 +24,7 @@ async fn fill(producer: &mut Producer) {
 }
 
 #[tokio::test]
-async fn a_writing_producer_loses_nothing_through_scale_out_scale_in_and_rollback() {
+async fn repeated_migrations_lose_no_messages() {
     let fixture = StreamFixture::new(4, 3, configure).await;
     let stream = &fixture.stream;
     let eager = fixture.producer(Refresh::Early).await.run(Duration::from_millis(1));
@@ -42,7 +41,7 @@ async fn a_writing_producer_loses_nothing_through_scale_out_scale_in_and_rollbac
         let before = stream.counts().await[0].0;
         let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
         if roll_back {
-            // When every group has begun to drain what goes, if something goes.
+            // For a scale-in, roll back only after draining has started.
             if target < i64::from(before) {
                 stream
                     .wait_until("it drains", &id, |row| {
@@ -58,7 +57,7 @@ async fn a_writing_producer_loses_nothing_through_scale_out_scale_in_and_rollbac
         }
         stream.wait_for(&id, MigrationState::Deprecated).await;
     }
-    wait_until("they have written much", async || fixture.ledger.len() > 1_000).await;
+    wait_until("enough messages are published", async || fixture.ledger.len() > 1_000).await;
     let (eager, stale) = (eager.stop().await, stale.stop().await);
     fixture.expect_settled_at(4).await;
     assert_eq!((eager.failed, stale.failed), (0, 0), "{eager:?} {stale:?}");
@@ -67,12 +66,12 @@ async fn a_writing_producer_loses_nothing_through_scale_out_scale_in_and_rollbac
 }
 
 #[tokio::test]
-async fn scale_out_gives_the_new_shards_to_members_and_producers_find_them() {
+async fn scale_out_assigns_and_routes_to_new_shards() {
     let fixture = StreamFixture::new(2, 2, configure).await;
     let mut producer = fixture.producer(Refresh::Late).await;
     fill(&mut producer).await;
     let id = fixture.stream.scale(5).await;
-    // Its lease lasts: the former count is good still.
+    // The cached routing is still valid.
     fill(&mut producer).await;
     assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..5).collect());
     wait_until("the producer routes to 5 shards", async || {
@@ -90,20 +89,20 @@ async fn scale_out_gives_the_new_shards_to_members_and_producers_find_them() {
 }
 
 #[tokio::test]
-async fn scale_in_keeps_removed_shards_assigned_until_they_are_read() {
+async fn scale_in_keeps_removed_shards_assigned_until_drained() {
     for retire in ["KEEP", "DELETE"] {
         let mut fixture = StreamFixture::new(5, 2, configure).await;
         let stream = fixture.stream.clone();
         let mut stale = fixture.producer(Refresh::Late).await;
         fill(&mut stale).await;
         fixture.reader.keep_pending(true);
-        // Read and not acknowledged, in all shards.
+        // Leave pending entries in every shard.
         fill(&mut stale).await;
         let id = stream.scale_with(2, &json!({"retire": retire})).await.resharding_id;
         let rows = stream.migration(&id).await;
         assert!(rows.iter().all(|row| row.draining_shards.len() == 3), "{rows:?}");
         stream.wait_for(&id, MigrationState::Draining).await;
-        // Every member still reads what it read.
+        // The removed shards are still assigned.
         fixture.settle(5).await;
         for row in stream.migration(&id).await {
             assert_eq!(row.state, MigrationState::Draining, "{row:?}");
@@ -113,13 +112,12 @@ async fn scale_in_keeps_removed_shards_assigned_until_they_are_read() {
         }
         stream.expect_blocked_by(5, &id).await;
         fixture.reader.keep_pending(false);
-        // Whoever left them pending starts again, and takes them over as a new owner would.
         fixture.restart_consumers().await;
         fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
         fixture.expect_settled_at(2).await;
         let left = if retire == "DELETE" { 2 } else { 5 };
         assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..left).collect());
-        // A producer that knows the former count finds out by NOMKSTREAM at the latest.
+        // The stale producer refreshes on lease expiry or on a missing key.
         fill(&mut stale).await;
         assert_eq!(stale.shard_count(), Some(2));
         fixture.ledger.expect_all_read(&fixture.stream.groups).await;
@@ -127,8 +125,8 @@ async fn scale_in_keeps_removed_shards_assigned_until_they_are_read() {
 }
 
 #[tokio::test]
-async fn what_a_stale_producer_writes_at_the_end_of_its_lease_is_read_before_a_removed_shard_is_given_up() {
-    // A lease that is long enough to be in time for its end.
+async fn drains_late_writes_from_stale_producer() {
+    // The lease is long enough for the test to publish just before it ends.
     let fixture =
         StreamFixture::new(3, 2, |daemon| configure(daemon).set("producer", "routing-cache-ttl", "2500ms"))
             .await;
@@ -136,7 +134,7 @@ async fn what_a_stale_producer_writes_at_the_end_of_its_lease_is_read_before_a_r
     fill(&mut stale).await;
     fixture.ledger.expect_all_read(&fixture.stream.groups).await;
     let written = fixture.ledger.len();
-    wait_until("it has asked again", async || {
+    wait_until("the routing is refreshed", async || {
         let left = stale.lease_remaining();
         let _ = stale.publish("x").await;
         stale.lease_remaining() > left
@@ -144,21 +142,22 @@ async fn what_a_stale_producer_writes_at_the_end_of_its_lease_is_read_before_a_r
     .await;
     let id = fixture.stream.scale(1).await;
     assert_eq!(stale.shard_count(), Some(3));
-    wait_until("its lease is nearly over", async || stale.lease_remaining() < Duration::from_millis(400))
-        .await;
+    wait_until("the routing lease is about to expire", async || {
+        stale.lease_remaining() < Duration::from_millis(400)
+    })
+    .await;
     for row in fixture.stream.migration(&id).await {
         assert_eq!((row.state, row.draining_shards.len()), (MigrationState::Active, 2), "{row:?}");
         assert!(row.waits_for.starts_with("producers may use the former count until"), "{row:?}");
     }
     for number in 0..10 {
-        // What is not sent in time is sent by the new routing; either way nothing is lost.
+        // If the lease has already expired, the message uses the new routing.
         let _ = stale.publish(&format!("key{number}")).await;
     }
     assert!(fixture.ledger.len() > written);
     fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
     fixture.expect_settled_at(1).await;
-    // Nobody is left who could write where nobody reads.
-    wait_until("it knows", async || {
+    wait_until("the producer has the new routing", async || {
         let _ = stale.publish("x").await;
         stale.shard_count() == Some(1)
     })
@@ -166,9 +165,8 @@ async fn what_a_stale_producer_writes_at_the_end_of_its_lease_is_read_before_a_r
 }
 
 #[tokio::test]
-async fn a_producer_with_a_forgotten_cache_is_refused_by_the_deleted_key_and_retries_once() {
+async fn deleted_shard_forces_routing_refresh() {
     let redis = RedisServer::start();
-    // The lease is long, and longer than what the stream waits for: it was handed out under another configuration.
     let daemon = Daemon::redis(&redis).lease(3_000, 6_000).short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 3, &["a"]).await;
     let (balancer, ledger) = (LoadBalancer::new(&[&daemon.api()]), MessageLedger::default());
@@ -189,7 +187,7 @@ async fn a_producer_with_a_forgotten_cache_is_refused_by_the_deleted_key_and_ret
 }
 
 #[tokio::test]
-async fn to_zero_and_back() {
+async fn scales_to_zero_and_back() {
     for retire in ["KEEP", "DELETE"] {
         let fixture = StreamFixture::new(3, 2, configure).await;
         let stream = &fixture.stream;
@@ -200,10 +198,12 @@ async fn to_zero_and_back() {
         fixture.expect_settled_at(0).await;
         let left = if retire == "DELETE" { 0 } else { 3 };
         assert_eq!(stream.shard_keys(&fixture.redis).await, (0..left).collect());
-        wait_until("the producer knows", async || producer.publish("x").await == Err(PublishError::NoShards))
-            .await;
+        wait_until("the producer has no shards", async || {
+            producer.publish("x").await == Err(PublishError::NoShards)
+        })
+        .await;
         let id = stream.scale(4).await;
-        wait_until("the producer knows", async || producer.publish("x").await.is_ok()).await;
+        wait_until("the producer can publish", async || producer.publish("x").await.is_ok()).await;
         fill(&mut producer).await;
         stream.wait_for(&id, MigrationState::Deprecated).await;
         fixture.expect_settled_at(4).await;
@@ -211,7 +211,7 @@ async fn to_zero_and_back() {
 }
 
 #[tokio::test]
-async fn preparing_is_held_by_a_key_of_another_type_and_goes_on_or_back() {
+async fn failed_provisioning_can_resume_or_roll_back() {
     let fixture = StreamFixture::new(2, 2, configure).await;
     let stream = &fixture.stream;
     let mut producer = fixture.producer(Refresh::Late).await;
@@ -230,14 +230,14 @@ async fn preparing_is_held_by_a_key_of_another_type_and_goes_on_or_back() {
             assert_eq!(row.state, MigrationState::Preparing);
             assert!(!row.waits_for.is_empty(), "{row:?}");
         }
-        // Producers and consumers notice nothing.
+        // Producers and consumers are unaffected.
         fill(&mut producer).await;
         assert_eq!(producer.shard_count(), Some(count));
         fixture.ledger.expect_all_read(&stream.groups).await;
         stream.expect_blocked_by(i64::from(count), &id).await;
         if resume {
             redis_del(&fixture.redis, &blocking_key).await;
-            // By itself, or by being asked again.
+            // Repeating the request resumes the same migration.
             assert_eq!(stream.scale(i64::from(target)).await, id);
             stream.wait_for(&id, MigrationState::Deprecated).await;
             fixture.expect_settled_at(target).await;

@@ -12,37 +12,36 @@ use super::node::{RedisNode, fields};
 use super::slot_move::SlotMove;
 use super::wait_for;
 
-/// What the nodes tell clients about where they are.
+/// The addresses that nodes announce to clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Announced {
-    /// Where they really are.
+    /// Their real addresses.
     #[default]
     Reachable,
-    /// Ports of 127.0.0.1 on which nodes reach each other, while everybody else is hung up on at once: as behind an
-    /// address translation.
+    /// Ports that only other nodes can connect to, as behind NAT.
     Ports,
-    /// Host names that nobody can resolve, with the real ports (Redis 7 or newer).
+    /// Unresolvable host names with the real ports. Needs Redis 7.
     HostNames,
 }
 
-/// How to start a cluster.
+/// Options of a [`RedisCluster`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterSettings {
     pub(crate) announced: Announced,
     /// `requirepass` of all nodes.
     pub(crate) password: Option<String>,
-    /// More arguments of each node, such as `["--appendonly", "yes"]`. Without that a master that is killed and restarted
-    /// before its replica has taken over comes back **empty**.
+    /// Extra `redis-server` arguments. Without `--appendonly yes`, a master that restarts before
+    /// failover comes back empty.
     pub(crate) arguments: Vec<String>,
 }
 
-/// A running cluster. Nodes are named by index, 0 to 5; who of them is a master changes. All are killed when this is dropped.
+/// A running cluster, killed on drop. Nodes are identified by index, 0 to 5.
 pub(crate) struct RedisCluster {
     nodes: Vec<RedisNode>,
-    /// Where each node says that it is: `host:port`.
+    /// The `host:port` that each node announces.
     announced: Vec<String>,
     settings: ClusterSettings,
-    /// When each node was elected last, as far as was waited for.
+    /// Time of each node's last observed election.
     elections: Mutex<BTreeMap<usize, Instant>>,
     _proxies: Vec<Door>,
 }
@@ -53,12 +52,12 @@ const SLOTS: usize = 16_384;
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RedisCluster {
-    /// Starts a cluster and waits until all nodes agree and every replica has all that its master has.
+    /// Starts a cluster and waits until it is healthy.
     pub(crate) fn start() -> Self {
         Self::start_with(ClusterSettings::default())
     }
 
-    /// The same with settings.
+    /// Like [`Self::start`], with custom settings.
     pub(crate) fn start_with(settings: ClusterSettings) -> Self {
         let (mut nodes, mut announced, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
         for index in 0..NODES {
@@ -81,18 +80,18 @@ impl RedisCluster {
         cluster
     }
 
-    /// Where the nodes can be reached, whatever they announce; credentials are not part of it.
+    /// Returns the real URLs of the nodes, without credentials.
     pub(crate) fn urls(&self) -> Vec<String> {
         self.nodes.iter().map(RedisNode::url).collect()
     }
 
-    /// For each node what it announces and where it can be reached, both as `host:port`.
+    /// Maps each announced `host:port` to the real one.
     pub(crate) fn mappings(&self) -> BTreeMap<String, String> {
         let real = self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port()));
         self.announced.iter().cloned().zip(real).collect()
     }
 
-    /// One node.
+    /// Returns the node at `index`.
     pub(crate) fn node(&self, index: usize) -> &RedisNode {
         &self.nodes[index]
     }
@@ -102,50 +101,50 @@ impl RedisCluster {
         0..self.nodes.len()
     }
 
-    /// One command on one node; redirections are errors.
+    /// Runs a command on one node without following redirections.
     pub(crate) fn try_command<T: FromRedisValue>(&self, index: usize, args: &[&str]) -> RedisResult<T> {
         self.nodes[index].try_query(args)
     }
 
-    /// The same, and it has to succeed.
+    /// Like [`Self::try_command`], but panics on error.
     pub(crate) fn command<T: FromRedisValue>(&self, index: usize, args: &[&str]) -> T {
         self.nodes[index].query(args)
     }
 
-    /// One command on the master of a key.
+    /// Runs a command on the master of `key`.
     pub(crate) fn command_for<T: FromRedisValue>(&self, key: &str, args: &[&str]) -> T {
         self.command(self.master_of(key), args)
     }
 
-    /// The slot of a key.
+    /// Returns the hash slot of `key`.
     pub(crate) fn slot_of(&self, key: &str) -> u16 {
         self.command(self.reachable_node(), &["CLUSTER", "KEYSLOT", key])
     }
 
-    /// The master that serves a key, as the living nodes see it; they have to agree.
+    /// Returns the master of `key`, once all running nodes agree.
     pub(crate) fn master_of(&self, key: &str) -> usize {
         self.master_of_slot(self.slot_of(key))
     }
 
-    /// The master that serves a slot.
+    /// Returns the master of `slot`, once all running nodes agree.
     pub(crate) fn master_of_slot(&self, slot: u16) -> usize {
-        wait_for(&format!("the nodes agree on who serves slot {slot}"), || {
+        wait_for(&format!("the nodes agree on the master of slot {slot}"), || {
             let mut masters = self.views()?.into_iter().map(|view| view.master_of_slot(slot));
-            let first = masters.next().ok_or("no node lives")?.ok_or("nobody serves it")?;
+            let first = masters.next().ok_or("no node is running")?.ok_or("slot is unassigned")?;
             if masters.all(|other| other.as_ref() == Some(&first)) {
                 self.index_of(&first)
             } else {
-                Err("they do not".into())
+                Err("nodes disagree".into())
             }
         })
     }
 
-    /// Whoever is a master and lives, in ascending order.
+    /// Returns the running masters in ascending order.
     pub(crate) fn masters(&self) -> Vec<usize> {
         self.indices().filter(|&index| self.nodes[index].is_master()).collect()
     }
 
-    /// A living replica of this master, which may be dead already.
+    /// Returns a running replica of `master`, which may itself be down.
     pub(crate) fn replica_of(&self, master: usize) -> usize {
         let id = self.id(master);
         wait_for(&format!("node {master} has a replica"), || {
@@ -155,40 +154,41 @@ impl RedisCluster {
             indices
                 .into_iter()
                 .find(|&index| self.nodes[index].is_alive())
-                .ok_or_else(|| "it has none that lives".into())
+                .ok_or_else(|| "no running replica".into())
         })
     }
 
-    /// `kill -9` of one node.
+    /// Kills a node.
     pub(crate) fn kill(&self, index: usize) {
         self.wait_for_successor_vote_expiry(index);
         self.nodes[index].kill();
     }
 
-    /// Starts a killed node again; it finds its place by itself. See [`ClusterSettings::arguments`].
+    /// Restarts a killed node, which rejoins the cluster.
     pub(crate) fn restart(&self, index: usize) {
         self.nodes[index].start_again_with(&[]);
         self.elections.lock().unwrap().remove(&index);
     }
 
-    /// `SIGSTOP` of one node.
+    /// Sends SIGSTOP to a node.
     pub(crate) fn pause(&self, index: usize) {
         self.wait_for_successor_vote_expiry(index);
         self.nodes[index].pause();
     }
 
-    /// `SIGCONT` of one node.
+    /// Sends SIGCONT to a node.
     pub(crate) fn resume(&self, index: usize) {
         self.nodes[index].resume();
     }
 
-    /// A replica takes its master's place while both live (`CLUSTER FAILOVER`), which loses nothing. Waits until
-    /// it is over and the cluster whole.
+    /// Promotes `replica` without data loss (`CLUSTER FAILOVER`) and waits until the cluster is
+    /// healthy.
     pub(crate) fn take_over(&self, replica: usize) {
         let (id, master) = (self.id(replica), self.master_of_replica(replica));
         let slot = self.first_slot_of(master);
         self.wait_for_vote_expiry(replica);
-        // Masters vote for one successor of the same master in two node timeouts; who gets no vote gives up after 5 s.
+        // Masters vote once per two node timeouts, and a manual failover without votes is aborted
+        // after 5 s. Retry in that case.
         let mut requested: Option<Instant> = None;
         wait_for(&format!("node {replica} is a master"), || {
             if self.views()?.iter().all(|view| view.master_of_slot(slot).as_ref() == Some(&id)) {
@@ -206,15 +206,17 @@ impl RedisCluster {
         self.wait_until_healthy();
     }
 
-    /// After the death or the pause of a master: waits until another node serves this slot and all slots are served. Returns that
-    /// node.
+    /// Waits until `slot` has failed over from the node `from`, and returns the new master.
     pub(crate) fn wait_for_failover(&self, slot: u16, from: usize) -> usize {
         let former = self.id(from);
-        let successor = wait_for(&format!("another than node {from} serves slot {slot}"), || {
+        let successor = wait_for(&format!("slot {slot} fails over from node {from}"), || {
             let views = self.views_except(from)?;
-            let master =
-                views.first().ok_or("no node lives")?.master_of_slot(slot).ok_or("nobody serves it")?;
-            if master == former { Err("it is as before".into()) } else { self.index_of(&master) }
+            let master = views
+                .first()
+                .ok_or("no node is running")?
+                .master_of_slot(slot)
+                .ok_or("slot is unassigned")?;
+            if master == former { Err("master is unchanged".into()) } else { self.index_of(&master) }
         });
         wait_for("all other nodes see the failover", || self.is_serving(&self.views_except(from)?));
         assert!(self.nodes[successor].is_master());
@@ -222,49 +224,48 @@ impl RedisCluster {
         successor
     }
 
-    /// Waits until all living nodes say `cluster_state:ok` and agree on who serves what.
+    /// Waits until all running nodes report `cluster_state:ok` and agree on the slot map.
     pub(crate) fn wait_until_serving(&self) {
         wait_for("the cluster serves all slots", || self.is_serving(&self.views()?));
     }
 
-    /// Waits until all nodes live, agree on who serves what and who follows whom, and every replica has all that its master has: only
-    /// then does a failover work, and does every node name all others.
+    /// Waits until all nodes are up and agree on the topology, and all replicas are in sync.
+    /// Failover needs this state.
     pub(crate) fn wait_until_healthy(&self) {
-        wait_for("the cluster is whole", || {
+        wait_for("the cluster is healthy", || {
             let views = self.views()?;
             if views.len() < NODES || views.iter().any(|view| view.rows.len() < NODES) {
-                return Err(format!("{} of {NODES} nodes answer and know each other", views.len()));
+                return Err(format!("{} of {NODES} nodes are up; discovery is incomplete", views.len()));
             }
             if let Some(row) = views.iter().flat_map(|view| &view.rows).find(|row| !row.is_healthy) {
                 return Err(format!("{row:?}"));
             }
             self.is_serving(&views)?;
-            // A node hears of it last: until then it names a replica to nobody.
+            // Replica roles propagate last. Until then, a node omits replicas from its slot map.
             let replication = views[0].replication();
             if replication.len() != NODES - MASTERS
                 || views.iter().any(|view| view.replication() != replication)
             {
-                return Err(format!("they do not agree on who follows whom: {views:?}"));
+                return Err(format!("nodes disagree on the replicas: {views:?}"));
             }
             let replicas = self.nodes.iter().filter(|node| !node.is_master());
             replicas.map(RedisNode::is_synced_replica).collect::<Result<Vec<_>, _>>().map(drop)
         });
     }
 
-    /// Begins to move a slot to another master: it is `MIGRATING` here and `IMPORTING` there, until
-    /// [`SlotMove::finish`]. Nothing but the [`SlotMove`]'s methods moves keys: until then those that are here are served here,
-    /// and for all others the answer is `ASK`.
+    /// Starts migrating `slot` to the master `to`. Keys move only through the returned
+    /// [`SlotMove`].
     pub(crate) fn start_slot_move(&self, slot: u16, to: usize) -> SlotMove<'_> {
         SlotMove::begin(self, slot, to)
     }
 
-    /// The id that a node gave itself.
+    /// Returns the node's cluster id.
     pub(super) fn id(&self, index: usize) -> String {
         let port = self.announced_port(index);
         wait_for(&format!("the id of node {index} is known"), || {
             let view = View::of(&self.nodes[self.reachable_node()])?;
             let row = view.rows.into_iter().find(|row| row.port == port);
-            row.map(|row| row.id).ok_or_else(|| "nobody knows it".into())
+            row.map(|row| row.id).ok_or_else(|| "unknown node".into())
         })
     }
 
@@ -272,7 +273,6 @@ impl RedisCluster {
         self.settings.password.as_deref()
     }
 
-    /// The port of 127.0.0.1 on which other nodes reach this one.
     pub(super) fn announced_port(&self, index: usize) -> String {
         self.announced[index].rsplit_once(':').unwrap().1.to_owned()
     }
@@ -281,16 +281,19 @@ impl RedisCluster {
         self.elections.lock().unwrap().insert(index, Instant::now());
     }
 
-    /// A node that was elected, was replaced, and has to follow again soon after that takes the votes of its former election for
-    /// new ones, and claims the slots with an epoch that nobody heeds (redis 7.0: `failover_auth_count` is only reset when a new
-    /// election is due, four node timeouts after the one before). So elections of one node are kept apart.
+    /// Keeps two elections of the same node apart.
+    ///
+    /// Redis 7.0 resets `failover_auth_count` only four node timeouts after an election. A node
+    /// that runs again sooner counts its old votes and claims the slots with an epoch that the
+    /// others ignore.
     fn wait_for_vote_expiry(&self, candidate: usize) {
         let elected = self.elections.lock().unwrap().get(&candidate).copied();
         let wait = elected.map(|at| (NODE_TIMEOUT * 4 + NODE_TIMEOUT / 2).saturating_sub(at.elapsed()));
         sleep(wait.unwrap_or_default());
     }
 
-    /// Before the death of a master. Who its replicas are may just be changing: whoever else was elected lately is waited for.
+    /// Waits for every recently elected node, because the replicas of `master` may still be
+    /// changing.
     fn wait_for_successor_vote_expiry(&self, master: usize) {
         if self.nodes[master].is_master() {
             self.indices()
@@ -302,7 +305,7 @@ impl RedisCluster {
     fn master_of_replica(&self, replica: usize) -> usize {
         wait_for(&format!("node {replica} is a replica"), || {
             let view = View::of(&self.nodes[replica])?;
-            let row = view.rows.iter().find(|row| row.is_myself).ok_or("it does not know itself")?;
+            let row = view.rows.iter().find(|row| row.is_myself).ok_or("no `myself` row")?;
             self.index_of(&row.master)
         })
     }
@@ -311,27 +314,25 @@ impl RedisCluster {
         let id = self.id(master);
         wait_for(&format!("node {master} serves slots"), || {
             let view = View::of(&self.nodes[self.reachable_node()])?;
-            let row = view.rows.iter().find(|row| row.id == id).ok_or("nobody knows it")?;
-            row.slots.first().map(|slots| slots.0).ok_or_else(|| "it serves none".into())
+            let row = view.rows.iter().find(|row| row.id == id).ok_or("unknown node")?;
+            row.slots.first().map(|slots| slots.0).ok_or_else(|| "no slots".into())
         })
     }
 
     fn index_of(&self, id: &str) -> Result<usize, String> {
         let view = View::of(&self.nodes[self.reachable_node()])?;
-        let row =
-            view.rows.iter().find(|row| row.id == id).ok_or_else(|| format!("nobody knows node {id}"))?;
+        let row = view.rows.iter().find(|row| row.id == id).ok_or_else(|| format!("unknown node {id}"))?;
         let matches = |address: &String| address.rsplit_once(':').unwrap().1 == row.port;
-        self.announced.iter().position(matches).ok_or_else(|| format!("{row:?} is none of ours"))
+        self.announced.iter().position(matches).ok_or_else(|| format!("unexpected node {row:?}"))
     }
 
-    /// A node that answers.
     fn reachable_node(&self) -> usize {
-        wait_for("a node answers", || {
+        wait_for("a node is reachable", || {
             self.indices()
                 .find(|&index| {
                     self.nodes[index].is_running() && self.try_command::<String>(index, &["PING"]).is_ok()
                 })
-                .ok_or_else(|| "none does".into())
+                .ok_or_else(|| "no reply to PING".into())
         })
     }
 
@@ -346,7 +347,7 @@ impl RedisCluster {
     }
 
     fn is_serving(&self, views: &[View]) -> Result<(), String> {
-        let first = views.first().ok_or("no node lives")?;
+        let first = views.first().ok_or("no node is running")?;
         for view in views {
             if view.state != "ok" || view.slot_owners() != first.slot_owners() {
                 return Err(format!("{view:?} is not {first:?}"));
@@ -355,10 +356,10 @@ impl RedisCluster {
         Ok(())
     }
 
-    /// What `redis-cli --cluster create` does, which only works where it can reach what the nodes announce.
+    /// Forms the cluster. `redis-cli --cluster create` would need reachable announced addresses.
     fn create(&self) {
         for (index, node) in self.nodes.iter().enumerate() {
-            // All different from the start: else the nodes make them so one by one, which takes its time.
+            // Distinct epochs skip the slow resolution of epoch collisions.
             node.query::<()>(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()]);
             if index < MASTERS {
                 let first = index * SLOTS / MASTERS;
@@ -386,7 +387,7 @@ fn host_name(index: usize) -> String {
     format!("node-{index}.invalid")
 }
 
-/// The address from which nodes connect to each other when doors tell them from clients.
+/// Source address of node-to-node connections, which distinguishes them from clients.
 const NODE_SOURCE_IP: &str = "127.0.0.86";
 
 fn start_node(index: usize, settings: &ClusterSettings) -> (Option<Door>, RedisNode) {
@@ -424,7 +425,7 @@ fn split_args(lines: &[&str]) -> Vec<String> {
     lines.iter().flat_map(|line| line.split(' ')).map(str::to_owned).collect()
 }
 
-/// What one node knows of the cluster.
+/// One node's view of the cluster.
 #[derive(Debug)]
 struct View {
     state: String,
@@ -452,7 +453,7 @@ impl View {
         };
         let state = fields(&query(&["CLUSTER", "INFO"])?).remove("cluster_state").unwrap_or_default();
         let rows = query(&["CLUSTER", "NODES"])?.lines().map(Row::parse).collect::<Option<_>>();
-        Ok(View { state, rows: rows.ok_or("CLUSTER NODES cannot be read")? })
+        Ok(View { state, rows: rows.ok_or("malformed CLUSTER NODES reply")? })
     }
 
     fn master_of_slot(&self, slot: u16) -> Option<String> {
@@ -460,7 +461,6 @@ impl View {
         self.rows.iter().find(serves).map(|row| row.id.clone())
     }
 
-    /// Who serves what.
     fn slot_owners(&self) -> BTreeMap<&str, &[(u16, u16)]> {
         let serving = self.rows.iter().filter(|row| !row.slots.is_empty());
         serving.map(|row| (row.id.as_str(), row.slots.as_slice())).collect()
@@ -474,7 +474,8 @@ impl View {
 }
 
 impl Row {
-    /// `id ip:port@bus,host flags master ping pong epoch link slot slot-slot …`; `[slot->-id]` is a slot on the move.
+    /// Parses `id ip:port@bus,host flags master ping pong epoch link slots...`, skipping migrating
+    /// slots (`[slot->-id]`).
     fn parse(line: &str) -> Option<Self> {
         let args: Vec<&str> = line.split(' ').collect();
         let (id, address, flags, master, link) =

@@ -8,24 +8,24 @@ use redis::RedisResult;
 use super::node::RedisNode;
 use super::wait_for;
 
-/// What a sentinel says about one server or sentinel.
+/// A sentinel's description of one instance.
 type Fields = BTreeMap<String, String>;
 
-/// How to start servers and sentinels.
+/// Options of a [`RedisSentinel`].
 #[derive(Clone, Debug)]
 pub(crate) struct SentinelSettings {
-    /// The name under which the sentinels know the master.
+    /// The master name.
     pub(crate) name: String,
-    /// Servers besides the master.
+    /// Number of replicas.
     pub(crate) replicas: usize,
     pub(crate) sentinels: usize,
-    /// How long a server does not answer before a sentinel takes it for dead.
+    /// Sentinel's `down-after-milliseconds`.
     pub(crate) down_after_ms: u64,
-    /// How long the steps of a failover may take; after twice that a sentinel tries again.
+    /// Sentinel's `failover-timeout`.
     pub(crate) failover_timeout_ms: u64,
     /// `requirepass` of the servers. The sentinels have none.
     pub(crate) password: Option<String>,
-    /// More arguments of each server, such as `["--min-replicas-to-write", "1"]`.
+    /// Extra `redis-server` arguments, such as `["--min-replicas-to-write", "1"]`.
     pub(crate) arguments: Vec<String>,
 }
 
@@ -43,32 +43,32 @@ impl Default for SentinelSettings {
     }
 }
 
-/// Running servers and sentinels. Servers are named by index; 0 is the first master. All are killed when this is dropped.
+/// A running Sentinel deployment, killed on drop. Server 0 is the initial master.
 ///
-/// Servers keep nothing: a master that is killed and restarted before its successor is chosen comes back **empty**, and
-/// empties its replicas. Restarted later, as it was started first, the former master 0 takes itself for a master and accepts
-/// writes until the sentinels have turned it into a replica, some ten seconds later.
+/// Persistence is off, so a master that restarts before failover comes back empty and empties its
+/// replicas. If server 0 restarts after failover, it accepts writes for about ten seconds, until
+/// the sentinels demote it.
 pub(crate) struct RedisSentinel {
-    // Sentinels end first: they have nothing to decide then.
+    // Declared first so that the sentinels are dropped before they can start a failover.
     sentinels: Vec<RedisNode>,
     servers: Vec<RedisNode>,
     settings: SentinelSettings,
 }
 
 impl RedisSentinel {
-    /// Starts a master, two replicas and three sentinels, and waits until all know each other.
+    /// Starts a master, two replicas and three sentinels, and waits until they are healthy.
     pub(crate) fn start() -> Self {
         Self::start_with(SentinelSettings::default())
     }
 
-    /// The same with settings.
+    /// Like [`Self::start`], with custom settings.
     pub(crate) fn start_with(settings: SentinelSettings) -> Self {
         let mut servers = vec![start_server(&settings, None)];
         for _ in 0..settings.replicas {
             servers.push(start_server(&settings, Some(servers[0].port())));
         }
-        // A sentinel learns of the replicas when it first asks the master, and then ten seconds later.
-        wait_for("the replicas are in step", || {
+        // Sentinels discover replicas only every ten seconds, so attach the replicas first.
+        wait_for("the replicas are in sync", || {
             servers[1..].iter().map(RedisNode::is_synced_replica).collect::<Result<Vec<_>, _>>()?;
             let info = servers[0].info("replication").map_err(|error| error.to_string())?;
             let count = info.get("connected_slaves").and_then(|count| count.parse::<usize>().ok());
@@ -91,17 +91,17 @@ impl RedisSentinel {
         self.settings.password.as_deref()
     }
 
-    /// Where the sentinels are.
+    /// Returns the URLs of the sentinels.
     pub(crate) fn sentinel_urls(&self) -> Vec<String> {
         self.sentinels.iter().map(RedisNode::url).collect()
     }
 
-    /// Where the servers are; credentials are not part of it.
+    /// Returns the URLs of the servers, without credentials.
     pub(crate) fn server_urls(&self) -> Vec<String> {
         self.servers.iter().map(RedisNode::url).collect()
     }
 
-    /// One server.
+    /// Returns the server at `index`.
     pub(crate) fn server(&self, index: usize) -> &RedisNode {
         &self.servers[index]
     }
@@ -111,7 +111,7 @@ impl RedisSentinel {
         0..self.servers.len()
     }
 
-    /// One sentinel.
+    /// Returns the sentinel at `index`.
     pub(crate) fn sentinel(&self, index: usize) -> &RedisNode {
         &self.sentinels[index]
     }
@@ -121,64 +121,64 @@ impl RedisSentinel {
         0..self.sentinels.len()
     }
 
-    /// The master that the first sentinel that answers names, whether it lives or not.
+    /// Returns the master according to the first reachable sentinel. It may be down.
     pub(crate) fn master(&self) -> usize {
-        wait_for("a sentinel names the master", || {
+        wait_for("a sentinel reports the master", || {
             let reported = self.sentinels.iter().find_map(|sentinel| self.master_reported_by(sentinel).ok());
-            reported.ok_or_else(|| "none answers".into())
+            reported.ok_or_else(|| "no sentinel is reachable".into())
         })
     }
 
-    /// Every server but the master, living or not.
+    /// Returns all servers except the master, including those that are down.
     pub(crate) fn replicas(&self) -> Vec<usize> {
         let master = self.master();
         self.servers().filter(|&index| index != master).collect()
     }
 
-    /// `kill -9` of a server.
+    /// Kills a server.
     pub(crate) fn kill(&self, index: usize) {
         self.servers[index].kill();
     }
 
-    /// Starts a killed server again as it was started first: see [`RedisSentinel`]. Others than server 0 ask server 0 for its data.
+    /// Restarts a killed server in its initial role.
     pub(crate) fn restart(&self, index: usize) {
         self.servers[index].start_again_with(&[]);
     }
 
-    /// Starts a killed server again as a replica of whoever is master now.
+    /// Restarts a killed server as a replica of the current master.
     pub(crate) fn restart_as_replica(&self, index: usize) {
         let port = self.servers[self.master()].port().to_string();
         self.servers[index].start_again_with(&["--replicaof", "127.0.0.1", &port]);
     }
 
-    /// `SIGSTOP` of a server.
+    /// Sends SIGSTOP to a server.
     pub(crate) fn pause(&self, index: usize) {
         self.servers[index].pause();
     }
 
-    /// `SIGCONT` of a server. A former master takes itself for one until the sentinels have told it.
+    /// Sends SIGCONT to a server. A former master keeps its role until the sentinels demote it.
     pub(crate) fn resume(&self, index: usize) {
         self.servers[index].resume();
     }
 
-    /// From now on no replica gets anything: they are paused, and the master has hung up on them. What is written now is lost if
-    /// the master is killed before they are resumed. Sentinels take notice after `down_after_ms`.
+    /// Pauses and disconnects all replicas. Later writes are lost if the master is killed before
+    /// they resume.
     pub(crate) fn cut_replication(&self) {
         let master = self.master();
         for replica in self.replicas() {
             self.pause(replica);
         }
-        // What is on its way to a paused one would reach it when it wakes.
+        // Otherwise a replica would receive the buffered writes when it resumes.
         self.servers[master].query::<i64>(&["CLIENT", "KILL", "TYPE", "replica"]);
     }
 
-    /// A failover while all live, as an operator asks for it (`SENTINEL FAILOVER`). What the replica has not yet is lost all the
-    /// same. Waits until it is over, and returns the new master.
+    /// Forces a failover (`SENTINEL FAILOVER`) and returns the new master. Unreplicated writes are
+    /// lost.
     pub(crate) fn fail_over(&self) -> usize {
         let from = self.master();
-        wait_for(&format!("another than server {from} is master by order"), || {
-            // A sentinel gives up silently what takes longer than `failover_timeout_ms`: it is asked again, but never while
-            // one is on its way or after it has succeeded, which would bring a second one.
+        wait_for(&format!("the forced failover from server {from} completes"), || {
+            // A sentinel silently aborts a failover that times out, so retry. Retrying during or
+            // after a successful one would start a second.
             let first = &self.sentinels[0];
             let watched: RedisResult<Fields> = first.try_query(&["SENTINEL", "MASTER", self.name()]);
             let watched = watched.map_err(|error| error.to_string())?;
@@ -193,27 +193,26 @@ impl RedisSentinel {
         })
     }
 
-    /// After the death or the pause of a master: waits until all living sentinels name the same other one, and it agrees.
-    /// Returns it.
+    /// Waits for an automatic failover from the server `from`, and returns the new master.
     pub(crate) fn wait_for_promotion(&self, from: usize) -> usize {
-        wait_for(&format!("another than server {from} is master"), || self.promoted(from))
+        wait_for(&format!("server {from} fails over"), || self.promoted(from))
     }
 
-    /// The master that all living sentinels name, if it is another and agrees.
+    /// Returns the new master if all running sentinels and the server itself agree.
     fn promoted(&self, from: usize) -> Result<usize, String> {
         let running = self.sentinels.iter().filter(|sentinel| sentinel.is_running());
         let mut reported =
             running.map(|sentinel| self.master_reported_by(sentinel)).collect::<Result<Vec<_>, _>>()?;
         reported.dedup();
         match reported[..] {
-            [master] if master == from => Err("it is as before".into()),
+            [master] if master == from => Err("master is unchanged".into()),
             [master] if self.servers[master].is_master() => Ok(master),
-            _ => Err(format!("the sentinels name {reported:?}")),
+            _ => Err(format!("the sentinels report {reported:?}")),
         }
     }
 
-    /// Waits until everything lives, all sentinels know each other and all replicas, and every replica has all that the master
-    /// has: only then does a failover work.
+    /// Waits until the sentinels have discovered all instances and all replicas are in sync.
+    /// Failover needs this state.
     pub(crate) fn wait_until_healthy(&self) {
         wait_for("servers and sentinels agree", || {
             let master = self.master();
@@ -235,19 +234,18 @@ impl RedisSentinel {
         });
     }
 
-    /// The server that a sentinel names.
     fn master_reported_by(&self, sentinel: &RedisNode) -> Result<usize, String> {
         let reported: RedisResult<(String, u16)> =
             sentinel.try_query(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name()]);
         let (_, port) = reported.map_err(|error| format!("sentinel on port {}: {error}", sentinel.port()))?;
         let server = self.servers.iter().position(|server| server.port() == port);
-        server.ok_or_else(|| format!("port {port} is none of ours"))
+        server.ok_or_else(|| format!("unexpected port {port}"))
     }
 
     fn check_discovery(&self, sentinel: &RedisNode, master: usize) -> Result<(), String> {
         let describe = |error: redis::RedisError| format!("sentinel on port {}: {error}", sentinel.port());
         if self.master_reported_by(sentinel)? != master {
-            return Err(format!("the sentinel on port {} names another master", sentinel.port()));
+            return Err(format!("the sentinel on port {} reports another master", sentinel.port()));
         }
         let rows = |subcommand: &str| {
             let rows: RedisResult<Vec<Fields>> = sentinel.try_query(&["SENTINEL", subcommand, self.name()]);
@@ -304,7 +302,7 @@ fn start_sentinel(settings: &SentinelSettings, master: u16) -> RedisNode {
         if let Some(password) = &settings.password {
             text.push_str(&format!("sentinel auth-pass {name} {password}\n"));
         }
-        // The sentinel writes into its file what it learns; started again, it goes on from there.
+        // The sentinel persists its state in this file across restarts.
         fs::write(&file, text).unwrap();
         vec![file.to_str().unwrap().to_owned(), "--sentinel".to_owned()]
     })

@@ -1,4 +1,4 @@
-//! A slot on its way from one master to another, held at any point of the way.
+//! Step-by-step migration of a cluster slot.
 
 use super::cluster::RedisCluster;
 use super::wait_for;
@@ -21,12 +21,12 @@ impl<'c> SlotMove<'c> {
         SlotMove { cluster, slot, from, to }
     }
 
-    /// The master that it leaves.
+    /// Returns the source node.
     pub(crate) fn from(&self) -> usize {
         self.from
     }
 
-    /// The master that it goes to.
+    /// Returns the target node.
     pub(crate) fn to(&self) -> usize {
         self.to
     }
@@ -36,33 +36,32 @@ impl<'c> SlotMove<'c> {
         self.cluster.command(self.from, &["CLUSTER", "GETKEYSINSLOT", &self.slot.to_string(), "100000"])
     }
 
-    /// Moves one key: from now on the former master answers `ASK` for it. With another key of the slot still there, commands
-    /// on both are answered `TRYAGAIN`.
+    /// Moves one key. The source then replies `ASK` for it, and `TRYAGAIN` to commands that also
+    /// use an unmoved key.
     pub(crate) fn move_key(&self, key: &str) {
-        // MIGRATE comes from the address that clients come from.
+        // `MIGRATE` connects like a client, so it needs the real port.
         let port = self.cluster.node(self.to).port().to_string();
         let mut args = vec!["MIGRATE", "127.0.0.1", &port, key, "0", "10000"];
         if let Some(password) = self.cluster.password() {
             args.extend(["AUTH", password]);
         }
-        // MIGRATE blocks the server for the moment that it takes; NOKEY when there is none of that name.
         let reply: String = self.cluster.command(self.from, &args);
         assert_eq!(reply, "OK", "{key} of slot {}", self.slot);
     }
 
-    /// Moves all keys that are there now; more may come.
+    /// Moves all keys that are currently on the source.
     pub(crate) fn move_keys(&self) {
         for key in self.keys() {
             self.move_key(&key);
         }
     }
 
-    /// Moves what is left and gives the slot to its new master: `MOVED` from now on. Waits until all nodes know.
+    /// Moves the remaining keys, reassigns the slot and waits until all nodes agree.
     pub(crate) fn finish(self) {
         let (slot, target) = (self.slot.to_string(), self.cluster.id(self.to));
         wait_for("the slot is empty", || {
             self.move_keys();
-            // The new master first: from then on nobody adds keys to the former one.
+            // Update the target first, so that no more keys are added to the source.
             let reply =
                 self.cluster.try_command::<()>(self.to, &["CLUSTER", "SETSLOT", &slot, "NODE", &target]);
             reply.map_err(|error| error.to_string())

@@ -1,7 +1,10 @@
-//! The floor: a server that records each heartbeat before it answers, as cheaply as we know how, and does nothing else. No rule, no token, no
-//! metric, no router, no second thread; a lease of a few bytes, group commit, one script with a compare-and-set.
+//! The persist-only baseline: a minimal server that persists each heartbeat before responding.
 //!
-//! Started by `rsc-bench run`. A program of its own because it allocates as the coordinator does, which the wire and the load do not.
+//! It has no protocol rules, authentication, metrics or router. One thread batches small leases
+//! into a compare-and-set script.
+//!
+//! Started by `rsc-bench run`. It is a separate binary so that it can use the coordinator's
+//! allocator without affecting the load generator or the HTTP-only baseline.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -29,7 +32,7 @@ struct Arguments {
     /// The port of 127.0.0.1 to listen on.
     #[arg(long)]
     port: u16,
-    /// The Redis it records in.
+    /// The Redis port.
     #[arg(long)]
     redis_port: u16,
 }
@@ -57,7 +60,7 @@ impl AppState {
     }
 }
 
-/// Records what has come for one group, turn after turn.
+/// Persists one group's queued leases in batches.
 async fn persist_leases(
     mut redis: MultiplexedConnection,
     group: String,
@@ -66,7 +69,7 @@ async fn persist_leases(
     let (script, mutex) = (redis::Script::new(COMMIT), format!("{group}:mutex"));
     let (mut leases, mut revision) = (Vec::new(), 0_u64);
     while queue.recv_many(&mut leases, usize::MAX).await > 0 {
-        // As the coordinator does: first what lies in the sockets.
+        // Like the coordinator, let requests that have already arrived join the batch.
         tokio::task::yield_now().await;
         if !queue.is_empty() {
             continue;

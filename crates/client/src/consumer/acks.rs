@@ -1,4 +1,4 @@
-//! Acknowledging what was handled: everything that has come together at once, and nothing after the lease.
+//! Acknowledges handled messages in batches while the lease is valid.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,11 @@ use super::run::ShardSession;
 use super::signals;
 use crate::redis::is_unknown_command;
 
-/// Records in one command.
 const MAX_ACK_BATCH: usize = 512;
-/// Between two tries, at first and at most.
+/// Initial and maximum retry delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-/// Acknowledges until the run has ended.
+/// Acknowledges messages until the session finishes.
 pub(super) async fn run(session: Arc<ShardSession>) {
     loop {
         let notified = session.wake_acks.notified();
@@ -41,22 +40,21 @@ enum Kind {
     Left,
 }
 
-/// Sends until it is answered, or the lease is over: acknowledging twice does no harm.
+/// Retries until Redis replies or the lease expires, and returns whether the command succeeded.
+///
+/// Retrying is safe because acknowledgements are idempotent.
 async fn send_with_retry(session: &ShardSession, kind: Kind, ids: &[String]) -> bool {
     let mut backoff = BACKOFF.0;
     while !ids.is_empty() {
         let Some(command) = command(session, kind, ids) else { return true };
         if !session.holds_lease() {
-            return report_unacknowledged(session, ids, "the lease is over");
+            return report_unacknowledged(session, ids, "lease expired");
         }
         let failure = match send(session, &command).await {
-            // Somebody else may have had them by the time it arrived: this process can have stood still on the way.
+            // The process may have paused after the lease check, so a new owner may already have
+            // claimed these messages.
             Ok(_) if !session.holds_lease() => {
-                return report_unacknowledged(
-                    session,
-                    ids,
-                    "not for certain in time, the lease was over when Redis answered",
-                );
+                return report_unacknowledged(session, ids, "Redis replied after the lease expired");
             }
             Ok(_) => return true,
             Err(failure) => failure,
@@ -64,12 +62,12 @@ async fn send_with_retry(session: &ShardSession, kind: Kind, ids: &[String]) -> 
         if let CommandError::Rejected(server_error) = &failure {
             let unavailable = is_unknown_command(server_error) || server_error.code == "NOPERM";
             match kind {
-                // It comes again without it, too.
+                // The messages are redelivered even without `XNACK`.
                 Kind::Left if unavailable => {
                     tracing::warn!(
                         stream = session.key,
                         error = server_error.message,
-                        "failed records stay pending"
+                        "XNACK unavailable; failed messages stay pending"
                     );
                     return true;
                 }
@@ -78,7 +76,7 @@ async fn send_with_retry(session: &ShardSession, kind: Kind, ids: &[String]) -> 
                 }
                 _ if server_error.code == "NOGROUP" || server_error.code == "WRONGTYPE" => {
                     let error = &server_error.message;
-                    tracing::error!(stream = session.key, error, "records cannot be acknowledged any more");
+                    tracing::error!(stream = session.key, error, "acknowledgement rejected");
                     return false;
                 }
                 _ => {}
@@ -86,14 +84,14 @@ async fn send_with_retry(session: &ShardSession, kind: Kind, ids: &[String]) -> 
         }
         if backoff == BACKOFF.0 {
             let error = describe_failure(session, failure);
-            tracing::warn!(stream = session.key, %error, "records are not acknowledged yet; it is tried again");
+            tracing::warn!(stream = session.key, %error, "acknowledgement failed; retrying");
         }
         tokio::select! {
             () = tokio::time::sleep(backoff) => {}
-            // Lost: the next round says so. Or the drain has taken too long: what is not acknowledged comes again elsewhere.
+            // If the lease has expired instead, the next iteration reports it.
             () = session.cancelled() => {
                 if session.holds_lease() {
-                    return report_unacknowledged(session, ids, "the drain has taken too long");
+                    return report_unacknowledged(session, ids, "drain timed out");
                 }
             }
         }
@@ -102,13 +100,13 @@ async fn send_with_retry(session: &ShardSession, kind: Kind, ids: &[String]) -> 
     true
 }
 
-/// Tells that records are not acknowledged.
+/// Logs and counts messages that were not acknowledged in time. Always returns `false`.
 fn report_unacknowledged(session: &ShardSession, ids: &[String], reason: &str) -> bool {
     signals::acks_refused(&session.member.core.group, ids.len());
     tracing::warn!(
         stream = session.key,
         records = ids.len(),
-        "handled records are not acknowledged: {reason}; whoever has the shard now handles them again"
+        "handled messages not acknowledged; they may be redelivered"
     );
     false
 }

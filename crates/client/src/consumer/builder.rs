@@ -1,4 +1,4 @@
-//! What a consumer can be told before it starts.
+//! Consumer configuration and startup.
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -22,13 +22,11 @@ use crate::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
 use crate::error::StartError;
 use crate::redis::{Capabilities, Redis};
 
-/// The most members one consumer can have.
 const MAX_MEMBERS: u32 = 1_000;
-/// The most records read at once.
 const MAX_BATCH: usize = 10_000;
 
-/// Tells a consumer what to do; made by [`Consumer::builder`].
-#[must_use = "a builder starts nothing by itself"]
+/// Configures and starts a [`Consumer`]. Created by [`Consumer::builder`].
+#[must_use = "a builder does nothing until `start` is called"]
 pub struct ConsumerBuilder {
     coordinator: CoordinatorSettings,
     redis: Option<ConnectionSettings>,
@@ -68,104 +66,112 @@ impl ConsumerBuilder {
         }
     }
 
-    /// Where a coordinator is, e.g. `http://127.0.0.1:8080`. Call it once for each instance; the next one is tried when one
-    /// fails.
+    /// Adds a coordinator URL, such as `http://127.0.0.1:8080`.
+    ///
+    /// Call once per instance. The consumer fails over to the next URL when a request fails.
     pub fn coordinator(mut self, url: impl Into<String>) -> Self {
         self.coordinator.urls.push(url.into());
         self
     }
 
-    /// The bearer token that the coordinator asks for.
+    /// Authenticates to the coordinator with a bearer token.
     pub fn bearer_token(mut self, token: impl Into<String>) -> Self {
         self.coordinator.credentials = Some(Credentials::Bearer(token.into()));
         self
     }
 
-    /// The user and password that the coordinator asks for.
+    /// Authenticates to the coordinator with a username and password.
     pub fn basic_auth(mut self, username: impl Into<String>, password: impl Into<String>) -> Self {
         let (username, password) = (username.into(), password.into());
         self.coordinator.credentials = Some(Credentials::Basic { username, password });
         self
     }
 
-    /// A PEM file with the certificates of the authorities that are trusted for `https://` coordinators. Without it: those of
-    /// the operating system.
+    /// Sets the PEM file of CAs trusted for `https://` coordinators. Default: the system roots.
     pub fn coordinator_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.coordinator.ca_file = Some(path.into());
         self
     }
 
-    /// A standalone Redis, e.g. `redis://user:password@127.0.0.1:6379/0`, `rediss://` for TLS.
+    /// Connects to a standalone Redis, such as `redis://user:password@127.0.0.1:6379/0`.
+    ///
+    /// Use `rediss://` for TLS.
     pub fn redis(mut self, url: impl Into<String>) -> Self {
         self.redis = Some(ConnectionSettings::new(url));
         self
     }
 
-    /// Any Redis: a cluster, one behind sentinels, certificates, mapped addresses.
+    /// Sets the full Redis connection settings, for Cluster, Sentinel or custom TLS.
     pub fn redis_settings(mut self, settings: ConnectionSettings) -> Self {
         self.redis = Some(settings);
         self
     }
 
-    /// The stream prefix, e.g. `orders` for the shards `orders:0`, `orders:1` …
+    /// Sets the stream prefix, such as `orders` for the shards `orders:0`, `orders:1` and so on.
     pub fn stream(mut self, stream_prefix: impl Into<String>) -> Self {
         self.stream = stream_prefix.into();
         self
     }
 
-    /// The consumer group.
+    /// Sets the consumer group.
     pub fn group(mut self, consumer_group: impl Into<String>) -> Self {
         self.group = consumer_group.into();
         self
     }
 
-    /// What the members' ids begin with; `-m0`, `-m1` … follow. Two consumers must never share one at the same time. One that a process
-    /// keeps over restarts moves fewer shards when it was killed; docs/consuming.md says when that is worth it. Default: host name and
-    /// a random part, anew for each consumer.
+    /// Sets the prefix of the member IDs. Default: the host name plus a random suffix.
+    ///
+    /// Members are named `{id}-m0`, `{id}-m1` and so on. Two running consumers must never share an
+    /// ID. Keeping the ID across restarts moves fewer shards after a crash.
     pub fn member_id(mut self, id: impl Into<String>) -> Self {
         self.options.member_id = id.into();
         self
     }
 
-    /// A name for people. Default: none.
+    /// Sets a display name for monitoring. Default: none.
     pub fn member_name(mut self, name: impl Into<String>) -> Self {
         self.options.member_name = Some(name.into());
         self
     }
 
-    /// How many records are handled at once, 1 to 1000: each is a member of its own, with its own shards. Default: 1.
+    /// Sets how many messages are handled concurrently, from 1 to 1000. Default: 1.
+    ///
+    /// Each unit of concurrency is a separate group member with its own shards.
     pub fn concurrency(mut self, members: u32) -> Self {
         self.options.concurrency = members;
         self
     }
 
-    /// How many records of a shard are read ahead at most, 1 to 10000. Default: 64.
+    /// Sets the maximum number of messages prefetched per shard, from 1 to 10000. Default: 64.
     pub fn batch(mut self, messages: usize) -> Self {
         self.options.batch = messages;
         self
     }
 
-    /// How long one read waits for new records. Never longer than the lease runs. Default: 5 s.
+    /// Sets how long a read blocks waiting for messages, capped by the lease. Default: 5 s.
     pub fn block(mut self, duration: Duration) -> Self {
         self.options.block = duration;
         self
     }
 
-    /// How long a handler may take to finish when its shard is taken away or the consumer stops; then it is dropped and its record
-    /// stays pending. Shorter than the coordinator's `rebalance-timeout`, or the whole member is fenced. Default: 30 s.
+    /// Sets how long a handler may keep running after a revocation or stop. Default: 30 s.
+    ///
+    /// After that the handler is cancelled and its message stays pending. Keep this below the
+    /// coordinator's `rebalance-timeout`, or the coordinator fences the whole member.
     pub fn drain_timeout(mut self, duration: Duration) -> Self {
         self.options.drain_timeout = duration;
         self
     }
 
-    /// How long a record that failed stays pending before it comes again. Default: 30 s.
+    /// Sets the delay before a failed message is redelivered. Default: 30 s.
     pub fn redeliver_after(mut self, duration: Duration) -> Self {
         self.options.redeliver_after = duration;
         self
     }
 
-    /// Records that were delivered more than `most_deliveries` times without success are given to `hook`, and acknowledged when it has
-    /// succeeded: write the record somewhere first. Redis counts the deliveries.
+    /// Passes a message to `hook` after `max_deliveries` unsuccessful deliveries.
+    ///
+    /// The message is acknowledged once `hook` succeeds, so the hook should store it durably.
     pub fn dead_letters<F, R, E>(mut self, max_deliveries: u64, hook: F) -> Self
     where
         F: Fn(Message) -> R + Send + Sync + 'static,
@@ -178,9 +184,10 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Records that were delivered more than `most_deliveries` times without success are added to the Redis stream `key`, with the fields
-    /// `rsc-stream`, `rsc-id` and `rsc-deliveries` in front of their own, and acknowledged. After a crash between the two the record is
-    /// there twice.
+    /// Moves a message to the stream `key` after `max_deliveries` unsuccessful deliveries.
+    ///
+    /// The fields `rsc-stream`, `rsc-id` and `rsc-deliveries` are prepended. A crash between the
+    /// write and the acknowledgement produces a duplicate dead letter.
     pub fn dead_letter_stream(mut self, max_deliveries: u64, key: impl Into<String>) -> Self {
         self.options.max_deliveries = Some(max_deliveries);
         self.options.dead_letter_stream = Some(key.into());
@@ -188,7 +195,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Told of every shard before its first record is read.
+    /// Sets a callback that runs when a shard is assigned, before its first message is read.
     pub fn on_assigned<F, R>(mut self, callback: F) -> Self
     where
         F: Fn(Shard) -> R + Send + Sync + 'static,
@@ -198,8 +205,9 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Told of every shard that is given back, after its last record was handled and acknowledged and before anybody else may
-    /// read it. The hand-over waits for it.
+    /// Sets a callback that runs after a revoked shard's last message is acknowledged.
+    ///
+    /// The shard is not handed to its next owner until the callback returns.
     pub fn on_revoked<F, R>(mut self, callback: F) -> Self
     where
         F: Fn(Shard) -> R + Send + Sync + 'static,
@@ -209,8 +217,10 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Told of every shard that was lost: the lease ran out, the member was fenced, or a handler did not end in time. Somebody else
-    /// may have it already. Every assigned shard ends in exactly one of revoked and lost.
+    /// Sets a callback that runs when a shard is lost to lease expiry, fencing or a drain timeout.
+    ///
+    /// Another member may already own the shard. Each `on_assigned` call is followed by exactly one
+    /// `on_revoked` or `on_lost` call.
     pub fn on_lost<F, R>(mut self, callback: F) -> Self
     where
         F: Fn(Shard) -> R + Send + Sync + 'static,
@@ -220,71 +230,78 @@ impl ConsumerBuilder {
         self
     }
 
-    /// How records are acknowledged. Default: [`AckMode::Auto`].
+    /// Sets how messages are acknowledged. Default: [`AckMode::Auto`].
     pub fn ack_mode(mut self, mode: AckMode) -> Self {
         self.options.ack_mode = mode;
         self
     }
 
-    /// What becomes of failed records. Default: [`FailureMode::LeavePending`].
+    /// Sets what happens to failed messages. Default: [`FailureMode::LeavePending`].
     pub fn failure_mode(mut self, mode: FailureMode) -> Self {
         self.options.failure_mode = mode;
         self
     }
 
-    /// Names of former consumers are removed from the group after they were not used for so long, and once nothing is pending under
-    /// them. Default: 10 min.
+    /// Sets the idle time after which unused Redis consumer names are deleted. Default: 10 min.
+    ///
+    /// A name that still has pending messages is kept.
     pub fn remove_idle_consumers_after(mut self, duration: Duration) -> Self {
         self.options.remove_idle_consumers_after = duration;
         self
     }
 
-    /// When [`Consumer::health`] calls a shard stalled: records wait, and none was read for so long. Default: 30 s.
+    /// Sets how long a backlog may go unread before [`Consumer::health`] reports the shard as
+    /// stalled. Default: 30 s.
     pub fn stalled_after(mut self, duration: Duration) -> Self {
         self.options.stalled_after = duration;
         self
     }
 
-    /// How long one Redis command may take, blocking aside. Default: 2 s.
+    /// Sets the timeout of a Redis command, excluding blocking time. Default: 2 s.
     pub fn command_timeout(mut self, duration: Duration) -> Self {
         self.options.command_timeout = duration;
         self
     }
 
-    /// How long a heartbeat's answer is waited for; less than half of the lease. Default: 2 s.
+    /// Sets the timeout of a heartbeat, capped at a third of the lease. Default: 2 s.
     pub fn request_timeout(mut self, duration: Duration) -> Self {
         self.options.request_timeout = duration;
         self
     }
 
-    /// About how long to pause after a failed heartbeat; doubles with each further one up to the heartbeat interval, and gets shorter again
-    /// towards the end of the lease. Default: 500 ms.
+    /// Sets the initial backoff after a failed heartbeat. Default: 500 ms.
+    ///
+    /// The backoff is jittered, doubles up to the heartbeat interval, and shrinks again as the
+    /// lease nears expiry.
     pub fn retry_backoff(mut self, duration: Duration) -> Self {
         self.options.retry_backoff = duration;
         self
     }
 
-    /// How long the coordinator may hold the answer to a heartbeat back until it has news: a shard changes hands at once then, and not with
-    /// the next heartbeat. Zero, and everything under a quarter of the heartbeat interval: not at all. Choose less than the timeout of a
-    /// proxy in between; the consumer finds that out by itself, at the price of two failed heartbeats an hour. Default: as long as the
-    /// coordinator offers, which is a heartbeat interval.
+    /// Limits how long a heartbeat may long-poll. Default: the coordinator's limit.
+    ///
+    /// Values below a quarter of the heartbeat interval disable long polling. Keep this below the
+    /// timeout of any proxy in between. Otherwise the consumer discovers that timeout itself, at
+    /// the cost of two failed heartbeats per hour (protocol: "Long polling").
     pub fn max_wait(mut self, duration: Duration) -> Self {
         self.options.max_wait = duration;
         self
     }
 
-    /// Starts to consume. `handler` gets one record at a time for each member, in the order of its shard. When it returns `Ok` the record
-    /// is acknowledged; when it fails or panics the record stays pending and comes again after `redeliver_after`, behind others. It runs on
-    /// the tokio runtime that this is called on. It is dropped at its next `.await` when the shard is lost.
+    /// Starts the consumer.
     ///
-    /// Redis and coordinators may be away: then it begins when they are there.
+    /// Each member calls `handler` with one message at a time, in shard order, on the current tokio
+    /// runtime. `Ok` acknowledges the message. An error or panic leaves it pending until
+    /// `redeliver_after` has passed. If the shard is lost, the handler's future is dropped.
+    ///
+    /// If Redis or the coordinators are unreachable, the consumer starts and keeps retrying.
     ///
     /// # Errors
-    /// When a setting cannot work; when Redis is there and cannot be used as configured (another mode, a wrong password); when a command was
-    /// asked for that the server has not, or nobody knows whether it has it.
+    /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
+    /// support for a required command cannot be confirmed.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub async fn start<F, R, E>(self, handler: F) -> Result<Consumer, StartError>
     where
         F: Fn(Message) -> R + Send + Sync + 'static,
@@ -294,10 +311,12 @@ impl ConsumerBuilder {
         self.start_boxed(options::handler(handler)).await
     }
 
-    /// As [`Builder::start`], with a handler of decoded records: one that `decode` fails on stays pending as if its handler had failed.
+    /// Like [`start`](Self::start), but passes each message through `decode` first.
+    ///
+    /// A decoding error is treated as a handler failure.
     ///
     /// # Errors
-    /// As [`Builder::start`].
+    /// See [`start`](Self::start).
     pub async fn start_decoded<T, D, F, R, E>(self, decode: D, handler: F) -> Result<Consumer, StartError>
     where
         T: Send + 'static,
@@ -321,9 +340,9 @@ impl ConsumerBuilder {
         self.validate()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, &group)?;
         let Some(mut settings) = self.redis.take() else {
-            return Err(StartError::invalid_setting("redis", "names no server: give its URL"));
+            return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };
-        // Every shard has connections of its own for reading; commands of all go through these.
+        // These connections are shared. Each shard gets an extra one for blocking reads.
         settings.connections = settings.connections.max(2);
         settings.enable_unblock = true;
         if settings.client_name == ConnectionSettings::new("").client_name {
@@ -377,31 +396,25 @@ impl ConsumerBuilder {
     fn validate(&self) -> Result<(), StartError> {
         let options = &self.options;
         if !(1..=MAX_MEMBERS).contains(&options.concurrency) {
-            return Err(StartError::invalid_setting("concurrency", "must be 1 to 1000"));
+            return Err(StartError::invalid_setting("concurrency", "must be between 1 and 1000"));
         }
         check_member_id(&format!("{}-m{}", options.member_id, options.concurrency))?;
         if !(1..=MAX_BATCH).contains(&options.batch) {
-            return Err(StartError::invalid_setting("batch", "must be 1 to 10000"));
+            return Err(StartError::invalid_setting("batch", "must be between 1 and 10000"));
         }
         if let Some(key) = &options.dead_letter_stream {
             let index = key.strip_prefix(&format!("{}:", self.stream));
             if key.is_empty() || index.is_some_and(|index| index.bytes().all(|digit| digit.is_ascii_digit()))
             {
-                let reason = "must be a key of its own: neither empty nor one of the stream's shards";
+                let reason = "must not be empty or name one of the stream's shards";
                 return Err(StartError::invalid_setting("dead_letter_stream", reason));
             }
         }
         if options.member_id.is_empty() {
-            return Err(StartError::invalid_setting(
-                "member_id",
-                "is empty: leave it out, or give the consumer a name",
-            ));
+            return Err(StartError::invalid_setting("member_id", "must not be empty"));
         }
         if options.max_deliveries == Some(0) {
-            return Err(StartError::invalid_setting(
-                "dead_letters",
-                "a record is delivered at least once: 1 or more",
-            ));
+            return Err(StartError::invalid_setting("dead_letters", "the delivery limit must be at least 1"));
         }
         for (name, duration) in [
             ("block", options.block),
@@ -417,7 +430,7 @@ impl ConsumerBuilder {
         Ok(())
     }
 
-    /// Whether records are acknowledged with `XACKDEL`.
+    /// Checks that Redis has the required commands, and returns whether to use `XACKDEL`.
     async fn detect_xackdel(&self, redis: &Redis, group: &GroupKey) -> Result<bool, StartError> {
         let (needs_xackdel, needs_xnack) = acks::needs(self.options.ack_mode, self.options.failure_mode);
         let found = match redis.connect().await {
@@ -437,7 +450,7 @@ impl ConsumerBuilder {
                 )));
             }
             Err(error) => {
-                tracing::warn!(%error, "redis is not there yet, or does not tell what it can do; the first acknowledgement tries XACKDEL");
+                tracing::warn!(%error, "failed to detect Redis capabilities; assuming XACKDEL support");
                 Capabilities { xackdel: true, xnack: false }
             }
         };
@@ -455,7 +468,7 @@ impl ConsumerBuilder {
     }
 }
 
-/// Containers share host names and process ids, and a process may have several consumers: only chance tells them apart.
+/// The suffix is random because containers can share both a host name and a process ID.
 fn random_member_id() -> String {
     let host = gethostname::gethostname();
     let host: String =
@@ -463,7 +476,7 @@ fn random_member_id() -> String {
     format!("{host}-{:016x}", rand::random::<u64>())
 }
 
-/// The hook that adds dead records to a stream.
+/// Returns a dead-letter hook that appends messages to the stream `key`.
 fn dead_letter_to_stream(key: String) -> Handler {
     Arc::new(move |message: Message| {
         let key = key.clone();
@@ -482,7 +495,7 @@ fn dead_letter_to_stream(key: String) -> Handler {
     })
 }
 
-/// Why there is no dead letter, with the key, which Redis does not name.
+/// Adds the key to the error, because Redis does not name it.
 fn dead_letter_error(failure: CommandError, key: &str) -> RedisClientError {
     match failure {
         CommandError::Rejected(server_error) if server_error.code == "WRONGTYPE" => {

@@ -1,8 +1,8 @@
-//! What is pending in a shard and not in flight here: left by a former owner, lost on the way to us, or failed before
-//! (protocol 11).
+//! Claims pending messages and maintains delivery counts (protocol: "Client requirements").
 //!
-//! `XPENDING` and then `XCLAIM` of the very ids, not `XAUTOCLAIM`: that one would take our own records in flight, too, and does
-//! not tell how often a record was delivered.
+//! A message needs claiming if a previous owner left it, the reply to our read was lost, or its
+//! handler failed. We use `XPENDING` and `XCLAIM` because `XAUTOCLAIM` would also claim our own
+//! in-flight messages and does not return delivery counts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,54 +15,53 @@ use super::options::FailureMode;
 use super::run::{Delivery, ShardSession};
 use super::signals;
 
-/// Between two tries to count a delivery, at first and at most.
+/// Initial and maximum delay between attempts to count a delivery.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// Pending records that are looked at at once.
+/// Maximum number of rows per `XPENDING` call.
 const PAGE_SIZE: usize = 100;
 
-/// Removes a consumer's name if nothing is pending under it; in one step, because removing a name removes what is pending
-/// under it.
+/// Deletes a consumer name if it has no pending messages. The check must be atomic, because
+/// `DELCONSUMER` discards the consumer's pending entries.
 const REMOVE_CONSUMER_SCRIPT: &str = "\
 if #redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', 1, ARGV[2]) > 0 then return 0 end
 redis.call('XGROUP', 'DELCONSUMER', KEYS[1], ARGV[1], ARGV[2])
 return 1";
 
-/// A walk over what is pending.
+/// A cursor over the shard's pending entries list.
 #[derive(Clone, Debug)]
 pub(super) struct PendingScan {
-    /// Where it goes on: `-`, or `(` and an id.
+    /// The start of the next page: `-`, or `(` followed by an ID.
     from: String,
-    /// Only what has been pending for so long.
     min_idle: Duration,
 }
 
 impl PendingScan {
-    /// Over everything.
+    /// Scans all pending messages.
     pub(super) fn full() -> Self {
         PendingScan { from: "-".to_owned(), min_idle: Duration::ZERO }
     }
 
-    /// Whether everything is claimed before anything new is read, so that the shard's order is kept.
+    /// A full scan must complete before new messages are read, to preserve shard order.
     pub(super) fn is_full(&self) -> bool {
         self.min_idle.is_zero()
     }
 
-    /// Over what nobody has touched for so long.
+    /// Scans messages that have been idle for at least `min_idle`.
     pub(super) fn idle(min_idle: Duration) -> Self {
         PendingScan { from: "-".to_owned(), min_idle }
     }
 }
 
-/// What one step of a walk came to.
+/// The result of claiming one page of a scan.
 pub(super) struct Claimed {
     pub(super) deliveries: Vec<Delivery>,
-    /// Where to go on; `None`: there are no more.
+    /// The next page, or `None` if the scan is complete.
     pub(super) next: Option<PendingScan>,
-    /// The last record that was looked at, claimed or not.
+    /// The last ID on this page, whether or not it was claimed.
     pub(super) seen_up_to: MessageId,
 }
 
-/// Claims up to `room` records.
+/// Claims up to `capacity` messages.
 pub(super) async fn claim(
     session: &ShardSession,
     scan: &PendingScan,
@@ -70,7 +69,7 @@ pub(super) async fn claim(
 ) -> Result<Claimed, CommandError> {
     let page = capacity.clamp(1, PAGE_SIZE);
     let mut query = command("XPENDING", session);
-    // What was released by `XNACK` is nobody's and has no idle time.
+    // A message released by `XNACK` has no idle time, so `IDLE` would filter it out.
     if !scan.min_idle.is_zero() && session.member.core.options.failure_mode == FailureMode::LeavePending {
         query.arg("IDLE").arg(u64::try_from(scan.min_idle.as_millis()).unwrap_or(u64::MAX));
     }
@@ -92,8 +91,9 @@ pub(super) async fn claim(
     if candidates.is_empty() {
         return Ok(Claimed { deliveries: Vec::new(), next, seen_up_to });
     }
-    // Claimed with the count it has: what is only read ahead here must not count as delivered, however often a process dies over
-    // the record before it. `count_delivery` counts when the handler gets it.
+    // Keep each message's count. Otherwise a message that repeatedly crashes the process would also
+    // push the prefetched messages behind it to the delivery limit. `count_delivery` updates the
+    // count when the handler starts.
     let mut by_count: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
     for row in &candidates {
         by_count.entry(row.count).or_default().push(&row.id);
@@ -124,8 +124,9 @@ pub(super) async fn claim(
     Ok(Claimed { deliveries: deliveries.collect(), next, seen_up_to })
 }
 
-/// Records that are pending and deleted from the stream: nobody will ever handle them. Redis 7 forgets them by itself. Only
-/// what the stream certainly has no more is acknowledged: a claim may come back short for another reason.
+/// Acknowledges pending entries whose messages were deleted. Redis 7 does this itself.
+///
+/// Each deletion is confirmed with `XRANGE`, because `XCLAIM` can omit a message for other reasons.
 async fn ack_deleted(
     session: &ShardSession,
     candidates: &[&PendingEntry],
@@ -141,7 +142,7 @@ async fn ack_deleted(
         tracing::warn!(
             stream = session.key,
             record = row.id,
-            "a pending record was deleted before anybody handled it: trimmed, or deleted by somebody else"
+            "pending message was trimmed or deleted before it was handled"
         );
         let mut remove = command("XACK", session);
         remove.arg(&row.id);
@@ -150,10 +151,11 @@ async fn ack_deleted(
     Ok(())
 }
 
-/// Counts the delivery of a claimed record, which the handler is about to get. The count is set, not raised: while nobody knows
-/// whether it was, it is set again, because a record that came back uncounted by us and counted by Redis would in the end be dead
-/// without a handler. What only keeps us from it for a while is waited for as long as the shard is ours: to go on with the next record
-/// would break the shard's order.
+/// Records a delivery in Redis just before the handler starts.
+///
+/// The count is set rather than incremented, so a retry after a lost reply cannot inflate it.
+/// Transient errors are retried for as long as we own the shard, because skipping to the next
+/// message would break shard order.
 pub(super) async fn count_delivery(session: &ShardSession, delivery: &Delivery) -> Result<(), CommandError> {
     let mut backoff = BACKOFF.0;
     loop {
@@ -163,7 +165,7 @@ pub(super) async fn count_delivery(session: &ShardSession, delivery: &Delivery) 
         };
         if backoff == BACKOFF.0 {
             let (stream, id, error) = (&session.key, &delivery.id, failure.clone().into_error());
-            tracing::debug!(stream, id, %error, "a delivery cannot be counted yet");
+            tracing::debug!(stream, id, %error, "failed to count delivery; retrying");
         }
         tokio::select! {
             biased;
@@ -174,7 +176,6 @@ pub(super) async fn count_delivery(session: &ShardSession, delivery: &Delivery) 
     }
 }
 
-/// Whether a failure is of the kind that passes by itself: the network, a server that starts, a failover.
 fn is_transient(failure: &CommandError) -> bool {
     match failure {
         CommandError::NotSent(_) | CommandError::Unknown(_) => true,
@@ -195,16 +196,16 @@ fn is_transient(failure: &CommandError) -> bool {
     }
 }
 
-/// How often a handler has got a record, by the count that Redis has.
+/// Converts the delivery count in Redis to the number of deliveries to a handler.
 ///
-/// `XREADGROUP` sets the count to 1 though no handler has got the record yet, nor ever will from whom the answer does not reach. Where
-/// records die of their count, that 1 stands for nothing, and each delivery to a handler is counted on top of it: a record that was only
-/// read is never nearer to its death, whatever was lost. Elsewhere nothing is counted by us, and the 1 stands for the first delivery.
+/// `XREADGROUP` sets the count to 1 even if the message never reaches a handler. With a delivery
+/// limit, handler deliveries are counted on top of that 1, so reading alone cannot dead-letter a
+/// message. Without a limit, the 1 is taken as the first delivery, which saves a round trip.
 fn handler_deliveries(session: &ShardSession, stored: u64) -> u64 {
     stored.saturating_sub(count_offset(session))
 }
 
-/// The count that Redis is to have for so many deliveries to a handler.
+/// The inverse of [`handler_deliveries`].
 fn stored_count(session: &ShardSession, deliveries: u64) -> u64 {
     deliveries.saturating_add(count_offset(session))
 }
@@ -213,33 +214,31 @@ fn count_offset(session: &ShardSession) -> u64 {
     u64::from(counts_deliveries(session))
 }
 
-/// Whether each delivery to a handler is counted, because records die of their count.
+/// Returns whether deliveries are counted exactly, which a delivery limit requires.
 pub(super) fn counts_deliveries(session: &ShardSession) -> bool {
     session.member.core.options.max_deliveries.is_some()
 }
 
-/// Takes back that a handler got a record that it would not touch.
+/// Reverts the delivery count of a message that the handler declined.
 pub(super) async fn undo_delivery(session: &ShardSession, id: &str, count: u64) {
-    // Without it the record has one delivery too many.
     if let Err(failure) = set_count(session, stored_count(session, count.saturating_sub(1)), &[id]).await {
-        tracing::debug!(stream = session.key, record = id, error = %failure.into_error(), "a delivery count stays one too high");
+        tracing::debug!(stream = session.key, record = id, error = %failure.into_error(), "failed to revert delivery count");
     }
 }
 
-/// Leaves records that no handler has seen to the next owner as if they had not been delivered this time.
+/// Leaves prefetched messages for the next owner without counting them as delivered.
 pub(super) async fn release(session: &ShardSession, unhandled: &[Delivery]) {
     let read = unhandled.iter().filter(|delivery| !delivery.is_uncounted);
     reset_counts(session, &read.map(|delivery| delivery.id.as_str()).collect::<Vec<_>>()).await;
 }
 
-/// Takes back that records were delivered which no handler has seen.
+/// Resets the delivery count of newly read messages that did not reach a handler.
 pub(super) async fn reset_counts(session: &ShardSession, read: &[&str]) {
     if read.is_empty() || counts_deliveries(session) {
         return;
     }
-    // Without it the next owner sees one delivery too many.
     if let Err(failure) = set_count(session, 0, read).await {
-        tracing::debug!(stream = session.key, error = %failure.into_error(), "a delivery count stays one too high");
+        tracing::debug!(stream = session.key, error = %failure.into_error(), "failed to reset delivery counts");
     }
 }
 
@@ -253,7 +252,7 @@ async fn set_count(session: &ShardSession, count: u64, ids: &[&str]) -> Result<(
     send(session, &claim).await.map(|_| ())
 }
 
-/// Removes names of consumers that have not been used for so long and under which nothing is pending.
+/// Deletes other consumer names that are idle and have no pending messages.
 pub(super) async fn remove_idle_consumers(
     session: &ShardSession,
     min_idle: Duration,
@@ -276,28 +275,28 @@ pub(super) async fn remove_idle_consumers(
             .arg(&name.name);
         if send(session, &remove).await? == Value::Int(1) {
             removed += 1;
-            tracing::debug!(stream = session.key, name = name.name, "an unused consumer name is removed");
+            tracing::debug!(stream = session.key, name = name.name, "removed idle consumer name");
         }
     }
     Ok(removed)
 }
 
-/// A command about the run's shard and consumer group.
+/// Starts a command of the form `NAME key group`.
 pub(super) fn command(name: &str, session: &ShardSession) -> Cmd {
     let mut command = ::redis::cmd(name);
     command.arg(&session.key).arg(session.member.core.group.consumer_group());
     command
 }
 
-/// Why something was not done, for people: a command that may not leave any more is no fault of Redis'.
+/// Describes a failure, without blaming Redis for a command that an expired lease blocked.
 pub(super) fn describe_failure(session: &ShardSession, failure: CommandError) -> String {
     match failure {
-        CommandError::NotSent(_) if !session.holds_lease() => "the lease is over".to_owned(),
+        CommandError::NotSent(_) if !session.holds_lease() => "lease expired".to_owned(),
         failure => failure.into_error().to_string(),
     }
 }
 
-/// Sends a command if the lease still runs when it leaves.
+/// Sends a command only if the lease is still valid at the time of sending.
 pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<Value, CommandError> {
     session.member.core.redis.command_gated(&session.key, command, &|| session.lease_left()).await
 }

@@ -1,23 +1,23 @@
-//! Reading what Redis answers to commands about streams.
+//! Parsers for replies to Redis stream commands.
 
 use ::redis::Value;
 use rsc_redis::{RedisClientError, text, unexpected};
 
 use super::message::Fields;
 
-/// One record as it is stored.
+/// A stream entry.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) id: String,
     pub(super) fields: Fields,
 }
 
-/// A record's id as two numbers: ids are compared as these, not as texts.
+/// A stream entry ID, ordered numerically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct MessageId(u64, u64);
 
 impl MessageId {
-    /// What is no id stands before all records.
+    /// Parses an ID. Invalid parts are read as 0.
     pub(super) fn parse(id: &str) -> Self {
         let (millis, number) = id.split_once('-').unwrap_or((id, "0"));
         MessageId(millis.parse().unwrap_or_default(), number.parse().unwrap_or_default())
@@ -34,9 +34,9 @@ impl std::fmt::Display for MessageId {
 #[derive(Clone, Debug)]
 pub(super) struct PendingEntry {
     pub(super) id: String,
-    /// Empty: nobody's, after `XNACK`.
+    /// Empty after `XNACK`.
     pub(super) consumer: String,
-    /// Milliseconds since it was delivered; negative after `XNACK`.
+    /// Milliseconds since the last delivery; negative after `XNACK`.
     pub(super) idle: i64,
     pub(super) count: u64,
 }
@@ -50,7 +50,7 @@ pub(super) struct ConsumerInfo {
     pub(super) idle: u64,
 }
 
-/// What `XREADGROUP` answers for one stream; nothing after its time was over.
+/// Parses an `XREADGROUP` reply for one stream. A timed-out read yields no entries.
 pub(super) fn parse_read(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
     if reply == Value::Nil {
         return Ok(Vec::new());
@@ -58,11 +58,11 @@ pub(super) fn parse_read(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
     let streams = sequence(reply)?;
     let Some(stream) = streams.into_iter().next() else { return Ok(Vec::new()) };
     let entries =
-        sequence(stream)?.into_iter().nth(1).ok_or_else(|| unexpected("a stream without records"))?;
+        sequence(stream)?.into_iter().nth(1).ok_or_else(|| unexpected("expected a stream with entries"))?;
     parse_entries(entries)
 }
 
-/// What `XCLAIM` and `XRANGE` answer. Records that are pending and deleted are left out.
+/// Parses an `XCLAIM` or `XRANGE` reply, skipping deleted entries.
 pub(super) fn parse_entries(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
     let entries = sequence(reply)?.into_iter().filter(|entry| *entry != Value::Nil);
     let entries = entries.map(entry).collect::<Result<Vec<_>, _>>()?;
@@ -71,7 +71,7 @@ pub(super) fn parse_entries(reply: Value) -> Result<Vec<Entry>, RedisClientError
 
 fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
     let [id, fields]: [Value; 2] =
-        sequence(value)?.try_into().map_err(|_| unexpected("a record that is no pair of id and fields"))?;
+        sequence(value)?.try_into().map_err(|_| unexpected("expected an entry ID and fields"))?;
     if fields == Value::Nil {
         return Ok(None);
     }
@@ -83,11 +83,11 @@ fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
     Ok(Some(Entry { id: text(id)?, fields: fields.into() }))
 }
 
-/// What `XPENDING` answers with a range.
+/// Parses the extended form of an `XPENDING` reply.
 pub(super) fn parse_pending(reply: Value) -> Result<Vec<PendingEntry>, RedisClientError> {
     let row = |row: Value| {
         let [id, consumer, idle, count]: [Value; 4] =
-            sequence(row)?.try_into().map_err(|_| unexpected("a pending record that has not four parts"))?;
+            sequence(row)?.try_into().map_err(|_| unexpected("expected four elements in an XPENDING row"))?;
         Ok(PendingEntry {
             id: text(id)?,
             consumer: text(consumer)?,
@@ -98,7 +98,7 @@ pub(super) fn parse_pending(reply: Value) -> Result<Vec<PendingEntry>, RedisClie
     sequence(reply)?.into_iter().map(row).collect()
 }
 
-/// What `XINFO CONSUMERS` answers.
+/// Parses an `XINFO CONSUMERS` reply.
 pub(super) fn parse_consumers(reply: Value) -> Result<Vec<ConsumerInfo>, RedisClientError> {
     sequence(reply)?
         .into_iter()
@@ -117,7 +117,7 @@ pub(super) fn parse_consumers(reply: Value) -> Result<Vec<ConsumerInfo>, RedisCl
         .collect()
 }
 
-/// A list of names and values.
+/// Parses an array of alternating names and values.
 pub(super) fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientError> {
     let mut values = sequence(value)?.into_iter();
     let mut pairs = Vec::with_capacity(values.len() / 2);
@@ -128,13 +128,13 @@ pub(super) fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientErr
 }
 
 pub(super) fn sequence(value: Value) -> Result<Vec<Value>, RedisClientError> {
-    value.into_sequence().map_err(|_| unexpected("no list where one belongs"))
+    value.into_sequence().map_err(|_| unexpected("expected an array"))
 }
 
 pub(super) fn integer(value: &Value) -> Result<i64, RedisClientError> {
     match value {
         Value::Int(number) => Ok(*number),
-        _ => Err(unexpected("no number where one belongs")),
+        _ => Err(unexpected("expected an integer")),
     }
 }
 
@@ -142,6 +142,6 @@ fn bytes(value: Value) -> Result<Vec<u8>, RedisClientError> {
     match value {
         Value::BulkString(bytes) => Ok(bytes),
         Value::SimpleString(text) => Ok(text.into_bytes()),
-        _ => Err(unexpected("a field that is no text")),
+        _ => Err(unexpected("expected a string")),
     }
 }

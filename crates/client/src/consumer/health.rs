@@ -1,4 +1,4 @@
-//! Whether a consumer does what it should.
+//! Consumer health reports.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,56 +12,56 @@ use super::member::Member;
 use super::run::{Phase, ShardSession};
 use crate::redis::told;
 
-/// How a consumer is.
+/// The health of a consumer's members and shards.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Health {
-    /// Each member.
+    /// One entry per member.
     pub members: Vec<MemberHealth>,
-    /// Each shard that one of them reads or drains.
+    /// One entry per shard being read or drained.
     pub shards: Vec<ShardHealth>,
 }
 
-/// How a member is.
+/// The health of one member.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MemberHealth {
-    /// Its id.
+    /// The member ID.
     pub member_id: String,
-    /// How long it may still read without another answer of the coordinator; zero: it may not.
+    /// Time until the lease expires; zero without a lease.
     pub lease_remaining: Duration,
-    /// Since the last heartbeat that the coordinator recorded was sent; `None`: there was none yet.
+    /// Time since the last successful heartbeat was sent, if any.
     pub since_heartbeat: Option<Duration>,
-    /// Why the last heartbeat was not recorded, or what the coordinator had to say.
+    /// The error from the last heartbeat, or the reason given in its response.
     pub last_error: Option<String>,
-    /// It has left, or was refused for good.
+    /// Whether the member has left or was permanently rejected.
     pub is_terminated: bool,
 }
 
-/// How a shard is.
+/// The health of one shard.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ShardHealth {
-    /// Its stream.
+    /// The shard's stream key.
     pub stream_key: String,
-    /// Who reads it.
+    /// The member that owns the shard.
     pub member_id: String,
-    /// Records that nobody was given yet; `None`: not known. From Redis 7 on exact, before that 1 stands for any number.
+    /// The number of undelivered messages, if known. Before Redis 7, any backlog is reported as 1.
     pub lag: Option<u64>,
-    /// Since the last read that found something, or learnt that there was nothing.
+    /// Time since the last successful read, including empty reads.
     pub since_read: Duration,
-    /// Since a handler was last given a record of it, or ended.
+    /// Time since a handler last started or finished.
     pub since_handled: Duration,
-    /// Records in flight.
+    /// The number of messages read but not yet acknowledged.
     pub in_flight: u64,
-    /// Records wait, and none was read for longer than `stalled_after`.
+    /// Whether the shard has a backlog and has not been read for `stalled_after`.
     pub is_stalled: bool,
-    /// Why the number of waiting records is not known.
+    /// The error from querying `lag`, if any.
     pub last_error: Option<String>,
 }
 
 impl Health {
-    /// Whether every member holds a lease and no shard is stalled.
+    /// Returns whether every member has a lease and every shard is reachable and not stalled.
     #[must_use]
     pub fn is_ok(&self) -> bool {
         self.members.iter().all(|member| !member.lease_remaining.is_zero())
@@ -69,7 +69,7 @@ impl Health {
     }
 }
 
-/// A line for everything that is wrong; `ok` if nothing is.
+/// Prints `ok`, or one line per problem.
 impl fmt::Display for Health {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_ok() {
@@ -77,8 +77,8 @@ impl fmt::Display for Health {
         }
         let mut lines = Vec::new();
         for member in self.members.iter().filter(|member| member.lease_remaining.is_zero()) {
-            let reason = member.last_error.as_deref().unwrap_or("no answer yet");
-            lines.push(format!("{}: holds no lease: {reason}", member.member_id));
+            let reason = member.last_error.as_deref().unwrap_or("no heartbeat response yet");
+            lines.push(format!("{}: no lease: {reason}", member.member_id));
         }
         for shard in &self.shards {
             if let Some(last_error) = &shard.last_error {
@@ -87,7 +87,7 @@ impl fmt::Display for Health {
                 lines.push(format!(
                     "{}: {} waiting, none read for {} s ({})",
                     shard.stream_key,
-                    pluralize(shard.lag.unwrap_or_default(), "record"),
+                    pluralize(shard.lag.unwrap_or_default(), "message"),
                     shard.since_read.as_secs(),
                     shard.member_id
                 ));
@@ -132,7 +132,7 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
     }
 }
 
-/// How many records of a shard nobody was given yet.
+/// Queries the number of undelivered messages in the shard.
 async fn lag(session: &ShardSession) -> Result<Option<u64>, String> {
     let core = &session.member.core;
     let mut groups = ::redis::cmd("XINFO");

@@ -1,4 +1,4 @@
-//! What a handler is given.
+//! The message passed to a handler, and the errors a handler can return.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,40 +9,41 @@ use thiserror::Error;
 
 use super::run::ShardSession;
 
-/// What a handler returns that has done nothing with a record, because its process is about to end, say: the record stays pending and comes
-/// again, and this was no delivery of it.
+/// A handler error that leaves the message pending without counting a delivery.
+///
+/// Return it when the handler did not start on the message, for example during shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("declined: nothing was done with the record, which stays pending")]
+#[error("the handler declined the message")]
 pub struct Declined;
 
-/// Why a record did not have the expected form. A handler that returns it leaves the record pending.
+/// An error decoding a message field.
 #[derive(Debug, Error)]
 pub enum DecodeError {
-    /// There is no such field.
-    #[error("record {id} of {stream_key} has no field {field:?}")]
+    /// The field does not exist.
+    #[error("message {id} in {stream_key} has no field {field:?}")]
     Missing {
-        /// The shard's stream.
+        /// The shard's stream key.
         stream_key: String,
-        /// The record.
+        /// The message ID.
         id: String,
-        /// The field that was asked for.
+        /// The field name.
         field: String,
     },
-    /// The field is there and is something else.
-    #[error("field {field:?} of record {id} of {stream_key} cannot be read: {reason}")]
+    /// The field's value has the wrong format.
+    #[error("failed to decode field {field:?} of message {id} in {stream_key}: {reason}")]
     Malformed {
-        /// The shard's stream.
+        /// The shard's stream key.
         stream_key: String,
-        /// The record.
+        /// The message ID.
         id: String,
-        /// The field that was asked for.
+        /// The field name.
         field: String,
-        /// What is wrong with it.
+        /// The decoder's error.
         reason: String,
     },
 }
 
-/// One record of a shard, and for how long this consumer may work on it.
+/// A stream entry delivered to a handler.
 #[derive(Clone)]
 pub struct Message {
     pub(super) session: Arc<ShardSession>,
@@ -51,56 +52,60 @@ pub struct Message {
     pub(super) delivery_count: u64,
 }
 
-/// Names and values in the order in which they were published.
+/// Field names and values, in the order they were published.
 pub type Fields = Arc<[(Vec<u8>, Vec<u8>)]>;
 
 impl Message {
-    /// The shard's index.
+    /// Returns the shard index.
     #[must_use]
     pub fn shard(&self) -> u32 {
         self.session.index()
     }
 
-    /// The shard's stream, e.g. `orders:3`.
+    /// Returns the shard's stream key, such as `orders:3`.
     #[must_use]
     pub fn stream_key(&self) -> &str {
         &self.session.key
     }
 
-    /// The record's id, `milliseconds-sequence`.
+    /// Returns the entry ID, in the form `milliseconds-sequence`.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Which member of the consumer handles it.
+    /// Returns the ID of the member handling the message.
     #[must_use]
     pub fn member_id(&self) -> &str {
         &self.session.member.id
     }
 
-    /// How often a handler has got the record, this time included; 1 is the first time. Exact where records die of their count
-    /// ([`dead_letters`](super::Builder::dead_letters)); elsewhere Redis counts, also what was read and lost on the way.
+    /// Returns the number of deliveries, including this one.
+    ///
+    /// The count is exact if [`dead_letters`](super::ConsumerBuilder::dead_letters) or a
+    /// dead-letter stream is configured. Otherwise it can include reads that never reached a
+    /// handler.
     #[must_use]
     pub fn delivery_count(&self) -> u64 {
         self.delivery_count
     }
 
-    /// The token of the grant under which this record is read (protocol 4.2). It increases with every grant of the shard:
-    /// write it beside what the handler stores, and let the store refuse a smaller one than it has seen. `None` where the
-    /// coordinator gives none.
+    /// Returns the shard's fencing token, if the coordinator provides one.
+    ///
+    /// The token increases each time the shard is granted (protocol: "Shard handoff"). To block
+    /// writes from a previous owner, store it with your data and reject lower tokens.
     #[must_use]
     pub fn fencing_token(&self) -> Option<u64> {
         self.session.fencing_token()
     }
 
-    /// Every field.
+    /// Returns all fields.
     #[must_use]
     pub fn fields(&self) -> &[(Vec<u8>, Vec<u8>)] {
         &self.fields
     }
 
-    /// The value of a field; the last one if the name occurs more than once.
+    /// Returns a field's value. If the name is repeated, the last value wins.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&[u8]> {
         self.fields
@@ -110,38 +115,39 @@ impl Message {
             .map(|(_, value)| value.as_slice())
     }
 
-    /// The value of a field as text.
+    /// Returns a field's value as text.
     ///
     /// # Errors
-    /// When there is no such field, or it is no UTF-8.
+    /// Fails if the field is missing or is not UTF-8.
     pub fn text(&self, name: &str) -> Result<&str, DecodeError> {
         let value = self.required(name)?;
         std::str::from_utf8(value).map_err(|error| self.malformed(name, &error.to_string()))
     }
 
-    /// The value of a field read as JSON.
+    /// Deserializes a field's value from JSON.
     ///
     /// # Errors
-    /// When there is no such field, or it does not hold a `T`.
+    /// Fails if the field is missing or is not a valid `T`.
     pub fn json<T: DeserializeOwned>(&self, name: &str) -> Result<T, DecodeError> {
         let value = self.required(name)?;
         serde_json::from_slice(value).map_err(|error| self.malformed(name, &error.to_string()))
     }
 
-    /// Whether this consumer may still work on the record: the lease runs, and the shard was neither taken away nor given back.
+    /// Returns whether this consumer still owns the shard and may process the message.
     #[must_use]
     pub fn is_current(&self) -> bool {
         self.session.is_current()
     }
 
-    /// How long the lease runs at least; it is renewed all the time, so that this is no limit for a handler.
+    /// Returns the time left on the lease. Heartbeats renew it, so this is not a handler deadline.
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
         self.session.lease_left()
     }
 
-    /// Ends when this consumer may no longer work on the record. The handler itself is dropped then; this is for tasks that it
-    /// has started.
+    /// Waits until this consumer may no longer process the message.
+    ///
+    /// The handler is cancelled automatically. Use this to stop tasks that it spawned.
     pub async fn lost(&self) {
         self.session.invalidated().await;
     }
@@ -164,7 +170,7 @@ impl Message {
     }
 }
 
-/// Without the values, which are nobody's business in a log.
+/// Omits field values, which may be sensitive.
 impl fmt::Debug for Message {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter

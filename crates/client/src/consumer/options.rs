@@ -1,4 +1,4 @@
-//! What a consumer is told to do, and how.
+//! Consumer options.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -11,29 +11,29 @@ use super::Consumer;
 use super::message::Message;
 use crate::clock::MAX_DURATION;
 
-/// Any error of a handler.
+/// A type-erased handler error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// How records are acknowledged (protocol 11).
+/// The command used to acknowledge messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AckMode {
-    /// `XACKDEL` where the server has it (Redis 8.2), else `XACK`.
+    /// `XACKDEL` if the server supports it (Redis 8.2), otherwise `XACK`.
     #[default]
     Auto,
-    /// `XACK`: the record stays in the stream.
+    /// `XACK`: the message stays in the stream.
     Xack,
-    /// `XACKDEL … ACKED`: the record is deleted once every consumer group of the stream has acknowledged it. Does not start on
-    /// a server without it.
+    /// `XACKDEL ... ACKED`: the message is deleted once every group has acknowledged it. Requires
+    /// Redis 8.2.
     XackDel,
 }
 
-/// What becomes of a record that its handler failed on.
+/// The action taken when a handler fails. The message is redelivered in both modes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FailureMode {
-    /// It stays pending under this consumer's name, and comes again.
+    /// Leaves the message pending under this consumer's name.
     #[default]
     LeavePending,
-    /// `XNACK … FAIL` (Redis 8.8): it is released in the group, and comes again. Does not start on a server without it.
+    /// Releases the message to the group with `XNACK ... FAIL`. Requires Redis 8.8.
     Xnack,
 }
 
@@ -112,7 +112,7 @@ where
     })
 }
 
-/// How a consumer works; each has a setter of the same name in [`Builder`](super::Builder).
+/// Each field is documented on its [`ConsumerBuilder`](super::ConsumerBuilder) method.
 #[derive(Clone, Debug)]
 pub(super) struct Options {
     pub(super) member_id: String,
@@ -135,7 +135,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Cuts durations that mean "never".
+    /// Caps values such as `Duration::MAX` to keep deadline arithmetic from overflowing.
     pub(super) fn clamp_durations(&mut self) {
         for duration in [
             &mut self.block,

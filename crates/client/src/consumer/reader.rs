@@ -1,4 +1,4 @@
-//! The life of one shard at one member: told to the application, taken over, read, drained, given back or lost.
+//! Reads one shard: claims pending messages, reads new ones, and drains on revocation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,21 +14,21 @@ use super::member::Command;
 use super::run::{Delivery, Phase, ShardSession};
 use super::signals;
 
-/// A read ends on the server so long before the lease does: what is delivered later might be after the next owner has looked
-/// for what was left.
+/// A blocking read must end this long before the lease does. A later delivery could be missed by
+/// the next owner's initial scan of pending messages.
 const LEASE_MARGIN: Duration = Duration::from_millis(250);
-/// How long a read may be on its way, at most; it is not sent when that would make it end too late.
+/// The maximum share of the lease reserved for sending a read rather than blocking on it.
 const MAX_SEND_DELAY: Duration = Duration::from_secs(1);
-/// Between two tries, at first and at most.
+/// Initial and maximum retry delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 /// For so long after an answer was lost a read waits for records no longer than that: what the read that was given up takes, should it
 /// be carried out after all, is found when a later one ends.
 const IN_DOUBT: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(1));
-/// Between the end of one look at what failed before and the next, at least (and no longer than the time such records rest).
+/// The delay between redelivery scans, unless `redeliver_after` is shorter.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long, once its member has ended, a lost shard's `assigned` may take before `lost` is called all the same.
 const CALLBACK_GRACE: Duration = Duration::from_secs(2);
-/// How often a blocked read is asked to end.
+/// The interval for repeating `CLIENT UNBLOCK` and other short retries.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// As [`live`]. Should it ever panic, the member ends as if the process had died: nobody would read the shard any more.
@@ -45,7 +45,7 @@ pub(super) async fn live_watched(session: Arc<ShardSession>, previous: Option<Ar
 /// How often it is looked whether the handler of a lost shard has let go, before `lost` is called all the same.
 const MAX_HANDLER_POLLS: u32 = 5;
 
-/// Anything from half of a pause to one and a half times: readers who lost Redis together must not come back together.
+/// Scales a delay by 0.5 to 1.5, so that readers do not all reconnect at once.
 fn jitter(backoff: Duration) -> Duration {
     backoff.mul_f64(rand::rng().random_range(0.5..1.5))
 }
@@ -123,20 +123,21 @@ pub(super) enum Outcome {
 
 struct Reader<'a> {
     session: &'a Arc<ShardSession>,
-    /// What is to be claimed.
+    /// The scan in progress, if any.
     scan: Option<PendingScan>,
     backoff: Duration,
-    /// Records asked for at once, at most: fewer after an answer did not come in time, because it may have been too long.
+    /// The current read size. Halved after a lost reply, which may have been too large to arrive
+    /// within the timeout.
     batch_size: usize,
-    /// What kind of failure was told last.
+    /// Used to log repeated failures only once.
     last_error_kind: Option<String>,
-    /// When to look for what failed before, by the core's clock.
+    /// The time of the next redelivery scan.
     redeliver_at: Duration,
-    /// Until then a read that was given up may well be carried out.
+    /// Until this time, Redis is still likely to execute a read that timed out.
     in_doubt_until: Duration,
-    /// Everything that is pending up to this id is known: it was read here, or seen by a look over everything.
+    /// All pending messages up to this ID were read by us or seen in a full scan.
     known_up_to: MessageId,
-    /// When to look for unused names.
+    /// The time of the next removal of idle consumer names.
     cleanup_at: Duration,
 }
 
@@ -157,7 +158,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads and drains, as the phase says, until the shard is given back or lost.
+    /// Reads and drains until the shard is released or lost.
     async fn run_to_end(&mut self) -> Outcome {
         loop {
             match self.session.phase() {
@@ -177,7 +178,6 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads while the phase says so.
     async fn read(&mut self) {
         self.session.set_reads_ended(false);
         while self.session.phase() == Phase::Reading {
@@ -216,7 +216,7 @@ impl<'a> Reader<'a> {
             }
             self.scan = claimed.next;
             if self.scan.is_none() {
-                // The pause is between the end of one look and the beginning of the next, however long it took.
+                // Measure from the end of the scan, so that slow scans do not run back to back.
                 let now = self.session.member.core.clock.now();
                 self.redeliver_at =
                     self.redeliver_at.max(now.saturating_add(options.redeliver_after.min(MIN_SCAN_INTERVAL)));
@@ -232,31 +232,31 @@ impl<'a> Reader<'a> {
                 claims::remove_idle_consumers(self.session, options.remove_idle_consumers_after).await
             {
                 let error = failure.into_error();
-                tracing::debug!(stream = self.session.key, %error, "unused consumer names are not removed");
+                tracing::debug!(stream = self.session.key, %error, "failed to remove idle consumer names");
             }
         }
-        // What failed before must not keep new records away: half of the room at least is for them.
+        // Reserve half the capacity so that redeliveries cannot starve new messages.
         self.read_new(self.session.free_capacity(options.batch).min(self.batch_size).max(capacity / 2).max(1))
             .await
     }
 
-    /// `XREADGROUP >`, for as long as it may block, and in the same breath a look whether another read has taken records before these:
-    /// a former owner's that was on its way when its lease ended, or one of ours whose answer was lost, may be carried out at any time,
-    /// and nothing in Redis can refuse it. Then everything that is pending is taken over in the order of the ids before anything
-    /// is handled.
+    /// Reads new messages and, in the same pipeline, checks for late reads.
+    ///
+    /// Redis cannot fence `XREADGROUP`, so a delayed read from a previous owner, or one of ours
+    /// that timed out, can take messages at any time. If `XPENDING` shows an unknown message older
+    /// than those just read, a full scan claims everything in ID order before any of it is handled.
     async fn read_new(&mut self, capacity: usize) -> Result<(), CommandError> {
         let core = &self.session.member.core;
         let now = core.clock.now();
         let until_redelivery = self.redeliver_at.saturating_sub(now);
-        // As late as possible: what came before has taken its time.
+        // Check the lease again, because the preceding commands took time.
         let lease_budget = self.session.lease_left().saturating_sub(LEASE_MARGIN);
         if lease_budget.is_zero() {
             return Ok(());
         }
-        // 0 would block for ever.
+        // `BLOCK 0` would block forever, so zero here omits `BLOCK`.
         let block = match &self.scan {
             Some(_) => Duration::ZERO,
-            // Some of it is for the way there.
             None => core
                 .options
                 .block
@@ -278,7 +278,7 @@ impl<'a> Reader<'a> {
         let commands = [command, query];
         let reading = core.redis.blocking(&self.session.key, &commands, block, &send_within);
         let [reply, pending] = match self.unblock_on_phase_change(reading).await {
-            // The shard went to another node while the read waited for records, and the next read goes there.
+            // The slot moved while the read was blocked. The next read goes to the new node.
             [Err(CommandError::Rejected(server_error)), _] if server_error.code == "MOVED" => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 return Ok(());
@@ -290,7 +290,7 @@ impl<'a> Reader<'a> {
         let lowest = match lowest {
             Ok(rows) => rows.into_iter().next(),
             Err(failure) => {
-                // What was read is pending, and claimed in its turn.
+                // The messages just read are pending, so the scan will claim them in order.
                 self.scan = Some(PendingScan::full());
                 return Err(failure);
             }
@@ -302,7 +302,7 @@ impl<'a> Reader<'a> {
             tracing::debug!(
                 member = self.session.member.id,
                 stream = self.session.key,
-                "a read that came late has taken records: they are taken over before newer ones"
+                "late read detected; claiming its messages first"
             );
             signals::late_read(&self.session.member.core.group);
             self.scan = Some(PendingScan::full());
@@ -326,14 +326,14 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// So many records came in time.
+    /// Doubles the read size, up to the configured limit, after a full batch.
     fn grow_batch(&mut self, messages: usize) {
         if messages >= self.batch_size {
             self.batch_size = self.batch_size.saturating_mul(2).min(self.session.member.core.options.batch);
         }
     }
 
-    /// A read to its end; it is asked to end soon when the phase changes.
+    /// Awaits a blocking read, interrupting it with `CLIENT UNBLOCK` if the phase changes.
     async fn unblock_on_phase_change<T>(&self, reading: impl Future<Output = T>) -> T {
         tokio::pin!(reading);
         tokio::select! {
@@ -341,10 +341,10 @@ impl<'a> Reader<'a> {
             () = self.session.left_phase(Phase::Reading) => {}
         }
         loop {
-            // It may not be there yet when it is asked to end.
+            // Repeat, because the read may not have reached Redis yet.
             if let Err(failure) = self.session.member.core.redis.unblock(&self.session.key).await {
                 let error = failure.into_error();
-                tracing::debug!(stream = self.session.key, %error, "a read is not ended early");
+                tracing::debug!(stream = self.session.key, %error, "failed to unblock read");
                 return reading.await;
             }
             tokio::select! {
@@ -354,7 +354,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Waits for something to do.
+    /// Waits up to `max` for queue capacity or a phase change.
     async fn idle(&self, max: Duration) {
         tokio::select! {
             () = self.session.wake_reader.notified() => {}
@@ -363,7 +363,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// After a failure: not at once again, and what may have been delivered without our hearing of it is looked for.
+    /// Backs off after a failure. If the command may have run, schedules a full scan.
     async fn recover(&mut self, failure: CommandError) {
         if matches!(failure, CommandError::Unknown(_)) {
             let now = self.session.member.core.clock.now();
@@ -376,24 +376,24 @@ impl<'a> Reader<'a> {
         }
         signals::read_failed(&self.session.member.core.group);
         let kind = match &failure {
-            // Whoever waited when the stream or its group went is told in other words than who comes later.
+            // When the stream or group is deleted, a blocked read gets `UNBLOCKED` and later reads
+            // get `NOGROUP`.
             CommandError::Rejected(server_error) if server_error.code == "UNBLOCKED" => "NOGROUP".to_owned(),
             CommandError::Rejected(server_error) => server_error.code.clone(),
             CommandError::NotSent(_) | CommandError::Unknown(_) => "unavailable".to_owned(),
         };
         let error = claims::describe_failure(self.session, failure);
         let stream = &self.session.key;
-        // The same again is no news; something else is.
         if self.last_error_kind.as_ref() == Some(&kind) {
-            tracing::debug!(stream, %error, "a shard cannot be read");
+            tracing::debug!(stream, %error, "shard read failed again");
         } else if kind == "NOGROUP" {
             tracing::warn!(
                 stream,
                 %error,
-                "the shard's stream or its consumer group is not there: rsc doctor says what to do; waits"
+                "shard stream or consumer group is missing; run `rsc doctor`"
             );
         } else {
-            tracing::warn!(stream, %error, "a shard cannot be read; it is tried again");
+            tracing::warn!(stream, %error, "shard read failed; retrying");
         }
         self.last_error_kind = Some(kind);
         let backoff = jitter(self.backoff);
@@ -404,11 +404,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Finishes what the handler has, gives the rest back; `None`: the shard came back, or was lost.
+    /// Releases prefetched messages and waits for the running handler and its acknowledgement.
+    ///
+    /// Returns `None` if the shard is granted again or lost in the meantime.
     async fn drain(&mut self) -> Option<Outcome> {
         let unhandled = self.session.clear_queue();
         if !unhandled.is_empty() {
-            // If the shard comes back, they are claimed again.
+            // Claim them again if the shard is granted back.
             self.scan = Some(PendingScan::full());
             claims::release(self.session, &unhandled).await;
         }
@@ -424,10 +426,7 @@ impl<'a> Reader<'a> {
             }
             let left = until.saturating_sub(core.clock.now());
             if left.is_zero() && !is_cancelled {
-                tracing::warn!(
-                    stream = self.session.key,
-                    "a handler has not ended within the drain timeout; it is given up and its record stays pending"
-                );
+                tracing::warn!(stream = self.session.key, "drain timed out; cancelling handler");
                 is_cancelled = true;
                 self.session.cancel();
             }
@@ -446,7 +445,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_who_failed_together_come_back_at_different_times() {
+    fn jitter_spreads_retries() {
         let pauses: Vec<Duration> = (0..200).map(|_| jitter(BACKOFF.1)).collect();
         assert!(
             pauses.iter().all(|backoff| (BACKOFF.1 / 2..BACKOFF.1 * 3 / 2).contains(backoff)),

@@ -1,5 +1,4 @@
-//! One shard in the hands of one member, from its start to its end: what the reader, the worker, the acknowledging task and
-//! the control loop share about it.
+//! The state of one shard, shared by its reader, its ack task and the member's worker.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,68 +25,63 @@ pub(super) enum Phase {
     Lost,
 }
 
-/// A record that waits for the handler.
+/// A message queued for the handler.
 #[derive(Clone, Debug)]
 pub(super) struct Delivery {
     pub(super) id: String,
     pub(super) fields: Fields,
-    /// This time included.
+    /// The number of deliveries, including this one.
     pub(super) count: u64,
-    /// Redis does not count this time yet: it is counted when the handler gets the record.
+    /// Whether this delivery must still be recorded in Redis before the handler starts.
     pub(super) is_uncounted: bool,
 }
 
-/// What becomes of a record that the handler has had.
+/// The next step for a handled message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Disposition {
-    /// It is acknowledged.
     Ack,
-    /// It stays pending and comes again.
+    /// Leave it pending for redelivery.
     Retry,
 }
 
 #[derive(Debug, Default)]
 struct State {
     queue: VecDeque<Delivery>,
-    /// What the handler has now.
+    /// The ID of the message in the handler.
     handling: Option<String>,
-    /// Handled, not handed to the acknowledging task yet.
+    /// Messages waiting for the ack task.
     handled: Vec<(String, Disposition)>,
-    /// Being acknowledged.
     acknowledging: Vec<String>,
     last_delivered: Option<String>,
     last_acknowledged: Option<String>,
     fencing_token: Option<u64>,
-    /// When something was read last, or that there was nothing to read was learnt; by the clock of the leases.
+    /// The time of the last successful read, including empty reads.
     read_at: Duration,
     handled_at: Duration,
-    /// The reader sends nothing (any more).
+    /// Whether the reader has no read in progress.
     reads_ended: bool,
-    /// The ids of all that is queued, handled or being acknowledged.
+    /// IDs of all messages that are queued, in the handler or being acknowledged.
     in_flight: HashSet<String>,
-    /// Records that failed, and when they may come again.
+    /// The earliest redelivery time of each failed message.
     retry_at: HashMap<String, Duration>,
-    /// When the drain began.
     draining_since: Duration,
-    /// The callback that runs.
     active_callback: Option<RebalanceEvent>,
 }
 
-/// More failed records than these are not remembered; they come again when Redis says that they have been pending long enough.
+/// Beyond this many failed messages, redelivery relies only on the idle time reported by Redis.
 const MAX_TRACKED_FAILURES: usize = 10_000;
 
-/// One shard in the hands of one member.
+/// One member's ownership of one shard, from the grant until it is released or lost.
 pub(crate) struct ShardSession {
     pub(super) member: Arc<Member>,
     pub(super) key: String,
     index: u32,
-    /// Tells the runs of one shard apart.
+    /// Distinguishes successive sessions of the same shard.
     pub(super) number: u64,
     phase: watch::Sender<Phase>,
     state: Mutex<State>,
-    /// Something for the reader: room, an ack that is done, a change of phase.
+    /// Signals free queue capacity, a completed acknowledgement or a phase change.
     pub(super) wake_reader: Notify,
-    /// Something for the acknowledging task.
     pub(super) wake_acks: Notify,
     is_finished: watch::Sender<bool>,
     /// The handler is to be given up.
@@ -126,7 +120,7 @@ impl ShardSession {
         self.state().fencing_token
     }
 
-    /// The shard comes back under a new grant while it is being drained; `false` if it is too late for that.
+    /// Resumes reading under a new grant. Returns `false` if the session is no longer draining.
     pub(super) fn resume(&self, shard: AssignedShard) -> bool {
         let resumed = self.transition(&[Phase::Draining], Phase::Reading);
         if resumed {
@@ -139,13 +133,11 @@ impl ShardSession {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    // Phases.
-
     pub(super) fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
-    /// Goes to `next` if the run is in one of `from`; `false` if it is elsewhere by now.
+    /// Moves to `next` if the current phase is in `from`, and returns whether it did.
     pub(super) fn transition(&self, from: &[Phase], next: Phase) -> bool {
         let changed = self.phase.send_if_modified(|phase| {
             let allowed = from.contains(phase);
@@ -196,13 +188,12 @@ impl ShardSession {
         }
     }
 
-    /// A callback runs until what comes back is dropped.
+    /// Marks a callback as running until the guard is dropped.
     pub(super) fn enter_callback(self: &Arc<Self>, event: RebalanceEvent) -> CallbackGuard {
         self.state().active_callback = Some(event);
         CallbackGuard(Arc::clone(self))
     }
 
-    /// The callback that runs.
     pub(super) fn active_callback(&self) -> Option<RebalanceEvent> {
         self.state().active_callback
     }
@@ -253,16 +244,14 @@ impl ShardSession {
         self.state().reads_ended = ended;
     }
 
-    // The queue.
-
-    /// How many records may be read now: none before half of the queue is handled.
+    /// Returns how many messages to read. Zero until half the buffer is free, to keep reads large.
     pub(super) fn free_capacity(&self, batch: usize) -> usize {
         let state = self.state();
         let buffered = state.queue.len() + state.handled.len() + state.acknowledging.len();
         if buffered > batch / 2 { 0 } else { batch - buffered }
     }
 
-    /// Queues what was read; what is in flight already is not queued twice. The number that was.
+    /// Queues messages that are not already in flight, and returns how many were queued.
     pub(super) fn push(&self, deliveries: Vec<Delivery>) -> usize {
         let mut state = self.state();
         state.read_at = self.member.core.clock.now();
@@ -281,24 +270,24 @@ impl ShardSession {
         pushed
     }
 
-    /// There was nothing to read.
     pub(super) fn record_empty_read(&self) {
         self.state().read_at = self.member.core.clock.now();
     }
 
-    /// Whether a record is queued, handled or being acknowledged.
     pub(super) fn is_in_flight(&self, id: &str) -> bool {
         self.state().in_flight.contains(id)
     }
 
-    /// Whether a record failed so recently that it does not come again yet.
+    /// Returns whether a failed message is still waiting for `redeliver_after`.
     pub(super) fn is_backing_off(&self, id: &str) -> bool {
         let now = self.member.core.clock.now();
         self.state().retry_at.get(id).is_some_and(|until| now < *until)
     }
 
-    /// The next record for the handler, while records are read and the lease runs: after a standstill of the process the worker
-    /// may be here before the control loop knows that the lease is over.
+    /// Takes the next message for the handler.
+    ///
+    /// Checks the lease as well as the phase: after a process pause, the worker may run before the
+    /// heartbeat loop notices that the lease has expired.
     pub(super) fn take(&self) -> Option<Delivery> {
         if self.phase() != Phase::Reading || self.lease_left().is_zero() {
             return None;
@@ -313,7 +302,7 @@ impl ShardSession {
         Some(delivery)
     }
 
-    /// What is queued and will not be handled.
+    /// Removes and returns the queued messages.
     pub(super) fn clear_queue(&self) -> Vec<Delivery> {
         let mut state = self.state();
         let unhandled: Vec<Delivery> = state.queue.drain(..).collect();
@@ -323,7 +312,7 @@ impl ShardSession {
         unhandled
     }
 
-    /// The handler is done with what it had.
+    /// Passes the message in the handler on to the ack task.
     pub(super) fn complete(&self, disposition: Disposition) {
         let mut state = self.state();
         state.handled_at = self.member.core.clock.now();
@@ -337,9 +326,7 @@ impl ShardSession {
         self.wake_acks.notify_one();
     }
 
-    // Acknowledgements.
-
-    /// Takes what was handled: to acknowledge, and to leave.
+    /// Takes up to `max` handled message IDs, as `(succeeded, failed)`.
     pub(super) fn take_handled(&self, max: usize) -> (Vec<String>, Vec<String>) {
         let mut state = self.state();
         let count = state.handled.len().min(max);
@@ -354,7 +341,7 @@ impl ShardSession {
         (succeeded, failed)
     }
 
-    /// What was taken is acknowledged, or given up.
+    /// Completes the batch from [`Self::take_handled`]. `last` is the last ID acknowledged, if any.
     pub(super) fn acknowledged(&self, last: Option<String>) {
         let mut state = self.state();
         for id in std::mem::take(&mut state.acknowledging) {
@@ -367,7 +354,7 @@ impl ShardSession {
         self.wake_reader.notify_one();
     }
 
-    /// Records that were delivered to the application and are not acknowledged, or will be handled yet.
+    /// Returns the number of messages that are queued, in the handler or being acknowledged.
     pub(super) fn in_flight(&self) -> u64 {
         let state = self.state();
         let handled = usize::from(state.handling.is_some()) + state.handled.len() + state.acknowledging.len();
@@ -386,7 +373,7 @@ impl ShardSession {
     }
 }
 
-/// A callback of a run that runs.
+/// Clears the session's active callback when dropped.
 pub(super) struct CallbackGuard(Arc<ShardSession>);
 
 impl Drop for CallbackGuard {
@@ -396,7 +383,7 @@ impl Drop for CallbackGuard {
 }
 
 impl State {
-    /// A record failed just now.
+    /// Delays the redelivery of a message that just failed.
     fn back_off(&mut self, id: &str, backoff: Duration) {
         let now = self.handled_at;
         if self.retry_at.len() >= MAX_TRACKED_FAILURES {
@@ -408,7 +395,7 @@ impl State {
     }
 }
 
-/// How far a run is.
+/// A snapshot of a session's progress.
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
     pub(super) last_delivered: Option<String>,
@@ -418,11 +405,10 @@ pub(super) struct Progress {
     pub(super) is_handling: bool,
 }
 
-/// The runs of one member, in the order in which the worker visits them.
+/// A member's sessions, by shard index.
 #[derive(Default)]
 pub(super) struct Sessions {
     by_shard: BTreeMap<u32, Arc<ShardSession>>,
-    /// The shard after which the worker goes on.
     last_served: u32,
 }
 
@@ -445,7 +431,7 @@ impl Sessions {
         self.by_shard.values().cloned().collect()
     }
 
-    /// The next record of whichever shard comes after the one that was served last: none starves.
+    /// Takes the next message, visiting shards round-robin so that none starves.
     pub(super) fn take(&mut self) -> Option<(Arc<ShardSession>, Delivery)> {
         let after = self.by_shard.range(self.last_served.saturating_add(1)..);
         let before = self.by_shard.range(..=self.last_served);

@@ -1,4 +1,4 @@
-//! The metrics that the module's documentation lists.
+//! Consumer metrics. The `consumer` module documentation lists them.
 
 use std::time::Duration;
 
@@ -8,7 +8,6 @@ use rsc_protocol::GroupKey;
 use super::member::Member;
 use super::run::Phase;
 
-/// How a handler ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum HandlerOutcome {
     Done,
@@ -18,18 +17,17 @@ pub(super) enum HandlerOutcome {
     Cancelled,
 }
 
-/// What every series carries: a process may have consumers of several groups.
+/// Every series has these labels, because one process may consume from several groups.
 fn group_labels(group: &GroupKey) -> [(&'static str, String); 2] {
     [("stream", group.stream_prefix().to_owned()), ("group", group.consumer_group().to_owned())]
 }
 
-/// The same, and one label more.
 fn labels_with(group: &GroupKey, name: &'static str, value: &str) -> [(&'static str, String); 3] {
     let [stream, group] = group_labels(group);
     [stream, group, (name, value.to_owned())]
 }
 
-/// Where one member is.
+/// Updates a member's gauges.
 pub(super) fn member(member: &Member, now: Duration) {
     let labels = labels_with(&member.core.group, "member", &member.id);
     gauge!("rsc_client_lease_remaining_seconds", &labels).set(member.lease_left().as_secs_f64());
@@ -42,7 +40,7 @@ pub(super) fn member(member: &Member, now: Duration) {
         let count = sessions.iter().filter(|session| session.phase() == phase).count();
         let [stream, group, member] = labels.clone();
         let labels = [stream, group, member, ("state", state.to_owned())];
-        #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 shards")]
+        #[expect(clippy::cast_precision_loss, reason = "shard counts are small")]
         gauge!("rsc_client_shards", &labels).set(count as f64);
     }
 }

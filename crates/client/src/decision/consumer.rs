@@ -1,4 +1,10 @@
-//! The consumer's state machine: what each event makes of it.
+//! The state machine of one group member.
+//!
+//! Three rules keep two consumers from reading the same shard:
+//! - `lease`: the lease starts when the heartbeat is *sent*, and only `OK`, `SYNC_METADATA` and
+//!   `REVOKE_PENDING` renew it.
+//! - `requests`: one heartbeat is in flight, and responses to earlier ones are ignored.
+//! - `shards`: a draining shard is read again only after a later `OK` assigns it.
 
 use std::time::Duration;
 
@@ -13,34 +19,33 @@ use super::lease::Lease;
 use super::shards::{Changes, ShardState, Shards};
 use super::waits::LongPoll;
 
-/// Who a consumer is.
+/// The identity that a member sends in its heartbeats.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// The member's id, the same over restarts.
+    /// The member ID, which may be reused across restarts.
     pub member_id: String,
-    /// A name for people.
+    /// A display name.
     pub member_name: Option<String>,
-    /// Random per start of the process.
+    /// A random ID for this incarnation.
     pub instance_id: String,
-    /// The first `sequence`: wall-clock milliseconds at the start.
+    /// The initial `sequence`, normally the wall-clock time in milliseconds.
     pub first_sequence: u64,
 }
 
-/// Timing of a consumer.
+/// Timing settings of a member.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Between heartbeats until an answer says otherwise.
+    /// The interval to use until the coordinator provides one.
     pub heartbeat_interval: Duration,
-    /// How long an answer is waited for; never longer than a third of the lease, or two lost answers would cost it.
+    /// The heartbeat timeout. Capped at a third of the lease, which then survives two timeouts.
     pub request_timeout: Duration,
-    /// About how long to pause after a first failure or `RETRY`; doubles with each further one up to the heartbeat
-    /// interval, and differs from client to client by half of it either way. While a lease runs it is at most a quarter of what is
-    /// left of it, or this.
+    /// The backoff after the first failure or `RETRY`, before ±50% jitter. It doubles up to the
+    /// heartbeat interval, and shrinks to a quarter of the remaining lease as expiry approaches.
     pub retry_backoff: Duration,
-    /// The lease to assume where a coordinator does not tell `assignmentLeaseMs`; at most nine tenths of its member lease
-    /// (ADR 0012).
+    /// The lease to assume if the coordinator omits `assignmentLeaseMs`. Must not exceed 90% of the
+    /// coordinator's member lease (ADR 0012).
     pub assumed_lease: Duration,
-    /// How long the coordinator may hold an answer back until there is news (protocol 4.5); zero: not at all.
+    /// The maximum long-poll duration. Zero disables long polling.
     pub max_wait: Duration,
 }
 
@@ -56,76 +61,74 @@ impl Default for Settings {
     }
 }
 
-/// What happened.
+/// An input to [`ConsumerState`].
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Time has passed; due at [`Consumer::wakes_at`].
+    /// Time has passed. Due at [`ConsumerState::next_wakeup`].
     Tick,
-    /// An answer arrived.
+    /// A heartbeat response arrived.
     Response(Box<HeartbeatResponse>),
-    /// A request certainly gets no answer: connection refused, HTTP error. (A timeout is told by time alone.)
+    /// A heartbeat failed with a connection or HTTP error. Timeouts are detected on `Tick`.
     Failed {
-        /// Its id.
+        /// The ID of the failed request.
         request_id: String,
-        /// When the coordinator wants to be asked again at the earliest (`Retry-After`). Counts up to the heartbeat
-        /// interval, and less towards the end of the lease: a longer pause would cost it.
+        /// The `Retry-After` header. Capped by the heartbeat interval and the remaining lease.
         retry_after: Option<Duration>,
     },
-    /// A draining shard still has this many records in flight; 0: it is drained.
+    /// Reports the progress of a draining shard.
     Drain {
-        /// The shard.
+        /// The shard index.
         shard: u32,
-        /// Records handed to the application and not acknowledged.
+        /// The number of unacknowledged messages. Zero completes the drain.
         in_flight: u64,
     },
-    /// The workers' load changed; goes out with the next heartbeat.
+    /// Updates the capacity reported in the next heartbeat.
     Capacity(CapacityReport),
-    /// The process wants to stop: drain everything, then leave.
+    /// Drains all shards and then leaves the group.
     Leave,
 }
 
-/// What the shell has to do, in this order.
+/// An output of [`ConsumerState`]. The caller must execute actions in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Send this heartbeat.
     Send(Box<HeartbeatRequest>),
-    /// Read this shard from now on; claim what a previous owner left pending.
+    /// Claim this shard's pending messages and start reading it.
     Start(AssignedShard),
-    /// Read no more from this shard, finish what is in flight, tell by [`Event::Drain`].
+    /// Stop reading this shard, finish in-flight work, and report progress with [`Event::Drain`].
     Drain(u32),
-    /// Stop with this shard at once: its reads have ended before a later `Send` of the same list leaves.
-    /// Nothing is acknowledged or claimed for it any more.
+    /// Stop reading, claiming and acknowledging for this shard immediately. Its reads must end
+    /// before any later `Send` is executed.
     Abandon(u32),
-    /// It is over; nothing more will happen.
+    /// The member has terminated. No further actions follow.
     Terminated(Termination),
 }
 
-/// How a consumer ended.
+/// The reason a member terminated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Termination {
-    /// It left as it was asked to.
+    /// The member left on request.
     Left,
-    /// The coordinator refused it for good: tell a person.
+    /// The coordinator permanently rejected the member.
     Rejected {
         /// `INVALID_REQUEST` or `UNSUPPORTED_PROTOCOL`.
         status: Status,
-        /// The coordinator's sentence.
+        /// The reason given by the coordinator.
         reason: String,
     },
 }
 
-/// Where in its life the consumer is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Not a member, or not any more: the next heartbeat joins.
+    /// Not a member. The next heartbeat joins the group.
     Joining,
     Member,
-    /// Drains and says −1 until it is let go.
+    /// Draining all shards and sending epoch -1 until the coordinator confirms.
     Leaving,
     Terminated,
 }
 
-/// The decisions of one consumer process.
+/// The protocol state of one member.
 #[derive(Clone, Debug)]
 pub struct ConsumerState {
     identity: Identity,
@@ -140,19 +143,19 @@ pub struct ConsumerState {
     lease: Lease,
     requests: RequestTracker,
     shards: Shards,
-    /// A join went out since everything was forgotten: a coordinator may know this incarnation.
+    /// Whether a join was sent since the last reset, so that leaving requires a heartbeat.
     may_be_known: bool,
     interval: Duration,
     long_poll: LongPoll,
     jitter: Jitter,
-    /// The lease that was told last; zero before.
+    /// The last `assignmentLeaseMs` received, or zero.
     lease_ttl: Duration,
-    /// Failures and `RETRY`s since the last other answer.
+    /// The number of consecutive failures and `RETRY` responses.
     failures: u32,
 }
 
 impl ConsumerState {
-    /// A consumer that has not said anything yet; the first [`Event::Time`] makes it join.
+    /// Creates a member that joins on the first [`Event::Tick`].
     #[must_use]
     pub fn new(identity: Identity, settings: Settings, capacity: CapacityReport) -> Self {
         ConsumerState {
@@ -176,14 +179,14 @@ impl ConsumerState {
         }
     }
 
-    /// Takes in an event at the instant `now`; never call it with an instant before the last one.
-    #[must_use = "the actions are the decision"]
+    /// Applies an event. `now` must never decrease between calls.
+    #[must_use = "the actions must be executed"]
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.phase == Phase::Terminated {
             return actions;
         }
-        // The lease first: whatever the event is, it comes too late for what the lease no longer covers.
+        // Check expiry first, so that a late response cannot revive an expired lease.
         if self.lease.is_expired(now) {
             self.lose_membership(now, &mut actions);
         }
@@ -192,7 +195,8 @@ impl ConsumerState {
             Event::Response(response) => self.on_response(now, &response, &mut actions),
             Event::Failed { request_id, retry_after } => {
                 if let Some(request) = self.requests.on_response(&request_id) {
-                    // A coordinator that cannot answer says when it can; whatever says nothing may have lost its patience.
+                    // The coordinator's own errors carry `Retry-After`. Without it, a proxy may
+                    // have timed out the long poll.
                     if retry_after.is_none() {
                         self.long_poll.on_no_response(now, &request);
                     }
@@ -212,7 +216,7 @@ impl ConsumerState {
         actions
     }
 
-    /// When [`Event::Time`] is due at the latest; `None` once it is over.
+    /// Returns when the next [`Event::Tick`] is due, or `None` after termination.
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Duration> {
         if self.phase == Phase::Terminated {
@@ -222,24 +226,24 @@ impl ConsumerState {
         Some(self.lease.until().map_or(next, |until| next.min(until)))
     }
 
-    /// Whether the consumer may read at `now`.
+    /// Returns whether the lease is valid at `now`.
     #[must_use]
     pub fn may_read(&self, now: Duration) -> bool {
         self.lease.is_valid(now)
     }
 
-    /// Until when the consumer may read; `None` without a lease.
+    /// Returns the lease's expiry time, if there is a lease.
     #[must_use]
     pub fn lease_until(&self) -> Option<Duration> {
         self.lease.until()
     }
 
-    /// Every shard the consumer has to do with, and what it does with each.
+    /// Returns the state of each shard.
     pub fn shards(&self) -> impl Iterator<Item = (u32, ShardState)> + '_ {
         self.shards.iter()
     }
 
-    /// Whether it has ended.
+    /// Returns whether the member has terminated.
     #[must_use]
     pub fn is_terminated(&self) -> bool {
         self.phase == Phase::Terminated
@@ -275,7 +279,7 @@ impl ConsumerState {
                 self.token.clone_from(&response.metadata_token);
                 self.lose_membership(now, actions);
                 if request.epoch == EPOCH_JOIN {
-                    // A join is refused where there is no group (yet): no hurry.
+                    // The group probably does not exist yet, so do not retry immediately.
                     self.requests.schedule(now + self.interval);
                 }
             }
@@ -288,7 +292,7 @@ impl ConsumerState {
         }
     }
 
-    /// `OK`: the only status that lets a shard be started, or gone back to.
+    /// Applies an `OK` response, the only status that can start or resume a shard.
     fn apply(
         &mut self,
         now: Duration,
@@ -304,7 +308,7 @@ impl ConsumerState {
             push_actions(&changes, actions);
             return;
         }
-        // What a join in flight was given before the wish to leave is given back unread.
+        // Shards granted to a join that was in flight when leaving began are released unread.
         let changes = self.shards.retain_assigned(&[], &request.reported);
         push_actions(&changes, actions);
         if request.epoch != EPOCH_LEAVE {
@@ -314,10 +318,10 @@ impl ConsumerState {
         }
     }
 
-    /// What the three answers have in common that extend the lease.
+    /// Renews the lease, adopts the response's epoch and version, and schedules the next heartbeat.
     fn renew_lease(&mut self, now: Duration, request: &InFlight, response: &HeartbeatResponse) {
-        // A leaver whom the coordinator no longer counts is told no lease, and gets none: it finishes what it
-        // can within the last one.
+        // A leaving member that the coordinator has already removed receives no lease. It must
+        // finish within its current one.
         let advertised_ttl = Duration::from_millis(response.assignment_lease_ms);
         if !advertised_ttl.is_zero() {
             self.lease_ttl = advertised_ttl;
@@ -331,15 +335,15 @@ impl ConsumerState {
             self.epoch = response.member_epoch;
         }
         self.requests.schedule(now.max(request.sent_at + self.interval));
-        // A drain that ended while the request was on its way is told at once.
+        // Immediately report a drain that completed while the request was in flight.
         if self.shards.drained().iter().any(|shard| !request.reported.contains(shard)) {
             self.requests.expedite(now);
         }
     }
 
-    /// Where the coordinator holds answers back, the next heartbeat leaves as soon as one is there, so that there is always
-    /// one that waits (protocol 4.5). Not after an answer that came early and changed nothing: whatever made it come would make
-    /// the next one come, too.
+    /// Sends the next heartbeat immediately, to keep a long poll open (protocol: "Long polling").
+    ///
+    /// An early response without changes waits for the normal interval, to avoid a busy loop.
     fn restart_long_poll(
         &mut self,
         now: Duration,
@@ -356,30 +360,29 @@ impl ConsumerState {
         }
     }
 
-    /// A leaver that holds nothing, and whom no coordinator has confirmed, has nothing to wait for.
+    /// A leaving member without shards or a lease need not wait for an unreachable coordinator.
     fn terminate_if_unconfirmed(&mut self, actions: &mut Vec<Action>) {
         if self.phase == Phase::Leaving && self.shards.is_empty() && self.lease.until().is_none() {
             self.terminate(Termination::Left, actions);
         }
     }
 
-    /// How long an answer is waited for, `waitMs` aside: at most a third of the lease.
+    /// Returns the heartbeat timeout, excluding `waitMs`.
     #[must_use]
     pub fn response_timeout(&self) -> Duration {
         let third = self.lease_ttl / 3;
         if third.is_zero() { self.settings.request_timeout } else { self.settings.request_timeout.min(third) }
     }
 
-    /// No answer that counts: once more in a while.
     fn schedule_retry(&mut self, now: Duration, retry_after: Duration) {
         self.failures = self.failures.saturating_add(1);
         let backoff = self.jitter.backoff(self.settings.retry_backoff, self.failures, self.interval);
-        // Up to half of it more: who was told the same must not come back together.
+        // Add up to 50%, so that clients with the same `Retry-After` do not retry together.
         let requested = retry_after.min(self.interval);
         let requested = requested + self.jitter.spread(requested).saturating_sub(requested / 2) / 2;
         let wanted = backoff.max(requested);
         let backoff = self.lease.until().map_or(wanted, |until| {
-            // Some more tries have to fit into the lease; but they do not come ever faster towards its end.
+            // Fit several retries into the remaining lease, but keep a minimum delay.
             let min = self.settings.retry_backoff.min(self.interval / 4);
             wanted.min(self.jitter.spread((until.saturating_sub(now) / 4).max(min)))
         });
@@ -399,8 +402,7 @@ impl ConsumerState {
         self.requests.expedite(now);
     }
 
-    /// The lease is over, or the coordinator says that the membership is: stop everything, claim nothing,
-    /// come back with epoch 0.
+    /// Abandons all shards after lease expiry or fencing, then rejoins unless leaving.
     fn lose_membership(&mut self, now: Duration, actions: &mut Vec<Action>) {
         self.abandon(actions);
         if self.phase == Phase::Leaving {
@@ -453,7 +455,7 @@ impl ConsumerState {
         }
     }
 
-    /// The full state of the member, as the next heartbeat tells it.
+    /// Builds a heartbeat that reports the member's full state.
     fn build_request(&mut self, now: Duration) -> HeartbeatRequest {
         self.sequence += 1;
         let member_epoch = match self.phase {
@@ -461,7 +463,7 @@ impl ConsumerState {
             Phase::Joining => EPOCH_JOIN,
             Phase::Member | Phase::Terminated => self.epoch,
         };
-        // Not so long that the lease could run out before the answer, and one more try, are there; and not after a failure.
+        // A long poll must leave enough of the lease for its own timeout and one retry.
         let left = self.lease.until().unwrap_or_default().saturating_sub(now + self.response_timeout() * 2);
         let wait = self.long_poll.max_wait(now, self.interval).min(left);
         let long_poll = self.phase == Phase::Member && self.failures == 0 && wait.as_millis() > 0;

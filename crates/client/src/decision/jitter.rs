@@ -1,34 +1,32 @@
-//! Pauses that differ from client to client: who lost the coordinator together must not come back together.
+//! Deterministic jitter, which keeps clients from retrying in lockstep.
 
 use std::time::Duration;
 
-/// How often a pause doubles at most.
 const MAX_DOUBLINGS: u32 = 16;
 
-/// Numbers that look random and follow from a seed, so that a decision can be repeated.
+/// A seeded pseudo-random generator, so that simulations are reproducible.
 #[derive(Clone, Debug)]
 pub(crate) struct Jitter {
     state: u64,
 }
 
 impl Jitter {
-    /// Seeded by a text that no other client has.
+    /// `seed` should be unique to the client.
     pub(crate) fn new(seed: &str) -> Self {
-        // FNV-1a: nothing depends on its quality, only that different texts differ.
+        // FNV-1a.
         let state = seed.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
         Jitter { state }
     }
 
-    /// The pause after the `failures`-th failure in a row (1 is the first): `first`, doubled with each, at most
-    /// `most`; then anything from half of that to one and a half times.
+    /// Returns a jittered exponential backoff: `first` after one failure, doubling up to `max`.
     pub(crate) fn backoff(&mut self, first: Duration, failures: u32, max: Duration) -> Duration {
         let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(MAX_DOUBLINGS));
         self.spread(doubled.min(max.max(first)))
     }
 
-    /// Anything from half of `pause` to one and a half times.
+    /// Scales `backoff` by a random factor between 0.5 and 1.5.
     pub(crate) fn spread(&mut self, backoff: Duration) -> Duration {
         // SplitMix64.
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -46,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_their_limit_and_differ() {
+    fn backoff_is_capped_and_depends_on_seed() {
         let (first, max) = (Duration::from_millis(500), Duration::from_secs(3));
         let mut jitter = Jitter::new("a");
         for (failures, about) in [(1, 500), (2, 1_000), (3, 2_000), (4, 3_000), (200, 3_000)] {

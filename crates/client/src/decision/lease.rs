@@ -1,15 +1,15 @@
-//! Until when a consumer may read (protocol 11).
+//! The assignment lease (protocol: "Client requirements").
 
 use std::time::Duration;
 
-/// The assignment lease: how long the consumer may go on reading whatever happens.
+/// The period in which a member may read its shards without hearing from the coordinator.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lease {
     until: Option<Duration>,
 }
 
 impl Lease {
-    /// An answer extended the lease: `ttl` from the moment its request was **sent**. Never shortens it.
+    /// Extends the lease to `ttl` after the heartbeat was **sent**. Never shortens it.
     pub(crate) fn extend(&mut self, sent_at: Duration, ttl: Duration) {
         let until = sent_at.saturating_add(ttl);
         self.until = Some(self.until.map_or(until, |current| current.max(until)));
@@ -19,12 +19,11 @@ impl Lease {
         self.until = None;
     }
 
-    /// Whether the consumer may read at `now`.
     pub(crate) fn is_valid(self, now: Duration) -> bool {
         self.until.is_some_and(|until| now < until)
     }
 
-    /// Whether there was a lease and it is over at `now`.
+    /// Returns `false` if there is no lease.
     pub(crate) fn is_expired(self, now: Duration) -> bool {
         self.until.is_some_and(|until| now >= until)
     }

@@ -1,12 +1,11 @@
-//! How long a producer waits between two requests for routing (protocol 11): two hundred of them must not come back
-//! within the same tenth of a second after a coordinator was away.
+//! Backoff between routing requests.
 
 use std::time::Duration;
 
 use super::jitter::Jitter;
 use super::producer::ProducerSettings;
 
-/// The pauses of one producer; their random part is decided by its seed.
+/// Exponential backoff with jitter.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     jitter: Jitter,
@@ -27,18 +26,19 @@ impl Backoff {
         }
     }
 
-    /// An answer came.
     pub(crate) fn succeeded(&mut self) {
         self.failures = 0;
     }
 
-    /// Any time from none to this.
+    /// Returns a random duration between zero and `max`.
     pub(crate) fn up_to(&mut self, max: Duration) -> Duration {
         self.jitter.spread(max).saturating_sub(max / 2)
     }
 
-    /// When to try again after a failure. While there is a lease, which ends at `until`, one more try fits into it, with the
-    /// whole of its timeout, whatever the coordinator asks for; without one it is asked for at most the longest pause.
+    /// Returns the time of the next attempt.
+    ///
+    /// If cached routing is valid until `until`, the attempt and its timeout fit before then,
+    /// regardless of `retry_after`. Otherwise the delay is capped at `max_backoff` plus jitter.
     pub(crate) fn after_failure(
         &mut self,
         now: Duration,
@@ -56,7 +56,7 @@ impl Backoff {
         match until.filter(|until| now < *until) {
             Some(until) => {
                 let last_chance = until.saturating_sub(self.request_timeout).saturating_sub(spread);
-                // The lease is nearly over: no longer pauses than the shortest.
+                // Keep a minimum delay even if the routing is about to expire.
                 let min =
                     now.saturating_add(self.retry_backoff / 2).saturating_add(self.up_to(self.retry_backoff));
                 wanted.min(last_chance.max(min))

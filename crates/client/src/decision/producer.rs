@@ -1,5 +1,9 @@
-//! The producer's state machine: which shard a record goes to, and for how long that may be believed
-//! (protocol 7, 11).
+//! The producer's state machine (protocol: "Producer routing").
+//!
+//! Two rules keep producers from writing to a removed shard:
+//! - The routing TTL starts when the request is *sent*. One refresh is in flight, and responses to
+//!   earlier ones are ignored.
+//! - Each routed message has a deadline for being sent. Without valid routing, publishing fails.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -10,19 +14,19 @@ use rsc_protocol::routing::{ProducerRouting, RoutedShard};
 use super::pauses::Backoff;
 use super::routes::{CachedRouting, Refresh};
 
-/// Timing of a producer.
+/// Timing settings of a producer.
 #[derive(Clone, Copy, Debug)]
 pub struct ProducerSettings {
-    /// How long routing is waited for.
+    /// The timeout of a routing request.
     pub request_timeout: Duration,
-    /// Before the next try after a failure, give or take half of it; twice as long after every further one.
+    /// The backoff after the first failure, before ±50% jitter. Doubles on each further failure.
     pub retry_backoff: Duration,
-    /// No pause is longer, but for that half.
+    /// The maximum backoff, before jitter.
     pub max_backoff: Duration,
-    /// The cache lease to assume where a coordinator does not tell `routingCacheTtlMs`; at most what its stream's
-    /// records reckon with.
+    /// The TTL to assume if the coordinator omits `routingCacheTtlMs`. Must not exceed the TTL that
+    /// the coordinator allows for during resharding.
     pub assumed_ttl: Duration,
-    /// Decides about the random part of pauses; every producer needs its own, so that many do not come at once.
+    /// The jitter seed, which should be unique to the producer.
     pub seed: u64,
 }
 
@@ -38,128 +42,128 @@ impl Default for ProducerSettings {
     }
 }
 
-/// What happened.
+/// An input to [`ProducerState`].
 #[derive(Clone, Debug)]
 pub enum ProducerEvent {
-    /// Time has passed; due at [`Producer::wakes_at`].
+    /// Time has passed. Due at [`ProducerState::next_wakeup`].
     Tick,
-    /// The application wants a record published.
+    /// Requests a route for a message.
     Publish {
-        /// The shell's name for it, used once.
+        /// A unique ID chosen by the caller.
         publish_id: u64,
         /// The partition key.
         key: Vec<u8>,
     },
-    /// Routing arrived (200).
+    /// The coordinator returned routing (HTTP 200).
     Routing {
-        /// The number of the [`ProducerAction::Fetch`] it answers.
+        /// The request number from [`ProducerAction::Fetch`].
         request: u64,
-        /// The body.
+        /// The response body.
         routing: Box<ProducerRouting>,
-        /// Its `ETag`, as it came.
+        /// The `ETag` header.
         etag: Option<String>,
     },
-    /// Routing is still what the named tag stands for (304).
+    /// The cached routing is still current (HTTP 304).
     Unchanged {
-        /// The number of the request.
+        /// The request number.
         request: u64,
     },
-    /// A request for routing certainly gets no answer, or an error. (A timeout is told by time alone.)
+    /// A routing request failed. Timeouts are detected on `Tick`.
     Failed {
-        /// The number of the request.
+        /// The request number.
         request: u64,
-        /// When the coordinator wants to be asked again at the earliest.
+        /// The `Retry-After` header.
         retry_after: Option<Duration>,
     },
-    /// Redis took the record.
+    /// Redis stored the message.
     Added {
-        /// Which.
+        /// Identifies the message.
         publish_id: u64,
     },
-    /// `NOMKSTREAM` refused it: there is no such stream.
+    /// `XADD NOMKSTREAM` found no stream.
     NoStream {
-        /// Which.
+        /// Identifies the message.
         publish_id: u64,
     },
-    /// It could not be handed to Redis before its time was over, and certainly was not.
+    /// The route expired before the message was sent.
     RouteExpired {
-        /// Which.
+        /// Identifies the message.
         publish_id: u64,
     },
-    /// Redis refused it for another reason, nobody knows what became of it, or nobody waits for it any longer.
+    /// The publish failed for another reason, has an unknown outcome, or was cancelled.
     NotAdded {
-        /// Which.
+        /// Identifies the message.
         publish_id: u64,
     },
 }
 
-/// What the shell has to do, in this order.
+/// An output of [`ProducerState`]. The caller must execute actions in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProducerAction {
-    /// Ask for routing.
+    /// Request routing from the coordinator.
     Fetch {
-        /// Names the request; only its answer counts.
+        /// The request number, to pass back with the response.
         request: u64,
-        /// For `If-None-Match`.
+        /// The value for `If-None-Match`.
         etag: Option<String>,
     },
-    /// `XADD NOMKSTREAM` to this stream.
+    /// Send the message with `XADD NOMKSTREAM`.
     Add {
-        /// Which record.
+        /// Identifies the message.
         publish_id: u64,
-        /// The shard.
+        /// The shard index.
         shard: u32,
-        /// The shard's stream.
+        /// The shard's stream key.
         stream_key: String,
-        /// What has not been handed to Redis before this instant is not sent: tell [`ProducerEvent::TooLate`].
+        /// The send deadline. After it, report [`ProducerEvent::RouteExpired`] instead of sending.
         valid_until: Duration,
     },
-    /// The record is not published. Nothing more happens with the ticket.
+    /// Fail the publish. No further actions follow for this message.
     Fail {
-        /// Which record.
+        /// Identifies the message.
         publish_id: u64,
-        /// Why.
+        /// The cause.
         reason: RouteError,
     },
 }
 
-/// Why a record was not published.
+/// The reason a message could not be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RouteError {
-    /// Nobody could be asked where it belongs, and what was known of that is too old.
+    /// There is no valid cached routing and the refresh failed.
     RoutingUnavailable,
-    /// The stream has been scaled to no shards.
+    /// The stream has been scaled to zero shards.
     NoShards,
     /// The coordinator routes to a stream that does not exist.
     StreamMissing,
 }
 
-/// A record without a place.
+/// A message waiting for routing.
 #[derive(Clone, Debug)]
 struct Waiting {
     publish_id: u64,
     key: Vec<u8>,
-    /// It was routed before, and the route has proven stale.
+    /// Set if the message's first route was stale.
     stale: Option<Stale>,
 }
 
-/// A route that was not good.
+/// A route that expired or led to a missing stream.
 #[derive(Clone, Copy, Debug)]
 struct Stale {
-    /// Only routing that was asked for at this instant or later will do.
+    /// The retry needs routing requested at or after this time.
     detected_at: Duration,
-    /// What the record fails with if there is none.
+    /// The error to report if the refresh fails.
     reason: RouteError,
 }
 
-/// A record that was handed to the shell.
+/// A routed message whose outcome has not been reported yet.
 #[derive(Clone, Debug)]
 struct Dispatched {
     key: Vec<u8>,
     is_retry: bool,
 }
 
-/// The routing decisions of one producer.
+/// The routing state of one producer.
 #[derive(Clone, Debug)]
 pub struct ProducerState {
     settings: ProducerSettings,
@@ -167,12 +171,12 @@ pub struct ProducerState {
     refresh: Refresh,
     backoff: Backoff,
     waiting: VecDeque<Waiting>,
-    /// By ticket.
+    /// Keyed by publish ID.
     dispatched: HashMap<u64, Dispatched>,
 }
 
 impl ProducerState {
-    /// A producer that knows nothing yet; the first [`ProducerEvent::Time`] makes it ask.
+    /// Creates a producer that requests routing on the first [`ProducerEvent::Tick`].
     #[must_use]
     pub fn new(settings: ProducerSettings) -> Self {
         ProducerState {
@@ -185,8 +189,8 @@ impl ProducerState {
         }
     }
 
-    /// Takes in an event at the instant `now`; never call it with an instant before the last one.
-    #[must_use = "the actions are the decision"]
+    /// Applies an event. `now` must never decrease between calls.
+    #[must_use = "the actions must be executed"]
     pub fn handle(&mut self, now: Duration, event: ProducerEvent) -> Vec<ProducerAction> {
         let mut actions = Vec::new();
         match event {
@@ -239,25 +243,25 @@ impl ProducerState {
         actions
     }
 
-    /// When [`ProducerEvent::Time`] is due at the latest.
+    /// Returns when the next [`ProducerEvent::Tick`] is due.
     #[must_use]
     pub fn next_wakeup(&self) -> Duration {
         self.refresh.next_wakeup(self.settings.request_timeout)
     }
 
-    /// What records are routed by at `now`, if anything still may be.
+    /// Returns the cached routing if it is valid at `now`.
     #[must_use]
     pub fn routing(&self, now: Duration) -> Option<&ProducerRouting> {
         self.cached.as_ref().filter(|cached| now < cached.until).map(|cached| &cached.routing)
     }
 
-    /// Since when and until when what was last told may be believed, over or not.
+    /// Returns the start and end of the cached routing's validity, even if it has expired.
     #[must_use]
     pub fn lease(&self) -> Option<(Duration, Duration)> {
         self.cached.as_ref().map(|cached| (cached.sent_at, cached.until))
     }
 
-    /// Hands a record to the shell, or fails it for good; gives the key back when nobody knows where it belongs.
+    /// Emits `Add` or `Fail` for a message. Returns the key if there is no valid routing.
     fn route(
         &mut self,
         now: Duration,
@@ -277,8 +281,9 @@ impl ProducerState {
         Ok(())
     }
 
-    /// Takes an answer in, unless it is an older one of the same history: of a coordinator that tells no tokens,
-    /// or of a cache in between.
+    /// Caches a response, unless it has a lower version and the same metadata token.
+    ///
+    /// Such a stale response can come from an HTTP cache, or from a coordinator without tokens.
     fn update_cache(&mut self, sent_at: Duration, routing: ProducerRouting, etag: Option<String>) {
         let is_old = self.cached.as_ref().is_some_and(|cached| {
             routing.metadata_version < cached.routing.metadata_version
@@ -292,8 +297,7 @@ impl ProducerState {
         self.cached = Some(CachedRouting { routing, etag, ttl, sent_at, until: sent_at.saturating_add(ttl) });
     }
 
-    /// An answer was taken in: whoever waited for it is routed, and the next one is asked for before this one's lease
-    /// ends.
+    /// Routes the waiting messages and schedules the next refresh.
     fn on_refreshed(&mut self, now: Duration, sent_at: Duration, actions: &mut Vec<ProducerAction>) {
         self.backoff.succeeded();
         let next = self.cached.as_ref().map_or(now, |cached| {
@@ -305,13 +309,13 @@ impl ProducerState {
                 self.refresh.expedite(now);
                 self.waiting.push_back(Waiting { publish_id, key, stale });
             } else if self.route(now, publish_id, key, stale.is_some(), actions).is_err() {
-                // It came after its own lease was over.
+                // The routing had already expired when it arrived.
                 actions.push(ProducerAction::Fail { publish_id, reason: RouteError::RoutingUnavailable });
             }
         }
     }
 
-    /// No routing this time: the cache is kept while it is valid; who waits for better is failed.
+    /// Fails the waiting messages and backs off. The cache stays usable until it expires.
     fn on_refresh_failed(
         &mut self,
         now: Duration,
@@ -326,7 +330,7 @@ impl ProducerState {
         }
     }
 
-    /// A record came back although it was routed: once more with fresh routing, and not a third time.
+    /// Retries a message once with fresh routing.
     fn reroute(
         &mut self,
         now: Duration,
@@ -345,7 +349,7 @@ impl ProducerState {
     }
 }
 
-/// Where a key belongs; `None`: there are no shards.
+/// Returns the shard index and stream key for `key`, or `None` if there are no shards.
 fn find_shard<'r>(routing: &'r ProducerRouting, key: &[u8]) -> Option<(u32, &'r str)> {
     let shard = shard_of(key, routing.shard_count)?;
     let matches = |routed: &&RoutedShard| routed.shard_index == shard;

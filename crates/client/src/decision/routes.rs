@@ -1,54 +1,51 @@
-//! What a producer knows of its routing, and the one refresh of it in flight (protocol 11).
+//! The routing cache and its refresh schedule.
 
 use std::time::Duration;
 
 use rsc_protocol::routing::ProducerRouting;
 
-/// Routing as it was told, and for how long it may be used.
+/// A routing response and its validity period.
 #[derive(Clone, Debug)]
 pub(crate) struct CachedRouting {
     pub(crate) routing: ProducerRouting,
-    /// Its `ETag`.
     pub(crate) etag: Option<String>,
-    /// How long it may be used.
     pub(crate) ttl: Duration,
-    /// Counted from here: when its request was **sent**, never when the answer came.
+    /// The TTL starts when the request was **sent**, not when the response arrived.
     pub(crate) sent_at: Duration,
     pub(crate) until: Duration,
 }
 
 impl CachedRouting {
-    /// The coordinator says that it still is what it was, to a request sent at `sent_at`.
+    /// Restarts the TTL after a 304 response to a request sent at `sent_at`.
     pub(crate) fn extend(&mut self, sent_at: Duration) {
         self.sent_at = self.sent_at.max(sent_at);
         self.until = self.sent_at.saturating_add(self.ttl);
     }
 
-    /// When to ask again at the latest: half of the lease is left for tries that fail.
+    /// Returns the latest time to refresh, which leaves half the TTL for retries.
     pub(crate) fn refresh_at(&self) -> Duration {
         self.sent_at.saturating_add(self.ttl / 2)
     }
 
-    /// How much earlier it may be asked, so that producers that were started together do not stay together.
+    /// Returns how much earlier a refresh may run, to spread out producers that started together.
     pub(crate) fn refresh_jitter(&self) -> Duration {
         self.ttl / 8
     }
 }
 
-/// The refresh in flight, and when the next one is due.
+/// Tracks the routing request in flight and schedules the next one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refresh {
     last_request: u64,
-    /// Its number, and when it was sent.
+    /// The request number and send time.
     in_flight: Option<(u64, Duration)>,
     due_at: Duration,
-    /// Whoever wants one sooner waits until then: a coordinator that is away, or whose answer helped nobody, is not
-    /// asked for every record.
+    /// Rate-limits refreshes, so that failing messages do not each trigger a request.
     not_before: Duration,
 }
 
 impl Refresh {
-    /// A request leaves, and none follows within `gap`; its number.
+    /// Starts a request and returns its number. The next one is at least `gap` later.
     pub(crate) fn send(&mut self, now: Duration, gap: Duration) -> u64 {
         self.last_request += 1;
         self.in_flight = Some((self.last_request, now));
@@ -56,28 +53,28 @@ impl Refresh {
         self.last_request
     }
 
-    /// When the request in flight was sent, if `request` is that one; any other answer came too late.
+    /// Completes the in-flight request and returns its send time. Returns `None` if stale.
     pub(crate) fn on_response(&mut self, request: u64) -> Option<Duration> {
         self.in_flight.take_if(|(number, _)| *number == request).map(|(_, sent_at)| sent_at)
     }
 
-    /// Whether the request in flight has waited for `timeout`; it is given up then.
+    /// Discards the in-flight request if it has timed out, and returns whether it had.
     pub(crate) fn take_timed_out(&mut self, timeout: Duration, now: Duration) -> bool {
         self.in_flight.take_if(|(_, sent_at)| now >= sent_at.saturating_add(timeout)).is_some()
     }
 
-    /// The next one is due at `at`, unless somebody wants it sooner.
+    /// Schedules the next refresh. [`Self::expedite`] can bring it forward.
     pub(crate) fn schedule(&mut self, at: Duration) {
         self.due_at = at.max(self.not_before);
     }
 
-    /// The next one is due at `at`, whoever wants it sooner.
+    /// Schedules the next refresh and prevents an earlier one.
     pub(crate) fn postpone(&mut self, at: Duration) {
         self.not_before = self.not_before.max(at);
         self.due_at = self.not_before;
     }
 
-    /// Not later than `at`, if that may be.
+    /// Makes the next refresh due by `at`, subject to the rate limit.
     pub(crate) fn expedite(&mut self, at: Duration) {
         self.due_at = self.due_at.min(at.max(self.not_before));
     }
@@ -86,7 +83,6 @@ impl Refresh {
         self.in_flight.is_none() && now >= self.due_at
     }
 
-    /// When something is to be done next.
     pub(crate) fn next_wakeup(&self, timeout: Duration) -> Duration {
         self.in_flight.map_or(self.due_at, |(_, sent_at)| sent_at.saturating_add(timeout))
     }

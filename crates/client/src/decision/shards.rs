@@ -1,38 +1,37 @@
-//! The shards a consumer works on, and how far each one is.
+//! Tracks the shards that a member is reading or draining.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::{AssignedShard, RevokingReport, RevokingState, ShardRef};
 
-/// What is being done with one shard.
+/// The state of one shard at a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShardState {
-    /// Records are read.
+    /// The member is reading messages.
     Reading,
-    /// No new reads; what is in flight is being finished. Never read again before a later `OK` names it.
+    /// The member is finishing in-flight work. Reading resumes only if a later `OK` assigns it.
     Draining {
-        /// Records handed to the application and not acknowledged yet, as last told.
+        /// The last reported number of unacknowledged messages.
         in_flight: u64,
     },
-    /// Nothing is in flight any more; reported until an answer shows that the coordinator knows.
+    /// The drain is complete. The member reports this until the coordinator responds.
     Drained,
 }
 
-/// What an answer makes of the shards.
+/// The shards to start reading and to start draining after a response.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) started: Vec<AssignedShard>,
     pub(crate) drained: Vec<u32>,
 }
 
-/// Every shard the consumer has anything to do with.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shards {
     states: BTreeMap<u32, ShardState>,
 }
 
 impl Shards {
-    /// `OK`: the assignment is what is read from now on; the rest is drained.
+    /// Applies an `OK` response: reads the assigned shards and drains the rest.
     pub(crate) fn apply(&mut self, assigned: &[AssignedShard], reported: &BTreeSet<u32>) -> Changes {
         let mut changes = self.retain_assigned(assigned, reported);
         for shard in assigned {
@@ -43,8 +42,8 @@ impl Shards {
         changes
     }
 
-    /// Keeps reading only what is read and assigned, drains the rest, starts nothing; forgets the finished
-    /// drains that the answered request had reported.
+    /// Drains unassigned shards without starting new ones, and removes the drained shards in
+    /// `reported`, which the coordinator has now seen.
     pub(crate) fn retain_assigned(
         &mut self,
         assigned: &[AssignedShard],
@@ -56,7 +55,6 @@ impl Shards {
         Changes { started: Vec::new(), drained }
     }
 
-    /// Begins to drain everything that is read.
     pub(crate) fn drain_all(&mut self) -> Vec<u32> {
         self.drain_where(|_| true)
     }
@@ -65,7 +63,7 @@ impl Shards {
         let mut drained = Vec::new();
         for (shard, state) in &mut self.states {
             if *state == ShardState::Reading && predicate(*shard) {
-                // Until the shell has told, one record counts as in flight.
+                // Assume work is in flight until the caller reports otherwise.
                 *state = ShardState::Draining { in_flight: 1 };
                 drained.push(*shard);
             }
@@ -73,8 +71,7 @@ impl Shards {
         drained
     }
 
-    /// The shell tells how many records a draining shard still has in flight; 0 ends the drain. `true` if
-    /// one ended.
+    /// Updates a draining shard's in-flight count, and returns whether the drain completed.
     pub(crate) fn progress(&mut self, shard: u32, in_flight: u64) -> bool {
         match self.states.get_mut(&shard) {
             Some(state @ ShardState::Draining { .. }) => {
@@ -86,14 +83,14 @@ impl Shards {
         }
     }
 
-    /// Forgets everything; returns what was not finished.
+    /// Removes all shards and returns those that were still in use.
     pub(crate) fn abandon(&mut self) -> Vec<u32> {
         let unfinished = self.in_use().collect();
         self.states.clear();
         unfinished
     }
 
-    /// Shards that are read or still have records in flight.
+    /// Returns the shards being read or drained.
     pub(crate) fn in_use(&self) -> impl Iterator<Item = u32> + '_ {
         self.states.iter().filter(|(_, state)| **state != ShardState::Drained).map(|(shard, _)| *shard)
     }
@@ -128,7 +125,7 @@ impl Shards {
             .collect()
     }
 
-    /// Shards that a request built now reports as given back.
+    /// Returns the shards that the next heartbeat reports as revoked.
     pub(crate) fn drained(&self) -> BTreeSet<u32> {
         self.iter().filter(|(_, state)| *state == ShardState::Drained).map(|(shard, _)| shard).collect()
     }

@@ -1,8 +1,7 @@
-//! How long the answer to a heartbeat may be held back (protocol 4.5).
+//! Chooses the long-poll duration (protocol: "Long polling").
 //!
-//! The coordinator says what it offers. What is between it and the client may have less patience: a proxy that ends a request without an
-//! answer after some time. Two waiting heartbeats in a row that end so are answer enough; the next ones wait half as long as the last
-//! one did, or not at all.
+//! A proxy may time out sooner than the coordinator's limit. After two consecutive long polls fail
+//! without a response, the duration drops to half of what the last one lasted.
 
 use std::time::Duration;
 
@@ -10,26 +9,24 @@ use rsc_protocol::heartbeat::{Assignment, ShardRef};
 
 use super::exchange::InFlight;
 
-/// Waiting heartbeats without an answer, one after the other, that are put down to the waiting. One may be anything: a coordinator that
-/// was killed has none for those who wait with it.
+/// One failure does not indicate a proxy timeout: the coordinator may simply have crashed.
 const MAX_UNANSWERED: u32 = 2;
-/// How long is remembered what was learnt.
 const LEARNED_LIMIT_TTL: Duration = Duration::from_secs(3_600);
-/// A wait that is shorter than this part of the heartbeat interval would only make more heartbeats.
+/// Polls shorter than the heartbeat interval divided by this would only add traffic.
 const MIN_WAIT_DIVISOR: u32 = 4;
 
-/// What a waiting heartbeat may ask for.
+/// The limits on the long-poll duration.
 #[derive(Clone, Debug)]
 pub(crate) struct LongPoll {
-    /// What the application allows.
+    /// The application's limit.
     allowed: Duration,
-    /// What the coordinator offers; zero: it answers everything at once.
+    /// The coordinator's limit. Zero if it does not support long polling.
     offered: Duration,
-    /// Waiting heartbeats without an answer since the last one that was held back and answered.
+    /// The number of long polls that failed since the last one that was parked and succeeded.
     unanswered: u32,
-    /// What comes through, and until when that is believed.
+    /// The limit inferred from failures, and its expiry time.
     learned_limit: Option<(Duration, Duration)>,
-    /// What the last answer named that this member waits for, and that is waited for from it.
+    /// The pending and revoking shards in the last response.
     last_handoffs: (Vec<ShardRef>, Vec<ShardRef>),
 }
 
@@ -44,12 +41,11 @@ impl LongPoll {
         }
     }
 
-    /// An answer said what the coordinator offers.
     pub(crate) fn offer(&mut self, max_wait: Duration) {
         self.offered = max_wait;
     }
 
-    /// How long the next heartbeat may wait; zero: it does not.
+    /// Returns the duration of the next long poll, or zero for a plain heartbeat.
     pub(crate) fn max_wait(&self, now: Duration, interval: Duration) -> Duration {
         let learned_limit = self
             .learned_limit
@@ -59,8 +55,9 @@ impl LongPoll {
         if max_wait < interval / MIN_WAIT_DIVISOR { Duration::ZERO } else { max_wait }
     }
 
-    /// Whether an answer names other shards to wait for than the last one did. Nothing starts or ends by that, but what it tells of is under
-    /// way: the next answer may bring it.
+    /// Records the pending and revoking shards, and returns whether they changed.
+    ///
+    /// A change means that a handoff is in progress, so another update is likely to follow.
     pub(crate) fn handoffs_changed(&mut self, assignment: &Assignment) -> bool {
         if self.allowed.is_zero() {
             return false;
@@ -71,14 +68,12 @@ impl LongPoll {
         handoffs_changed
     }
 
-    /// An answer came.
     pub(crate) fn on_response(&mut self, now: Duration, request: &InFlight) {
         if !request.wait.is_zero() && request.was_parked(now) {
             self.unanswered = 0;
         }
     }
 
-    /// No answer came, and nobody said why.
     pub(crate) fn on_no_response(&mut self, now: Duration, request: &InFlight) {
         if request.wait.is_zero() {
             return;

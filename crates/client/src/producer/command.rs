@@ -1,4 +1,4 @@
-//! `XADD` as the producer sends it, and what is answered (protocol 11).
+//! Builds `XADD` commands and interprets their replies.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use super::error::PublishError;
 use super::record::Message;
 use crate::clock::wall_millis;
 
-/// Refuses in the same breath in which it would add: between a command that looks and one that adds, others add. It touches one
-/// key, so it may run on any node of a cluster; answers a length where there is no room, nil where there is no stream.
+/// Atomically checks the stream length and adds an entry. Returns the new ID, the length if the
+/// stream is full, or nil if it does not exist.
 const BOUNDED_XADD_SCRIPT: &str = "\
 if redis.call('EXISTS', KEYS[1]) == 0 then return false end
 local length = redis.call('XLEN', KEYS[1])
@@ -20,10 +20,10 @@ return redis.pcall('XADD', KEYS[1], 'NOMKSTREAM', '*', unpack(ARGV, 2))";
 /// Lua cannot unpack more than about 8,000 values.
 const MAX_SCRIPT_FIELDS: usize = 3_900;
 
-/// What is cut off at the old end of a shard with every record that is added.
+/// A policy for removing old messages from a shard on every publish.
 ///
-/// **Trimming knows nothing of consumers**: a record that nobody has read goes like any other. Choose a length or an age far beyond what
-/// consumers may be behind; to refuse records instead of losing them, use [`capacity`](super::ProducerBuilder::capacity).
+/// **Trimming also removes unread messages.** Choose a limit well beyond the worst consumer lag, or
+/// use [`capacity`](super::ProducerBuilder::capacity) to reject new messages instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trim {
     strategy: TrimStrategy,
@@ -37,30 +37,30 @@ enum TrimStrategy {
 }
 
 impl Trim {
-    /// Keeps about the newest `records` of each shard (`MAXLEN ~`): never fewer, perhaps some more.
+    /// Keeps at least the newest `messages` in each shard (`MAXLEN ~`).
     #[must_use]
     pub fn max_len(messages: u64) -> Self {
         Trim { strategy: TrimStrategy::MaxLen(messages), is_exact: false }
     }
 
-    /// Keeps about what is not older than `age` (`MINID ~`), by the clock of this process: ids are milliseconds of the server's, and the
-    /// difference between the two counts.
+    /// Removes messages older than approximately `age` (`MINID ~`).
+    ///
+    /// The cutoff uses the local clock while IDs use the Redis clock, so clock skew shifts it.
     #[must_use]
     pub fn older_than(age: Duration) -> Self {
         Trim { strategy: TrimStrategy::MaxAge(age), is_exact: false }
     }
 
-    /// Whether it leaves nothing, not even the record that was just added.
     pub(super) fn keeps_nothing(self) -> bool {
         self.strategy == TrimStrategy::MaxLen(0) || self.strategy == TrimStrategy::MaxAge(Duration::ZERO)
     }
 
-    /// Whether Redis could not read it: its numbers are signed.
+    /// Redis parses the threshold as a signed integer.
     pub(super) fn exceeds_i64(self) -> bool {
         matches!(self.strategy, TrimStrategy::MaxLen(messages) if i64::try_from(messages).is_err())
     }
 
-    /// Exactly that and nothing more (`=`), which costs Redis more.
+    /// Trims exactly (`=`) instead of approximately, which is more expensive for Redis.
     #[must_use]
     pub fn exactly(mut self) -> Self {
         self.is_exact = true;
@@ -79,25 +79,22 @@ impl Trim {
     }
 }
 
-/// How records are added.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct XaddOptions {
     pub(super) trim: Option<Trim>,
     pub(super) capacity: Option<u64>,
-    /// Bytes of names and values together.
+    /// In bytes, for all field names and values together.
     pub(super) max_message_size: usize,
 }
 
-/// What Redis says to a record.
 pub(super) enum XaddReply {
     Added(String),
-    /// There is no such stream.
     NoStream,
     Failed(PublishError),
 }
 
 impl XaddOptions {
-    /// What can be said without Redis.
+    /// Validates a message before it is sent.
     pub(super) fn check(&self, message: &Message) -> Result<(), PublishError> {
         if message.fields.is_empty() {
             return Err(PublishError::NoFields);
@@ -145,7 +142,7 @@ impl XaddOptions {
             }),
             reply => match text(reply) {
                 Ok(id) => XaddReply::Added(id),
-                // It has been carried out, whatever that means.
+                // The command ran, but its result is unknown.
                 Err(error) => XaddReply::Failed(PublishError::Indeterminate {
                     stream_key: stream_key.to_owned(),
                     reason: error.to_string(),
@@ -155,10 +152,10 @@ impl XaddOptions {
     }
 }
 
-/// What a refusal means; nothing was written.
+/// Converts a Redis error reply. The message was not written.
 pub(super) fn rejected(stream_key: &str, server_error: ServerError) -> PublishError {
     let stream_key = stream_key.to_owned();
-    // Redis 6.2 puts words of its own before what a script's command was refused with.
+    // Redis 6.2 prefixes errors raised inside a script, which hides the code.
     if server_error.code == "OOM" || server_error.message.contains("OOM command not allowed") {
         return PublishError::OutOfMemory { stream_key, message: server_error.message };
     }

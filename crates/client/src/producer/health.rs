@@ -1,25 +1,25 @@
-//! Whether a producer can publish.
+//! Producer health reports.
 
 use std::time::Duration;
 
-/// Whether a producer can publish, and for how long it could if no coordinator answered from now on.
+/// The state of a producer's routing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Health {
-    /// How many shards records are routed to; `None` without valid routing.
+    /// The number of shards, or `None` without valid routing.
     pub shard_count: Option<u32>,
-    /// How long the routing may be used still; zero without valid routing.
+    /// Time until the routing expires; zero without valid routing.
     pub valid_for: Duration,
-    /// Since the request was sent that told the routing, valid or not; `None` if there has been none.
+    /// Time since the cached routing was requested, even if it has expired.
     pub routing_age: Option<Duration>,
-    /// What is wrong with the last request for routing; `None` if it was answered.
+    /// The error from the last routing request, if it failed.
     pub last_refresh_error: Option<String>,
-    /// [`close`](super::Producer::close) was called.
+    /// Whether [`close`](super::Producer::close) was called.
     pub is_closed: bool,
 }
 
 impl Health {
-    /// Whether a record can be routed now. Redis is not asked.
+    /// Returns whether a message can be routed now. Does not check Redis.
     #[must_use]
     pub fn can_route(&self) -> bool {
         !self.is_closed && self.shard_count.is_some_and(|count| count > 0)

@@ -1,11 +1,11 @@
-//! The metrics that the module's documentation lists.
+//! Producer metrics. The `producer` module documentation lists them.
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use rsc_protocol::GroupKey;
 
 use super::error::PublishError;
 
-/// The metrics of one producer; what is counted with every record is looked up once.
+/// Metric handles, cached to avoid a registry lookup per message.
 pub(super) struct Metrics {
     labels: [(&'static str, String); 2],
     pub(super) published: Counter,

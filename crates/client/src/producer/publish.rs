@@ -1,4 +1,4 @@
-//! The way of records to Redis: a place for each, one pipeline for each shard, and what came of it.
+//! The publish path: routes messages, sends one pipeline per shard, and retries when it is safe.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,13 +16,12 @@ use super::record::{Message, Published};
 use super::shared::{InFlightGuard, Route, Shared};
 use crate::redis::Redis;
 
-/// Before what was certainly not published is sent again, give or take half; doubled each time.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 type Outcome = Result<Published, PublishError>;
 
-/// A record under way.
+/// A message being published, with its index in the caller's batch.
 struct Job<'r> {
     index: usize,
     message: &'r Message,
@@ -30,7 +29,7 @@ struct Job<'r> {
     last_stream_key: Option<String>,
 }
 
-/// Records of one shard, in their order.
+/// The messages routed to one shard, in order.
 struct ShardBatch<'r> {
     shard: u32,
     stream_key: String,
@@ -38,16 +37,16 @@ struct ShardBatch<'r> {
     jobs: Vec<Job<'r>>,
 }
 
-/// What one try has come to.
+/// The result of one attempt to send a message.
 enum Attempt {
     Final(Outcome),
-    /// Certainly not published, and a moment later it may be.
+    /// The message was not written, and a retry may succeed.
     Transient(PublishError),
     NoStream,
     RouteExpired,
 }
 
-/// Publishes; what came of each, in their order.
+/// Publishes messages and returns their outcomes in the same order.
 pub(super) async fn publish(shared: &Arc<Shared>, messages: &[Message]) -> Vec<Outcome> {
     let started = Instant::now();
     let outcomes = deliver(shared, messages, started + shared.publish_timeout).await;
@@ -68,7 +67,7 @@ async fn deliver(shared: &Arc<Shared>, messages: &[Message], deadline: Instant) 
     let checks: Vec<Result<(), PublishError>> =
         messages.iter().map(|message| shared.xadd.check(message)).collect();
     let valid = || messages.iter().enumerate().filter(|(index, _)| checks[*index].is_ok());
-    // Also says what became of a record that nothing else speaks of: it was not sent.
+    // A message keeps the `Closed` outcome only if the producer closes before it is sent.
     let mut outcomes: Vec<Outcome> =
         checks.iter().map(|check| Err(check.clone().err().unwrap_or(PublishError::Closed))).collect();
     let Ok((redis, admitted)) = shared.admit(valid().map(|(_, message)| message.key.as_slice())) else {
@@ -80,7 +79,7 @@ async fn deliver(shared: &Arc<Shared>, messages: &[Message], deadline: Instant) 
             (Job { index, message, guard: publish_id, last_stream_key: None }, wait)
         })
         .collect();
-    // Twice at most: a record is routed anew once.
+    // Runs at most twice, because a message is rerouted only once.
     while !pending.is_empty() {
         let mut batches: Vec<ShardBatch<'_>> = Vec::new();
         let mut by_key: HashMap<String, usize> = HashMap::new();
@@ -125,9 +124,9 @@ async fn deliver(shared: &Arc<Shared>, messages: &[Message], deadline: Instant) 
     outcomes
 }
 
-/// Sends the records of one shard, again and again as long as servers that are away or not ready are all that is in the
-/// way: until the deadline, and not beyond the end of their route. What stands before a record that was added is not sent
-/// again: the order stays.
+/// Sends a batch, retrying transient failures until the deadline or until the route expires.
+///
+/// Only failures at the end of the batch are retried, which preserves order.
 async fn send<'r>(
     shared: &Shared,
     redis: &Redis,
@@ -156,7 +155,7 @@ async fn send<'r>(
         }
         let wait = backoff.mul_f64(rand::rng().random_range(0.5..1.5));
         if route_left() <= wait {
-            // The next try would need a better route.
+            // The route expires before the next attempt.
             sleep(route_left()).await;
             attempts[settled..].iter_mut().for_each(|attempt| *attempt = Attempt::RouteExpired);
             break;
@@ -172,7 +171,7 @@ async fn send<'r>(
     jobs.into_iter().zip(attempts).map(|(job, attempt)| (job, stream_key.clone(), attempt)).collect()
 }
 
-/// That there was no time left for a last try says less than what the server said before.
+/// Prefers an earlier error reply from Redis over a last attempt that ran out of time.
 fn most_informative(previous: Option<Attempt>, now: Attempt) -> Attempt {
     match (previous, now) {
         (
@@ -183,7 +182,7 @@ fn most_informative(previous: Option<Attempt>, now: Attempt) -> Attempt {
     }
 }
 
-/// What stands before a record that was added is not tried again.
+/// Prevents rerouting a message if a later one was written, because that would reorder them.
 fn keep_order(stream_key: &str, attempts: &mut [Attempt]) {
     let added = attempts.iter().rposition(|attempt| matches!(attempt, Attempt::Final(Ok(_)))).unwrap_or(0);
     for attempt in &mut attempts[..added] {
@@ -230,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_servers_words_outlast_a_try_for_which_there_was_no_time() {
+    fn prefers_server_error_over_final_timeout() {
         let transient = |error: fn(String) -> PublishError| Attempt::Transient(error("s:0".to_owned()));
         let rejected = |stream_key| {
             let (code, message) = ("READONLY".to_owned(), "READONLY x".to_owned());
@@ -245,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_published_behind_a_later_record() {
+    fn does_not_reroute_message_after_later_one_was_written() {
         let mut attempt = [Attempt::NoStream, added(), Attempt::NoStream, Attempt::RouteExpired];
         keep_order("s:0", &mut attempt);
         assert!(matches!(

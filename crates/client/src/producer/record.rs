@@ -1,13 +1,13 @@
-//! What is published, and what came of it.
+//! The input and result of a publish.
 
-/// One record: a partition key, which decides the shard, and the fields of the stream entry.
+/// A message to publish: a partition key, which selects the shard, and the entry's fields.
 ///
-/// The key itself is not among the fields unless it is put there.
+/// The key is not stored unless you also add it as a field.
 ///
 /// ```
-/// use rsc_client::producer::Record;
+/// use rsc_client::producer::Message;
 ///
-/// let record = Record::new("customer-7").field("kind", "invoice").field("amount", 12.to_string());
+/// let message = Message::new("customer-7").field("kind", "invoice").field("amount", "12");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
@@ -16,31 +16,31 @@ pub struct Message {
 }
 
 impl Message {
-    /// A record without fields, which cannot be published yet.
+    /// Creates a message. Add at least one field before publishing it.
     pub fn new(key: impl AsRef<[u8]>) -> Self {
         Message { key: key.as_ref().to_vec(), fields: Vec::new() }
     }
 
-    /// One more field; the same name may come several times.
+    /// Appends a field. Names may repeat.
     #[must_use]
     pub fn field(mut self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         self.fields.push((name.as_ref().to_vec(), value.as_ref().to_vec()));
         self
     }
 
-    /// Bytes of all names and values.
+    /// Returns the total bytes of all field names and values.
     pub(super) fn size(&self) -> usize {
         self.fields.iter().map(|(name, value)| name.len() + value.len()).sum()
     }
 }
 
-/// A record that Redis has taken.
+/// The location of a published message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Published {
-    /// The shard, 0-based.
+    /// The shard index.
     pub shard: u32,
-    /// The shard's stream.
+    /// The shard's stream key.
     pub stream_key: String,
-    /// The entry's id in it, such as `1796000000000-0`.
+    /// The entry ID, such as `1796000000000-0`.
     pub id: String,
 }

@@ -1,5 +1,4 @@
-//! The thread that keeps routing fresh (protocol 7, 11). It is its own, so that an application that blocks its runtime does not
-//! lose its routing.
+//! Refreshes routing on a dedicated thread, so that a blocked application runtime cannot stop it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +13,14 @@ use crate::coordinator::{CoordinatorClient, RequestError, RoutingResponse};
 use crate::decision::ProducerEvent;
 use crate::error::StartError;
 
-/// How often the thread looks at the time at least: its timers stand still while the machine sleeps, leases do not.
+/// Timers stop while the machine is suspended but the routing TTL does not, so wake up regularly.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
-/// Timers are not exact.
+/// Avoids spinning when a timer fires slightly early.
 const MIN_SLEEP: Duration = Duration::from_millis(1);
 
-/// A request under way.
 type RoutingFuture = BoxFuture<'static, (ProducerEvent, Option<RequestError>)>;
 
-/// Starts the thread. It ends with [`Shared::close`].
+/// Spawns the thread, which runs until [`Shared::close`].
 pub(super) fn start(
     shared: Arc<Shared>,
     coordinator: CoordinatorClient,
@@ -32,7 +30,7 @@ pub(super) fn start(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
     let work = move || {
         runtime.block_on(run(&shared, &coordinator, request_timeout));
-        // A look-up of a name that hangs must not hold it.
+        // Do not wait for a hung DNS lookup.
         runtime.shutdown_background();
         drop(coordinator);
         shared.thread_ended();
@@ -70,7 +68,7 @@ fn fetch_routing(
     request_timeout: Duration,
 ) -> RoutingFuture {
     let group = shared.group.clone();
-    // Its own words come before the decisions give the request up.
+    // Time out before the state machine does, so that there is an error to report.
     let timeout = request_timeout - request_timeout / 20;
     let Fetch { request, etag } = fetch;
     async move {
@@ -126,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_routing_that_is_whole_and_understood_is_used() {
+    fn rejects_incomplete_routing_and_unknown_hash() {
         let group = GroupKey::new("orders", "billing").unwrap();
         let valid = ProducerRouting::new(&group, 4, 1, "a", 30_000);
         assert_eq!(unusable(&valid), None);

@@ -1,5 +1,4 @@
-//! What publishers and the thread that refreshes routing share: the decisions, behind a lock that nobody holds for longer than a
-//! decision takes.
+//! State shared by publishing tasks and the refresh thread. Its lock is never held during I/O.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,31 +17,29 @@ use crate::coordinator::RequestError;
 use crate::decision::{self, ProducerAction, ProducerEvent, ProducerSettings};
 use crate::redis::Redis;
 
-/// One producer.
 pub(super) struct Shared {
     pub(super) clock: Clock,
     pub(super) group: GroupKey,
     pub(super) xadd: XaddOptions,
     pub(super) metrics: Metrics,
-    /// How long a record may wait for routing and for Redis before it is sent.
     pub(super) publish_timeout: Duration,
     state: Mutex<State>,
-    /// For the thread.
+    /// Wakes the refresh thread.
     wake: Notify,
-    /// Routing came or was refused, a record is no longer under way, or the thread has ended.
+    /// Signals a routing response, the end of the last publish, or the refresh thread's exit.
     changed: Notify,
 }
 
 struct State {
     machine: decision::ProducerState,
     last_publish_id: u64,
-    /// Who waits for a place, by ticket.
+    /// Messages waiting for a route, by publish ID.
     waiting: HashMap<u64, oneshot::Sender<Route>>,
-    /// What the thread is to ask for.
+    /// The next request for the refresh thread to send.
     fetch: Option<Fetch>,
-    /// The last request for routing, if it failed.
+    /// The error from the last routing request, if it failed.
     failure: Option<RequestError>,
-    /// `None`: closed.
+    /// `None` once the producer is closed.
     redis: Option<Arc<Redis>>,
     in_flight: usize,
     thread_ended: bool,
@@ -54,29 +51,28 @@ pub(super) struct Fetch {
     pub(super) etag: Option<String>,
 }
 
-/// What the thread has to do next.
+/// The refresh thread's next step.
 pub(super) enum RefreshAction {
-    /// Ask, if there is something to ask for, and come back within this time.
+    /// Send the request, if any, and wake up within the given time.
     Continue(Option<Fetch>, Duration),
-    /// End.
     Stop,
 }
 
-/// Where a record goes.
+/// The result of routing a message.
 #[derive(Debug)]
 pub(super) enum Route {
     Shard { shard: u32, stream_key: String, valid_until: Duration },
     Failed(decision::RouteError),
 }
 
-/// A place that is known, or will be told.
+/// A route that may have to wait for a refresh.
 pub(super) enum PendingRoute {
     Ready(Route),
     Waiting(oneshot::Receiver<Route>),
 }
 
 impl PendingRoute {
-    /// The place; `None`: not by this deadline.
+    /// Returns `None` if the deadline passes or the producer closes first.
     pub(super) async fn resolve(self, deadline: Instant) -> Option<Route> {
         match self {
             PendingRoute::Ready(route) => Some(route),
@@ -85,10 +81,9 @@ impl PendingRoute {
     }
 }
 
-/// A record that is under way from now on, and where it goes.
 pub(super) type Admitted = (InFlightGuard, PendingRoute);
 
-/// A record under way; ends with it, whatever became of it.
+/// Counts a message as in flight until dropped.
 pub(super) struct InFlightGuard {
     shared: Arc<Shared>,
     publish_id: u64,
@@ -109,7 +104,7 @@ impl Drop for InFlightGuard {
 }
 
 impl InFlightGuard {
-    /// It was routed and has to be routed anew; where it goes now.
+    /// Requests a new route after the first one expired or led to a missing stream.
     pub(super) fn reroute(&self, route_expired: bool) -> PendingRoute {
         let publish_id = self.publish_id;
         let event = if route_expired {
@@ -152,7 +147,7 @@ impl Shared {
         }
     }
 
-    /// The servers, and for each key a ticket and its place; in one breath, so that records of a batch keep their order.
+    /// Registers and routes a batch under one lock, so that all its messages use the same routing.
     pub(super) fn admit<'k>(
         self: &Arc<Self>,
         keys: impl Iterator<Item = &'k [u8]>,
@@ -174,7 +169,7 @@ impl Shared {
         Ok((redis, admitted))
     }
 
-    /// What a record fails with that has no place. `stream_key`: where it was tried.
+    /// Builds the error for an unroutable message. `stream_key` is the last shard tried.
     pub(super) fn routing_error(
         &self,
         reason: Option<decision::RouteError>,
@@ -202,7 +197,6 @@ impl Shared {
         }
     }
 
-    /// The thread's next step.
     pub(super) fn next_action(&self) -> RefreshAction {
         let mut state = self.state();
         if state.redis.is_none() {
@@ -216,20 +210,18 @@ impl Shared {
         RefreshAction::Continue(state.fetch.take(), state.machine.next_wakeup().saturating_sub(now))
     }
 
-    /// Resolves when the thread should take its next step.
     pub(super) async fn woken(&self) {
         self.wake.notified().await;
     }
 
-    /// A request for routing was answered, or failed.
     pub(super) fn on_response(&self, event: ProducerEvent, failure: Option<RequestError>) {
         self.metrics.refreshed(failure.is_none());
         let mut state = self.state();
         match (&state.failure, &failure) {
             (None, Some(failure)) => {
-                tracing::warn!(group = %self.group, error = failure.what, "no routing; what is known is used while it is valid");
+                tracing::warn!(group = %self.group, error = failure.what, "routing refresh failed; using cached routing until it expires");
             }
-            (Some(_), None) => tracing::info!(group = %self.group, "routing again"),
+            (Some(_), None) => tracing::info!(group = %self.group, "routing refresh recovered"),
             _ => {}
         }
         state.failure = failure;
@@ -238,7 +230,7 @@ impl Shared {
         self.changed.notify_waiters();
     }
 
-    /// Waits until there is routing, or the coordinator refuses it for good, which is told; no longer than until the deadline.
+    /// Waits until `deadline` for routing. Returns the error if it is permanently rejected.
     pub(super) async fn first_response(&self, deadline: Instant) -> Option<RequestError> {
         let on_response = self.until(|state, now| {
             let rejected = state.failure.clone().filter(|failure| failure.is_permanent);
@@ -247,18 +239,18 @@ impl Shared {
         timeout_at(deadline, on_response).await.ok().flatten()
     }
 
-    /// No record is taken any more; the thread ends.
+    /// Rejects new messages and stops the refresh thread.
     pub(super) fn close(&self) {
         let mut state = self.state();
         let redis = state.redis.take();
-        // Who waits for routing need not wait any longer.
+        // Dropping the senders wakes the tasks waiting for a route.
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
         drop((redis, waiting));
         self.wake.notify_one();
     }
 
-    /// Waits until nothing is under way and the thread has ended.
+    /// Waits for in-flight messages and the refresh thread to finish.
     pub(super) async fn closed(&self) {
         self.until(|state, _| (state.in_flight == 0 && state.thread_ended).then_some(())).await;
     }
@@ -267,7 +259,6 @@ impl Shared {
         self.state().redis.is_none()
     }
 
-    /// The thread has ended.
     pub(super) fn thread_ended(&self) {
         self.state().thread_ended = true;
         self.changed.notify_waiters();
@@ -290,7 +281,7 @@ impl Shared {
     async fn until<T>(&self, mut condition: impl FnMut(&State, Duration) -> Option<T>) -> T {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
-            // What changes from here on is not missed.
+            // Register before checking, so that no notification is missed.
             changed.as_mut().enable();
             let met = condition(&self.state(), self.clock.now());
             if let Some(met) = met {
@@ -300,7 +291,8 @@ impl Shared {
         }
     }
 
-    /// Tells the decisions what happened; places of others are handed on, the one of `own` is returned.
+    /// Applies an event. Returns the route for the publish ID `own` and sends others to their
+    /// tasks.
     fn handle(&self, state: &mut State, event: ProducerEvent, own: Option<u64>) -> Option<Route> {
         let woke_at = state.machine.next_wakeup();
         let mut found = None;
@@ -309,7 +301,7 @@ impl Shared {
             if own == Some(publish_id) {
                 found = Some(route);
             } else if let Some(waiting) = state.waiting.remove(&publish_id) {
-                // Who has gone has told so, or will.
+                // If the task was cancelled, its guard cleans up.
                 let _ = waiting.send(route);
             }
         };
@@ -335,7 +327,6 @@ impl Shared {
     }
 }
 
-/// The place that is known, or a way to be told.
 fn pending_route(state: &mut State, publish_id: u64, route: Option<Route>) -> PendingRoute {
     route.map_or_else(
         || {

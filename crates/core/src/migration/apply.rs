@@ -1,5 +1,6 @@
-//! What one step does to one group's record (protocol 6). A step that does not fit what is recorded is refused and
-//! changes nothing; one that has been done is done.
+//! Applies migration steps to one group (protocol: "Resharding").
+//!
+//! Steps are idempotent. A step that is invalid in the current state is rejected without effect.
 
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
@@ -9,17 +10,12 @@ use crate::settings::millis;
 use crate::shards::ShardSet;
 use crate::turn::{GroupTxn, Transition};
 
-/// Why a step is refused.
 type Refused = (ErrorCode, String);
 
-/// Whether the step changed something.
+/// `Ok(true)` if the step changed the group, `Ok(false)` if it was already applied.
 type Applied = Result<bool, Refused>;
 
-/// Applies `step` of the migration `id`.
-///
-/// # Errors
-/// `METADATA_SYNC_IN_PROGRESS` in a correction round, `ACTIVE_MIGRATION_EXISTS`, `MIGRATION_NOT_FOUND`,
-/// `ROLLBACK_NOT_ALLOWED`, and `STATE_VERSION_CONFLICT` where the step does not fit what is recorded.
+/// Applies `step` of migration `id`.
 pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> Result<(), Refused> {
     let key = &txn.group.key;
     if txn.group.metadata_correction.is_some() {
@@ -67,7 +63,6 @@ fn conflict<T>(message: String) -> Result<T, Refused> {
     Err((ErrorCode::StateVersionConflict, message))
 }
 
-/// The migration a step is about, as it is recorded.
 fn find<'t>(txn: &'t GroupTxn<'_>, id: &str) -> Result<&'t Migration, Refused> {
     txn.group.migration(id).ok_or_else(|| {
         let message = format!("group {} has no migration {id}", txn.group.key);
@@ -104,15 +99,14 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
             let message = running.in_the_way(txn.group.key.stream_prefix());
             return Err((ErrorCode::ActiveMigrationExists, message));
         }
-        // Redis lost what came after it: the stream has moved on. What it still drains is drained on, and what it
-        // has given up without having come to its end is looked at again.
+        // This group lost writes and is still on an older migration. Inherit its removed shards,
+        // including retired ones, whose final drain check has not run.
         draining = running.removed();
     }
     if !catch_up && txn.group.migration(id).is_some() {
         return conflict(format!("group {} already has a migration {id}, which is over", txn.group.key));
     }
-    // The newest of a stream wins: one that is late, or was asked for while the clock ran backwards, would undo
-    // what came after it.
+    // The newest migration wins, so a delayed or backdated one must not replace it.
     let newer = txn.group.migrations.values().find(|other| {
         other.resharding_id != *id && age(other) >= own_age && (!catch_up || !other.never_started())
     });
@@ -168,7 +162,7 @@ fn provisioned(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     Ok(true)
 }
 
-/// The count that routes, and every shard consumers read beyond it. Nothing that was read is dropped.
+/// Sets the shard count. Shards above it stay in the read set until they are drained.
 fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32) -> Result<(), Refused> {
     let migration = find(txn, id)?;
     let max_count = migration.from_shard_count.max(migration.to_shard_count);
@@ -209,8 +203,6 @@ fn activate(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     }
 }
 
-/// Producers that were told the former count may use it for so long after the change, as far as this record knows;
-/// `Err`: in how many milliseconds the wait is over.
 fn caches_are_over(txn: &GroupTxn<'_>, migration: &Migration) -> Result<(), i64> {
     if planted!(CacheLeaseIgnored) {
         return Ok(());
@@ -246,7 +238,7 @@ fn begin_drain(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     Ok(true)
 }
 
-/// Whether the migration's removed shards are being drained: on the way forth, or back once the count is.
+/// Returns whether removed shards are being drained, going forward or after a rollback.
 fn is_draining(migration: &Migration) -> bool {
     match migration.state {
         MigrationState::Draining => true,
@@ -311,7 +303,7 @@ fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     Ok(true)
 }
 
-/// Everything of the removed shards is given up: none is assigned, none is touched, and the time has come.
+/// Checks that all removed shards are retired and released, and that `deprecatedAfter` has passed.
 fn require_fully_retired(txn: &GroupTxn<'_>, migration: &Migration, step: &str) -> Result<(), Refused> {
     let id = &migration.resharding_id;
     if !migration.draining().is_empty() {
@@ -357,7 +349,7 @@ fn finish(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
         MigrationState::Deprecated | MigrationState::RolledBack => return Ok(false),
         _ => return wrong_state(txn, migration, "finishing it"),
     };
-    // The way back of a scale-in removes nothing, so nobody can be writing into what goes.
+    // Rolling back a scale-in removes no shards, so stale routing is harmless.
     if !(ends_as == MigrationState::RolledBack && migration.removed().is_empty()) {
         wait_for_caches(txn, migration, "the end")?;
     }
@@ -395,8 +387,8 @@ fn roll_back(
         }
         _ => {}
     }
-    // Who has been told of it is known from this record too: past the barrier another group may have told its
-    // producers, and Redis may have lost that. What is carried on from an older migration is still to be read.
+    // Once this group is provisioned, another group may have published the new count in a write
+    // that was lost. Shards inherited from an older migration also still need draining.
     let never_published = migration.state == MigrationState::Preparing
         && !published
         && !migration.provisioned
@@ -416,7 +408,7 @@ fn roll_back(
     {
         return conflict(format!("migration {other} is running: roll that back first"));
     }
-    // Removed shards that had left the target come back before producers do.
+    // Retired shards must be read again before producers route to them.
     let max_count = migration.from_shard_count.max(migration.to_shard_count);
     let mut draining = txn.group.read_set().to_set();
     draining.extend(migration.retired.iter().chain(0..max_count));

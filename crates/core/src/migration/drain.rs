@@ -1,4 +1,4 @@
-//! Giving up removed shards: when they may be, and in which order (protocol 6, *Drain* and *Finish*).
+//! Plans the last phase of a migration: drain, retire and optionally delete removed shards.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,10 @@ use super::{Migration, MigrationStep};
 use crate::settings::millis;
 use crate::shards::ShardSet;
 
-/// How long until shards that are too scattered to be deleted are tried again, in milliseconds: the proof is work for
-/// Redis, and only somebody else can change what it finds.
+/// The retry delay for scattered shards. The check is expensive and only external action helps.
 const SCATTERED_RETRY_MS: i64 = 10_000;
 
-/// Until when a producer may use a count that some group of the stream has told before: counted from the last change
-/// in any of them, with the longest cache lease any of them has handed out.
+/// Returns when no producer can still use an earlier shard count from any group.
 pub(super) fn routing_leases_end(view: &StreamView<'_>, latest: &LatestMigration) -> Timestamp {
     if planted!(CacheLeaseIgnored) {
         return view.now;
@@ -30,7 +28,7 @@ pub(super) fn routing_leases_end(view: &StreamView<'_>, latest: &LatestMigration
     last.unwrap_or(view.now).plus(millis(lease.saturating_add(view.settings.publish_margin_ms)))
 }
 
-/// Every shard beyond the count that some group reads, or has given up, in the course of this migration.
+/// Returns the shards that this migration removes in any group.
 pub(super) fn removed_shards(view: &StreamView<'_>, latest: &LatestMigration) -> ShardSet {
     let shards = latest.copies(view.groups).flat_map(|(group, migration)| {
         let removed = migration.removed();
@@ -39,7 +37,7 @@ pub(super) fn removed_shards(view: &StreamView<'_>, latest: &LatestMigration) ->
     shards.collect()
 }
 
-/// From the first removed shard that is still read to the end.
+/// Plans the next actions for the `removed` shards.
 pub(super) fn drain(view: &StreamView<'_>, latest: &LatestMigration, removed: &ShardSet) -> Plan {
     let open: ShardSet = latest
         .copies(view.groups)
@@ -53,12 +51,12 @@ pub(super) fn drain(view: &StreamView<'_>, latest: &LatestMigration, removed: &S
             .collect();
         if !in_use.is_empty() {
             return Plan::wait(
-                format!("{} empty, and still held by members", in_use.describe_with_verb()),
+                format!("{} drained but not yet released by members", in_use.describe_with_verb()),
                 None,
             );
         }
     }
-    // While some are read nobody asks about the rest: the end looks at all of them again.
+    // Check only draining shards for now. All removed shards are checked again before finishing.
     let to_check = if open.is_empty() { removed } else { &open };
     let unknown: ShardSet = to_check.iter().filter(|shard| !view.checks.contains_key(shard)).collect();
     if !unknown.is_empty() {
@@ -77,7 +75,7 @@ pub(super) fn drain(view: &StreamView<'_>, latest: &LatestMigration, removed: &S
         return Plan::run(actions);
     }
     if !non_empty.is_empty() {
-        return Plan::wait(format!("{} not proven empty", non_empty.describe_with_verb()), None);
+        return Plan::wait(format!("{} not yet drained", non_empty.describe_with_verb()), None);
     }
     if let Some(wait) = wait_for_deprecated_after(view, latest) {
         return wait;
@@ -90,7 +88,7 @@ pub(super) fn drain(view: &StreamView<'_>, latest: &LatestMigration, removed: &S
     finish(view, latest)
 }
 
-/// Coordinated groups that do not exist on a shard's key are created there: what they have not read is not read.
+/// Recreates missing Redis consumer groups, so that a missing group never counts as drained.
 fn provision_missing(view: &StreamView<'_>, to_check: &ShardSet) -> Vec<Action> {
     let mut missing: BTreeMap<&str, ShardSet> = BTreeMap::new();
     let checks = to_check.iter().filter_map(|shard| Some((shard, view.checks.get(&shard)?)));
@@ -106,8 +104,9 @@ fn provision_missing(view: &StreamView<'_>, to_check: &ShardSet) -> Vec<Action> 
     create.collect()
 }
 
-/// Everybody reads again what holds something. This comes before anything is given up: a group that refuses to
-/// give up must not keep another from reading.
+/// Returns non-empty shards to every group's read set.
+///
+/// Runs before retiring, so that one group rejecting a retire cannot stop another from reading.
 fn reopen(view: &StreamView<'_>, latest: &LatestMigration, non_empty: &ShardSet) -> Vec<Action> {
     let steps = latest.copies(view.groups).filter_map(|(group, _)| {
         let unread = non_empty.minus(&group.read_set().to_set());
@@ -124,7 +123,7 @@ fn retire(view: &StreamView<'_>, latest: &LatestMigration, empty: &ShardSet) -> 
     steps.collect()
 }
 
-/// Deleting what is proven empty, once every group has recorded that there is no way back; `None`: it is done.
+/// Deletes drained shards after every group has stored `BeginDelete`. Returns `None` when done.
 fn delete(view: &StreamView<'_>, latest: &LatestMigration, removed: &ShardSet) -> Option<Plan> {
     let undecided = |migration: &Migration| !migration.state.is_terminal() && !migration.deleting;
     let begin =
@@ -141,20 +140,18 @@ fn delete(view: &StreamView<'_>, latest: &LatestMigration, removed: &ShardSet) -
     let scattered: ShardSet = removed.iter().filter(|shard| checks(shard).is_some()).collect();
     (!scattered.is_empty()).then(|| {
         let message = format!(
-            "{} empty but for so many scattered pending entries without a record (PENDING_UNDECIDED) that no single look can prove it, which deleting takes: acknowledge them with XACK",
+            "{} drained but cannot be deleted: too many scattered dangling pending entries to verify atomically (PENDING_UNDECIDED); acknowledge them with XACK",
             scattered.describe_with_verb()
         );
         Plan::wait(message, Some(view.now.plus(SCATTERED_RETRY_MS)))
     })
 }
 
-/// The earliest end that was asked for has not come.
 fn wait_for_deprecated_after(view: &StreamView<'_>, latest: &LatestMigration) -> Option<Plan> {
     let at = latest.spec.deprecated_after.filter(|at| *at > view.now && !latest.is_rollback)?;
-    Some(Plan::wait(format!("it was asked to end at {at} at the earliest"), Some(at)))
+    Some(Plan::wait(format!("scheduled to finish no earlier than {at}"), Some(at)))
 }
 
-/// Nothing is left to be done but to say so.
 pub(super) fn finish_when_due(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     wait_for_deprecated_after(view, latest).unwrap_or_else(|| finish(view, latest))
 }

@@ -1,4 +1,4 @@
-//! The migration that a stream follows, and where its groups are with it (protocol 6).
+//! Finds the migration that all groups of a stream must follow.
 
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
@@ -8,24 +8,22 @@ use super::{Migration, MigrationSpec, MigrationStep};
 use crate::group::Group;
 use crate::shards::ShardSet;
 
-/// The newest migration that any group records, finished ones included, as far as any of them is with it.
+/// The newest migration in any group of a stream, with its progress merged across groups.
 pub(super) struct LatestMigration {
     pub(super) spec: MigrationSpec,
-    /// Somebody has recorded the way back.
     pub(super) rollback: Option<RollbackNote>,
     pub(super) is_rollback: bool,
-    /// Some group may have told its producers the new count. The barrier before *Activate* counts: who has told
-    /// it may be the very group whose record Redis has lost.
+    /// Whether producers may have seen the new count. True as soon as any group is provisioned,
+    /// because the write that activated another group may have been lost.
     pub(super) may_be_published: bool,
-    /// Every group that records it has finished it.
+    /// Whether every group that has the migration has finished it.
     pub(super) is_finished: bool,
 }
 
 impl LatestMigration {
     pub(super) fn find(groups: &[Group]) -> Option<LatestMigration> {
         let all = || groups.iter().flat_map(|group| group.migrations.values());
-        // What was taken back before anybody was told of it says nothing about the stream, unless somebody has
-        // not heard of that yet.
+        // Ignore migrations that every group cancelled before publishing.
         let is_relevant = |id: &str| all().any(|other| other.resharding_id == id && !other.never_started());
         let newest = all()
             .filter(|migration| is_relevant(&migration.resharding_id))
@@ -58,7 +56,7 @@ impl LatestMigration {
         self.step(group, MigrationStep::Prepare { spec: Box::new(self.spec.clone()), catch_up: true })
     }
 
-    /// Every shard that the stream has before, during or after the migration, or that anybody still reads.
+    /// Returns all shards of the old count, the new count and every group's read set.
     pub(super) fn every_shard(&self, groups: &[Group]) -> ShardSet {
         let max_count = self.spec.from_shard_count.max(self.spec.to_shard_count);
         groups
@@ -68,7 +66,7 @@ impl LatestMigration {
             .collect()
     }
 
-    /// Where a group is with the migration; `None`: its record lacks it, or contradicts it.
+    /// Returns the group's copy of the migration, unless it is missing or contradicts the group.
     pub(super) fn progress_in<'g>(&self, group: &'g Group) -> Option<&'g Migration> {
         let migration = group.migration(self.id())?;
         let runs = group.active_resharding_id.as_deref();
@@ -81,7 +79,7 @@ impl LatestMigration {
         }
     }
 
-    /// What each group records of it, whatever else it records.
+    /// Returns every group's copy of the migration, without the checks of `progress_in`.
     pub(super) fn copies<'g>(
         &self,
         groups: &'g [Group],
@@ -89,7 +87,7 @@ impl LatestMigration {
         groups.iter().filter_map(|group| Some((group, group.migration(self.id())?)))
     }
 
-    /// `todo` for each group that `which` says so of.
+    /// Collects the actions for each group whose copy matches `filter`.
     pub(super) fn for_each<'g>(
         &self,
         groups: &'g [Group],
@@ -99,14 +97,14 @@ impl LatestMigration {
         groups.iter().filter(|group| self.progress_in(group).is_some_and(&filter)).flat_map(actions).collect()
     }
 
-    /// Groups whose record lacks the migration are prepared again.
     pub(super) fn prepare_missing(&self, groups: &[Group]) -> Vec<Action> {
         let missing = groups.iter().filter(|group| self.progress_in(group).is_none());
         missing.map(|group| self.prepare(group)).collect()
     }
 
-    /// While groups route differently, because Redis has lost writes of one of them, its producers may write into
-    /// shards that another has given up: until they agree the read set is the union.
+    /// Extends the read sets to the largest shard count of any group.
+    ///
+    /// After one group loses writes, its producers may write to shards that others have retired.
     pub(super) fn widen_read_sets(&self, groups: &[Group]) -> Vec<Action> {
         let max = groups.iter().map(|group| group.shard_count).max().unwrap_or(0);
         let reopens = |migration: &Migration| match migration.state {
@@ -125,8 +123,9 @@ impl LatestMigration {
     }
 }
 
-/// An instant for a new migration of the stream: now, but later than any that is on record, whatever the clock
-/// has done, because the newest of a stream wins (protocol 6).
+/// Returns the creation time for a new migration: `now`, but later than any existing one.
+///
+/// The newest migration wins, so the order must survive a backward clock jump.
 #[must_use]
 pub fn creation_time(groups: &[Group], now: Timestamp) -> Timestamp {
     let all = groups.iter().flat_map(|group| group.migrations.values());

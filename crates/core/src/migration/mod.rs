@@ -1,7 +1,6 @@
-//! Changing the shard count without losing a record (protocol 6).
+//! A migration: one change of a stream's shard count (protocol: "Resharding").
 //!
-//! What one group records of it, and the steps that change that ([`MigrationStep`]), are here; which step comes
-//! next for which group of a stream is decided in [`stream`], from all of their records.
+//! Each group of the stream stores its own copy. [`crate::resharding`] keeps the copies in step.
 
 mod apply;
 mod drain;
@@ -20,138 +19,137 @@ use crate::shards::ShardSet;
 
 pub(crate) use apply::apply;
 
-/// Finished migrations that a record remembers at most.
+/// The number of finished migrations a group retains.
 const MAX_FINISHED_MIGRATIONS: usize = 50;
 
-/// One migration as one group of the stream records it.
+/// One group's copy of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Migration {
     /// The id, the same in every group of the stream.
     #[serde(default, deserialize_with = "null_is_default")]
     pub resharding_id: String,
-    /// The stream's count before. Without it or the next one nothing could be made of a record.
+    /// The old shard count.
     pub from_shard_count: u32,
-    /// The stream's count after.
+    /// The new shard count.
     pub to_shard_count: u32,
-    /// Where this group is with it.
+    /// This group's progress.
     pub state: MigrationState,
-    /// When it was asked for; the newest of a stream wins.
+    /// When the migration was requested. The newest migration of a stream wins.
     #[serde(default, deserialize_with = "null_is_default")]
     pub created_at: Timestamp,
-    /// When this record of it was last changed.
+    /// When this copy last changed.
     #[serde(default, deserialize_with = "null_is_default")]
     pub updated_at: Timestamp,
-    /// Who asked.
+    /// The requesting user.
     #[serde(default, deserialize_with = "null_is_default")]
     pub requested_by: String,
-    /// Why.
+    /// The reason given in the request.
     #[serde(default, deserialize_with = "null_is_default")]
     pub reason: String,
-    /// Its earliest end.
+    /// The earliest time at which the migration may finish.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deprecated_after: Option<Timestamp>,
-    /// What becomes of removed shards.
+    /// Whether removed shards are kept or deleted.
     #[serde(default, deserialize_with = "null_is_default")]
     pub retire: Retire,
-    /// Not asked for by anybody: it brings groups to one count whose records differ after a loss.
+    /// Whether the coordinator started this migration to repair differing shard counts.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
     pub repairs: bool,
-    /// The group exists on every shard of this migration (the barrier before *Activate*).
+    /// Whether the Redis consumer group exists on every shard. Required before activation.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
     pub provisioned: bool,
-    /// When this group's count was last changed by it, forth or back.
+    /// When activation or rollback last changed this group's shard count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub activated_at: Option<Timestamp>,
-    /// The longest routing cache lease that may have been out then, in milliseconds.
+    /// The longest routing lease outstanding at `activated_at`, in milliseconds.
     #[serde(default, deserialize_with = "null_is_default")]
     pub cache_lease_ms: u64,
-    /// Shards beyond the count that consumers still read. `None` in a record of another implementation.
+    /// Removed shards that consumers still read. Other implementations omit this field.
     #[serde(default)]
     pub draining: Option<ShardSet>,
-    /// Shards beyond the count that were proven empty and given up.
+    /// Removed shards that were drained and left the read set.
     #[serde(default, skip_serializing_if = "ShardSet::is_empty")]
     pub retired: ShardSet,
     /// When draining began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining_since: Option<Timestamp>,
-    /// Keys of removed shards may be gone: there is no way back any more.
+    /// Whether deletion of removed shards has started, which prevents a rollback.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
-    /// Who asked for the way back.
+    /// The rollback request, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<RollbackNote>,
-    /// On the way back, the count before is in force again.
+    /// Whether the rollback has restored the old shard count.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
     pub count_restored: bool,
-    /// Fields of other implementations, kept as they are.
+    /// Unrecognised fields, preserved verbatim.
     #[serde(flatten)]
     pub unknown: serde_json::Map<String, serde_json::Value>,
 }
 
-/// What is asked for, or what another group of the stream already records: enough to begin a migration with.
+/// The parameters of a migration, identical in every group of the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MigrationSpec {
     /// The id.
     pub resharding_id: String,
-    /// The stream's count before.
+    /// The old shard count.
     pub from_shard_count: u32,
-    /// The stream's count after.
+    /// The new shard count.
     pub to_shard_count: u32,
-    /// When it was asked for.
+    /// When the migration was requested.
     pub created_at: Timestamp,
-    /// Who asks.
+    /// The requesting user.
     pub requested_by: String,
-    /// Why.
+    /// The reason given in the request.
     pub reason: String,
-    /// Its earliest end.
+    /// The earliest time at which the migration may finish.
     pub deprecated_after: Option<Timestamp>,
-    /// What becomes of removed shards.
+    /// Whether removed shards are kept or deleted.
     pub retire: Retire,
-    /// Nobody asks: records differ.
+    /// See [`Migration::repairs`].
     pub repairs: bool,
 }
 
-/// One recorded step of a migration in one group. Every step can be repeated: where it has been done, it is done.
+/// An idempotent step of a migration in one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MigrationStep {
-    /// Record the migration. `compare`: another group of the stream records it already, and this record is
-    /// brought into line, whatever it says of earlier ones.
+    /// Adds the migration to the group.
     Prepare {
-        /// What is asked for.
+        /// The migration's parameters.
         spec: Box<MigrationSpec>,
-        /// See above.
+        /// Another group already has this migration, so it replaces an older running one.
         catch_up: bool,
     },
-    /// The group exists on all shards of the migration.
+    /// Notes that the Redis consumer group exists on every shard.
     Provisioned,
-    /// The count changes. New shards are assigned; removed ones stay so.
+    /// Publishes the new count. New shards are assigned, and removed shards stay assigned.
     Activate,
-    /// The wait for the producers' caches is over.
+    /// Starts draining, once producers' routing leases have expired.
     BeginDrain,
-    /// These shards are proven empty: they are assigned no more.
+    /// Removes drained shards from the read set.
     Retire(ShardSet),
-    /// A record slipped into these: they are assigned again.
+    /// Returns shards to the read set after a late write.
     Reopen(ShardSet),
-    /// Keys are going to be deleted: no way back from here.
+    /// Disallows rollback, before the keys of removed shards are deleted.
     BeginDelete,
-    /// Nothing is left to do.
+    /// Completes the migration or its rollback.
     Finish,
-    /// The way back. `whole`: some group of the stream may have told its producers the new count.
+    /// Starts a rollback.
     Rollback {
-        /// Who asks.
+        /// The rollback request.
         note: Box<RollbackNote>,
-        /// See above.
+        /// Whether any group may have published the new count.
         published: bool,
-        /// Another group of the stream records the way back already: this one follows, however far it had come.
+        /// Another group is already rolling back, so this one follows regardless of its state.
         catch_up: bool,
     },
-    /// On the way back, producers are told the count before.
+    /// Publishes the old count during a rollback.
     RestoreCount,
 }
 
 impl MigrationStep {
-    /// The step's name in logs, histories and `docs/architecture.md`.
+    /// Returns the step's name for logs and the group history.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -170,7 +168,6 @@ impl MigrationStep {
 }
 
 impl Migration {
-    /// A migration that nobody has been told of.
     pub(crate) fn new(spec: &MigrationSpec, now: Timestamp) -> Self {
         Migration {
             resharding_id: spec.resharding_id.clone(),
@@ -197,7 +194,7 @@ impl Migration {
         }
     }
 
-    /// What another group of the stream needs to begin the same migration.
+    /// Returns the parameters needed to prepare this migration in another group.
     #[must_use]
     pub fn spec(&self) -> MigrationSpec {
         MigrationSpec {
@@ -213,7 +210,7 @@ impl Migration {
         }
     }
 
-    /// Whether it was taken back before any group could have told its producers of it: as if it had never been.
+    /// Returns whether it was rolled back before any group could publish the new count.
     #[must_use]
     pub(crate) fn never_started(&self) -> bool {
         self.state == MigrationState::RolledBack
@@ -222,14 +219,14 @@ impl Migration {
             && self.activated_at.is_none()
     }
 
-    /// Shards beyond the count that consumers still read.
+    /// Returns the removed shards that consumers still read.
     #[must_use]
     pub fn draining(&self) -> &ShardSet {
         const NONE: &ShardSet = &ShardSet::new();
         self.draining.as_ref().unwrap_or(NONE)
     }
 
-    /// Every shard beyond the count that this migration is about.
+    /// Returns all removed shards, draining or retired.
     #[must_use]
     pub fn removed(&self) -> ShardSet {
         let mut removed = self.draining().clone();
@@ -237,7 +234,7 @@ impl Migration {
         removed
     }
 
-    /// The migration as it is shown.
+    /// Builds the HTTP API representation.
     #[must_use]
     pub fn response(&self, group: &GroupKey) -> MigrationResponse {
         let refs = |shards: &ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
@@ -265,13 +262,13 @@ impl Migration {
         }
     }
 
-    /// Whether there is no way back any more, or never was one.
+    /// Returns whether a rollback is not allowed.
     #[must_use]
     pub fn is_irreversible(&self) -> bool {
         self.state == MigrationState::Deprecated || self.deleting || self.repairs
     }
 
-    /// Whether it makes sense to roll it back: it can be, and is not on its way back already.
+    /// Returns whether a rollback is allowed and has not started.
     #[must_use]
     pub fn can_roll_back(&self) -> bool {
         !self.is_irreversible() && !self.state.is_rollback()
@@ -292,8 +289,7 @@ impl Migration {
     }
 }
 
-/// Every shard that consumers read: those that producers route to, and those beyond that are not proven empty
-/// (protocol 6).
+/// The shards that consumers read: those producers route to, plus removed shards still draining.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadSet<'g> {
     count: u32,
@@ -332,7 +328,7 @@ impl ReadSet<'_> {
         (0..self.count).chain(beyond.filter(|shard| *shard >= self.count))
     }
 
-    /// The shards as a set of their own.
+    /// Collects the shards into a set.
     #[must_use]
     pub fn to_set(&self) -> ShardSet {
         self.iter().collect()
@@ -340,14 +336,14 @@ impl ReadSet<'_> {
 }
 
 impl Group {
-    /// Every shard that consumers read (protocol 6).
+    /// Returns the shards that consumers read.
     #[must_use]
     pub fn read_set(&self) -> ReadSet<'_> {
         let beyond = self.active_migration().and_then(|migration| migration.draining.as_ref());
         ReadSet { count: self.shard_count, draining: beyond }
     }
 
-    /// The running migration, if this record has one.
+    /// Returns the running migration.
     #[must_use]
     pub fn active_migration(&self) -> Option<&Migration> {
         self.migration(self.active_resharding_id.as_deref()?)
@@ -359,7 +355,7 @@ impl Group {
         self.migrations.get(resharding_id)
     }
 
-    /// Every migration on record, oldest first.
+    /// Returns all migrations, oldest first.
     #[must_use]
     pub fn migrations_by_age(&self) -> Vec<&Migration> {
         let mut all: Vec<&Migration> = self.migrations.values().collect();
@@ -367,7 +363,7 @@ impl Group {
         all
     }
 
-    /// Removed shards of its last migration that somebody may still be touching: held by a live member, or on hold.
+    /// Returns the shards of `removed` that are owned by a live member or on hold.
     #[must_use]
     pub fn shards_in_use(&self, removed: &ShardSet) -> ShardSet {
         let held = self.live_members().flat_map(|(_, member)| member.ownership().iter().collect::<Vec<_>>());

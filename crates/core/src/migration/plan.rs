@@ -1,4 +1,4 @@
-//! What a change of the shard count would do, without doing it (protocol 6, `dryRun`).
+//! Previews the effect of changing the shard count.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,7 @@ use crate::assignment::assign_for_group;
 use crate::group::Group;
 use crate::members::Targets;
 
-/// What a change to `target` shards would move in `group`: the assignment that its activation makes, and then the one
-/// that is left when every removed shard is given up.
+/// Returns the shard moves that a completed migration to `target` shards would cause in `group`.
 #[must_use]
 pub fn plan_group(group: &Group, target: u32) -> GroupPlan {
     let assignable = group.members.iter().filter(|(_, member)| member.state.is_assignable());
@@ -22,7 +21,7 @@ pub fn plan_group(group: &Group, target: u32) -> GroupPlan {
     let (before, after, holders) = (owners(&group.targets), owners(&finished), group.owners());
     let moves = during.iter().filter_map(|shard_index| {
         let (before, to) = (before.get(&shard_index), after.get(&shard_index));
-        // Who has yet to give a shard back is who it comes from, and not who was to be next.
+        // During a handoff, the shard moves from its current owner, not its target.
         let from = holders.get(&shard_index).or(before);
         let owner = |id: Option<&&str>| id.map(|id| (*id).to_owned());
         (before != to && from != to).then(|| ShardMove { shard_index, from: owner(from), to: owner(to) })
@@ -38,8 +37,9 @@ fn owners(targets: &Targets) -> BTreeMap<u32, &str> {
     targets.iter().flat_map(|(id, target)| target.iter().map(|shard| (shard, id.as_str()))).collect()
 }
 
-/// The share of partition keys whose shard is another one with `to` shards than with `from`: `h mod from` and `h mod to`
-/// are the same for `min(from, to)` of every `lcm(from, to)` hashes.
+/// Returns the fraction of partition keys that map to a different shard after the change.
+///
+/// `h % from == h % to` for `min(from, to)` of every `lcm(from, to)` hashes.
 #[must_use]
 pub fn share_of_keys_moved(from: u32, to: u32) -> f64 {
     if from == to {

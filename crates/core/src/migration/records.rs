@@ -1,5 +1,4 @@
-//! Migrations in the aggregate's JSON: ours, and what another implementation of the protocol may have written
-//! (protocol 2).
+//! The JSON form of migrations, and normalisation of those written by other implementations.
 
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::MigrationState;
@@ -10,14 +9,16 @@ use crate::group::Group;
 use crate::record::LoadError;
 use crate::shards::ShardSet;
 
-/// The field under which a running migration that is not understood keeps what stood there.
+/// The field in which a placeholder preserves the entry it replaces.
 const RECORDED_AS: &str = "recordedAs";
 
-/// Reads the recorded migrations into `group`. What is none that we understand is kept as it is; the running one is
-/// always understood, so far that nothing its consumers read is dropped.
+/// Decodes stored migrations into `group`.
+///
+/// Undecodable entries are preserved. If the running migration is undecodable, a placeholder keeps
+/// all assigned shards in the read set.
 ///
 /// # Errors
-/// A shard or a count that is beyond `bound`: no coordinator has written it, and nobody could work with it.
+/// Fails if a shard index or count exceeds `bound`.
 pub(crate) fn decode_migrations(
     group: &mut Group,
     stored: Map<String, Value>,
@@ -59,7 +60,7 @@ pub(crate) fn decode_migrations(
         if migration.draining.is_none() {
             fill_defaults(migration, updated_at, lease);
             if is_running {
-                // The newest of a stream wins, and the running one is.
+                // The newest migration wins, so the running one must be the newest.
                 if let Some((created_at, other)) = &newest
                     && (*created_at, other) > (migration.created_at, id)
                 {
@@ -70,7 +71,7 @@ pub(crate) fn decode_migrations(
             }
         }
         if is_running {
-            // What calls itself over and is not: its count stands, its shards are looked at.
+            // Marked finished but still active: keep the count and check its shards again.
             if migration.state == MigrationState::Deprecated {
                 migration.state = MigrationState::Draining;
             } else if migration.state == MigrationState::RolledBack {
@@ -80,11 +81,11 @@ pub(crate) fn decode_migrations(
             migration.draining = Some(migration.draining().minus(&routed));
             migration.retired = migration.retired.minus(migration.draining()).minus(&routed);
         } else {
-            // Another implementation may have left what it did not finish standing.
+            // Another implementation may have abandoned it.
             if !migration.state.is_terminal() {
                 migration.state = MigrationState::Deprecated;
             }
-            // Nothing of it is read any more: whatever it says of that, the end's proof is to look at it.
+            // Its shards are no longer read, but the final drain check must still cover them.
             let removed = migration.removed();
             migration.retired = removed;
             migration.draining = Some(ShardSet::new());
@@ -102,15 +103,13 @@ fn check_bounds(id: &str, migration: &Migration, bound: u32) -> Result<(), LoadE
     })
 }
 
-/// The newest migration that is not over, of a record that names none as running although shards beyond its count
-/// are assigned: it is what they are still assigned for.
 fn newest_unfinished(group: &Group) -> Option<String> {
     let unfinished = group.migrations.values().filter(|migration| !migration.state.is_terminal());
     let newest = unfinished.max_by_key(|migration| (migration.created_at, &migration.resharding_id));
     newest.map(|migration| migration.resharding_id.clone())
 }
 
-/// What a record of another implementation does not say: the latest instant and the longest lease it can have meant.
+/// Fills in missing fields conservatively, with the latest time and longest lease possible.
 fn fill_defaults(migration: &mut Migration, updated_at: Timestamp, lease_ms: u64) {
     if migration.updated_at == Timestamp::default() {
         migration.updated_at = migration.created_at.max(updated_at);
@@ -121,8 +120,8 @@ fn fill_defaults(migration: &mut Migration, updated_at: Timestamp, lease_ms: u64
     }
 }
 
-/// Another implementation may change the count later than we do: what routes with another count than the migration's
-/// state says is still to be activated.
+/// Resets the state to `PREPARING` if the count has not changed yet. Other implementations may
+/// change it in a later state.
 fn align_state_with_count(migration: &mut Migration, count: u32) {
     let is_activated = matches!(migration.state, MigrationState::Active | MigrationState::Draining);
     if is_activated && migration.to_shard_count != count {
@@ -130,8 +129,7 @@ fn align_state_with_count(migration: &mut Migration, count: u32) {
     }
 }
 
-/// Whatever another implementation calls the removed shards: what is assigned beyond the count, and what the count has
-/// left behind, is read until it is proven empty.
+/// Returns the shards above `count` that are assigned or may have received messages.
 fn undrained_shards(migration: &Migration, count: u32, assigned_beyond: &ShardSet) -> ShardSet {
     let mut undrained_shards = assigned_beyond.clone();
     if migration.activated_at.is_some() {
@@ -140,8 +138,7 @@ fn undrained_shards(migration: &Migration, count: u32, assigned_beyond: &ShardSe
     undrained_shards
 }
 
-/// The running migration of a record that does not say anything we understand about it: the present count stays, and
-/// what is assigned beyond it is drained.
+/// Builds a migration that keeps the current count and drains assigned shards above it.
 fn placeholder(group: &Group, id: &str, stored: Option<Value>) -> Migration {
     let spec = MigrationSpec {
         resharding_id: id.to_owned(),
@@ -163,7 +160,6 @@ fn placeholder(group: &Group, id: &str, stored: Option<Value>) -> Migration {
     migration
 }
 
-/// The migrations as the aggregate records them.
 pub(crate) fn encode_migrations(group: &Group) -> Map<String, Value> {
     let mut stored = group.foreign_migrations.clone();
     for (id, migration) in &group.migrations {

@@ -1,9 +1,4 @@
-//! Which step comes next in which group of a stream (protocol 6), decided from the records of all of them.
-//!
-//! One stream prefix has one shard count, but each group is a Redis key of its own: a process may die between two
-//! groups' steps, and Redis may lose the writes of one of them. So nothing is remembered outside of the records,
-//! every step can be repeated, and what is to be done follows from how the records differ: the newest migration that
-//! any of them knows wins, and whoever is behind is brought there.
+//! Chooses the next migration actions by comparing the groups of a stream.
 
 use std::collections::BTreeMap;
 
@@ -18,46 +13,47 @@ use crate::group::Group;
 use crate::settings::Settings;
 use crate::shards::ShardSet;
 
-/// What one look at a shard's stream showed (protocol 6, *Drain*).
+/// The result of checking whether a shard is drained.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DrainCheck {
-    /// Nothing undelivered and nothing pending in any Redis consumer group, and every coordinated group is there;
-    /// or the key does not exist.
+    /// The key is absent, or has every coordinated group and no undelivered or pending messages in
+    /// any Redis consumer group.
     pub is_empty: bool,
     /// The key exists.
     pub exists: bool,
-    /// Proven empty in several looks, and too scattered for the one look that deleting takes.
+    /// Emptiness took several scans to verify, so the atomic check required for deletion cannot
+    /// pass.
     pub is_scattered: bool,
     /// Coordinated groups that do not exist on the key.
     pub missing_groups: Vec<String>,
 }
 
-/// All groups of one stream prefix, and what is known besides their records.
+/// The planner's input.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamView<'v> {
     /// Every group of the prefix, loaded from the store.
     pub groups: &'v [Group],
     /// Redis time.
     pub now: Timestamp,
-    /// Timing.
+    /// The timing configuration.
     pub settings: &'v Settings,
-    /// What was found in shards since the last step; empty before anybody looked.
+    /// Drain checks made since the last step, by shard.
     pub checks: &'v BTreeMap<u32, DrainCheck>,
-    /// The id to use if groups differ and no migration explains it.
+    /// An unused migration id, in case a repair is needed.
     pub fresh_id: &'v str,
 }
 
-/// Something to do for one stream.
+/// An operation for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Create the group on the streams of these shards.
+    /// Create the Redis consumer group on these shards.
     Provision {
         /// The group.
         group: GroupKey,
         /// The shards.
         shards: ShardSet,
     },
-    /// Record a step.
+    /// Submit a [`crate::Command::Migrate`] to a group.
     Step {
         /// The group.
         group: GroupKey,
@@ -66,21 +62,20 @@ pub enum Action {
         /// The step.
         step: MigrationStep,
     },
-    /// Look into these shards, and ask again with what was found.
+    /// Check these shards and add the results to [`StreamView::checks`].
     CheckDrained(ShardSet),
-    /// Delete the keys of these shards, each if it is still empty in the same breath; ask again with what was found.
+    /// Atomically delete each shard if it is still empty, and update [`StreamView::checks`].
     Delete(ShardSet),
 }
 
-/// What comes next.
+/// The planner's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// To do now, in this order; ask again when it is done.
+    /// The actions to perform now, in order.
     pub actions: Vec<Action>,
-    /// Nothing to do before; `None` with an empty `todo`: the stream has settled, or only members or records can
-    /// move it on.
+    /// When to plan again, if the migration is waiting for a known time.
     pub wake_at: Option<Timestamp>,
-    /// What it waits for, for people; empty when it has settled.
+    /// A human-readable reason for waiting, or empty.
     pub waits_for: String,
 }
 
@@ -93,23 +88,23 @@ impl Plan {
         Plan { actions: Vec::new(), wake_at, waits_for: waits_for.into() }
     }
 
-    /// Whether the groups agree and nothing is under way.
+    /// Returns whether all groups agree and no migration is running.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.actions.is_empty() && self.waits_for.is_empty()
     }
 }
 
-/// What comes next for the stream.
+/// Plans the next actions for a stream.
 ///
-/// The todos are to be done in their order, none after one that failed or was refused; then ask again, with
-/// [`StreamView::facts`] forgotten if a step or a group was among them.
+/// Perform them in order and stop at the first failure, then plan again. Clear
+/// [`StreamView::checks`] after an [`Action::Step`] or [`Action::Provision`].
 #[must_use]
 pub fn plan_next(view: &StreamView<'_>) -> Plan {
     let Some(first) = view.groups.first() else { return Plan::default() };
     let is_idle = view.groups.iter().all(|group| group.active_resharding_id.is_none());
     let differ = view.groups.iter().any(|group| group.shard_count != first.shard_count);
-    // Groups that agree are right, whatever their records say of migrations that are over.
+    // If the counts agree, differences between finished migrations do not matter.
     if is_idle && !differ {
         return Plan::default();
     }
@@ -119,8 +114,7 @@ pub fn plan_next(view: &StreamView<'_>) -> Plan {
     if planted!(CountsNotCompared) && latest.is_finished {
         return Plan::default();
     }
-    // What producers may be writing into is read before anything else: whoever has lost writes may be in a
-    // correction round, and refuse for a while.
+    // Do this first: the group that lost writes may reject steps until its correction ends.
     let wider = latest.widen_read_sets(view.groups);
     if !wider.is_empty() {
         return Plan::run(wider);
@@ -128,8 +122,7 @@ pub fn plan_next(view: &StreamView<'_>) -> Plan {
     if latest.is_rollback { plan_rollback(view, &latest) } else { plan_forward(view, &latest) }
 }
 
-/// Groups that differ although no migration is on record: the count of the one that was created first is the
-/// stream's (protocol 6).
+/// Migrates all groups to the oldest group's count, when no migration explains their difference.
 fn plan_repair(view: &StreamView<'_>) -> Plan {
     let oldest = view.groups.iter().min_by_key(|group| (group.created_at, &group.key));
     let max = view.groups.iter().map(|group| group.shard_count).max();
@@ -140,7 +133,10 @@ fn plan_repair(view: &StreamView<'_>) -> Plan {
         to_shard_count: oldest.shard_count,
         created_at: creation_time(view.groups, view.now),
         requested_by: "coordinator".to_owned(),
-        reason: format!("the groups of the stream had different counts: {} is the oldest", oldest.key),
+        reason: format!(
+            "the stream's groups had different shard counts; using that of the oldest, {}",
+            oldest.key
+        ),
         deprecated_after: None,
         retire: Retire::Keep,
         repairs: true,
@@ -194,7 +190,7 @@ fn plan_forward(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
 fn plan_rollback(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     let note = latest.rollback.clone().unwrap_or_else(|| RollbackNote {
         requested_by: "coordinator".to_owned(),
-        reason: "another group of the stream has gone back".to_owned(),
+        reason: "another group of the stream was rolled back".to_owned(),
         requested_at: view.now,
     });
     let differs = view.groups.iter().any(|group| group.shard_count != latest.spec.from_shard_count);
@@ -217,7 +213,7 @@ fn plan_rollback(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     if !rollback.is_empty() {
         return Plan::run(rollback);
     }
-    // Consumers of every group read again what producers are about to be told of.
+    // Every group now reads the old shards, so producers can safely route to them.
     let needs_restore =
         |migration: &Migration| migration.state == MigrationState::RollingBack && !migration.count_restored;
     let restore = latest
@@ -231,7 +227,7 @@ fn plan_rollback(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     }
     let due = routing_leases_end(view, latest);
     if due > view.now {
-        return Plan::wait(format!("producers may use the count that is taken back until {due}"), Some(due));
+        return Plan::wait(format!("producers may use the rolled-back count until {due}"), Some(due));
     }
     drain(view, latest, &removed)
 }

@@ -1,4 +1,4 @@
-//! What every answer carries (protocol 4), and when epochs, versions and revisions move (protocol 1).
+//! The fields of heartbeat responses, and when epochs and versions change.
 
 use crate::support::*;
 use rsc_core::view::response_without_group;
@@ -15,7 +15,7 @@ fn settled() -> (Fixture, Client) {
     (fixture, p)
 }
 
-/// One answer of every status, with its request.
+/// One request, response and resulting group for each status.
 fn every_status() -> Vec<(HeartbeatRequest, HeartbeatResponse, Group)> {
     type BuildRequest = fn(&mut Fixture, &mut Client) -> HeartbeatRequest;
     let cases: [(Status, BuildRequest); 8] = [
@@ -51,7 +51,7 @@ fn every_status() -> Vec<(HeartbeatRequest, HeartbeatResponse, Group)> {
 }
 
 #[test]
-fn protocol_4_every_answer_carries_every_field() {
+fn every_status_includes_all_fields() {
     for (_, response, _) in every_status() {
         let json: Value = serde_json::to_value(&response).unwrap();
         for field in [
@@ -84,7 +84,7 @@ fn protocol_4_every_answer_carries_every_field() {
 }
 
 #[test]
-fn protocol_4_every_answer_names_its_request_its_member_and_the_timing() {
+fn includes_request_id_member_and_timing() {
     for (request, response, group) in every_status() {
         assert_eq!((&response.response_to, &response.member_id), (&request.request_id, &request.member_id));
         assert_eq!((response.heartbeat_interval_ms, response.rebalance_timeout_ms), (3_000, 60_000));
@@ -92,12 +92,12 @@ fn protocol_4_every_answer_names_its_request_its_member_and_the_timing() {
             (response.group_epoch, response.assignment_epoch),
             (group.group_epoch, group.assignment_epoch)
         );
-        assert_eq!(response.max_wait_ms, 3_000, "an interval (protocol 4.5)");
+        assert_eq!(response.max_wait_ms, 3_000, "one heartbeat interval");
     }
 }
 
 #[test]
-fn protocol_4_every_status_but_ok_gives_a_reason_and_only_three_extend_a_lease() {
+fn reason_and_lease_depend_on_status() {
     for (_, response, _) in every_status() {
         let extends = matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending);
         assert_eq!(response.reason.is_empty(), response.status == Status::Ok, "{response:?}");
@@ -108,16 +108,16 @@ fn protocol_4_every_status_but_ok_gives_a_reason_and_only_three_extend_a_lease()
 }
 
 #[test]
-fn protocol_4_unknown_and_fenced_carry_the_groups_current_version_and_epoch_0() {
+fn rejections_carry_current_version_and_epoch_zero() {
     let mut seen = 0;
     for (_, response, group) in every_status() {
         if matches!(response.status, Status::UnknownMemberId | Status::FencedMemberEpoch) {
             assert_eq!(
                 response.metadata_version, group.metadata_version,
-                "else it repeats a higher one for ever"
+                "the client must be able to adopt the stored version"
             );
             assert_eq!(response.metadata_token, group.metadata_token);
-            assert_eq!(response.member_epoch, 0, "which is what to send next");
+            assert_eq!(response.member_epoch, 0, "the client must rejoin");
             seen += 1;
         }
     }
@@ -125,7 +125,7 @@ fn protocol_4_unknown_and_fenced_carry_the_groups_current_version_and_epoch_0() 
 }
 
 #[test]
-fn protocol_4_retry_leaves_nothing_to_adopt() {
+fn retry_echoes_request_versions() {
     let (mut fixture, mut p) = settled();
     let late = p.sequence - 1;
     let mut request = p.request(&mut fixture, true).version(9_999).instance("p-1", late);
@@ -137,7 +137,7 @@ fn protocol_4_retry_leaves_nothing_to_adopt() {
 }
 
 #[test]
-fn protocol_4_ok_carries_lease_version_token_and_a_fencing_token_per_assigned_shard() {
+fn ok_includes_lease_version_and_fencing_tokens() {
     let (mut fixture, mut p) = settled();
     let response = p.heartbeat(&mut fixture);
     let group = fixture.group();
@@ -158,7 +158,7 @@ fn protocol_4_ok_carries_lease_version_token_and_a_fencing_token_per_assigned_sh
 }
 
 #[test]
-fn protocol_4_without_a_group_every_field_is_there_and_0_or_empty() {
+fn missing_group_yields_zero_fields() {
     let mut fixture = Fixture::new(1);
     let request = fixture.request("p").epoch(7).version(8);
     let response =
@@ -175,12 +175,12 @@ fn protocol_4_without_a_group_every_field_is_there_and_0_or_empty() {
     });
     assert_eq!(json, expected);
     let retry = response_without_group(&request, Status::Retry, "busy", &Settings::default());
-    assert_eq!((retry.member_epoch, retry.metadata_version), (7, 8), "nothing to adopt");
+    assert_eq!((retry.member_epoch, retry.metadata_version), (7, 8), "RETRY echoes the request");
     assert_eq!(retry.assignment.metadata_version, 8);
 }
 
 #[test]
-fn protocol_1_group_epoch_assignment_epoch_and_version_move_together_when_membership_changes() {
+fn membership_change_bumps_epochs_and_version() {
     type Change = fn(&mut Fixture, &mut Client);
     let changes: [(&str, Change); 5] = [
         ("join", |fixture, _| {
@@ -210,7 +210,7 @@ fn protocol_1_group_epoch_assignment_epoch_and_version_move_together_when_member
         assert!(after.group_epoch > before.group_epoch, "{what}");
         assert_eq!(after.assignment_epoch, after.group_epoch, "{what}");
         assert_eq!(after.metadata_version, before.metadata_version + 1, "{what}");
-        assert_ne!(after.metadata_token, before.metadata_token, "{what}: drawn anew with each version");
+        assert_ne!(after.metadata_token, before.metadata_token, "{what}: each version has a new token");
         assert_eq!(after.store_revision, before.store_revision + 1, "{what}");
         let write = fixture.last_write().unwrap();
         assert!(matches!(write.kind, WriteKind::Full { revision, .. } if revision == after.store_revision));
@@ -219,7 +219,7 @@ fn protocol_1_group_epoch_assignment_epoch_and_version_move_together_when_member
 }
 
 #[test]
-fn protocol_4_replies_come_one_per_command_in_order() {
+fn replies_follow_command_order() {
     let (mut fixture, mut p) = settled();
     let ids = [p.request(&mut fixture, true), fixture.request("q"), fixture.request("r").epoch(5)];
     let mut commands: Vec<Command> = ids.iter().cloned().map(heartbeat).collect();

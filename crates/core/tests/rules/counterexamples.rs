@@ -1,13 +1,10 @@
-//! How earlier drafts of the rules broke: each row of the design's counterexamples about sections 2 to 4 that
-//! the state machine decides, under its name. (`same-number-other-history` and `neighbour-taken-for-a-loss`
-//! are the store's and the actor's; rows that need section 5 or 6 come with those sections.)
+//! Delayed, duplicated and lost messages that could give a shard two readers.
 
 use crate::support::*;
 use rsc_core::HoldCause;
 use rsc_protocol::Status;
 use rsc_protocol::admin::{GroupState, MemberState};
 
-/// Two members at three shards each; `p` has just been told to drain what a third takes.
 fn two_settled() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(6);
     let (mut p, mut m1) = (Client::new("p", "p-1"), Client::new("m1", "m1-1"));
@@ -16,13 +13,13 @@ fn two_settled() -> (Fixture, Client, Client) {
 }
 
 #[test]
-fn fenced_but_reading() {
+fn fenced_member_keeps_shards_on_hold() {
     let mut fixture = Fixture::new(3);
     let (mut p, mut m1) = (Client::new("p", "p-1"), Client::new("m1", "m1-1"));
     settle(&mut fixture, &mut [&mut p]);
     assert_eq!(p.owned, [0, 1, 2]);
     m1.heartbeat(&mut fixture);
-    // p drains shard 2 for ever, heard every few seconds, until the rebalance timeout.
+    // p keeps heartbeating but never releases shard 2.
     let deadline = fixture.now.plus(REBALANCE);
     while fixture.now < deadline {
         let response = p.heartbeat_draining(&mut fixture);
@@ -44,7 +41,7 @@ fn fenced_but_reading() {
 }
 
 #[test]
-fn fenced_but_reading_a_newer_target_does_not_restart_the_clock() {
+fn new_target_keeps_rebalance_deadline() {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m1, mut m2) =
         (Client::new("p", "p-1"), Client::new("m1", "m1-1"), Client::new("m2", "m2-1"));
@@ -60,7 +57,7 @@ fn fenced_but_reading_a_newer_target_does_not_restart_the_clock() {
 }
 
 #[test]
-fn join_copied() {
+fn duplicate_join_keeps_earlier_grants() {
     let mut fixture = Fixture::new(3);
     let mut p = Client::without_instance("p");
     let join = p.request(&mut fixture, true);
@@ -68,7 +65,7 @@ fn join_copied() {
     assert_eq!(assigned(&response), [0, 1, 2]);
     let mut m1 = Client::without_instance("m1");
     m1.heartbeat(&mut fixture);
-    // The network delivers p's join again: what p was allowed before still counts.
+    // The network duplicates p's join.
     let again = fixture.send(join);
     assert_eq!((again.status, assigned(&again)), (Status::Ok, vec![0, 1]));
     assert_eq!(again.member_epoch, i64::try_from(fixture.group().assignment_epoch).unwrap());
@@ -77,27 +74,27 @@ fn join_copied() {
 }
 
 #[test]
-fn report_older_than_grant() {
+fn delayed_report_does_not_release_newer_grant() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m1) = (Client::without_instance("p"), Client::without_instance("m1"));
     settle(&mut fixture, &mut [&mut p, &mut m1]);
     let (mine, other) = (p.owned[0], m1.owned[0]);
     let delayed = fixture.request("p").epoch(p.epoch).version(p.version).owned(&[mine]);
-    // m1 leaves, its shard is granted to p, p reads it; then somebody joins who is to get it.
+    // m1 leaves and p takes over its shard. Then m2 joins and waits for it.
     let leave = fixture.request("m1").epoch(-1).version(m1.version).revoked(&[other]);
     fixture.send(leave);
     assert_eq!(assigned(&p.heartbeat(&mut fixture)).len(), 2);
     let mut m2 = Client::without_instance("m2");
     let response = m2.heartbeat(&mut fixture);
     assert_eq!((assigned(&response), pending(&response).len()), (vec![], 1));
-    // The report from before the grant arrives: who had not seen the grant cannot have given it back.
+    // The report from before the grant arrives.
     assert_eq!(fixture.send(delayed).status, Status::Ok);
     let response = m2.heartbeat(&mut fixture);
     assert_eq!((assigned(&response), pending(&response).len()), (vec![], 1), "p is still reading it");
 }
 
 #[test]
-fn report_older_than_the_grant_of_a_shard_that_came_back() {
+fn delayed_release_does_not_affect_regranted_shard() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m1) = (Client::without_instance("p"), Client::without_instance("m1"));
     settle(&mut fixture, &mut [&mut p]);
@@ -105,15 +102,15 @@ fn report_older_than_the_grant_of_a_shard_that_came_back() {
     let response = p.heartbeat_draining(&mut fixture);
     let moved = to_revoke(&response)[0];
     let kept = p.owned[0];
-    // p drains the shard and says so, but that message hangs in the network; the shard comes back to p.
+    // p's release is delayed in the network while the shard is reassigned to p.
     let delayed = fixture.request("p").epoch(p.epoch).version(p.version).owned(&[kept]).revoked(&[moved]);
     let leave = fixture.request("m1").epoch(-1).version(m1.version);
     fixture.send(leave);
     let before = fixture.group().fencing_tokens[&moved];
     let response = p.heartbeat_draining(&mut fixture);
-    assert_eq!(assigned(&response), [0, 1], "the next OK names it");
+    assert_eq!(assigned(&response), [0, 1], "the shard is assigned again");
     assert!(fixture.group().fencing_tokens[&moved] > before, "a new grant");
-    // Somebody else is to get it now, and the old message arrives.
+    // The shard is reassigned to m2, then the delayed release arrives.
     let mut m2 = Client::without_instance("m2");
     m2.heartbeat(&mut fixture);
     fixture.send(delayed);
@@ -122,11 +119,11 @@ fn report_older_than_the_grant_of_a_shard_that_came_back() {
 }
 
 #[test]
-fn violation_holds_what_the_violator_may_read() {
+fn violator_shards_stay_on_hold_until_lease_end() {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m1) = (Client::new("p", "p-1"), Client::new("m1", "m1-1"));
     settle(&mut fixture, &mut [&mut p, &mut m1]);
-    // A broken release of p claims a shard of m1's, among its own.
+    // p also claims one of m1's shards.
     p.owned.push(m1.owned[0]);
     let response = p.heartbeat(&mut fixture);
     assert_eq!(response.status, Status::FencedMemberEpoch);
@@ -141,7 +138,7 @@ fn violation_holds_what_the_violator_may_read() {
 }
 
 #[test]
-fn restart_without_an_order_of_messages_is_no_proof_of_having_stopped() {
+fn rejoin_without_sequence_waits_for_holds() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     let strip = |mut request: rsc_protocol::HeartbeatRequest| {
@@ -152,20 +149,20 @@ fn restart_without_an_order_of_messages_is_no_proof_of_having_stopped() {
     p.apply(&fixture.send(join));
     let steady = strip(p.request(&mut fixture, true));
     p.apply(&fixture.send(steady));
-    // The same instance joins anew without saying which message is newer: it may be a copy.
+    // Without a sequence, this join cannot be distinguished from a delayed copy.
     let again = strip(fixture.request("p").version(p.version).instance("p-1", 0));
     let response = fixture.send(again);
     assert_eq!((assigned(&response), pending(&response)), (vec![], vec![0, 1]));
 }
 
 #[test]
-fn two_lost_answers() {
+fn tolerates_two_lost_responses() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::without_instance("p");
     p.heartbeat(&mut fixture);
     p.heartbeat(&mut fixture);
     let confirmed = p.epoch;
-    // Two joins elsewhere, both answers to p are lost.
+    // Two other members join, and both responses to p are lost.
     for other in ["m1", "m2"] {
         Client::without_instance(other).heartbeat(&mut fixture);
         let request = p.request(&mut fixture, true);
@@ -174,11 +171,11 @@ fn two_lost_answers() {
     assert!(fixture.group().members["p"].lease.member_epoch >= u64::try_from(confirmed).unwrap() + 2);
     let request = p.request(&mut fixture, true);
     assert_eq!(request.member_epoch, confirmed);
-    assert_eq!(fixture.send(request).status, Status::Ok, "innocent");
+    assert_eq!(fixture.send(request).status, Status::Ok, "lost responses must not fence the member");
 }
 
 #[test]
-fn previous_epoch_of_the_predecessor() {
+fn fences_epoch_of_superseded_incarnation() {
     let mut fixture = Fixture::new(2);
     let mut old = Client::without_instance("p");
     settle(&mut fixture, &mut [&mut old]);
@@ -186,13 +183,13 @@ fn previous_epoch_of_the_predecessor() {
     let response = new.heartbeat(&mut fixture);
     assert!(response.member_epoch > old.epoch);
     let response = old.heartbeat(&mut fixture);
-    assert_eq!(response.status, Status::FencedMemberEpoch, "the dead is not revived");
-    assert_eq!(response.member_epoch, 0, "and does not learn its successor's epoch");
+    assert_eq!(response.status, Status::FencedMemberEpoch, "the old process stays fenced");
+    assert_eq!(response.member_epoch, 0, "it must not learn its successor's epoch");
     assert_eq!(new.heartbeat(&mut fixture).status, Status::Ok);
 }
 
 #[test]
-fn dying_process_leaves_for_its_successor() {
+fn stale_leave_does_not_remove_successor() {
     let mut fixture = Fixture::new(2);
     let mut old = Client::new("p", "old");
     settle(&mut fixture, &mut [&mut old]);
@@ -206,12 +203,12 @@ fn dying_process_leaves_for_its_successor() {
     let group = fixture.group();
     assert!(group.members["p"].is_live());
     assert_eq!(group.members["p"].instance_id.as_deref(), Some("new"));
-    // It did prove that the old process stopped: the successor need not wait.
+    // The leave proves that the old process stopped, so its holds are lifted.
     assert_eq!(assigned(&new.heartbeat(&mut fixture)), [0, 1]);
 }
 
 #[test]
-fn dying_process_without_instance_leaves_for_its_successor() {
+fn stale_leave_without_instance_does_not_remove_successor() {
     let mut fixture = Fixture::new(2);
     let mut old = Client::without_instance("p");
     settle(&mut fixture, &mut [&mut old]);
@@ -222,7 +219,7 @@ fn dying_process_without_instance_leaves_for_its_successor() {
 }
 
 #[test]
-fn late_leave() {
+fn delayed_leave_does_not_reclaim_shards() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m1) = (Client::without_instance("p"), Client::without_instance("m1"));
     settle(&mut fixture, &mut [&mut p, &mut m1]);
@@ -233,7 +230,7 @@ fn late_leave() {
     fixture.send(done);
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired);
     assert_eq!(assigned(&m1.heartbeat(&mut fixture)), [0, 1]);
-    // The first leave again, late: it must not make a holding anew.
+    // A delayed copy of the first leave arrives.
     let response = fixture.send(first);
     assert_eq!((response.status, assigned(&response)), (Status::Ok, vec![]));
     assert!(fixture.group().members["p"].owns_nothing());
@@ -241,7 +238,7 @@ fn late_leave() {
 }
 
 #[test]
-fn old_join_lifts_hold() {
+fn delayed_join_does_not_lift_hold() {
     let mut fixture = Fixture::new(2);
     let mut old = Client::new("p", "old");
     let first_join = old.request(&mut fixture, true);
@@ -252,7 +249,7 @@ fn old_join_lifts_hold() {
     new.heartbeat(&mut fixture);
     new.heartbeat(&mut fixture);
     assert_eq!(fixture.group().holds.len(), 2);
-    // The superseded process's first join, delayed: it proves nothing about what that process reads now.
+    // A delayed copy of the first join does not prove that the old process stopped.
     let response = fixture.send(first_join);
     assert_eq!(response.status, Status::InvalidRequest);
     assert_eq!(fixture.group().holds.len(), 2);
@@ -266,11 +263,11 @@ fn old_join_lifts_hold() {
 }
 
 #[test]
-fn queued_join_of_the_dead() {
+fn delayed_join_does_not_supersede_successor() {
     let mut fixture = Fixture::new(2);
     let mut first = Client::new("p", "first");
     settle(&mut fixture, &mut [&mut first]);
-    // The dead process had sent a join that hangs in a stalled coordinator; its successor joins.
+    // A join from the crashed process is delayed until after its successor has joined.
     let mut living = Client::new("p", "living");
     living.heartbeat(&mut fixture);
     first.epoch = 0;
@@ -280,7 +277,7 @@ fn queued_join_of_the_dead() {
     assert_eq!(response.status, Status::Retry, "the successor has sent nothing but its join");
     assert_eq!(living.heartbeat(&mut fixture).status, Status::Ok);
     assert_eq!(fixture.group().members["p"].instance_id.as_deref(), Some("living"));
-    // Heard: from now on a superseded incarnation that joins is a duplicate identity.
+    // After the successor's first heartbeat, such a join indicates a duplicate member id.
     first.sequence += 1;
     let again = first.request(&mut fixture, true);
     let response = fixture.send(again);
@@ -290,19 +287,19 @@ fn queued_join_of_the_dead() {
 }
 
 #[test]
-fn rollback_expires_everybody() {
+fn expiry_grace_period_preserves_assignments() {
     let (mut fixture, mut p, mut m1) = two_settled();
-    // The record's leases are long over when an instance finds it, but that instance was out of service.
+    // The stored leases have ended, but the instance is in its expiry grace period.
     fixture.advance(10 * LEASE);
     fixture.may_expire = false;
     assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
-    assert_eq!(fixture.group().live_members().count(), 2, "m1 keeps its place too");
+    assert_eq!(fixture.group().live_members().count(), 2, "m1 is still live");
     assert_eq!(m1.heartbeat(&mut fixture).status, Status::Ok);
     assert_eq!((p.owned.len(), m1.owned.len()), (3, 3));
 }
 
 #[test]
-fn late_renewal() {
+fn lease_is_only_advertised_when_stored() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -311,10 +308,10 @@ fn late_renewal() {
     let lease = fixture.group().members["p"].lease.member_lease_expires_at;
     fixture.advance(2_000);
     let response = fixture.send(late);
-    assert_eq!(response.status, Status::Retry, "an OK would let the client extend a lease nobody knows");
+    assert_eq!(response.status, Status::Retry, "OK would extend the client's lease but not the stored one");
     assert_eq!(response.assignment_lease_ms, 0);
     assert_eq!(fixture.group().members["p"].lease.member_lease_expires_at, lease);
-    // Whoever is answered OK has its lease recorded: the same message again, and the same join again.
+    // A duplicate gets OK, so it must renew the stored lease.
     let newest = p.request(&mut fixture, true);
     fixture.send(newest.clone());
     fixture.advance(2_000);
@@ -324,21 +321,21 @@ fn late_renewal() {
 }
 
 #[test]
-fn one_id_for_two() {
+fn distinct_joins_without_instance_supersede() {
     let mut fixture = Fixture::new(4);
     let first = fixture.request("p");
     let first_response = fixture.send(first.clone());
     let second = fixture.request("p");
     let second_answer = fixture.send(second);
-    assert_ne!(first_response.member_epoch, second_answer.member_epoch, "not the same join again");
-    // The first one's own join repeated would be a second process now, but its heartbeat is fenced.
+    assert_ne!(first_response.member_epoch, second_answer.member_epoch, "not a duplicate join");
+    // The first process is fenced.
     let heartbeat = fixture
         .request("p")
         .epoch(first_response.member_epoch)
         .version(first_response.metadata_version)
         .owned(&[0, 1, 2, 3]);
     assert_eq!(fixture.send(heartbeat).status, Status::FencedMemberEpoch);
-    // And what the first may be reading is on hold.
+    // Its shards are on hold.
     let group = fixture.group();
     assert_eq!(group.holds.len(), 4);
     assert!(group.holds.iter().all(|hold| hold.cause == HoldCause::Superseded));

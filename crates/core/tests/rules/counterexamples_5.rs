@@ -1,5 +1,4 @@
-//! How earlier drafts of the correction round broke: each row of the design's counterexamples about section 5
-//! that the state machine decides, under its name.
+//! Interleavings that could stall a correction or give a shard two readers.
 
 use crate::support::rounds::*;
 use crate::support::*;
@@ -8,8 +7,7 @@ use rsc_protocol::Status;
 use rsc_protocol::admin::{GroupState, MemberState};
 
 #[test]
-fn sync_for_a_zombie() {
-    // Two processes of one id; the record takes the second for the accepted one.
+fn superseded_incarnation_is_never_synchronised() {
     let (mut fixture, mut zombie, mut m) = two_members();
     let mut living = Client::with_token("p", "p-2");
     living.heartbeat(&mut fixture);
@@ -19,7 +17,7 @@ fn sync_for_a_zombie() {
         zombie.version = fixture.group().metadata_version + ahead;
         let response = zombie.heartbeat_losing_response(&mut fixture);
         assert_eq!(response.status, Status::FencedMemberEpoch, "never SYNC_METADATA");
-        assert_eq!(response.member_epoch, 0, "and never its successor's epoch");
+        assert_eq!(response.member_epoch, 0, "it must not learn its successor's epoch");
         assert_eq!(response.assignment_lease_ms, 0);
     }
     assert_ne!(status_of(&mut living, &mut fixture), Status::FencedMemberEpoch);
@@ -28,20 +26,20 @@ fn sync_for_a_zombie() {
 }
 
 #[test]
-fn round_waits_for_itself() {
+fn claim_on_own_target_does_not_block_correction() {
     let (mut fixture, mut p) = lost_grant();
-    // p claims 2 and 3, which are its target and nobody's.
+    // p claims 2 and 3, which are free and in its target.
     p.heartbeat(&mut fixture);
     assert_eq!(p.owned, [0, 1, 2, 3]);
-    assert_eq!(fixture.group().holds, [], "held against p, they would keep the round open for ever");
+    assert_eq!(fixture.group().holds, [], "a hold would keep the correction open forever");
     heartbeat_for(&mut fixture, LEASE, &mut [&mut p]);
     assert_eq!(status_of(&mut p, &mut fixture), Status::Ok);
     assert_eq!(fixture.group().state, GroupState::Stable);
 }
 
 #[test]
-fn everybody_differs_again() {
-    // Twelve members; in the round each has one shard to give back, and each release moves the version.
+fn concurrent_releases_do_not_prevent_synchronisation() {
+    // Each of twelve members must release one shard, and each release bumps the version.
     let mut fixture = Fixture::new(24);
     let mut clients: Vec<Client> =
         (0..12).map(|i| Client::with_token(&format!("m{i:02}"), &format!("i-{i}"))).collect();
@@ -61,7 +59,7 @@ fn everybody_differs_again() {
         assert_eq!(client.draining.len(), 1);
     }
     assert_eq!(fixture.group().metadata_version, version);
-    // One heartbeat interval later all of them release: that of the first makes everybody else differ.
+    // The first release makes every other member's version outdated.
     fixture.advance(3_000);
     for client in &mut clients {
         assert_eq!(
@@ -77,8 +75,8 @@ fn everybody_differs_again() {
 }
 
 #[test]
-fn broken_client_freezes_the_group() {
-    // Every kind: an absurd version, one that is always ahead, a token of its own, an epoch nobody gave it.
+fn broken_client_starts_only_one_correction() {
+    // Cases: a huge version, a version always one ahead, a wrong token, an unissued epoch.
     for kind in 0..4 {
         let (mut fixture, mut p, mut m) = two_members();
         let mut corrections_finished = 0;
@@ -91,7 +89,7 @@ fn broken_client_freezes_the_group() {
                 match kind {
                     0 => request.metadata_version = 1 << 50,
                     1 => request.metadata_version = fixture.group().metadata_version + 1,
-                    2 => request.metadata_token = Some("of-its-own".to_owned()),
+                    2 => request.metadata_token = Some("wrong-token".to_owned()),
                     _ => request.member_epoch += 7,
                 }
                 request.metadata_version = request.metadata_version.max(fixture.group().metadata_version);
@@ -109,21 +107,22 @@ fn broken_client_freezes_the_group() {
         }
         assert_eq!(corrections_started(&fixture), 1, "kind {kind}");
         assert_eq!((corrections_finished, was_active), (1, false), "kind {kind}");
-        assert!(last_active_at.since(end) <= -3 * REBALANCE, "kind {kind}: over soon");
+        assert!(last_active_at.since(end) <= -3 * REBALANCE, "kind {kind}: the correction must end early");
         assert!(fixture.group().members["p"].is_live());
     }
 }
 
 #[test]
-fn second_loss_in_a_round() {
-    // The first loss, everybody synchronised, the round nearly a lease old.
+fn second_loss_restarts_restored_correction() {
+    // After the first loss, all members synchronise and the grace period nearly ends.
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     let first_correction = fixture.checkpoint();
     let started_at = correction(&fixture).requested_at;
     heartbeat_until(&mut fixture, started_at.plus(LEASE - 1_000), &mut [&mut p, &mut m]);
     let second = fixture.checkpoint();
-    // It ends, m leaves, p reads everything; then Redis comes back with the old round in the record.
+    // The correction ends and p takes over from m. Redis then reverts to a state during the
+    // correction.
     heartbeat_until(&mut fixture, started_at.plus(LEASE), &mut [&mut p, &mut m]);
     let leave = fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned).instance("m-1", 9_000);
     fixture.send(leave);
@@ -136,11 +135,8 @@ fn second_loss_in_a_round() {
         assert!(is_correcting(&fixture) && fixture.now > correction(&fixture).requested_at.plus(LEASE));
         let mut q = Client::with_token("q", "q-1");
         p.heartbeat_losing_response(&mut fixture);
-        assert_eq!(correction(&fixture).requested_at, fixture.now, "its age begins anew");
-        assert!(
-            is_on_hold(&fixture, 2) && is_on_hold(&fixture, 3),
-            "and so does what p holds once per round"
-        );
+        assert_eq!(correction(&fixture).requested_at, fixture.now, "the grace period restarts");
+        assert!(is_on_hold(&fixture, 2) && is_on_hold(&fixture, 3), "p's claims are held again");
         let end = fixture.now.plus(LEASE);
         while fixture.now < end {
             assert_eq!(p.heartbeat_losing_response(&mut fixture).status, Status::SyncMetadata);
@@ -153,7 +149,7 @@ fn second_loss_in_a_round() {
 }
 
 #[test]
-fn second_loss_in_a_round_noticed_by_the_actor() {
+fn second_loss_detected_by_coordinator_restarts_grace_period() {
     let (mut fixture, mut p, mut m) = in_correction();
     heartbeat_for(&mut fixture, LEASE - 1_000, &mut [&mut p, &mut m]);
     assert!(has_synchronised(&fixture, "p"));
@@ -166,15 +162,15 @@ fn second_loss_in_a_round_noticed_by_the_actor() {
     fixture.advance(LEASE - 1);
     fixture.tick();
     assert!(is_correcting(&fixture));
-    assert_eq!(fixture.group().live_members().count(), 2, "young again: nobody expires");
+    assert_eq!(fixture.group().live_members().count(), 2, "no member expires in the new grace period");
 }
 
 #[test]
-fn two_holders_in_a_round() {
+fn held_claim_never_becomes_ownership() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     m.heartbeat(&mut fixture);
-    // p has synchronised and goes on claiming 2 and 3, which are m's.
+    // p has synchronised but keeps claiming m's shards 2 and 3.
     for _ in 0..3 {
         p.draining.clear();
         p.owned = vec![0, 1, 2, 3];
@@ -186,7 +182,7 @@ fn two_holders_in_a_round() {
         m.heartbeat(&mut fixture);
         fixture.advance(1_000);
     }
-    // m gives 3 up: on hold for p, it is still nobody's to take into current, for neither of them.
+    // m releases 3. It is on hold for p, so neither member may own it.
     m.owned = vec![2];
     m.heartbeat(&mut fixture);
     assert_eq!(p.heartbeat_losing_response(&mut fixture).status, Status::RevokePending);
@@ -196,8 +192,8 @@ fn two_holders_in_a_round() {
 }
 
 #[test]
-fn same_number_other_history() {
-    // p and m were answered a version that Redis lost; another history reaches the same number.
+fn token_detects_reused_version() {
+    // Redis loses a version that p received, then reaches the same number again.
     let (mut fixture, mut p, mut m) = two_members();
     let checkpoint = fixture.checkpoint();
     let leave = fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned).instance("m-1", 9_000);
@@ -206,7 +202,7 @@ fn same_number_other_history() {
     assert_eq!(p.owned, [0, 1, 2, 3]);
     fixture.lose_writes_since(checkpoint);
     fixture.may_expire = false;
-    // Nobody has noticed: a joiner moves the version to the number that p has seen.
+    // Joins bump the version before the loss is detected.
     let mut q = Client::with_token("q", "q-1");
     while fixture.group().metadata_version < p.version {
         q.id = format!("q{}", fixture.group().metadata_version);
@@ -215,7 +211,6 @@ fn same_number_other_history() {
     }
     assert_eq!(fixture.group().metadata_version, p.version);
     assert_ne!(fixture.group().metadata_token, p.token);
-    // What identifies the two states for the store differs as well (its tests prove that it is compared).
     let response = p.heartbeat(&mut fixture);
     assert_eq!((response.status, corrections_started(&fixture)), (Status::SyncMetadata, 1));
     assert!(is_on_hold(&fixture, 2) && is_on_hold(&fixture, 3));
@@ -224,7 +219,7 @@ fn same_number_other_history() {
 }
 
 #[test]
-fn same_number_other_history_without_tokens_is_caught_by_the_ownership_check() {
+fn ownership_check_catches_reused_version_without_token() {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::without_instance("p"), Client::without_instance("m"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
@@ -240,7 +235,7 @@ fn same_number_other_history_without_tokens_is_caught_by_the_ownership_check() {
         }
         Client::without_instance(&format!("q{number}")).heartbeat(&mut fixture);
     }
-    // The epochs do not help either.
+    // Make the epochs match too.
     p.epoch = i64::try_from(fixture.group().members["p"].lease.member_epoch).unwrap();
     assert_eq!(fixture.group().metadata_version, p.version);
     assert_eq!(p.heartbeat(&mut fixture).status, Status::FencedMemberEpoch);
@@ -251,29 +246,28 @@ fn same_number_other_history_without_tokens_is_caught_by_the_ownership_check() {
 }
 
 #[test]
-fn rollback_expires_everybody() {
-    // Lost lease renewals: after the rollback every lease in the record is over.
+fn lost_renewals_do_not_expire_members() {
     let (mut fixture, mut p, mut m) = two_members();
     let checkpoint = fixture.checkpoint();
     heartbeat_for(&mut fixture, 4 * LEASE, &mut [&mut p, &mut m]);
     fixture.lose_writes_since(checkpoint);
     assert!(lease_end(&fixture, "p") < fixture.now && lease_end(&fixture, "m") < fixture.now);
-    // The actor finds a record older than its own last commit: it is out of service and begins a round.
+    // The coordinator detects the loss and suspends expiry.
     fixture.may_expire = false;
     detect_loss(&mut fixture);
     fixture.may_expire = true;
     heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut p, &mut m]);
     assert_eq!(fixture.group().state, GroupState::Stable);
-    assert_eq!((&p.owned[..], &m.owned[..]), (&[0, 1][..], &[2, 3][..]), "nobody lost its place");
+    assert_eq!((&p.owned[..], &m.owned[..]), (&[0, 1][..], &[2, 3][..]), "assignments are unchanged");
     assert!(fixture.stats.iter().all(|counts| counts.leases_expired == 0));
 }
 
 #[test]
-fn time_jumps_forward_in_a_round() {
+fn clock_jump_keeps_correction_active() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     m.heartbeat(&mut fixture);
-    // Redis time jumps by an hour: holds and leases end in the record, not in the world.
+    // Redis time jumps by an hour, past all stored holds and leases.
     fixture.advance(3_600_000);
     fixture.may_grant = false;
     fixture.may_expire = false;
@@ -282,7 +276,7 @@ fn time_jumps_forward_in_a_round() {
         assert!(assigned(&q.heartbeat(&mut fixture)).is_empty());
         p.heartbeat_draining(&mut fixture);
         m.heartbeat(&mut fixture);
-        assert!(is_correcting(&fixture), "it ends no round");
+        assert!(is_correcting(&fixture), "the jump must not end the correction");
         fixture.advance(3_000);
     }
     fixture.may_grant = true;
@@ -292,8 +286,8 @@ fn time_jumps_forward_in_a_round() {
 }
 
 #[test]
-fn a_dump_with_other_members_is_put_back() {
-    // x and y are in the dump, dead for long; p and m have worked since.
+fn recovers_from_dump_with_different_members() {
+    // The dump contains x and y, which p and m replaced long ago.
     let mut fixture = Fixture::new(4);
     let (mut x, mut y) = (Client::with_token("x", "x-1"), Client::with_token("y", "y-1"));
     settle(&mut fixture, &mut [&mut x, &mut y]);
@@ -304,13 +298,13 @@ fn a_dump_with_other_members_is_put_back() {
     assert_eq!(p.owned.len() + m.owned.len(), 4);
     fixture.fields = dump;
     fixture.may_expire = false;
-    // An instance that just started; the first sign comes from a member that nobody knows.
+    // A new instance first learns of the loss from an unknown member.
     let (reading, since) = (p.owned.clone(), fixture.now);
     assert_eq!(p.heartbeat(&mut fixture).status, Status::UnknownMemberId);
     assert_eq!(
         m.heartbeat_losing_response(&mut fixture).status,
         Status::UnknownMemberId,
-        "its answer is lost: it reads on"
+        "m loses this response and keeps reading"
     );
     assert!((0..4).all(|shard| is_on_hold(&fixture, shard)), "{reading:?}");
     while fixture.now.since(since) < LEASE {
@@ -327,8 +321,8 @@ fn a_dump_with_other_members_is_put_back() {
 }
 
 #[test]
-fn a_zombie_without_instance_is_not_covered_by_what_its_successor_reports() {
-    // p reads 2 from a lost future; a second process without instanceId takes its place and reads nothing.
+fn successor_without_instance_does_not_lift_holds() {
+    // p reads shards from a lost grant and is then superseded. Neither process has an instance id.
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::without_instance("p"), Client::without_instance("m"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
@@ -337,7 +331,7 @@ fn a_zombie_without_instance_is_not_covered_by_what_its_successor_reports() {
     fixture.send(leave);
     settle(&mut fixture, &mut [&mut p]);
     fixture.lose_writes_since(checkpoint);
-    // The round is old; p has just been heard for the last time.
+    // p keeps reporting beyond the grace period.
     let started = fixture.now;
     while fixture.now < started.plus(2 * LEASE) {
         p.heartbeat_losing_response(&mut fixture);

@@ -4,10 +4,10 @@ use crate::support::rounds::*;
 use crate::support::*;
 use rsc_protocol::Status;
 
-/// A client that reports ever higher versions is fenced and rejoins; it must not begin a round again once
-/// per retention, not even by what it says before it has heard that it was fenced.
+/// A client that keeps reporting higher versions must not start one correction per retention
+/// period.
 #[test]
-fn a_living_starter_is_not_forgotten_after_the_retention() {
+fn live_starter_outlasts_retention() {
     let mut fixture = Fixture::new(4);
     let mut broken = Client::new("broken", "broken-1");
     let mut other = Client::new("m", "m-1");
@@ -31,11 +31,10 @@ fn a_living_starter_is_not_forgotten_after_the_retention() {
     assert_eq!(fixture.group().correction_starters.len(), 1);
 }
 
-/// After a rollback a dead process's messages happened to carry the epoch of a client without `instanceId`: it
-/// was taken for that client, got it fenced with holds in its own name, and lifted those with its next
-/// message while the client went on reading.
+/// Epochs repeat after lost writes. If the old incarnation were adopted, it could fence the real
+/// reader and then lift the resulting holds.
 #[test]
-fn a_former_incarnation_with_the_epoch_of_its_successor_without_instance_touches_nothing() {
+fn superseded_incarnation_with_matching_epoch_is_ignored() {
     let mut fixture = Fixture::new(4);
     let mut dead = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut dead]);
@@ -52,13 +51,11 @@ fn a_former_incarnation_with_the_epoch_of_its_successor_without_instance_touches
     assert_eq!(fixture.send(stale).status, Status::Retry);
     assert!(fixture.group().members["p"].is_live());
     let mut newcomer = Client::new("p", "p-3");
-    assert!(assigned(&newcomer.heartbeat(&mut fixture)).is_empty(), "what the reader reads is on hold");
+    assert!(assigned(&newcomer.heartbeat(&mut fixture)).is_empty(), "the reader's shards are on hold");
 }
 
-/// A shard that a round had taken over from its owner's claim carried no grant: a heartbeat without `sequence`,
-/// late by more than a lease, released it again while it was read.
 #[test]
-fn a_late_report_does_not_release_what_a_round_took_over() {
+fn delayed_report_does_not_release_adopted_shard() {
     let (mut fixture, mut p) = lost_grant();
     let group = fixture.group();
     let mut late = fixture.request("p").version(group.metadata_version).owned(&[0, 1]);
@@ -67,13 +64,12 @@ fn a_late_report_does_not_release_what_a_round_took_over() {
     assert_eq!(p.heartbeat(&mut fixture).status, Status::RevokePending);
     assert_eq!(p.owned, [0, 1, 2, 3]);
     fixture.send(late.epoch(p.epoch));
-    assert_eq!(fixture.group().members["p"].ownership(), [0, 1, 2, 3].into(), "it is still read");
+    assert_eq!(fixture.group().members["p"].ownership(), [0, 1, 2, 3].into(), "p still reads these shards");
 }
 
-/// Redis time jumped: the end of a hold that moves with its member's lease had lost its meaning as the lease's
-/// had, but the hold was dropped while the member was spared, and not set again: once per round.
+/// Holds are set only once per correction, so a dropped hold would not be recreated.
 #[test]
-fn a_jump_of_time_does_not_end_the_hold_of_a_claim_that_is_still_named() {
+fn clock_jump_keeps_hold_on_reported_claim() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat_draining(&mut fixture);
     let held = correction_holds(&fixture, 2).len();
@@ -82,16 +78,15 @@ fn a_jump_of_time_does_not_end_the_hold_of_a_claim_that_is_still_named() {
     fixture.may_expire = false;
     fixture.may_grant = false;
     m.heartbeat(&mut fixture);
-    assert!(fixture.group().members["p"].is_live(), "spared: the instance is out of service");
-    assert_eq!(correction_holds(&fixture, 2).len(), 1, "and so is what it still drains");
+    assert!(fixture.group().members["p"].is_live(), "expiry is suspended");
+    assert_eq!(correction_holds(&fixture, 2).len(), 1, "the hold follows the member");
     p.heartbeat_draining(&mut fixture);
     assert_eq!(correction_holds(&fixture, 2).len(), 1);
 }
 
-/// In one batch a member's claim was taken over and another party's hold was set on the same shard: the stamp of
-/// what was taken over is a new one and waits for the hold, the shard stays its reader's.
+/// In one batch, p adopts shard 2 and another client's claim puts it on hold.
 #[test]
-fn a_shard_taken_over_beside_a_new_hold_is_stamped_when_the_hold_is_over() {
+fn hold_defers_grant_of_adopted_shard() {
     let (mut fixture, mut p) = lost_grant();
     let ahead = p.version + 1;
     let taken = p.request(&mut fixture, true);

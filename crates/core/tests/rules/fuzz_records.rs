@@ -1,5 +1,6 @@
-//! Stored records that nobody wrote (protocol 2): read or refused, and whatever was read is worked on without a panic. Runs for some
-//! seconds with random bytes; under `cargo bolero test` a fuzzer chooses them by what they reach.
+//! Corrupt metadata must either be rejected or be processed without a panic.
+//!
+//! Runs on random input by default, and coverage-guided under `cargo bolero test`.
 
 #[path = "../../../../tests/support/dice.rs"]
 #[allow(dead_code, reason = "other tests use the rest")]
@@ -15,10 +16,10 @@ use rsc_core::write::RawFields;
 use rsc_core::{Command, Context, decide, load};
 use serde_json::Value;
 
-/// How long this runs where no fuzzer drives it.
+/// The time limit without a fuzzer.
 const TIME: Duration = Duration::from_secs(10);
 
-/// Records of groups in the middle of something.
+/// Valid hashes in a range of states.
 static SEEDS: LazyLock<Vec<RawFields>> = LazyLock::new(|| {
     let mut seeds = Vec::new();
     let mut fixture = Fixture::new(4);
@@ -35,11 +36,11 @@ static SEEDS: LazyLock<Vec<RawFields>> = LazyLock::new(|| {
     fixture.advance(crate::support::LEASE + 1);
     fixture.tick();
     seeds.push(fixture.fields.clone());
-    // Somebody who has seen more than is stored.
+    // Start a correction.
     let lost = fixture.request("d").epoch(9).version(90).owned(&[1]);
     fixture.send(lost);
     seeds.push(fixture.fields.clone());
-    // The same and more, written partially.
+    // Add a delta.
     fixture.settings.partial_writes = PartialWrites { from_members: 1, one_in: 1 };
     for name in ["a", "e"] {
         let join = fixture.request(name);
@@ -49,7 +50,7 @@ static SEEDS: LazyLock<Vec<RawFields>> = LazyLock::new(|| {
     seeds
 });
 
-/// A member that says anything.
+/// Generates a tick or an arbitrary heartbeat.
 fn command(rng: &mut FuzzInput<'_>, fixture: &mut Fixture) -> Command {
     if rng.below(4) == 0 {
         return Command::Tick;
@@ -81,22 +82,21 @@ fn try_metadata(bytes: &[u8]) {
             (_, Err(_)) => *stored = rng.text().into_bytes(),
         }
     }
-    // Refused is well.
     let Ok(mut loaded) = load(&fixture.key, &fields, &fixture.settings) else { return };
     let group = &loaded.group;
-    // Nobody lives to see a counter at its end.
+    // Real counters never approach their limit.
     let counters =
         [group.group_epoch, group.metadata_version, group.store_revision, loaded.store_version.live_revision];
     if counters.into_iter().any(|counter| counter > rsc_protocol::heartbeat::MAX_COUNTER / 2) {
         return;
     }
-    // A million shards are read, and take most of a second: nothing would be found that a few do not show.
+    // Huge shard counts are slow and add no coverage.
     if group.shard_count > 4_096 {
         return;
     }
     for index in 0..3 {
         let commands: Vec<_> = (0..rng.below(3)).map(|_| command(&mut rng, &mut fixture)).collect();
-        // Requests that no handler lets through never get this far.
+        // The HTTP layer rejects malformed requests.
         let commands: Vec<_> = commands
             .into_iter()
             .filter(|command| match command {
@@ -118,16 +118,16 @@ fn try_metadata(bytes: &[u8]) {
         };
         let decision = decide(&loaded, &commands, &context);
         assert_eq!(decision.replies.len(), commands.len());
-        // What would be written can be read again. (That it is what was decided holds for records that we wrote: `Bench::turn`.)
+        // Every write must be loadable.
         if let Some(write) = &decision.write {
             fixture.fields = fields;
             fixture.store(write);
             fields = std::mem::take(&mut fixture.fields);
             if let Err(error) = load(&fixture.key, &fields, &fixture.settings) {
-                panic!("what was written cannot be read: {error}");
+                panic!("failed to load written metadata: {error}");
             }
         }
-        let stamp = rsc_core::record::read_version(&fields).expect("what loads has a stamp");
+        let stamp = rsc_core::record::read_version(&fields).expect("loaded metadata has a store version");
         loaded.apply_commit(decision.group, stamp, decision.write.as_ref());
     }
 }

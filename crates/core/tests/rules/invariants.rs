@@ -1,4 +1,4 @@
-//! The invariants by name: the list, the document and the checks are the same, and each check can fail.
+//! The invariant checks match their documentation, and each one can fail.
 
 use std::collections::BTreeSet;
 
@@ -19,17 +19,17 @@ fn rows() -> Vec<(&'static str, &'static str)> {
         .filter_map(|line| line.strip_prefix("| `")?.split_once('`'))
         .map(|(id, rest)| {
             let cells: Vec<&str> = rest.split('|').map(str::trim).filter(|cell| !cell.is_empty()).collect();
-            assert_eq!(cells.len(), 3, "{id}: sentence, section, checked by");
+            assert_eq!(cells.len(), 3, "{id}: expected description, section and checker");
             (id, cells[2])
         })
         .collect()
 }
 
 #[test]
-fn the_document_and_the_list_name_the_same_invariants() {
+fn documentation_lists_every_invariant() {
     let rows = rows();
     let ids: BTreeSet<&str> = rows.iter().map(|(id, _)| *id).collect();
-    assert_eq!(ids.len(), rows.len(), "each id once");
+    assert_eq!(ids.len(), rows.len(), "duplicate id");
     let by_the_core: BTreeSet<&str> = rows
         .iter()
         .filter(|(_, by)| matches!(*by, "Group::validate" | "validate_transition"))
@@ -44,7 +44,7 @@ fn the_document_and_the_list_name_the_same_invariants() {
     }
 }
 
-/// p holds 0, 1 and 2, m waits for 2, which is being removed.
+/// p owns 0, 1 and 2. m waits for 2, which is being removed.
 fn healthy() -> Group {
     let mut stream = Stream::new(3, &["billing"]);
     let mut p = Client::new("p", "p-1");
@@ -60,7 +60,7 @@ fn running(group: &mut Group) -> &mut Migration {
     group.migrations.get_mut(&id).unwrap()
 }
 
-/// One that names the members that differ.
+/// Builds a partial write that lists the changed members.
 fn partial_write(before: &Group, now: &Group) -> Write {
     let differs =
         |id: &&String| (before.members.get(*id), before.target(id)) != (now.members.get(*id), now.target(id));
@@ -72,7 +72,7 @@ fn partial_write(before: &Group, now: &Group) -> Write {
 type Break = fn(&mut Group);
 
 #[test]
-fn every_invariant_is_found_broken_by_the_check_that_the_document_names() {
+fn detects_each_violation() {
     let state_cases: [(&str, Break); 12] = [
         ("one-holder", |group| {
             group.members.get_mut("m").unwrap().current.insert(1);
@@ -166,15 +166,18 @@ fn every_invariant_is_found_broken_by_the_check_that_the_document_names() {
         };
         assert!(violations.iter().any(|violation| violation.invariant == id), "{id}: {violations:?}");
         assert!(violations.iter().all(|violation| INVARIANTS.contains(&violation.invariant)));
-        assert!(violations.iter().all(|violation| !violation.detail.is_empty()), "where: {violations:?}");
+        assert!(
+            violations.iter().all(|violation| !violation.detail.is_empty()),
+            "missing detail: {violations:?}"
+        );
         assert!(rows().contains(&(id, by)), "{id} is checked by {by}");
         found.insert(id);
     }
-    assert_eq!(found, INVARIANTS.iter().copied().collect(), "each of them");
+    assert_eq!(found, INVARIANTS.iter().copied().collect(), "every invariant needs a case");
 }
 
 #[test]
-fn a_shard_on_hold_may_stay_with_its_holder_but_not_be_granted_anew() {
+fn hold_allows_existing_grant_but_not_regrant() {
     let mut before = healthy();
     let until = before.updated_at.plus(1_000);
     let (member_id, cause) = ("x".to_owned(), HoldCause::OwnershipViolation);
@@ -191,11 +194,11 @@ fn a_shard_on_hold_may_stay_with_its_holder_but_not_be_granted_anew() {
     after.members.get_mut("p").unwrap().granted.insert(1, grant);
     let found = validate_transition(&before, &after, now);
     assert_eq!(found.iter().map(|violation| violation.invariant).collect::<Vec<_>>(), ["hold-blocks-grant"]);
-    assert_eq!(validate_transition(&before, &after, until), [], "once it has ended");
+    assert_eq!(validate_transition(&before, &after, until), [], "allowed after the hold ends");
 }
 
 #[test]
-fn members_that_a_write_leaves_alone_are_spared_only_once_they_were_found_valid() {
+fn validator_skips_unchanged_members_only_if_valid() {
     let next = |group: &Group| Group { store_revision: group.store_revision + 1, ..group.clone() };
     let healthy = healthy();
     let mut write = partial_write(&healthy, &healthy);
@@ -203,13 +206,13 @@ fn members_that_a_write_leaves_alone_are_spared_only_once_they_were_found_valid(
     loaded.members.get_mut("m").unwrap().lease.member_epoch += 9;
     let mut validator = Validator::default();
     for before in [&loaded, &next(&loaded)] {
-        assert_eq!(validator.check(before, &next(before), &write).len(), 1, "as long as it is broken");
+        assert_eq!(validator.check(before, &next(before), &write).len(), 1, "reported until fixed");
     }
     assert_eq!(validator.check(&healthy, &next(&healthy), &write), []);
     write.leases.push(("m".to_owned(), String::new()));
     assert_eq!(
         validator.check(&next(&healthy), &next(&next(&loaded)), &write).len(),
         1,
-        "a live field counts"
+        "a lease write is validated too"
     );
 }

@@ -1,4 +1,4 @@
-//! Creating and deleting a group (protocol 3).
+//! Creating and deleting groups.
 
 use crate::support::*;
 use rsc_core::lifecycle::{Creation, create, delete};
@@ -22,7 +22,7 @@ fn store_version(fixture: &Fixture) -> StoreVersion {
 }
 
 #[test]
-fn protocol_3_a_new_group_is_empty_and_its_write_is_the_whole_record() {
+fn creates_empty_group_with_full_write() {
     let Creation { group, write } = create_after(None);
     assert_eq!((group.state, group.shard_count), (GroupState::Empty, 4));
     assert!(group.members.is_empty() && group.targets.is_empty() && group.holds.is_empty());
@@ -44,7 +44,7 @@ fn protocol_3_a_new_group_is_empty_and_its_write_is_the_whole_record() {
 }
 
 #[test]
-fn protocol_3_nobody_is_admitted_before_the_streams_exist() {
+fn rejects_joins_until_provisioned() {
     let creation = create_after(None);
     let mut fixture = Fixture::new(4);
     let WriteKind::Full { snapshot, revision } = creation.write.kind else { panic!() };
@@ -55,16 +55,19 @@ fn protocol_3_nobody_is_admitted_before_the_streams_exist() {
     assert_eq!(fixture.last_write(), None);
     let before = fixture.group();
     fixture.run(&[Command::Provisioned]);
-    assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }), "recorded");
-    assert_eq!(fixture.group().metadata_version, before.metadata_version, "nobody observes that");
+    assert!(
+        matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }),
+        "provisioning is persisted"
+    );
+    assert_eq!(fixture.group().metadata_version, before.metadata_version, "not visible to clients");
     let join = fixture.request("p");
     assert_eq!(assigned(&fixture.send(join)), [0, 1, 2, 3]);
     fixture.run(&[Command::Provisioned]);
-    assert_eq!(fixture.last_write(), None, "said twice, done once");
+    assert_eq!(fixture.last_write(), None, "idempotent");
 }
 
 #[test]
-fn protocol_3_a_group_created_again_starts_above_its_tombstone() {
+fn recreated_group_starts_above_tombstone() {
     let tombstone = Tombstone {
         stream_prefix: "orders".to_owned(),
         consumer_group: "billing".to_owned(),
@@ -78,12 +81,12 @@ fn protocol_3_a_group_created_again_starts_above_its_tombstone() {
     let group = create_after(Some(&tombstone)).group;
     assert!(group.group_epoch > 40 && group.assignment_epoch == group.group_epoch);
     assert!(group.metadata_version > 70 && group.store_revision > 90);
-    // A clock that runs behind the deletion: what came later is not older.
+    // The clock is behind the deletion time, so the creation time is clamped.
     assert_eq!((group.created_at, group.updated_at), (tombstone.deleted_at, tombstone.deleted_at));
 }
 
 #[test]
-fn protocol_3_nobodys_memory_of_the_deleted_group_looks_newer_than_the_new_one() {
+fn member_of_deleted_group_does_not_trigger_correction() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -105,7 +108,7 @@ fn protocol_3_nobodys_memory_of_the_deleted_group_looks_newer_than_the_new_one()
 }
 
 #[test]
-fn protocol_3_deleting_leaves_what_the_group_had_reached() {
+fn tombstone_keeps_final_counters() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -130,7 +133,7 @@ fn protocol_3_deleting_leaves_what_the_group_had_reached() {
     assert!(tombstone.belongs_to(&group.key));
     let earlier = delete(&group, &stamp, fixture.now.plus(-60_000), false).unwrap();
     assert_eq!(earlier.deleted_at, group.updated_at, "time does not run backwards");
-    // Not of the pair that gives the same key.
+    // These two groups share a Redis key.
     let colliding =
         Tombstone { stream_prefix: "a:b".to_owned(), consumer_group: "c".to_owned(), ..tombstone };
     assert!(!colliding.belongs_to(&GroupKey::new("a", "b:c").unwrap()));
@@ -138,7 +141,7 @@ fn protocol_3_deleting_leaves_what_the_group_had_reached() {
 }
 
 #[test]
-fn protocol_8_a_group_with_live_members_is_deleted_only_by_force() {
+fn deleting_with_live_members_requires_force() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -156,7 +159,7 @@ fn protocol_8_a_group_with_live_members_is_deleted_only_by_force() {
     assert!(attempt(&fixture, false).is_ok(), "EXPIRED is not");
 }
 
-/// A bench whose group was created again over `tombstone`.
+/// Recreates the group on top of `tombstone`.
 fn created_again(old: &Fixture, tombstone: &Tombstone) -> Fixture {
     let creation = create(&key(), 4, old.now, "new", Some(tombstone), &old.settings);
     let mut again = Fixture::new(4);
@@ -170,7 +173,7 @@ fn created_again(old: &Fixture, tombstone: &Tombstone) -> Fixture {
 }
 
 #[test]
-fn protocol_4_2_a_group_created_again_grants_nothing_while_members_of_the_deleted_one_may_be_reading() {
+fn recreated_group_waits_for_old_leases() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -178,7 +181,7 @@ fn protocol_4_2_a_group_created_again_grants_nothing_while_members_of_the_delete
     let tombstone = delete(&fixture.group(), &store_version(&fixture), fixture.now, true).unwrap();
     assert_eq!(tombstone.reading_until, lease_end);
     let mut again = created_again(&fixture, &tombstone);
-    // Deleted and created once more in between: what is left of the first still counts.
+    // The wait carries over through a second deletion.
     let second = delete(&again.group(), &store_version(&again), again.now, false).unwrap();
     assert_eq!(second.reading_until, lease_end);
     let mut m = Client::new("m", "m-1");
@@ -192,7 +195,7 @@ fn protocol_4_2_a_group_created_again_grants_nothing_while_members_of_the_delete
 }
 
 #[test]
-fn protocol_3_a_group_deleted_without_readers_grants_at_once_when_created_again() {
+fn recreated_group_grants_immediately_without_old_leases() {
     let fixture = Fixture::new(4);
     let tombstone = delete(&fixture.group(), &store_version(&fixture), fixture.now, false).unwrap();
     let mut again = created_again(&fixture, &tombstone);
@@ -200,7 +203,7 @@ fn protocol_3_a_group_deleted_without_readers_grants_at_once_when_created_again(
 }
 
 #[test]
-fn protocol_2_a_damaged_tombstone_makes_no_group_that_no_load_accepts() {
+fn sanitises_corrupt_tombstone() {
     let far = Timestamp::from_millis(i64::MAX);
     let tombstone = Tombstone {
         group_epoch: 1 << 62,

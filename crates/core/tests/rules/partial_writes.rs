@@ -1,5 +1,4 @@
-//! Layout 3 (protocol 2): a change of a large group writes the members that it changes. That a record loads as what was decided after any
-//! sequence of such writes is checked by `Bench::turn`, in every test of these rules.
+//! Deltas and the changelog. In addition, `Fixture::run` repeats every test with partial writes.
 
 use crate::support::*;
 use rsc_core::settings::PartialWrites;
@@ -7,7 +6,7 @@ use rsc_core::write::{RawFields, WriteKind};
 use rsc_core::{Command, LoadError, Settings, load};
 use serde_json::{Value, json};
 
-/// Eight members, of four shards each, that have what is theirs; written partially from now on.
+/// Eight converged members with four shards each, with partial writes enabled.
 fn large() -> Fixture {
     let mut fixture = Fixture::new(32);
     let joins: Vec<_> = (0..8).map(|number| heartbeat(fixture.request(&format!("m{number}")))).collect();
@@ -23,7 +22,7 @@ fn large() -> Fixture {
     fixture
 }
 
-/// `member` says that it drains its first shard, or no longer does.
+/// Reports the member's first shard as draining or as owned.
 fn report(fixture: &mut Fixture, member: &str, drains: bool) {
     let (epoch, version) = (fixture.group().group_epoch, fixture.group().metadata_version);
     let mut shards: Vec<u32> = fixture.group().target(member).iter().collect();
@@ -41,7 +40,7 @@ fn layout(fixture: &Fixture) -> &[u8] {
 }
 
 #[test]
-fn protocol_2_a_change_of_a_large_group_writes_the_member_that_changed() {
+fn large_group_writes_only_changed_member() {
     let mut fixture = large();
     let snapshot = fixture.fields["aggregate"].clone();
     report(&mut fixture, "m3", true);
@@ -57,7 +56,7 @@ fn protocol_2_a_change_of_a_large_group_writes_the_member_that_changed() {
     assert_eq!((layout(&fixture), fields_of_members(&fixture.fields)), (&b"3"[..], vec!["m3"]));
     assert_eq!(fixture.group().members["m3"].revoking.len(), 1);
 
-    // What only renews leases leaves the layout alone.
+    // A lease-only write keeps the layout version.
     fixture.advance(1_000);
     report(&mut fixture, "m3", true);
     assert!(fixture.is_lease_only());
@@ -65,19 +64,22 @@ fn protocol_2_a_change_of_a_large_group_writes_the_member_that_changed() {
 }
 
 #[test]
-fn protocol_2_a_group_of_few_members_is_written_whole() {
+fn small_group_writes_snapshot() {
     let mut fixture = large();
     fixture.settings.partial_writes = PartialWrites::new(9);
     report(&mut fixture, "m3", true);
     assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
     fixture.settings.partial_writes = PartialWrites::new(0);
     report(&mut fixture, "m3", false);
-    assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }), "switched off");
+    assert!(
+        matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }),
+        "partial writes are disabled"
+    );
     assert_eq!(layout(&fixture), b"2");
 }
 
 #[test]
-fn protocol_2_when_much_has_changed_the_whole_group_is_written_and_nothing_is_left_over_it() {
+fn compacts_large_delta_into_snapshot() {
     let mut fixture = large();
     for member in ["m1", "m2", "m1"] {
         report(&mut fixture, member, true);
@@ -95,11 +97,11 @@ fn protocol_2_when_much_has_changed_the_whole_group_is_written_and_nothing_is_le
     report(&mut fixture, "m5", false);
     fixture.settings.partial_writes = PartialWrites::new(0);
     report(&mut fixture, "m6", true);
-    assert_eq!(fields_of_members(&fixture.fields), [""; 0], "switched off, everything is written");
+    assert_eq!(fields_of_members(&fixture.fields), [""; 0], "disabling partial writes removes the delta");
 }
 
 #[test]
-fn protocol_2_a_member_that_joins_or_goes_is_laid_over_the_aggregate() {
+fn delta_adds_and_removes_members() {
     let mut fixture = Fixture::new(4);
     fixture.settings.partial_writes = PartialWrites { from_members: 1, one_in: 1 };
     for member in ["a", "b", "c"] {
@@ -120,16 +122,16 @@ fn protocol_2_a_member_that_joins_or_goes_is_laid_over_the_aggregate() {
     fixture.advance(LEASE);
     fixture.run(&[Command::Tick]);
     let left: Vec<_> = fixture.group().members.keys().cloned().collect();
-    assert_eq!(left, ["d"], "the others were forgotten");
+    assert_eq!(left, ["d"], "the others were pruned");
 }
 
-/// What a load says of a large group's record that somebody has changed.
+/// Returns the load error after `change` corrupts a group with a delta.
 fn rejected(change: impl FnOnce(&mut RawFields)) -> LoadError {
     let mut fixture = large();
     report(&mut fixture, "m1", true);
     report(&mut fixture, "m2", true);
     change(&mut fixture.fields);
-    load(&fixture.key, &fixture.fields, &Settings::default()).expect_err("not what was written")
+    load(&fixture.key, &fixture.fields, &Settings::default()).expect_err("corruption must be detected")
 }
 
 fn edit(fields: &mut RawFields, field: &str, change: impl FnOnce(&mut Value)) {
@@ -139,7 +141,7 @@ fn edit(fields: &mut RawFields, field: &str, change: impl FnOnce(&mut Value)) {
 }
 
 #[test]
-fn protocol_2_what_does_not_belong_together_is_refused() {
+fn rejects_inconsistent_delta() {
     let assert_delta_error = |error: LoadError, about: &str| {
         let text = error.to_string();
         assert!(matches!(error, LoadError::Delta(_)) && text.contains(about), "{text}");
@@ -170,13 +172,13 @@ fn protocol_2_what_does_not_belong_together_is_refused() {
     assert!(matches!(error, LoadError::RevisionMismatch { .. }), "{error}");
     let error = rejected(|fields| edit(fields, "member:m1", |it| it["member"]["memberId"] = json!("m2")));
     assert!(error.to_string().contains("calls itself"), "{error}");
-    // An instance that knows no layout 3 and looks at nothing else has a reason to refuse it, too.
+    // A reader that ignores the delta must also reject the hash.
     let error = rejected(|fields| drop(fields.insert("layoutVersion".to_owned(), b"2".to_vec())));
     assert!(matches!(error, LoadError::RevisionMismatch { .. }), "{error}");
 }
 
 #[test]
-fn protocol_2_what_is_older_than_the_aggregate_is_left_over() {
+fn ignores_member_field_older_than_snapshot() {
     let mut fixture = large();
     report(&mut fixture, "m1", true);
     let left = fixture.fields["member:m1"].clone();
@@ -191,24 +193,24 @@ fn protocol_2_what_is_older_than_the_aggregate_is_left_over() {
 }
 
 #[test]
-fn protocol_2_who_remembers_a_late_state_takes_in_what_was_written_since() {
+fn peer_catches_up_from_changelog() {
     let mut fixture = large();
     let before = fixture.peer_catch_ups;
     for turn in 0..12 {
         fixture.advance(1_000);
         report(&mut fixture, ["m1", "m2", "m3"][turn % 3], turn % 2 == 0);
     }
-    // `Bench::turn` compares it with the whole each time.
+    // `Fixture::run` compares each catch-up with a full load.
     assert!(fixture.peer_catch_ups >= before + 3, "{} of 4 times", fixture.peer_catch_ups - before);
 }
 
 #[test]
-fn a_change_ends_the_quiet_of_a_group_when_a_member_that_it_writes_is_due() {
+fn changed_member_deadline_shortens_idle_time() {
     let mut fixture = large();
     report(&mut fixture, "m3", true);
     let (group, write) = (fixture.group(), fixture.last_write().unwrap());
     let lease_end = group.members["m3"].lease.member_lease_expires_at;
     let quiet = |until| group.idle_until_after(until, write, &fixture.settings);
     assert_eq!(quiet(lease_end.plus(1)), Some(lease_end));
-    assert_eq!(quiet(lease_end.plus(-1)), Some(lease_end.plus(-1)), "another one is due before");
+    assert_eq!(quiet(lease_end.plus(-1)), Some(lease_end.plus(-1)), "an earlier deadline is kept");
 }

@@ -1,9 +1,7 @@
-//! Random schedules against the real state machine: loss, delay, duplication and reordering of messages,
-//! crashes, restarts, second processes of one id, silent drains, lies, instances out of service. After every
-//! step: every invariant of the record (the bench checks them), and the one on what consumers *believe*: no
-//! shard is read by two processes whose lease still runs. At the end the faults stop and the group must heal.
+//! Random schedules of message faults, restarts, duplicate ids, false claims and lost writes.
 //!
-//! This is the small sister of the deterministic simulation that comes with protocol section 5.
+//! After each step, no two processes with a valid lease may read the same shard. After the faults
+//! stop, the group must converge. `rsc-simulation` is the more thorough version of this test.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +14,15 @@ use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 const IDS: [&str; 3] = ["a", "b", "c"];
 const SHARDS: u32 = 5;
 
-/// One process of a consumer, as protocol 11 wants it.
+/// A consumer process (protocol: "Client requirements").
 #[derive(Debug)]
 struct Process {
     id: &'static str,
     instance: Option<String>,
     sends_sequence: bool,
-    /// Knows no drain: what is taken from it, it stops at once and no longer names.
+    /// Stops revoked shards immediately and never reports them.
     legacy: bool,
-    /// When it was allowed each shard that it reads.
+    /// When each shard was received.
     started: std::collections::BTreeMap<u32, Timestamp>,
     sequence: u64,
     epoch: i64,
@@ -69,7 +67,7 @@ impl Process {
         self.leaving = false;
     }
 
-    /// What this process may be touching now, as far as it knows itself.
+    /// Returns the shards this process believes it may use.
     fn shards_in_use(&self, now: Timestamp) -> impl Iterator<Item = u32> + '_ {
         let alive = self.running && now < self.lease_until;
         self.reading.iter().chain(&self.draining).copied().filter(move |_| alive)
@@ -177,7 +175,7 @@ impl Process {
     }
 }
 
-/// Which of our additions a client sends.
+/// The optional protocol features that a client uses.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Legacy,
@@ -192,9 +190,9 @@ fn kind() -> impl Strategy<Value = Kind> {
 
 #[derive(Clone, Debug)]
 enum Action {
-    /// A process gives up on what is in flight and sends anew.
+    /// A process sends a new request, abandoning any in flight.
     Send(usize),
-    /// A message in the network arrives; `keep`: a copy stays in the network; `lost`: the answer is lost.
+    /// A request arrives. `keep` duplicates it, and `lost` drops the response.
     Deliver {
         message: usize,
         keep: bool,
@@ -218,8 +216,8 @@ enum Action {
         kind: Kind,
     },
     Leave(usize),
-    /// A broken client claims shards that it does not read, besides those that it does. (One that hides what
-    /// it reads cannot be told from one that has stopped.)
+    /// A client claims extra shards. Hiding shards is not modelled, as it looks the same as
+    /// stopping.
     FalseClaim {
         process: usize,
         shards: BTreeSet<u32>,
@@ -228,7 +226,7 @@ enum Action {
     MayGrant(bool),
     /// Redis loses its last writes.
     Rollback(usize),
-    /// The running actor notices.
+    /// The coordinator detects the loss.
     DetectLoss,
     Tick,
 }
@@ -256,7 +254,6 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// One line of the trace: what a member said.
 fn trace_request(command: &rsc_core::Command, now: Timestamp) -> String {
     let rsc_core::Command::Heartbeat { request, .. } = command else { return format!("{command:?}") };
     let owned: Vec<u32> = request.owned_shards.iter().map(|shard| shard.shard_index).collect();
@@ -275,7 +272,6 @@ fn trace_request(command: &rsc_core::Command, now: Timestamp) -> String {
     )
 }
 
-/// One line of the trace: what it was answered.
 fn trace_reply(reply: &Reply, lost: bool) -> String {
     let Reply::Heartbeat(response) = reply else { return format!("       {reply:?}") };
     format!(
@@ -296,9 +292,9 @@ struct World {
     processes: Vec<Process>,
     network: Vec<HeartbeatRequest>,
     instances: u64,
-    /// When Redis lost writes, and when the record first showed a sign of it.
+    /// When each loss happened and when it was detected.
     losses: Vec<(Timestamp, Option<Timestamp>)>,
-    /// What happened, for people.
+    /// Printed on failure.
     trace: Vec<String>,
 }
 
@@ -396,7 +392,6 @@ impl World {
                         .version(process.version)
                         .owned(&owned)
                         .draining(&draining);
-                    // A lie in the name of a client with an order is the next message of that client.
                     claim.instance_id.clone_from(&process.instance);
                     claim.sequence = process.sends_sequence.then_some(process.sequence);
                     self.network.push(claim);
@@ -412,7 +407,7 @@ impl World {
                 }
             }
         }
-        // An old round that comes back with the old record is no sign; one that begins is.
+        // Only a newly started correction counts as detection, not one restored with old metadata.
         let started: u64 = self.fixture.stats.drain(..).map(|counts| counts.corrections_started).sum();
         if started > 0 {
             self.losses
@@ -445,7 +440,7 @@ impl World {
                         continue;
                     }
                     panic!(
-                        "{}\nshard {shard} is read by two after {action:?}:\n{:#?}\n{:#?}\n{:#?}",
+                        "{}\nshard {shard} has two readers after {action:?}:\n{:#?}\n{:#?}\n{:#?}",
                         self.trace.join("\n"),
                         self.processes[other],
                         self.processes[index],
@@ -456,7 +451,7 @@ impl World {
         }
     }
 
-    /// What remains (protocol 5): a grant made between a loss and its first sign, for one lease.
+    /// The protocol allows overlap for one lease if a grant falls between a loss and its detection.
     fn is_tolerated_overlap(&self, shard: u32, one: usize, other: usize) -> bool {
         self.losses.iter().any(|(lost_at, noticed_at)| {
             let granted_before_detection = [one, other].iter().any(|index| {
@@ -479,8 +474,7 @@ impl World {
         }
     }
 
-    /// The faults stop: one process per id, messages arrive, drains end. Within three leases and the
-    /// rebalance timeout the group must be stable with every shard read.
+    /// Stops all faults and requires convergence within the rebalance timeout plus four leases.
     fn heal(&mut self) {
         self.network.clear();
         self.fixture.may_expire = true;
@@ -503,7 +497,7 @@ impl World {
                     self.act(&Action::Send(index));
                     self.act(&Action::Deliver { message: 0, keep: false, lost: false });
                 } else if self.processes[index].id != "stopped" && self.needs_restart(index) {
-                    // A person restarts what stopped with INVALID_REQUEST.
+                    // An operator restarts processes that exited on INVALID_REQUEST.
                     let id = self.processes[index].id;
                     self.processes[index].id = "stopped";
                     self.start(id, Kind::Full);
@@ -516,7 +510,7 @@ impl World {
                 return;
             }
             let trace = self.trace.join("\n");
-            assert!(self.fixture.now < bound, "{trace}\ndoes not heal: {:#?}\n{group:#?}", self.processes);
+            assert!(self.fixture.now < bound, "{trace}\ndid not converge: {:#?}\n{group:#?}", self.processes);
             self.fixture.advance(1_000);
         }
     }
@@ -537,7 +531,7 @@ proptest! {
     })]
 
     #[test]
-    fn one_reader_at_every_step_and_healing_afterwards(
+    fn keeps_single_reader_and_converges(
         actions in prop::collection::vec(action(), 1..120),
     ) {
         let mut world = World::new();

@@ -1,4 +1,4 @@
-//! Every check of a load, and how live fields are merged (protocol 2).
+//! Validation on load, and merging of lease fields.
 
 use crate::support::*;
 use proptest::prelude::*;
@@ -38,7 +38,7 @@ fn edit_lease(fixture: &mut Fixture, id: &str, edit: impl FnOnce(&mut Value)) {
 
 fn load_error(fixture: &Fixture) -> LoadError {
     match load(&fixture.key, &fixture.fields, &fixture.settings) {
-        Ok(loaded) => panic!("loads: {loaded:?}"),
+        Ok(loaded) => panic!("expected a load error: {loaded:?}"),
         Err(error) => error,
     }
 }
@@ -48,7 +48,7 @@ fn loads(fixture: &Fixture) -> bool {
 }
 
 #[test]
-fn protocol_2_a_schema_that_is_not_supported_is_refused_wherever_it_stands() {
+fn rejects_unsupported_schema() {
     for found in ["0", "2", "1.0", "", "one"] {
         let (mut fixture, _) = settled();
         set(&mut fixture.fields, "schemaVersion", found);
@@ -57,13 +57,13 @@ fn protocol_2_a_schema_that_is_not_supported_is_refused_wherever_it_stands() {
     let (mut fixture, _) = settled();
     edit(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(2));
     assert_eq!(load_error(&fixture), LoadError::Schema { found: "2".to_owned() });
-    // A newer schema need not parse as ours to be recognised as newer.
+    // A newer schema is reported as such even if it does not parse.
     edit(&mut fixture, |snapshot| snapshot["members"] = json!("elsewhere"));
     assert_eq!(load_error(&fixture), LoadError::Schema { found: "2".to_owned() });
 }
 
 #[test]
-fn protocol_2_layouts_up_to_3_load_and_a_higher_one_is_refused() {
+fn rejects_unsupported_layout() {
     for layout in [None, Some("1"), Some("2")] {
         let (mut fixture, _) = settled();
         fixture.fields.remove("layoutVersion");
@@ -80,7 +80,7 @@ fn protocol_2_layouts_up_to_3_load_and_a_higher_one_is_refused() {
 }
 
 #[test]
-fn protocol_2_the_revision_field_must_be_the_aggregates_store_revision() {
+fn rejects_revision_mismatch() {
     let (mut fixture, _) = settled();
     let store_revision = fixture.group().store_revision;
     for revision in [store_revision - 1, store_revision + 1] {
@@ -96,7 +96,7 @@ fn protocol_2_the_revision_field_must_be_the_aggregates_store_revision() {
 }
 
 #[test]
-fn protocol_2_an_aggregate_that_is_no_json_of_a_group_is_refused() {
+fn rejects_malformed_snapshot() {
     let whole = settled().0.fields["aggregate"].clone();
     let broken: [&[u8]; 6] = [b"", b"{", b"null", b"[]", b"{}", &whole[..whole.len() / 2]];
     for bytes in broken {
@@ -112,7 +112,7 @@ fn protocol_2_an_aggregate_that_is_no_json_of_a_group_is_refused() {
 }
 
 #[test]
-fn protocol_2_a_field_without_a_default_must_be_there_and_of_its_type() {
+fn rejects_missing_or_mistyped_required_field() {
     let required = [
         "streamPrefix",
         "consumerGroup",
@@ -135,20 +135,20 @@ fn protocol_2_a_field_without_a_default_must_be_there_and_of_its_type() {
     }
     for field in ["state", "memberEpoch"] {
         let (mut fixture, _) = settled();
-        edit(&mut fixture, |snapshot| snapshot["members"]["p"][field] = json!("NOBODY"));
+        edit(&mut fixture, |snapshot| snapshot["members"]["p"][field] = json!("INVALID"));
         assert!(matches!(load_error(&fixture), LoadError::Snapshot(_)), "{field}");
     }
 }
 
 #[test]
-fn protocol_2_a_member_that_calls_itself_otherwise_is_corruption() {
+fn rejects_mismatched_member_id() {
     let (mut fixture, _) = settled();
     edit(&mut fixture, |snapshot| snapshot["members"]["p"]["memberId"] = json!("q"));
     assert!(matches!(load_error(&fixture), LoadError::Snapshot(_)));
 }
 
 #[test]
-fn protocol_2_the_pair_that_gives_the_same_key_is_told_from_any_other_pair() {
+fn distinguishes_key_collision_from_foreign_group() {
     let settings = Settings::default();
     let pair = |prefix: &str, group: &str| {
         let (mut fixture, _) = settled();
@@ -159,7 +159,10 @@ fn protocol_2_the_pair_that_gives_the_same_key_is_told_from_any_other_pair() {
         fixture.fields
     };
     let fields = pair("a:b", "c");
-    assert!(load(&GroupKey::new("a:b", "c").unwrap(), &fields, &settings).is_ok(), "stays healthy");
+    assert!(
+        load(&GroupKey::new("a:b", "c").unwrap(), &fields, &settings).is_ok(),
+        "the owning group still loads"
+    );
     assert_eq!(
         load(&GroupKey::new("a", "b:c").unwrap(), &fields, &settings).unwrap_err(),
         LoadError::Collision { stream_prefix: "a:b".to_owned(), consumer_group: "c".to_owned() }
@@ -172,7 +175,7 @@ fn protocol_2_the_pair_that_gives_the_same_key_is_told_from_any_other_pair() {
 }
 
 #[test]
-fn protocol_2_an_absent_write_id_is_empty_and_an_absent_live_revision_is_0() {
+fn defaults_missing_version_fields() {
     let (mut fixture, _) = settled();
     let revision = fixture.group().store_revision;
     set(&mut fixture.fields, "writeId", "w-7");
@@ -188,7 +191,7 @@ fn protocol_2_an_absent_write_id_is_empty_and_an_absent_live_revision_is_0() {
 }
 
 #[test]
-fn protocol_2_the_newer_lease_wins_wherever_it_is_found() {
+fn later_lease_expiry_wins() {
     let (mut fixture, _) = settled();
     let recorded = fixture.group().members["p"].lease.member_lease_expires_at;
     let later = recorded.plus(5_000);
@@ -201,14 +204,14 @@ fn protocol_2_the_newer_lease_wins_wherever_it_is_found() {
         assert_eq!(find(&fixture), later);
     }
     fixture.fields.remove("live:p");
-    assert_eq!(find(&fixture), later, "leases found only in the aggregate count too");
+    assert_eq!(find(&fixture), later, "the snapshot's lease applies without a lease field");
 }
 
 #[test]
-fn protocol_2_the_higher_epochs_and_the_higher_sequence_win() {
+fn higher_epochs_and_sequence_win() {
     let (mut fixture, _) = settled();
     let live = fixture.group().members["p"].lease.clone();
-    // What a lease-only commit writes: a newer heartbeat.
+    // The lease field is newer.
     edit_lease(&mut fixture, "p", |found| {
         found["memberEpoch"] = json!(live.member_epoch + 3);
         found["confirmedMemberEpoch"] = json!(live.member_epoch + 2);
@@ -220,7 +223,7 @@ fn protocol_2_the_higher_epochs_and_the_higher_sequence_win() {
     assert_eq!(merged.member_epoch, live.member_epoch + 3);
     assert_eq!(merged.confirmed_member_epoch, live.member_epoch + 2);
     assert_eq!((merged.sequence, merged.active_consumer_workers), (Some(9_000), 2));
-    // The aggregate's may be the higher ones.
+    // The snapshot is newer.
     edit(&mut fixture, |snapshot| {
         snapshot["members"]["p"]["memberEpoch"] = json!(live.member_epoch + 7);
         snapshot["members"]["p"]["sequence"] = json!(9_500);
@@ -231,7 +234,7 @@ fn protocol_2_the_higher_epochs_and_the_higher_sequence_win() {
 }
 
 #[test]
-fn protocol_2_a_live_field_older_than_the_aggregate_does_not_take_the_newer_report_back() {
+fn older_lease_field_does_not_override_snapshot() {
     let (mut fixture, _) = settled();
     let live = fixture.group().members["p"].lease.clone();
     edit(&mut fixture, |snapshot| {
@@ -242,13 +245,13 @@ fn protocol_2_a_live_field_older_than_the_aggregate_does_not_take_the_newer_repo
 }
 
 #[test]
-fn protocol_2_a_live_field_of_an_earlier_incarnation_contributes_its_lease_only() {
+fn lease_field_of_earlier_incarnation_only_extends_expiry() {
     let (mut fixture, p) = settled();
     let old = fixture.fields["live:p"].clone();
     let mut new = Client::new("p", "p-2");
     new.heartbeat(&mut fixture);
     let joined = fixture.group().members["p"].lease.clone();
-    assert!(joined.sequence < Some(p.sequence), "the newcomer counts anew");
+    assert!(joined.sequence < Some(p.sequence), "the new incarnation has its own sequence");
     fixture.fields.insert("live:p".to_owned(), old);
     let later = joined.member_lease_expires_at.plus(60_000);
     edit_lease(&mut fixture, "p", |live| {
@@ -261,7 +264,7 @@ fn protocol_2_a_live_field_of_an_earlier_incarnation_contributes_its_lease_only(
 }
 
 #[test]
-fn protocol_2_a_live_field_without_a_member_is_ignored_and_removed_by_the_next_structural_commit() {
+fn metadata_change_removes_orphaned_lease_fields() {
     let (mut fixture, mut p) = settled();
     let before = fixture.group();
     let stray = fixture.fields["live:p"].clone();
@@ -270,7 +273,7 @@ fn protocol_2_a_live_field_without_a_member_is_ignored_and_removed_by_the_next_s
     assert_eq!(fixture.group(), before);
     p.heartbeat(&mut fixture);
     assert!(fixture.is_lease_only());
-    assert!(fixture.fields.contains_key("live:nobody"), "a lease-only commit writes its members' fields");
+    assert!(fixture.fields.contains_key("live:nobody"), "a lease-only write deletes nothing");
     let join = fixture.request("q");
     fixture.send(join);
     assert!(!fixture.fields.contains_key("live:nobody") && !fixture.fields.contains_key("live:"));
@@ -278,7 +281,7 @@ fn protocol_2_a_live_field_without_a_member_is_ignored_and_removed_by_the_next_s
 }
 
 #[test]
-fn protocol_2_a_join_rewrites_a_live_field_that_was_stray() {
+fn join_overwrites_orphaned_lease_field() {
     let (mut fixture, p) = settled();
     set(&mut fixture.fields, "live:q", r#"{"memberEpoch": 77, "sequence": 5}"#);
     let join = fixture.request("q").version(p.version);
@@ -289,7 +292,7 @@ fn protocol_2_a_join_rewrites_a_live_field_that_was_stray() {
 }
 
 #[test]
-fn protocol_2_a_live_field_that_cannot_be_read_leaves_what_the_aggregate_says() {
+fn invalid_lease_field_falls_back_to_snapshot() {
     for broken in ["", "{", "null", r#"{"memberEpoch": "x"}"#] {
         let (mut fixture, mut p) = settled();
         let join = fixture.request("q");
@@ -304,15 +307,15 @@ fn protocol_2_a_live_field_that_cannot_be_read_leaves_what_the_aggregate_says() 
 }
 
 #[test]
-fn protocol_2_time_does_not_run_behind_the_hashs_updated_at() {
+fn clamps_time_to_updated_at_field() {
     let (mut fixture, mut p) = settled();
-    // A lease-only commit of an instance whose Redis clock was ahead moved the hash's field only.
+    // A lease-only write happened while the Redis clock was ahead.
     let ahead = fixture.now.plus(3_000);
     set(&mut fixture.fields, "updatedAt", ahead);
     assert_eq!(fixture.group().updated_at, ahead);
     p.heartbeat(&mut fixture);
     assert_eq!(fixture.group().members["p"].lease.member_lease_expires_at, ahead.plus(LEASE));
-    // The aggregate's own is the floor, and what is no instant is not believed.
+    // Earlier or invalid values are ignored.
     let floor: Timestamp = serde_json::from_value(snapshot(&fixture)["updatedAt"].clone()).unwrap();
     for text in [floor.plus(-1).to_string(), "yesterday".to_owned(), String::new()] {
         set(&mut fixture.fields, "updatedAt", &text);
@@ -321,15 +324,15 @@ fn protocol_2_time_does_not_run_behind_the_hashs_updated_at() {
 }
 
 #[test]
-fn protocol_2_a_load_needs_nothing_but_the_fields_it_names() {
+fn loads_with_minimal_and_unknown_fields() {
     let (mut fixture, _) = settled();
     fixture.fields.retain(|field, _| field == "aggregate" || field == "revision");
-    set(&mut fixture.fields, "somebodyElses", "\u{1F980}");
+    set(&mut fixture.fields, "unknownField", "\u{1F980}");
     fixture.fields.insert("binary".to_owned(), vec![0xff]);
     assert!(loads(&fixture));
 }
 
-/// Every value inside `value`, by its JSON pointer.
+/// Collects the JSON pointer of every nested value.
 fn pointers(value: &Value, at: &str, found: &mut Vec<String>) {
     found.push(at.to_owned());
     match value {
@@ -355,7 +358,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, .. ProptestConfig::default() })]
 
     #[test]
-    fn protocol_2_whatever_stands_in_a_record_it_is_read_or_refused(
+    fn mutated_snapshot_is_rejected_or_round_trips(
         changes in prop::collection::vec((any::<prop::sample::Index>(), anything()), 1..4),
         live in anything(),
     ) {
@@ -376,16 +379,16 @@ proptest! {
             set(&mut fixture.fields, "aggregate", again);
             fixture.fields.remove("live:p");
             let read_again = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();
-            prop_assert_eq!(read_again.group, loaded.group, "what was read is what is written");
+            prop_assert_eq!(read_again.group, loaded.group, "round trip changed the group");
         }
     }
 }
 
 #[test]
-fn numbers_that_nobody_has_written_are_refused_not_computed_with() {
+fn rejects_out_of_range_numbers() {
     let fixture = Fixture::new(2);
     let snapshot: serde_json::Value =
-        serde_json::from_slice(&fixture.fields["aggregate"]).expect("what we wrote is JSON");
+        serde_json::from_slice(&fixture.fields["aggregate"]).expect("the snapshot is JSON");
     for (field, value) in [
         ("shardCount", serde_json::json!(4_294_967_295_u32)),
         ("groupEpoch", serde_json::json!(u64::MAX)),
@@ -403,7 +406,7 @@ fn numbers_that_nobody_has_written_are_refused_not_computed_with() {
 }
 
 #[test]
-fn a_live_revision_that_nobody_has_written_is_refused_like_a_store_revision() {
+fn rejects_out_of_range_live_revision() {
     let fixture = Fixture::new(2);
     for (number, is_taken) in [(1_u64 << 53, true), ((1 << 53) + 1, false), (u64::MAX, false)] {
         let mut fields = fixture.fields.clone();
@@ -419,7 +422,7 @@ fn a_live_revision_that_nobody_has_written_is_refused_like_a_store_revision() {
 }
 
 #[test]
-fn a_number_that_the_scripts_would_compare_otherwise_is_refused() {
+fn rejects_non_canonical_numbers() {
     let fixture = Fixture::new(2);
     for (field, value) in
         [("revision", "+2"), ("revision", "02"), ("liveRevision", " 2"), ("liveRevision", "2 ")]
@@ -432,7 +435,7 @@ fn a_number_that_the_scripts_would_compare_otherwise_is_refused() {
 }
 
 #[test]
-fn causes_that_a_newer_version_knows_make_no_record_unreadable() {
+fn tolerates_unknown_causes() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -443,6 +446,6 @@ fn causes_that_a_newer_version_knows_make_no_record_unreadable() {
     ]);
     fixture.fields.insert("aggregate".to_owned(), snapshot.to_string().into_bytes());
     let group = fixture.group();
-    assert!(group.is_on_hold(1, fixture.now), "whatever it is about, it holds");
+    assert!(group.is_on_hold(1, fixture.now), "a hold with an unknown cause still applies");
     assert_eq!(group.members["p"].termination, None);
 }

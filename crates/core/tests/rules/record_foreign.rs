@@ -1,5 +1,4 @@
-//! Records as another implementation of the protocol writes them: schema 1, none of our additions
-//! (protocol 2). They load, their groups go on, and what is not ours stays.
+//! Metadata written by other implementations of the protocol, without our optional fields.
 
 use crate::support::*;
 use rsc_core::Command;
@@ -52,7 +51,7 @@ fn fixture_with(snapshot: &Value) -> Fixture {
     fixture
 }
 
-/// `edit` on the aggregate, then a bench with it.
+/// Returns a fixture with an edited snapshot.
 fn edited(edit: impl FnOnce(&mut Value)) -> Fixture {
     let mut snapshot = snapshot();
     edit(&mut snapshot);
@@ -64,7 +63,7 @@ fn steady(fixture: &mut Fixture, id: &str, owned: &[u32]) -> HeartbeatRequest {
 }
 
 #[test]
-fn protocol_2_an_aggregate_without_our_additions_loads_with_their_defaults() {
+fn defaults_optional_fields() {
     let group = fixture_with(&snapshot()).group();
     assert_eq!((group.store_revision, group.group_epoch, group.metadata_version), (7, 12, VERSION));
     assert_eq!((group.state, group.metadata_token.as_str()), (GroupState::Stable, ""));
@@ -73,13 +72,17 @@ fn protocol_2_an_aggregate_without_our_additions_loads_with_their_defaults() {
     let a = &group.members["a"];
     assert_eq!(a.lease.confirmed_member_epoch, a.lease.member_epoch);
     let grant = Grant { metadata_version: VERSION, revoked: false };
-    assert_eq!(a.granted.iter().collect::<Vec<_>>(), [(&0, &grant), (&1, &grant)], "as old as the aggregate");
+    assert_eq!(
+        a.granted.iter().collect::<Vec<_>>(),
+        [(&0, &grant), (&1, &grant)],
+        "grants take the snapshot's version"
+    );
     assert_eq!(a.lease.member_lease_expires_at, Timestamp::from_millis(START + LEASE));
     assert!(group.validate().is_empty());
 }
 
 #[test]
-fn protocol_2_its_group_goes_on_as_if_it_had_always_been_ours() {
+fn serves_group_without_disruption() {
     let mut fixture = fixture_with(&snapshot());
     for (id, owned) in [("a", [0, 1]), ("b", [2, 3])] {
         let request = steady(&mut fixture, id, &owned);
@@ -96,14 +99,14 @@ fn protocol_2_its_group_goes_on_as_if_it_had_always_been_ours() {
 }
 
 #[test]
-fn protocol_2_what_another_implementation_may_have_granted_counts_as_held() {
-    // b's target is 2 and 3, it has reported 2 only: an OK with 3 may be on its way.
+fn assumes_free_target_shards_are_granted() {
+    // b has only reported 2, but a response granting 3 may be in transit.
     let mut fixture = edited(|group| group["members"]["b"]["currentAssignment"] = shard_list(&[2]));
     assert!(fixture.group().members["b"].owns(3));
     let leave = steady(&mut fixture, "b", &[]).epoch(-1);
     let response = fixture.send(leave.version(VERSION - 1).owned(&[2]));
-    assert_eq!(to_revoke(&response), [2, 3], "who has not seen that version cannot have given 3 back");
-    // But what another still drains is not: two would hold it.
+    assert_eq!(to_revoke(&response), [2, 3], "an older report cannot release 3");
+    // No grant is assumed for a shard that another member is draining.
     let fixture = edited(|group| {
         group["members"]["a"]["revoking"] =
             json!([{ "shard": { "shardIndex": 3 }, "state": "DRAINING", "inFlight": 1 }]);
@@ -116,7 +119,7 @@ fn protocol_2_what_another_implementation_may_have_granted_counts_as_held() {
 }
 
 #[test]
-fn protocol_2_a_granted_list_without_versions_is_as_old_as_the_aggregate() {
+fn grants_without_version_use_snapshot_version() {
     let fixture = edited(|group| group["members"]["b"]["grantedAssignment"] = shard_list(&[3]));
     let b = &fixture.group().members["b"];
     let grant = Grant { metadata_version: VERSION, revoked: false };
@@ -125,7 +128,7 @@ fn protocol_2_a_granted_list_without_versions_is_as_old_as_the_aggregate() {
 }
 
 #[test]
-fn protocol_2_nulls_and_absent_fields_are_defaults() {
+fn defaults_null_and_absent_fields() {
     let nullable = ["metadataToken", "state", "members", "targetAssignments", "holds", "fencingTokens"];
     let nullable = nullable.into_iter().chain(["maxRoutingCacheTtlMs", "migrations", "activeReshardingId"]);
     for field in nullable.chain(["metadataCorrection", "createdAt", "updatedAt", "provisioningPending"]) {
@@ -161,7 +164,7 @@ fn protocol_2_nulls_and_absent_fields_are_defaults() {
 }
 
 #[test]
-fn protocol_2_unknown_fields_stay_through_our_structural_writes() {
+fn preserves_unknown_fields() {
     let mut fixture = edited(|group| {
         group["migrations"] = json!({ "reshard-1": { "state": "DEPRECATED", "toShardCount": 4 } });
     });
@@ -169,7 +172,7 @@ fn protocol_2_unknown_fields_stay_through_our_structural_writes() {
         Client::new(id, id).heartbeat(&mut fixture);
         assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
     }
-    // Also of a member that starts over.
+    // They also survive a member's restart.
     Client::new("a", "a-2").heartbeat(&mut fixture);
     let stored: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
     assert_eq!(stored["labels"], json!({ "team": "payments" }));
@@ -182,7 +185,7 @@ fn protocol_2_unknown_fields_stay_through_our_structural_writes() {
 }
 
 #[test]
-fn protocol_2_what_we_write_names_every_field_of_the_shared_format() {
+fn writes_all_fields_of_shared_format() {
     let mut fixture = fixture_with(&snapshot());
     Client::new("c", "c-1").heartbeat(&mut fixture);
     let stored: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
@@ -206,8 +209,8 @@ fn protocol_2_what_we_write_names_every_field_of_the_shared_format() {
 }
 
 #[test]
-fn protocol_3_a_target_that_was_not_computed_yet_is_computed_by_the_next_turn() {
-    // Its writer died between the change of membership and the assignment.
+fn completes_interrupted_assignment() {
+    // The writer crashed between the membership change and the assignment.
     for command in [true, false] {
         let mut fixture = edited(|group| {
             group["groupEpoch"] = json!(13);
@@ -227,14 +230,17 @@ fn protocol_3_a_target_that_was_not_computed_yet_is_computed_by_the_next_turn() 
 }
 
 #[test]
-fn rule_4_1_11_a_target_that_no_assignment_could_have_made_is_computed_anew() {
+fn recomputes_invalid_targets() {
     let illegal: [(&str, Value); 7] = [
         ("a shard twice, another not at all", json!({ "a": shard_list(&[0, 1]), "b": shard_list(&[1, 2]) })),
         ("a shard twice", json!({ "a": shard_list(&[0, 1, 2]), "b": shard_list(&[2, 3]) })),
         ("one outside of the read set", json!({ "a": shard_list(&[0, 1]), "b": shard_list(&[2, 4]) })),
         ("one missing", json!({ "a": shard_list(&[0, 1]), "b": shard_list(&[2]) })),
         ("a member missing", json!({ "a": shard_list(&[0, 1, 2, 3]) })),
-        ("one of nobody", json!({ "a": shard_list(&[0, 1]), "b": shard_list(&[2]), "c": shard_list(&[3]) })),
+        (
+            "an unknown member",
+            json!({ "a": shard_list(&[0, 1]), "b": shard_list(&[2]), "c": shard_list(&[3]) }),
+        ),
         ("none at all", Value::Null),
     ];
     for (what, targets) in illegal {
@@ -248,7 +254,7 @@ fn rule_4_1_11_a_target_that_no_assignment_could_have_made_is_computed_anew() {
 }
 
 #[test]
-fn rule_4_2_a_drain_without_a_deadline_in_the_record_gets_one_that_does_not_move() {
+fn adds_stable_missing_rebalance_deadline() {
     let mut fixture = edited(|group| {
         group["members"]["a"]["currentAssignment"] = shard_list(&[0, 1, 2]);
         group["members"]["b"]["currentAssignment"] = shard_list(&[3]);
@@ -268,7 +274,7 @@ fn rule_4_2_a_drain_without_a_deadline_in_the_record_gets_one_that_does_not_move
 }
 
 #[test]
-fn rule_4_2_a_deadline_in_the_record_of_a_member_that_drains_nothing_hits_nobody() {
+fn clears_obsolete_rebalance_deadline() {
     let mut fixture = edited(|group| {
         group["members"]["a"]["rebalanceDeadlineAt"] = json!(Timestamp::from_millis(START + 500));
     });
@@ -278,7 +284,7 @@ fn rule_4_2_a_deadline_in_the_record_of_a_member_that_drains_nothing_hits_nobody
 }
 
 #[test]
-fn protocol_1_what_a_terminal_member_is_recorded_to_own_is_nobodys() {
+fn frees_shards_of_terminated_member() {
     let mut fixture = edited(|group| {
         group["members"]["b"]["state"] = json!("EXPIRED");
         group["targetAssignments"] = json!({ "a": shard_list(&[0, 1, 2, 3]) });
@@ -287,13 +293,13 @@ fn protocol_1_what_a_terminal_member_is_recorded_to_own_is_nobodys() {
     assert_eq!(fixture.group().validate(), []);
     let request = steady(&mut fixture, "a", &[0, 1]);
     assert_eq!(assigned(&fixture.send(request)), [0, 1, 2, 3]);
-    // How long it has been gone is not recorded: at the latest its lease tells.
+    // A missing termination time defaults to the lease expiry.
     let terminated = fixture.group().members["b"].terminated_at;
     assert_eq!(terminated, Some(Timestamp::from_millis(START + LEASE)));
 }
 
 #[test]
-fn a_drain_that_names_its_shard_directly_is_read() {
+fn accepts_flat_revoking_entry_and_raises_group_epoch() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -306,6 +312,6 @@ fn a_drain_that_names_its_shard_directly_is_read() {
     assert_eq!(
         (group.group_epoch, group.assignment_epoch),
         (77, 77),
-        "no target of a later epoch than the group"
+        "the group epoch is at least the assignment epoch"
     );
 }

@@ -1,5 +1,4 @@
-//! Many commands in one turn: applied in order, reconciled once, answered from the final state
-//! (protocol 4.1 rule 11, and the word *metadataVersion* in 1).
+//! Batches are applied in order, reconciled once, and replied to from the final state.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +36,7 @@ fn statuses(responses: &[HeartbeatResponse]) -> Vec<Status> {
 }
 
 #[test]
-fn rule_4_1_11_fifty_members_joining_in_one_batch_share_everything_at_once() {
+fn simultaneous_joins_need_no_handoff() {
     let mut fixture = Fixture::new(120);
     let before = fixture.group();
     let joins = (0..50).map(|index| fixture.request(&format!("m{index:02}"))).collect();
@@ -48,7 +47,7 @@ fn rule_4_1_11_fifty_members_joining_in_one_batch_share_everything_at_once() {
         assert_eq!(response.status, Status::Ok);
         let shards = assigned(response);
         assert!((2..=3).contains(&shards.len()), "{shards:?}");
-        assert!(pending(response).is_empty(), "nobody held anything");
+        assert!(pending(response).is_empty(), "all shards were free");
         assert!(shards.into_iter().all(|shard| seen.insert(shard)), "no shard twice");
         assert_eq!(response.metadata_version, group.metadata_version);
         assert_eq!((response.group_epoch, response.assignment_epoch), (group.group_epoch, group.group_epoch));
@@ -62,7 +61,7 @@ fn rule_4_1_11_fifty_members_joining_in_one_batch_share_everything_at_once() {
 }
 
 #[test]
-fn rule_4_1_11_the_order_of_requests_within_a_batch_does_not_matter_for_the_target() {
+fn join_order_does_not_affect_targets() {
     let ids = ["d", "a", "c", "b"];
     let target = |ids: &[&str]| {
         let mut fixture = Fixture::new(10);
@@ -76,7 +75,7 @@ fn rule_4_1_11_the_order_of_requests_within_a_batch_does_not_matter_for_the_targ
 }
 
 #[test]
-fn rule_4_1_11_each_answer_is_computed_from_the_state_after_every_command() {
+fn responses_reflect_final_state() {
     let (mut fixture, mut p, mut m) = two_settled();
     let mut c = Client::new("c", "c-1");
     // p's heartbeat comes first, but the join after it moves p's target.
@@ -85,7 +84,7 @@ fn rule_4_1_11_each_answer_is_computed_from_the_state_after_every_command() {
     let responses = batch(&mut fixture, requests);
     assert_eq!(statuses(&responses), [Status::Ok; 3]);
     let moved: Vec<u32> = responses.iter().flat_map(to_revoke).collect();
-    assert_eq!(moved, pending(&responses[1]), "what is taken from p or m is what c waits for");
+    assert_eq!(moved, pending(&responses[1]), "c waits for the revoked shard");
     assert_eq!(moved.len(), 1);
     let group = fixture.group();
     for response in &responses {
@@ -97,14 +96,14 @@ fn rule_4_1_11_each_answer_is_computed_from_the_state_after_every_command() {
 }
 
 #[test]
-fn rule_4_1_11_a_release_in_the_batch_is_granted_in_the_same_batch() {
+fn grants_shard_released_in_same_batch() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut p]);
     m.heartbeat(&mut fixture);
     p.heartbeat_draining(&mut fixture);
     let before = fixture.group();
-    // The one that waits comes before the one that releases.
+    // The waiting member's request comes first.
     let requests = vec![m.request(&mut fixture, true), p.request(&mut fixture, true)];
     let responses = batch(&mut fixture, requests);
     assert_eq!(assigned(&responses[0]), [1]);
@@ -116,7 +115,7 @@ fn rule_4_1_11_a_release_in_the_batch_is_granted_in_the_same_batch() {
 }
 
 #[test]
-fn rule_4_1_11_of_two_heartbeats_of_one_member_only_the_newest_gets_the_outcome() {
+fn only_last_heartbeat_of_member_gets_assignment() {
     let (mut fixture, mut p, mut m) = two_settled();
     p.draining = vec![p.owned.pop().unwrap()];
     let requests =
@@ -137,7 +136,7 @@ fn rule_4_1_11_of_two_heartbeats_of_one_member_only_the_newest_gets_the_outcome(
 }
 
 #[test]
-fn rule_4_1_11_an_older_heartbeat_is_not_answered_ok_when_a_newer_one_gets_its_member_fenced() {
+fn earlier_heartbeat_gets_retry_if_member_is_fenced() {
     let (mut fixture, mut p, m) = two_settled();
     let first = p.request(&mut fixture, true);
     let mut second = p.request(&mut fixture, true);
@@ -148,7 +147,7 @@ fn rule_4_1_11_an_older_heartbeat_is_not_answered_ok_when_a_newer_one_gets_its_m
 }
 
 #[test]
-fn rule_4_1_11_a_refused_stranger_does_not_take_the_outcome_from_the_accepted_incarnation() {
+fn rejected_request_does_not_displace_accepted_one() {
     let (mut fixture, mut p, _) = two_settled();
     let accepted = p.request(&mut fixture, true);
     let other = fixture.request("p").epoch(p.epoch).version(p.version).instance("p-0", 1);
@@ -158,16 +157,16 @@ fn rule_4_1_11_a_refused_stranger_does_not_take_the_outcome_from_the_accepted_in
 }
 
 #[test]
-fn rule_4_1_11_a_heartbeat_and_the_join_that_supersedes_it_in_one_batch() {
+fn superseded_heartbeat_gets_retry() {
     let (mut fixture, mut p, _) = two_settled();
     let requests = vec![p.request(&mut fixture, true), fixture.request("p").instance("p-2", 1)];
     let responses = batch(&mut fixture, requests);
-    assert_eq!(statuses(&responses), [Status::Retry, Status::Ok], "the former one's view is gone");
+    assert_eq!(statuses(&responses), [Status::Retry, Status::Ok], "the old incarnation gets no assignment");
     assert_eq!((assigned(&responses[1]), pending(&responses[1])), (vec![], vec![0, 1]));
 }
 
 #[test]
-fn rule_4_1_11_leave_and_rejoin_in_one_batch() {
+fn leave_then_rejoin() {
     let (mut fixture, mut p, _) = two_settled();
     let leave = p.request(&mut fixture, true).epoch(-1).owned(&[]);
     let rejoin = p.request(&mut fixture, true).epoch(0).owned(&[]);
@@ -178,7 +177,7 @@ fn rule_4_1_11_leave_and_rejoin_in_one_batch() {
 }
 
 #[test]
-fn rule_4_1_11_a_join_and_a_leave_of_the_last_members_leave_an_empty_group() {
+fn all_members_leaving_empties_group() {
     let (mut fixture, mut p, mut m) = two_settled();
     let leaves =
         [&mut p, &mut m].map(|client| client.request(&mut fixture, true).epoch(-1).owned(&[])).to_vec();
@@ -190,7 +189,7 @@ fn rule_4_1_11_a_join_and_a_leave_of_the_last_members_leave_an_empty_group() {
 }
 
 #[test]
-fn rule_4_1_11_the_limit_of_members_counts_within_a_batch() {
+fn enforces_member_limit() {
     let settings = Settings { max_members_per_group: 3, ..Settings::default() };
     let mut fixture = Fixture::with_settings(4, settings);
     let commands: Vec<Command> =
@@ -203,7 +202,7 @@ fn rule_4_1_11_the_limit_of_members_counts_within_a_batch() {
 }
 
 #[test]
-fn rule_4_1_11_heartbeats_and_ticks_of_a_steady_group_are_one_lease_only_write() {
+fn steady_batch_is_one_lease_only_write() {
     let (mut fixture, mut p, mut m) = two_settled();
     let commands = [
         heartbeat(p.request(&mut fixture, true)),
@@ -219,7 +218,7 @@ fn rule_4_1_11_heartbeats_and_ticks_of_a_steady_group_are_one_lease_only_write()
 }
 
 #[test]
-fn rule_4_1_11_a_version_that_only_an_answer_moves_is_the_version_of_every_answer() {
+fn version_bump_by_grant_reaches_all_responses() {
     let mut fixture = Fixture::new(1);
     let (mut old, mut standby) = (Client::new("p", "p-1"), Client::new("z", "z-1"));
     settle(&mut fixture, &mut [&mut old, &mut standby]);
@@ -228,7 +227,7 @@ fn rule_4_1_11_a_version_that_only_an_answer_moves_is_the_version_of_every_answe
         client.heartbeat(&mut fixture);
         client.heartbeat(&mut fixture);
     }
-    // The hold ends: nothing has moved until the answers grant.
+    // The hold ends, so building a response grants the shard and bumps the version.
     fixture.now = fixture.group().holds[0].until;
     let before = fixture.group().metadata_version;
     let fields = fixture.fields.clone();
@@ -248,7 +247,7 @@ fn rule_4_1_11_a_version_that_only_an_answer_moves_is_the_version_of_every_answe
 }
 
 #[test]
-fn rule_4_1_11_answers_that_move_nothing_for_others_in_the_same_batch_carry_the_final_version() {
+fn rejection_carries_final_version() {
     let (mut fixture, mut p, _) = two_settled();
     let unknown = fixture.request("stranger").epoch(4);
     let join = fixture.request("c");

@@ -1,5 +1,4 @@
-//! Epoch 0 from a live member: the same join again, a restart, a late copy, a second process
-//! (protocol 4.1 rule 6).
+//! Joins for a member that is already live: duplicates, restarts and second processes.
 
 use crate::support::*;
 use rsc_core::HoldCause;
@@ -26,7 +25,7 @@ fn without_sequence(mut request: HeartbeatRequest) -> HeartbeatRequest {
     request
 }
 
-/// Moves the target of shard 1 away from `p`, who has not been told yet.
+/// Reassigns shard 1 from p to a new member, before p learns of it.
 fn another_joins(fixture: &mut Fixture) -> Client {
     let mut m = Client::new("m", "m-1");
     m.heartbeat(fixture);
@@ -34,20 +33,20 @@ fn another_joins(fixture: &mut Fixture) -> Client {
 }
 
 #[test]
-fn rule_4_1_6_the_same_join_again_by_instance_moves_no_epoch_and_shrinks_no_grant() {
+fn duplicate_join_is_idempotent() {
     let mut fixture = Fixture::new(2);
     let join = fixture.request("p").instance("p-1", 1);
     let first = fixture.send(join.clone());
     fixture.advance(1_000);
     let before = fixture.group();
-    // The network repeats it, the client repeats it, a client without sequences repeats it.
+    // A network duplicate, a client retry, and a retry without a sequence.
     let by_client = fixture.request("p").instance("p-1", 2);
     let unordered = without_sequence(fixture.request("p").instance("p-1", 0));
     for again in [join.instance("p-1", 1), by_client, unordered] {
         let request_id = again.request_id.clone();
         let mut response = fixture.send(again);
         assert_eq!(std::mem::replace(&mut response.response_to, first.response_to.clone()), request_id);
-        assert_eq!(response, first, "the same answer");
+        assert_eq!(response, first, "same response");
         assert!(fixture.is_lease_only());
     }
     let group = fixture.group();
@@ -56,13 +55,13 @@ fn rule_4_1_6_the_same_join_again_by_instance_moves_no_epoch_and_shrinks_no_gran
     assert_eq!(
         group.members["p"].lease.member_lease_expires_at,
         fixture.now.plus(LEASE),
-        "as the answer says"
+        "the lease is renewed"
     );
     assert!(group.holds.is_empty());
 }
 
 #[test]
-fn rule_4_1_6_the_same_join_again_by_request_id_without_an_instance() {
+fn detects_duplicate_join_by_request_id() {
     let mut fixture = Fixture::new(2);
     let join = fixture.request("p");
     let first = fixture.send(join.clone());
@@ -72,7 +71,7 @@ fn rule_4_1_6_the_same_join_again_by_request_id_without_an_instance() {
 }
 
 #[test]
-fn rule_4_1_6_the_same_join_again_keeps_what_was_granted_though_the_target_has_moved() {
+fn duplicate_join_keeps_grants_after_reassignment() {
     for instance in [None, Some("p-1")] {
         let mut fixture = Fixture::new(2);
         let mut join = fixture.request("p");
@@ -88,7 +87,7 @@ fn rule_4_1_6_the_same_join_again_keeps_what_was_granted_though_the_target_has_m
 }
 
 #[test]
-fn rule_4_1_6_once_ownership_was_reported_a_join_is_not_the_same_join_again() {
+fn join_after_ownership_report_is_restart() {
     let (mut fixture, p) = settled(Client::new("p", "p-1"));
     let before = fixture.group();
     let restart = fixture.request("p").version(p.version).instance("p-1", p.sequence + 1);
@@ -98,11 +97,11 @@ fn rule_4_1_6_once_ownership_was_reported_a_join_is_not_the_same_join_again() {
 }
 
 #[test]
-fn rule_4_1_6_same_instance_with_a_higher_sequence_has_stopped_and_its_shards_are_free_at_once() {
+fn restart_of_same_instance_frees_shards_immediately() {
     let (mut fixture, p) = settled(Client::new("p", "p-1"));
     let mut m = another_joins(&mut fixture);
     assert_eq!(m.owned, [0_u32; 0]);
-    // Its version does not matter: a process that starts over knows none.
+    // A restarting client may send version 0.
     let restart = fixture.request("p").instance("p-1", p.sequence + 1);
     let response = fixture.send(restart);
     assert_eq!((response.status, assigned(&response)), (Status::Ok, vec![0]));
@@ -113,7 +112,7 @@ fn rule_4_1_6_same_instance_with_a_higher_sequence_has_stopped_and_its_shards_ar
 }
 
 #[test]
-fn rule_4_1_6_a_late_copy_of_an_instances_join_is_answered_retry() {
+fn delayed_join_gets_retry() {
     let mut fixture = Fixture::new(2);
     let join = without_sequence(fixture.request("p").instance("p-1", 0));
     let response = fixture.send(join.clone());
@@ -121,7 +120,7 @@ fn rule_4_1_6_a_late_copy_of_an_instances_join_is_answered_retry() {
     let steady = without_sequence(steady.owned(&[0, 1]).instance("p-1", 0));
     fixture.send(steady);
     assert_eq!(send_expecting_no_write(&mut fixture, join.clone()).status, Status::Retry);
-    // One that knows the accepted join's answer is later than it: a restart that proves no stop.
+    // A join with the newer version is a restart, but without a sequence it cannot free shards.
     let mut later = fixture.request("p").version(response.metadata_version);
     later.instance_id.clone_from(&join.instance_id);
     let response = fixture.send(later);
@@ -130,7 +129,7 @@ fn rule_4_1_6_a_late_copy_of_an_instances_join_is_answered_retry() {
 }
 
 #[test]
-fn rule_4_1_6_a_late_copy_of_a_join_without_instance_does_not_supersede_its_own_process() {
+fn delayed_join_without_instance_gets_retry() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::without_instance("p");
     let join = p.request(&mut fixture, true);
@@ -141,7 +140,7 @@ fn rule_4_1_6_a_late_copy_of_a_join_without_instance_does_not_supersede_its_own_
 }
 
 #[test]
-fn rule_4_1_6_a_second_process_takes_the_place_and_what_the_former_held_goes_on_hold() {
+fn second_process_supersedes_and_sets_holds() {
     let newcomers: [fn(&mut Fixture) -> HeartbeatRequest; 2] =
         [|fixture| fixture.request("p").instance("p-2", 1), |fixture| fixture.request("p")];
     for former in [Client::new("p", "p-1"), Client::without_instance("p")] {
@@ -169,7 +168,7 @@ fn rule_4_1_6_a_second_process_takes_the_place_and_what_the_former_held_goes_on_
 }
 
 #[test]
-fn rule_4_1_6_what_the_former_was_granted_or_drains_goes_on_hold_too() {
+fn superseding_holds_granted_and_draining_shards() {
     let mut fixture = Fixture::new(3);
     let mut p = Client::new("p", "p-1");
     p.heartbeat(&mut fixture);
@@ -184,7 +183,7 @@ fn rule_4_1_6_what_the_former_was_granted_or_drains_goes_on_hold_too() {
 }
 
 #[test]
-fn rule_4_1_6_a_superseded_instance_is_told_retry_until_its_successor_is_heard() {
+fn superseded_join_gets_retry_until_successor_heartbeats() {
     let (mut fixture, mut old) = settled(Client::new("p", "p-1"));
     let mut new = Client::new("p", "p-2");
     let join = new.request(&mut fixture, true);
@@ -197,23 +196,23 @@ fn rule_4_1_6_a_superseded_instance_is_told_retry_until_its_successor_is_heard()
     };
     assert_eq!(comes_back(&mut fixture).status, Status::Retry);
     fixture.send(join);
-    assert_eq!(comes_back(&mut fixture).status, Status::Retry, "a join repeated is nothing but a join");
+    assert_eq!(comes_back(&mut fixture).status, Status::Retry, "a duplicate join is not a heartbeat");
     new.heartbeat(&mut fixture);
     let response = comes_back(&mut fixture);
     assert_eq!((response.status, response.member_epoch), (Status::InvalidRequest, 0));
     assert!(response.reason.contains("memberId p "), "the reason names the id: {}", response.reason);
     assert_eq!(fixture.group().members["p"].instance_id.as_deref(), Some("p-2"));
-    // Only while its successor lives.
+    // It may join again once the successor has expired.
     fixture.advance(LEASE);
     assert_eq!(comes_back(&mut fixture).status, Status::Ok);
     assert_eq!(fixture.group().members["p"].instance_id.as_deref(), Some("p-1"));
     let superseded: Vec<_> =
         fixture.group().members["p"].superseded.iter().map(|former| former.instance_id.clone()).collect();
-    assert_eq!(superseded, ["p-2"], "the accepted one is never on that list");
+    assert_eq!(superseded, ["p-2"], "the accepted incarnation is not listed");
 }
 
 #[test]
-fn rule_4_1_6_a_superseded_instance_that_may_not_join_may_not_become_accepted_by_leaving_either() {
+fn fences_heartbeat_and_leave_of_superseded_instance() {
     let (mut fixture, old) = settled(Client::new("p", "p-1"));
     Client::new("p", "p-2").heartbeat(&mut fixture);
     for epoch in [-1, old.epoch] {
@@ -237,7 +236,7 @@ fn remembers(fixture: &mut Fixture, instance: &str) -> bool {
 }
 
 #[test]
-fn rule_4_1_6_the_last_eight_superseded_instances_are_remembered_however_long_ago() {
+fn retains_last_eight_superseded_instances() {
     let (mut fixture, _) = settled(Client::new("p", "p-1"));
     restarts(&mut fixture, 0..8, LEASE - 1);
     assert_eq!(fixture.group().members["p"].superseded.len(), 8);
@@ -248,7 +247,7 @@ fn rule_4_1_6_the_last_eight_superseded_instances_are_remembered_however_long_ag
 }
 
 #[test]
-fn rule_4_1_6_superseded_instances_are_remembered_at_least_one_lease_long() {
+fn retains_superseded_instances_for_one_lease() {
     let (mut fixture, _) = settled(Client::new("p", "p-1"));
     restarts(&mut fixture, 0..12, 100);
     assert!(remembers(&mut fixture, "p-1"), "a crash loop must not let a dead process back in");
@@ -257,7 +256,7 @@ fn rule_4_1_6_superseded_instances_are_remembered_at_least_one_lease_long() {
 }
 
 #[test]
-fn rule_4_1_6_an_instance_that_joins_where_another_had_expired_is_its_successor() {
+fn join_after_expiry_supersedes_old_instance() {
     let (mut fixture, mut old) = settled(Client::new("p", "p-1"));
     fixture.advance(LEASE);
     let mut new = Client::new("p", "p-2");

@@ -1,4 +1,4 @@
-//! Which epochs are a member's own (protocol 4.1 rule 8), and when they move (protocol 1).
+//! Which member epochs are accepted, and when they change.
 
 use crate::support::*;
 use rsc_protocol::admin::MemberState;
@@ -27,7 +27,7 @@ fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> 
     response
 }
 
-/// Epochs handed to p: confirmed `first`, then `second` and `third`, whose answers were lost.
+/// Issues three epochs to p. It confirms the first, and the other two responses are lost.
 fn lost_epochs() -> (Fixture, Client, [i64; 3]) {
     let (mut fixture, mut p) = one_settled(6);
     let mut epochs = vec![p.epoch];
@@ -44,7 +44,7 @@ fn lost_epochs() -> (Fixture, Client, [i64; 3]) {
 }
 
 #[test]
-fn rule_4_1_8_an_epoch_between_confirmed_and_current_is_accepted_and_confirmed() {
+fn accepts_epochs_from_confirmed_to_current() {
     for index in 0..3 {
         let (mut fixture, mut p, epochs) = lost_epochs();
         p.epoch = epochs[index];
@@ -66,7 +66,7 @@ fn rule_4_1_8_an_epoch_between_confirmed_and_current_is_accepted_and_confirmed()
 }
 
 #[test]
-fn rule_4_1_8_a_lower_epoch_is_fenced_and_the_accepted_incarnation_untouched() {
+fn fences_stale_epoch_without_side_effects() {
     let (mut fixture, mut p, epochs) = lost_epochs();
     p.epoch = epochs[1];
     let request = p.request(&mut fixture, true);
@@ -80,7 +80,7 @@ fn rule_4_1_8_a_lower_epoch_is_fenced_and_the_accepted_incarnation_untouched() {
 }
 
 #[test]
-fn protocol_1_a_member_epoch_moves_only_when_the_member_itself_is_answered() {
+fn member_epoch_changes_only_with_own_response() {
     let (mut fixture, mut p, m) = two_settled();
     let before = fixture.group();
     let epochs = |fixture: &Fixture, id: &str| {
@@ -91,12 +91,12 @@ fn protocol_1_a_member_epoch_moves_only_when_the_member_itself_is_answered() {
     let group = fixture.group();
     assert!(group.assignment_epoch > before.assignment_epoch);
     for id in ["p", "m"] {
-        assert_eq!(epochs(&fixture, id), epochs_of(&before, id), "{id} was not answered");
+        assert_eq!(epochs(&fixture, id), epochs_of(&before, id), "{id} got no response");
     }
     let response = p.heartbeat_draining(&mut fixture);
     assert_eq!(response.member_epoch, i64::try_from(group.assignment_epoch).unwrap());
     assert_eq!(epochs(&fixture, "p"), (group.assignment_epoch, before.members["p"].lease.member_epoch));
-    assert_eq!(epochs(&fixture, "m"), epochs_of(&before, "m"), "{} was not answered", m.id);
+    assert_eq!(epochs(&fixture, "m"), epochs_of(&before, "m"), "{} got no response", m.id);
     p.heartbeat_draining(&mut fixture);
     assert_eq!(
         epochs(&fixture, "p"),

@@ -1,4 +1,4 @@
-//! What time alone does (protocol 4.1 rule 1), and where time comes from (protocol 2).
+//! Expiry, pruning, routing leases and clock jumps.
 
 use crate::support::*;
 use rsc_core::Command;
@@ -10,7 +10,6 @@ use rsc_protocol::Status;
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::MemberState;
 
-/// Two members with two of four shards each.
 fn two_settled() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
@@ -22,7 +21,7 @@ fn lease_end(fixture: &Fixture, id: &str) -> Timestamp {
     fixture.group().members[id].lease.member_lease_expires_at
 }
 
-/// Lets time pass up to `instant`; `awake` is heard all the while.
+/// Advances to `instant` while `awake` keeps heartbeating.
 fn advance_until(fixture: &mut Fixture, instant: Timestamp, awake: &mut Client) {
     while fixture.now.plus(3_000) < instant {
         fixture.advance(3_000);
@@ -32,7 +31,7 @@ fn advance_until(fixture: &mut Fixture, instant: Timestamp, awake: &mut Client) 
 }
 
 #[test]
-fn rule_4_1_1_a_member_expires_when_its_lease_is_over_and_its_shards_are_free_at_once() {
+fn expiry_frees_shards_immediately() {
     let (mut fixture, p, mut m) = two_settled();
     let end = lease_end(&fixture, "p");
     advance_until(&mut fixture, end.plus(-1), &mut m);
@@ -50,17 +49,17 @@ fn rule_4_1_1_a_member_expires_when_its_lease_is_over_and_its_shards_are_free_at
 }
 
 #[test]
-fn rule_4_1_1_maintenance_comes_before_the_request_is_decided() {
+fn expiry_runs_before_request() {
     let (mut fixture, mut p, _) = two_settled();
     let end = lease_end(&fixture, "p");
     fixture.now = end;
     let request = p.request(&mut fixture, true);
-    assert_eq!(fixture.send(request).status, Status::FencedMemberEpoch, "its own lease is over, too");
+    assert_eq!(fixture.send(request).status, Status::FencedMemberEpoch, "the sender's lease has expired");
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired);
 }
 
 #[test]
-fn rule_4_1_1_a_leaver_that_falls_silent_expires() {
+fn leaving_member_expires() {
     let (mut fixture, p, mut m) = two_settled();
     let leave = fixture.request("p").epoch(-1).version(p.version).draining(&p.owned).instance("p-1", 9_000);
     fixture.send(leave);
@@ -73,7 +72,7 @@ fn rule_4_1_1_a_leaver_that_falls_silent_expires() {
 }
 
 #[test]
-fn rule_4_1_1_a_silent_drainer_whose_lease_is_over_expires_instead_of_being_fenced() {
+fn expiry_takes_precedence_over_rebalance_timeout() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut p]);
@@ -84,11 +83,11 @@ fn rule_4_1_1_a_silent_drainer_whose_lease_is_over_expires_instead_of_being_fenc
     fixture.tick();
     let group = fixture.group();
     assert_eq!(group.members["p"].termination, Some(Termination::LeaseExpired));
-    assert!(group.holds.is_empty(), "its lease is over: it reads nothing any more");
+    assert!(group.holds.is_empty(), "an expired member needs no holds");
 }
 
 #[test]
-fn rule_4_1_1_old_terminal_members_are_pruned_with_their_live_field() {
+fn prunes_terminated_member_and_lease_field() {
     let (mut fixture, _, mut m) = two_settled();
     let end = lease_end(&fixture, "p");
     advance_until(&mut fixture, end, &mut m);
@@ -101,14 +100,14 @@ fn rule_4_1_1_old_terminal_members_are_pruned_with_their_live_field() {
     fixture.advance(1);
     fixture.tick();
     assert!(!fixture.group().members.contains_key("p"));
-    assert!(!fixture.fields.contains_key("live:p"), "a member that goes takes its field along");
-    assert_eq!(fixture.group().metadata_version, before.metadata_version, "nobody observes that");
+    assert!(!fixture.fields.contains_key("live:p"), "the lease field is deleted");
+    assert_eq!(fixture.group().metadata_version, before.metadata_version, "not visible to clients");
     let response = fixture.request("p").epoch(2).version(2).instance("p-1", 9_000);
     assert_eq!(fixture.send(response).status, Status::UnknownMemberId);
 }
 
 #[test]
-fn rule_4_1_1_a_member_pruned_and_joining_in_one_turn_has_its_live_field_written() {
+fn prune_and_join_in_one_batch_keeps_lease_field() {
     let (mut fixture, _, mut m) = two_settled();
     let end = lease_end(&fixture, "p");
     advance_until(&mut fixture, end, &mut m);
@@ -120,13 +119,13 @@ fn rule_4_1_1_a_member_pruned_and_joining_in_one_turn_has_its_live_field_written
     let join = fixture.request("p");
     assert_eq!(fixture.send(join).status, Status::Ok);
     let write = fixture.last_write().unwrap();
-    assert!(write.leases.iter().any(|(id, _)| id == "p"), "a join rewrites it (protocol 2)");
+    assert!(write.leases.iter().any(|(id, _)| id == "p"), "the join writes the lease field");
     assert!(!write.removed_leases.contains(&"p".to_owned()), "{:?}", write.removed_leases);
     assert!(fixture.fields.contains_key("live:p"));
 }
 
 #[test]
-fn rule_4_1_1_out_of_service_nobody_expires_leavers_included() {
+fn grace_period_suspends_expiry() {
     let (mut fixture, p, mut m) = two_settled();
     let leave = fixture.request("p").epoch(-1).version(p.version).draining(&p.owned).instance("p-1", 9_000);
     fixture.send(leave);
@@ -140,11 +139,11 @@ fn rule_4_1_1_out_of_service_nobody_expires_leavers_included() {
     fixture.may_expire = true;
     fixture.tick();
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired);
-    assert!(fixture.group().members["m"].is_live(), "whose lease was renewed meanwhile");
+    assert!(fixture.group().members["m"].is_live(), "m renewed its lease");
 }
 
 #[test]
-fn rule_4_1_1_out_of_service_nobody_is_fenced_for_slowness() {
+fn grace_period_suspends_rebalance_timeout() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut p]);
@@ -164,7 +163,7 @@ fn rule_4_1_1_out_of_service_nobody_is_fenced_for_slowness() {
 }
 
 #[test]
-fn rule_4_1_1_out_of_service_nobody_is_pruned() {
+fn grace_period_suspends_pruning() {
     let (mut fixture, _, mut m) = two_settled();
     fixture.advance(LEASE);
     fixture.tick();
@@ -175,7 +174,7 @@ fn rule_4_1_1_out_of_service_nobody_is_pruned() {
 }
 
 #[test]
-fn rule_4_1_1_a_tick_with_nothing_due_writes_nothing() {
+fn idle_tick_writes_nothing() {
     let (mut fixture, _, _) = two_settled();
     fixture.advance(1_000);
     fixture.tick();
@@ -183,7 +182,7 @@ fn rule_4_1_1_a_tick_with_nothing_due_writes_nothing() {
 }
 
 #[test]
-fn protocol_2_time_that_runs_backwards_expires_nobody_and_is_clamped_to_the_last_update() {
+fn clamps_backward_clock_jump() {
     let (mut fixture, mut p, _) = two_settled();
     fixture.advance(2_000);
     p.heartbeat(&mut fixture);
@@ -198,11 +197,11 @@ fn protocol_2_time_that_runs_backwards_expires_nobody_and_is_clamped_to_the_last
     assert_eq!(lease_end(&fixture, "p"), recorded.plus(LEASE));
     let mut late = Client::without_instance("late");
     late.heartbeat(&mut fixture);
-    assert_eq!(lease_end(&fixture, "late"), recorded.plus(LEASE), "born alive");
+    assert_eq!(lease_end(&fixture, "late"), recorded.plus(LEASE), "the lease starts from the clamped time");
 }
 
 #[test]
-fn protocol_2_a_lease_end_never_moves_backwards_and_the_ttl_told_is_recorded() {
+fn shorter_lease_setting_never_shortens_existing_lease() {
     let (mut fixture, mut p, _) = two_settled();
     let end = lease_end(&fixture, "p");
     fixture.settings = Settings { member_lease_ttl_ms: 6_000, ..Settings::default() };
@@ -212,17 +211,16 @@ fn protocol_2_a_lease_end_never_moves_backwards_and_the_ttl_told_is_recorded() {
     assert_eq!(lease_end(&fixture, "p"), end);
     let group = fixture.group();
     assert_eq!(group.members["p"].lease.member_lease_ttl_ms, 6_000);
-    assert_eq!(group.members["m"].lease.member_lease_ttl_ms, 15_000, "m has not been told otherwise yet");
-    // A rejoin does not shorten what the member was promised before either.
+    assert_eq!(group.members["m"].lease.member_lease_ttl_ms, 15_000, "m has not received the new setting");
+    // A rejoin does not shorten it either.
     let mut again = Client::new("p", "p-2");
     again.heartbeat(&mut fixture);
     assert_eq!(lease_end(&fixture, "p"), end);
 }
 
-/// A jump of a tenth of a lease goes unnoticed: the record's lease ends so much early, and not before the lease
-/// that the member was told.
+/// A jump of 10% of the lease is not detected, but the advertised lease is 10% shorter.
 #[test]
-fn protocol_2_an_unnoticed_jump_of_redis_time_makes_no_second_reader() {
+fn lease_margin_covers_small_clock_jump() {
     let (mut fixture, mut p, mut m) = two_settled();
     let advertised = i64::try_from(p.heartbeat(&mut fixture).assignment_lease_ms).unwrap();
     fixture.advance(LEASE / 10);
@@ -242,12 +240,12 @@ fn protocol_2_an_unnoticed_jump_of_redis_time_makes_no_second_reader() {
     assert_eq!(
         assigned(&m.heartbeat(&mut fixture)),
         [0, 1, 2, 3],
-        "p's recorded lease is over, and the one it was told"
+        "both the stored and the advertised lease have ended"
     );
 }
 
 #[test]
-fn protocol_4_a_member_is_told_nine_tenths_of_its_lease() {
+fn advertises_ninety_percent_of_lease() {
     for (ttl, advertised) in
         [(15_000, 13_500), (1_005, 904), (1_000, 900), (999, 899), (10, 9), (9, 8), (0, 0)]
     {
@@ -257,7 +255,7 @@ fn protocol_4_a_member_is_told_nine_tenths_of_its_lease() {
 }
 
 #[test]
-fn protocol_2_an_instance_whose_time_jumped_grants_nothing_new() {
+fn clock_jump_suspends_grants() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -272,13 +270,13 @@ fn protocol_2_an_instance_whose_time_jumped_grants_nothing_new() {
         (vec![], vec![2, 3]),
         "free, but nothing new is granted"
     );
-    assert_eq!(assigned(&p.heartbeat(&mut fixture)), [0, 1], "what is held goes on");
+    assert_eq!(assigned(&p.heartbeat(&mut fixture)), [0, 1], "existing grants continue");
     fixture.may_grant = true;
     assert_eq!(assigned(&m.heartbeat(&mut fixture)), [2, 3]);
 }
 
 #[test]
-fn protocol_2_an_instance_whose_time_jumped_does_not_give_back_what_is_drained() {
+fn clock_jump_suspends_regrants() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut p]);
@@ -288,17 +286,21 @@ fn protocol_2_an_instance_whose_time_jumped_does_not_give_back_what_is_drained()
     fixture.send(leave);
     fixture.may_grant = false;
     let response = p.heartbeat_draining(&mut fixture);
-    assert_eq!((assigned(&response), pending(&response)), (vec![0], vec![1]), "a new stamp is a grant");
+    assert_eq!(
+        (assigned(&response), pending(&response)),
+        (vec![0], vec![1]),
+        "a regrant counts as a new grant"
+    );
     fixture.may_grant = true;
     assert_eq!(assigned(&p.heartbeat_draining(&mut fixture)), [0, 1]);
 }
 
 #[test]
-fn protocol_2_the_next_deadline_is_the_earliest_of_lease_drain_hold_and_retention() {
+fn next_deadline_is_earliest_timer() {
     let (mut fixture, mut p, mut m) = two_settled();
     let next = |fixture: &Fixture| fixture.group().next_deadline(&fixture.settings);
-    assert_eq!(next(&fixture), Some(lease_end(&fixture, "p")), "p was heard before m");
-    // A drain that ends earlier than every lease: the timeout is over while p goes on being heard.
+    assert_eq!(next(&fixture), Some(lease_end(&fixture, "p")), "p's last heartbeat was before m's");
+    // p keeps heartbeating, so its rebalance deadline comes before any lease expiry.
     let mut c = Client::new("c", "c-1");
     c.heartbeat(&mut fixture);
     p.heartbeat_draining(&mut fixture);
@@ -317,7 +319,7 @@ fn protocol_2_the_next_deadline_is_the_earliest_of_lease_drain_hold_and_retentio
     let until = fixture.group().holds.iter().map(|hold| hold.until).min().unwrap();
     assert!(until < lease_end(&fixture, "m") && until < lease_end(&fixture, "c"));
     assert_eq!(next(&fixture), Some(until), "p is fenced, its hold ends before the others' leases");
-    // Nobody is left but terminal members.
+    // Only terminated members remain.
     fixture.advance(2 * LEASE);
     fixture.tick();
     let fenced_at = fixture.group().members["p"].terminated_at.unwrap();
@@ -328,15 +330,15 @@ fn protocol_2_the_next_deadline_is_the_earliest_of_lease_drain_hold_and_retentio
 }
 
 #[test]
-fn protocol_7_a_longer_routing_lease_is_recorded_before_it_is_used_and_lowered_only_once_run_out() {
+fn raises_routing_lease_immediately_and_lowers_it_in_two_steps() {
     let (mut fixture, _, _) = two_settled();
     assert_eq!(fixture.group().max_routing_cache_ttl_ms, 30_000);
-    assert_eq!(fixture.group().routing(90_000).routing_cache_ttl_ms, 30_000, "cut to what is recorded");
+    assert_eq!(fixture.group().routing(90_000).routing_cache_ttl_ms, 30_000, "limited by the stored cap");
     fixture.settings.routing_cache_ttl_ms = 90_000;
     fixture.run(&[Command::Tick]);
     assert!(matches!(fixture.last_write().unwrap().kind, WriteKind::Full { .. }));
     assert_eq!(fixture.group().routing(90_000).routing_cache_ttl_ms, 90_000);
-    // Another instance, with 10 s, has been there for long; the one with 90 s may be there too.
+    // A long-running instance uses 10 s, but the one using 90 s may still be running.
     fixture.settings.routing_cache_ttl_ms = 10_000;
     fixture.routing_ttl_age_ms = 10_000_000;
     fixture.tick();
@@ -344,8 +346,8 @@ fn protocol_7_a_longer_routing_lease_is_recorded_before_it_is_used_and_lowered_o
     fixture.advance(90_001);
     fixture.tick();
     let group = fixture.group();
-    assert_eq!(group.routing(90_000).routing_cache_ttl_ms, 10_000, "nobody hands out more from now on");
-    assert_eq!(group.max_routing_cache_ttl_ms, 90_000, "one of 90 s may have been handed out a moment ago");
+    assert_eq!(group.routing(90_000).routing_cache_ttl_ms, 10_000, "the lower cap applies to all instances");
+    assert_eq!(group.max_routing_cache_ttl_ms, 90_000, "a 90 s lease may still be outstanding");
     assert_eq!(
         group.next_deadline(&fixture.settings),
         Some(fixture.now.plus(90_000)),
@@ -358,7 +360,7 @@ fn protocol_7_a_longer_routing_lease_is_recorded_before_it_is_used_and_lowered_o
     fixture.advance(1);
     fixture.tick();
     assert_eq!(fixture.group().max_routing_cache_ttl_ms, 10_000);
-    // Raised again meanwhile, it is in force at once.
+    // Raising it again takes effect immediately.
     fixture.settings.routing_cache_ttl_ms = 20_000;
     fixture.tick();
     let group = fixture.group();
@@ -369,9 +371,9 @@ fn protocol_7_a_longer_routing_lease_is_recorded_before_it_is_used_and_lowered_o
 }
 
 #[test]
-fn rule_4_1_1_members_that_come_and_go_under_new_names_do_not_fill_the_record() {
+fn limits_retained_terminated_members() {
     let mut fixture = Fixture::new(2);
-    // In a few batches: a thousand turns of a growing record would take a minute here.
+    // Use batches, since a thousand separate transactions would take a minute.
     for first in [0, 10] {
         let numbers = if first == 0 { 0..10 } else { 10..1_010 };
         let ids: Vec<String> = numbers.map(|number| format!("passer-by-{number:04}")).collect();
@@ -392,14 +394,14 @@ fn rule_4_1_1_members_that_come_and_go_under_new_names_do_not_fill_the_record() 
 }
 
 #[test]
-fn protocol_2_a_drainer_is_not_fenced_by_an_instant_that_the_record_alone_has_seen() {
+fn future_updated_at_does_not_fence_members() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut p]);
     m.heartbeat(&mut fixture);
     p.heartbeat_draining(&mut fixture);
     assert!(fixture.group().members["p"].rebalance_deadline_at.is_some());
-    // A commit made while Redis' clock was hours ahead; the clock is right again.
+    // The last commit happened while the Redis clock was hours ahead.
     let ahead = fixture.now.plus(7 * 3_600_000);
     fixture.fields.insert("updatedAt".to_owned(), ahead.to_string().into_bytes());
     for _ in 0..10 {
@@ -411,10 +413,10 @@ fn protocol_2_a_drainer_is_not_fenced_by_an_instant_that_the_record_alone_has_se
 }
 
 #[test]
-fn protocol_4_1_1_who_brings_the_evidence_of_a_rollback_does_not_find_everybody_expired() {
+fn request_revealing_loss_suspends_expiry() {
     let (mut fixture, mut p, mut m) = two_settled();
     let checkpoint = fixture.checkpoint();
-    // For two leases everybody is heard, and somebody joins; then redis loses all of it.
+    // Redis loses two lease periods of heartbeats and a join.
     let mut x = Client::new("x", "x-1");
     for _ in 0..10 {
         fixture.advance(3_000);
@@ -423,13 +425,13 @@ fn protocol_4_1_1_who_brings_the_evidence_of_a_rollback_does_not_find_everybody_
         }
     }
     fixture.lose_writes_since(checkpoint);
-    assert!(lease_end(&fixture, "m") < fixture.now, "by what is left, all leases are long over");
-    // This instance has served no turn meanwhile, so that only the message itself tells of the loss.
+    assert!(lease_end(&fixture, "m") < fixture.now, "the stored leases have expired");
+    // Only the request itself reveals the loss.
     let response = p.heartbeat(&mut fixture);
     assert_eq!(response.status, Status::SyncMetadata, "{response:?}");
     let group = fixture.group();
     assert!(group.metadata_correction.is_some());
-    assert_eq!(group.live_members().count(), 2, "nobody is judged in the turn that learns of the loss");
+    assert_eq!(group.live_members().count(), 2, "no member expires in this transaction");
     let last = fixture.stats.last().unwrap();
     assert_eq!((last.leases_expired, last.rebalance_timeouts), (0, 0));
 }

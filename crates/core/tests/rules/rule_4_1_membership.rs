@@ -1,4 +1,4 @@
-//! Joining, rejoining, leaving (protocol 4.1 rules 4, 5 and 7). Rules 6 and 8 have their own files.
+//! Joining, rejoining and leaving.
 
 use crate::support::*;
 use rsc_core::member::Termination;
@@ -33,7 +33,7 @@ fn state(fixture: &Fixture, id: &str) -> MemberState {
     fixture.group().members[id].state
 }
 
-/// Makes `p` `FENCED` by a claim that it cannot have.
+/// Fences p with an illegal claim.
 fn fence(fixture: &mut Fixture, p: &mut Client) {
     let claim = p.request(fixture, true).owned(&[0, 1, 2, 3, 4, 5]);
     assert_eq!(fixture.send(claim).status, Status::FencedMemberEpoch);
@@ -41,7 +41,7 @@ fn fence(fixture: &mut Fixture, p: &mut Client) {
 }
 
 #[test]
-fn rule_4_1_4_an_unknown_member_joins_with_epoch_0_and_what_it_reports_to_own_is_ignored() {
+fn join_ignores_reported_shards() {
     let mut fixture = Fixture::new(2);
     let join = fixture.request("p").owned(&[0, 7]).draining(&[1]).version(0);
     let response = fixture.send(join);
@@ -54,7 +54,7 @@ fn rule_4_1_4_an_unknown_member_joins_with_epoch_0_and_what_it_reports_to_own_is
 }
 
 #[test]
-fn rule_4_1_4_an_unknown_member_with_any_other_epoch_is_told_that_it_is_unknown() {
+fn rejects_unknown_member() {
     let (mut fixture, p) = one_settled(2);
     for epoch in [-1, 1, p.epoch] {
         let request = fixture.request("stranger").epoch(epoch).version(p.version).owned(&[0]);
@@ -63,7 +63,7 @@ fn rule_4_1_4_an_unknown_member_with_any_other_epoch_is_told_that_it_is_unknown(
 }
 
 #[test]
-fn protocol_3_a_member_is_starting_until_its_first_heartbeat_and_active_from_then_on() {
+fn first_heartbeat_activates_member() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     p.heartbeat(&mut fixture);
@@ -76,7 +76,7 @@ fn protocol_3_a_member_is_starting_until_its_first_heartbeat_and_active_from_the
 }
 
 #[test]
-fn protocol_12_a_group_takes_no_more_live_members_than_allowed() {
+fn enforces_member_limit() {
     let settings = Settings { max_members_per_group: 2, ..Settings::default() };
     let mut fixture = Fixture::with_settings(4, settings);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
@@ -88,14 +88,14 @@ fn protocol_12_a_group_takes_no_more_live_members_than_allowed() {
             matches!(&replies[0], Reply::Rejected { code: ErrorCode::GroupMaxSizeReached, .. }),
             "{replies:?}"
         );
-        assert_eq!(fixture.fields, before, "a refusal changes nothing");
+        assert_eq!(fixture.fields, before, "a rejected join has no effect");
     };
     let join = fixture.request("one-too-many");
     rejected(&mut fixture, join);
-    // Who is there already may start over and be replaced.
+    // Replacing a live member is allowed.
     let rejoin = fixture.request("p").instance("p-2", 1);
     assert_eq!(fixture.send(rejoin).status, Status::Ok);
-    // Only live members count; one that is gone needs a place to come back.
+    // Only live members count, so a terminated member needs a free slot to rejoin.
     let leave = fixture.request("m").epoch(-1).version(m.version).instance("m-1", 9_000);
     fixture.send(leave);
     let join = fixture.request("third");
@@ -105,7 +105,7 @@ fn protocol_12_a_group_takes_no_more_live_members_than_allowed() {
 }
 
 #[test]
-fn rule_4_1_5_an_expired_member_is_fenced_until_it_rejoins_with_0() {
+fn expired_member_must_rejoin() {
     let (mut fixture, mut p) = one_settled(2);
     fixture.advance(LEASE);
     fixture.tick();
@@ -134,7 +134,7 @@ fn rule_4_1_5_an_expired_member_is_fenced_until_it_rejoins_with_0() {
 }
 
 #[test]
-fn rule_4_1_5_a_fenced_member_is_fenced_until_it_rejoins_with_0() {
+fn fenced_member_must_rejoin() {
     let (mut fixture, mut p) = one_settled(2);
     fence(&mut fixture, &mut p);
     let epoch = i64::try_from(fixture.group().members["p"].lease.member_epoch).unwrap();
@@ -152,7 +152,7 @@ fn rule_4_1_5_a_fenced_member_is_fenced_until_it_rejoins_with_0() {
 }
 
 #[test]
-fn rule_4_1_5_minus_one_from_one_that_had_left_gets_the_same_ok_with_nothing_assigned() {
+fn repeated_leave_is_idempotent() {
     let (mut fixture, p, _) = two_settled();
     let leave = fixture.request("p").epoch(-1).version(p.version).revoked(&p.owned).instance("p-1", 9_000);
     let first = fixture.send(leave.clone());
@@ -168,7 +168,7 @@ fn rule_4_1_5_minus_one_from_one_that_had_left_gets_the_same_ok_with_nothing_ass
 }
 
 #[test]
-fn rule_4_1_5_rejoining_with_0_works_from_every_state() {
+fn rejoins_from_every_state() {
     type Arrange = fn(&mut Fixture, &mut Client);
     let states: [(MemberState, Arrange); 5] = [
         (MemberState::Starting, |fixture, p| {
@@ -205,7 +205,7 @@ fn rule_4_1_5_rejoining_with_0_works_from_every_state() {
 }
 
 #[test]
-fn rule_4_1_7_a_leavers_shards_go_pending_for_others_until_it_reports_them_released() {
+fn leaving_member_owns_shards_until_released() {
     let (mut fixture, mut p, mut m) = two_settled();
     let before = fixture.group();
     let theirs = p.owned.clone();
@@ -236,7 +236,7 @@ fn rule_4_1_7_a_leavers_shards_go_pending_for_others_until_it_reports_them_relea
 }
 
 #[test]
-fn rule_4_1_7_who_leaves_with_nothing_left_is_gone_at_once() {
+fn leave_without_shards_completes_immediately() {
     let (mut fixture, mut p) = one_settled(2);
     let leave = p.request(&mut fixture, true).epoch(-1).owned(&[]).revoked(&[0, 1]);
     fixture.send(leave);
@@ -246,7 +246,7 @@ fn rule_4_1_7_who_leaves_with_nothing_left_is_gone_at_once() {
 }
 
 #[test]
-fn rule_4_1_7_a_leavers_reports_are_cut_to_what_it_holds() {
+fn leave_ignores_unowned_shards() {
     let (mut fixture, mut p, m) = two_settled();
     let all = [p.owned.clone(), m.owned.clone(), vec![17]].concat();
     let owned = p.request(&mut fixture, true).epoch(-1).owned(&all);
@@ -260,7 +260,7 @@ fn rule_4_1_7_a_leavers_reports_are_cut_to_what_it_holds() {
 }
 
 #[test]
-fn rule_4_1_7_without_an_instance_a_leave_older_than_the_accepted_join_is_fenced() {
+fn fences_leave_older_than_join() {
     let mut fixture = Fixture::new(2);
     let mut old = Client::without_instance("p");
     settle(&mut fixture, &mut [&mut old]);
@@ -275,11 +275,11 @@ fn rule_4_1_7_without_an_instance_a_leave_older_than_the_accepted_join_is_fenced
 }
 
 #[test]
-fn rule_4_1_7_a_leaver_that_heard_nothing_may_leave_with_version_0_when_its_messages_are_ordered() {
+fn accepts_sequenced_leave_with_version_zero() {
     let mut fixture = Fixture::new(2);
     let join = fixture.request("p").instance("p-1", 1);
     fixture.send(join);
-    // The answer was lost; what it granted counts until the leaver has seen that it has to give it back.
+    // The join response was lost. Its grants remain until the member reports a later version.
     let leave = fixture.request("p").epoch(-1).instance("p-1", 2);
     let response = fixture.send(leave);
     assert_eq!((response.status, to_revoke(&response)), (Status::Ok, vec![0, 1]));
@@ -289,7 +289,7 @@ fn rule_4_1_7_a_leaver_that_heard_nothing_may_leave_with_version_0_when_its_mess
 }
 
 #[test]
-fn rule_4_1_7_a_leaver_that_never_reported_a_shard_rejoins_like_any_other() {
+fn leaving_member_without_reports_can_rejoin() {
     let mut fixture = Fixture::new(2);
     let join = fixture.request("p").instance("p-1", 1);
     fixture.send(join.clone());
@@ -299,16 +299,16 @@ fn rule_4_1_7_a_leaver_that_never_reported_a_shard_rejoins_like_any_other() {
     let rejoin = fixture.request("p").instance("p-1", 3);
     let response = fixture.send(rejoin);
     assert_eq!((response.status, assigned(&response)), (Status::Ok, vec![0, 1]));
-    assert_eq!(state(&fixture, "p"), MemberState::Starting, "not the same join again");
+    assert_eq!(state(&fixture, "p"), MemberState::Starting, "not a duplicate join");
 }
 
 #[test]
-fn rule_4_1_7_leaving_stays_so_until_a_rejoin() {
+fn heartbeat_does_not_cancel_leave() {
     let (mut fixture, mut p, _) = two_settled();
     let leave = p.request(&mut fixture, true).epoch(-1);
     fixture.send(leave);
     let epoch = fixture.group().group_epoch;
-    // A heartbeat that was still under way, and more of the leave.
+    // A delayed heartbeat, then a repeated leave.
     for epoch in [p.epoch, -1] {
         let request = p.request(&mut fixture, true).epoch(epoch);
         let response = fixture.send(request);

@@ -1,11 +1,10 @@
-//! Which messages are read at all, and whose they are (protocol 4.1 rules 2, 3 and 3a).
+//! Checks on a heartbeat's protocol version, sequence and sender.
 
 use crate::support::*;
 use rsc_core::{Command, Group, Reply};
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 
-/// One member that has been heard.
 fn one_settled() -> (Fixture, Client) {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
@@ -14,7 +13,6 @@ fn one_settled() -> (Fixture, Client) {
     (fixture, p)
 }
 
-/// Sends what must change nothing.
 fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> HeartbeatResponse {
     let before = fixture.fields.clone();
     let response = fixture.send(request);
@@ -28,7 +26,7 @@ fn evidence(fixture: &Fixture) -> u64 {
 }
 
 #[test]
-fn rule_4_1_2_another_protocol_version_is_told_so_before_anything_else() {
+fn checks_protocol_version_first() {
     let (mut fixture, _) = one_settled();
     for version in [0, 2, -1] {
         let mut request = fixture.request("p").epoch(-7);
@@ -43,7 +41,7 @@ fn rule_4_1_2_another_protocol_version_is_told_so_before_anything_else() {
 }
 
 #[test]
-fn rule_4_1_2_a_member_id_that_differs_from_the_path_is_an_invalid_request() {
+fn rejects_member_id_differing_from_path() {
     let (mut fixture, mut p) = one_settled();
     for path in ["q", "P", "p "] {
         let request = p.request(&mut fixture, true);
@@ -56,7 +54,7 @@ fn rule_4_1_2_a_member_id_that_differs_from_the_path_is_an_invalid_request() {
 }
 
 #[test]
-fn rule_4_1_2_an_epoch_below_minus_one_is_an_invalid_request() {
+fn rejects_epoch_below_minus_one() {
     let (mut fixture, p) = one_settled();
     let request = fixture.request("p").epoch(-2).version(p.version).instance("p-1", 9_000);
     assert_eq!(send_expecting_no_write(&mut fixture, request).status, Status::InvalidRequest);
@@ -69,7 +67,7 @@ fn rule_4_1_2_an_epoch_below_minus_one_is_an_invalid_request() {
 }
 
 #[test]
-fn rule_4_1_2_a_lower_sequence_is_answered_retry_and_nothing_of_it_is_applied() {
+fn stale_sequence_gets_retry() {
     let (mut fixture, mut p) = one_settled();
     let sequence = p.sequence;
     p.heartbeat(&mut fixture);
@@ -81,7 +79,7 @@ fn rule_4_1_2_a_lower_sequence_is_answered_retry_and_nothing_of_it_is_applied() 
 }
 
 #[test]
-fn rule_4_1_2_a_lower_sequence_of_a_member_that_is_gone_does_not_bring_it_back() {
+fn stale_join_does_not_revive_member() {
     let (mut fixture, p) = one_settled();
     fixture.advance(2 * LEASE);
     fixture.tick();
@@ -90,13 +88,13 @@ fn rule_4_1_2_a_lower_sequence_of_a_member_that_is_gone_does_not_bring_it_back()
 }
 
 #[test]
-fn rule_4_1_2_an_equal_sequence_gets_the_same_answer_again_and_applies_nothing() {
+fn duplicate_sequence_is_not_reapplied() {
     let (mut fixture, mut p) = one_settled();
     let request = p.request(&mut fixture, true);
     let response = fixture.send(request.clone());
     fixture.advance(1_000);
     assert_eq!(fixture.send(request.clone()), response);
-    // Whatever else it carried: releases, a leave, a join.
+    // Even if the body differs: a release, a leave or a join.
     for epoch in [p.epoch, -1, 0] {
         let mut other = request.clone().epoch(epoch).owned(&[]);
         other.runtime_consumer_capacity.runtime_max_concurrency = 77;
@@ -112,7 +110,7 @@ fn rule_4_1_2_an_equal_sequence_gets_the_same_answer_again_and_applies_nothing()
 }
 
 #[test]
-fn rule_4_1_2_an_equal_sequence_extends_the_recorded_lease_because_its_answer_does() {
+fn duplicate_sequence_renews_lease() {
     let (mut fixture, mut p) = one_settled();
     let request = p.request(&mut fixture, true);
     fixture.send(request.clone());
@@ -122,20 +120,20 @@ fn rule_4_1_2_an_equal_sequence_extends_the_recorded_lease_because_its_answer_do
 }
 
 #[test]
-fn rule_4_1_2_an_equal_sequence_of_a_membership_that_is_over_is_fenced() {
+fn fences_duplicate_sequence_after_termination() {
     let (mut fixture, mut p) = one_settled();
     let request = p.request(&mut fixture, true);
     fixture.send(request.clone());
     fixture.advance(2 * LEASE);
     fixture.tick();
     assert_eq!(send_expecting_no_write(&mut fixture, request.clone()).status, Status::FencedMemberEpoch);
-    // A copy of a join proves nothing about a later one either.
+    // A join with the same sequence is not a rejoin.
     let copy = request.epoch(0).owned(&[]);
     assert_eq!(send_expecting_no_write(&mut fixture, copy).status, Status::FencedMemberEpoch);
 }
 
 #[test]
-fn rule_4_1_2_a_sequence_counts_only_with_an_instance() {
+fn ignores_sequence_without_instance() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::without_instance("p");
     settle(&mut fixture, &mut [&mut p]);
@@ -150,20 +148,19 @@ fn rule_4_1_2_a_sequence_counts_only_with_an_instance() {
 }
 
 #[test]
-fn rule_4_1_2_sequences_of_two_incarnations_are_not_compared() {
+fn sequences_are_per_incarnation() {
     let (mut fixture, p) = one_settled();
     let join = fixture.request("p").instance("p-2", p.sequence - 50);
     assert_eq!(fixture.send(join).status, Status::Ok);
     assert_eq!(fixture.group().members["p"].lease.sequence, Some(p.sequence - 50));
 }
 
-/// Whether a round is on.
 fn is_correcting(fixture: &Fixture) -> bool {
     fixture.group().metadata_correction.is_some()
 }
 
 #[test]
-fn rule_4_1_3_a_higher_version_is_evidence_counted_begins_a_round_and_is_not_applied() {
+fn divergent_report_is_not_applied() {
     let (mut fixture, mut p) = one_settled();
     let before = fixture.group();
     let stored = before.metadata_version;
@@ -176,17 +173,17 @@ fn rule_4_1_3_a_higher_version_is_evidence_counted_begins_a_round_and_is_not_app
     assert_eq!(
         (response.member_epoch, response.metadata_version),
         (p.epoch, stored),
-        "Redis stays the truth"
+        "the stored values win"
     );
     let after = fixture.group();
-    assert_eq!(after.members["p"].current, before.members["p"].current, "absence there is no release");
+    assert_eq!(after.members["p"].current, before.members["p"].current, "omitted shards are not released");
     assert_eq!(after.metadata_version, stored);
     let request = p.request(&mut fixture, true).version(stored);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::RevokePending, 0));
 }
 
 #[test]
-fn rule_4_1_3_a_higher_epoch_is_evidence() {
+fn unissued_epoch_is_evidence() {
     let (mut fixture, mut p) = one_settled();
     let request = p.request(&mut fixture, true).epoch(p.epoch + 1);
     let response = fixture.send(request);
@@ -198,14 +195,14 @@ fn rule_4_1_3_a_higher_epoch_is_evidence() {
 }
 
 #[test]
-fn rule_4_1_8_a_higher_epoch_for_which_no_round_may_begin_is_fenced_and_touches_nobody() {
+fn fences_unissued_epoch_if_correction_cannot_start() {
     let (mut fixture, mut p) = one_settled();
     let ahead = |fixture: &mut Fixture, p: &mut Client| {
         let request = p.request(fixture, true).epoch(p.epoch + 1);
         fixture.send(request)
     };
     ahead(&mut fixture, &mut p);
-    // It joins, the round goes by, and it goes on as before: it has begun a round and not synchronised since.
+    // p rejoins but never synchronises, so it cannot start a second correction.
     p.epoch = 0;
     p.owned.clear();
     p.heartbeat(&mut fixture);
@@ -221,7 +218,7 @@ fn rule_4_1_8_a_higher_epoch_for_which_no_round_may_begin_is_fenced_and_touches_
 }
 
 #[test]
-fn rule_4_1_3_the_stored_version_with_another_token_is_evidence_an_older_one_is_not() {
+fn mismatched_token_is_evidence() {
     let with_token = |mut request: HeartbeatRequest, token: &str| {
         request.metadata_token = Some(token.to_owned());
         request
@@ -238,7 +235,7 @@ fn rule_4_1_3_the_stored_version_with_another_token_is_evidence_an_older_one_is_
 }
 
 #[test]
-fn rule_4_1_3_a_version_that_moves_within_the_batch_is_no_evidence() {
+fn version_bump_within_batch_is_not_evidence() {
     let (mut fixture, mut p) = one_settled();
     let mut m = Client::new("m", "m-1");
     let commands = [m.request(&mut fixture, true), p.request(&mut fixture, true)].map(heartbeat);
@@ -255,28 +252,28 @@ fn rule_4_1_3_a_version_that_moves_within_the_batch_is_no_evidence() {
 }
 
 #[test]
-fn rule_4_1_3_identity_comes_before_evidence() {
+fn identity_determines_status_of_divergent_request() {
     let (mut fixture, mut p) = one_settled();
     let ahead = fixture.group().metadata_version + 100;
     let before = fixture.group();
-    // 3a: another incarnation.
+    // Another incarnation.
     let request = fixture.request("p").epoch(p.epoch).version(ahead).instance("p-0", 1);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::FencedMemberEpoch, 1));
-    assert!(is_correcting(&fixture), "it begins a round but does not answer");
+    assert!(is_correcting(&fixture), "the request still starts a correction");
     untouched(&before, &fixture.group());
-    // 4: unknown.
+    // An unknown member.
     let request = fixture.request("stranger").epoch(3).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 1));
     let request = fixture.request("joiner").version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));
-    // 6: a rejoin.
+    // A rejoin.
     p.epoch = 0;
     let request = p.request(&mut fixture, true).owned(&[]).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));
-    // 7: a leave.
+    // A leave.
     let request = fixture.request("joiner").epoch(-1).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));
-    // 5: expired.
+    // An expired member.
     fixture.advance(2 * LEASE);
     let request = fixture.request("p").epoch(1).version(ahead).instance("p-1", 9_000);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::FencedMemberEpoch, 1));
@@ -287,7 +284,7 @@ fn untouched(before: &Group, after: &Group) {
 }
 
 #[test]
-fn rule_4_1_3a_another_incarnation_never_touches_the_accepted_one() {
+fn other_incarnation_cannot_modify_member() {
     let (mut fixture, p) = one_settled();
     let before = fixture.group();
     for (epoch, owned) in [(p.epoch, vec![0, 1]), (p.epoch, vec![]), (-1, vec![]), (1, vec![0, 7])] {
@@ -301,7 +298,7 @@ fn rule_4_1_3a_another_incarnation_never_touches_the_accepted_one() {
 }
 
 #[test]
-fn rule_4_1_3a_a_record_without_an_instance_takes_the_first_that_comes_with_the_current_epoch() {
+fn adopts_first_instance_with_current_epoch() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::without_instance("p");
     settle(&mut fixture, &mut [&mut p]);
@@ -309,7 +306,7 @@ fn rule_4_1_3a_a_record_without_an_instance_takes_the_first_that_comes_with_the_
     Client::without_instance("m").heartbeat(&mut fixture);
     p.heartbeat_draining(&mut fixture);
     assert!(p.epoch > confirmed);
-    // The epoch before is accepted from the same incarnation (rule 8), but makes nobody known.
+    // Adoption requires the current epoch, even though the previous one is still valid.
     for epoch in [confirmed, -1, p.epoch - 1] {
         let non_member = fixture.request("p").epoch(epoch).version(p.version).instance("first", 1);
         assert_eq!(
@@ -329,12 +326,12 @@ fn rule_4_1_3a_a_record_without_an_instance_takes_the_first_that_comes_with_the_
     assert_eq!(
         send_expecting_no_write(&mut fixture, without).status,
         Status::FencedMemberEpoch,
-        "absent differs from recorded"
+        "the instance id is now required"
     );
 }
 
 #[test]
-fn rule_4_1_6_a_superseded_instance_is_not_taken_for_a_record_without_one() {
+fn does_not_adopt_superseded_instance() {
     let (mut fixture, _) = one_settled();
     let mut p = Client::without_instance("p");
     p.heartbeat(&mut fixture);
@@ -344,5 +341,5 @@ fn rule_4_1_6_a_superseded_instance_is_not_taken_for_a_record_without_one() {
     assert_eq!(send_expecting_no_write(&mut fixture, dead).status, Status::FencedMemberEpoch);
     assert_eq!(fixture.group().members["p"].instance_id, None);
     p.instance = Some("p-2".to_owned());
-    assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok, "one that was never replaced is taken");
+    assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok, "a new instance id is adopted");
 }

@@ -1,4 +1,4 @@
-//! What a member may claim and what accepting its report does (protocol 4.1 rules 9 and 10).
+//! Validating and applying ownership reports.
 
 use crate::support::*;
 use rsc_core::HoldCause;
@@ -7,7 +7,6 @@ use rsc_core::write::WriteKind;
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, RevokingState, ShardProgress, ShardRef, Status};
 
-/// p with 0 and 1, m with 2 and 3.
 fn two_settled() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
@@ -43,18 +42,18 @@ fn expect_fenced(fixture: &mut Fixture, request: HeartbeatRequest, on_hold: &[u3
 }
 
 #[test]
-fn rule_4_1_9_a_claim_of_what_another_holds_fences_and_holds_everything_held_and_claimed() {
+fn illegal_claim_fences_and_sets_holds() {
     let (mut fixture, mut p, mut m) = two_settled();
-    // Shard 1 is not even mentioned: it may still be read.
+    // Shard 1 is omitted, but p may still be reading it.
     let claim = p.request(&mut fixture, true).owned(&[0, 3]);
     let response = expect_fenced(&mut fixture, claim, &[0, 1, 3]);
-    assert!(response.reason.contains('3'), "which shard: {}", response.reason);
+    assert!(response.reason.contains('3'), "the reason names the shard: {}", response.reason);
     let response = m.heartbeat(&mut fixture);
-    assert_eq!((assigned(&response), pending(&response)), (vec![2, 3], vec![0, 1]), "m keeps what it holds");
+    assert_eq!((assigned(&response), pending(&response)), (vec![2, 3], vec![0, 1]), "m keeps its shards");
 }
 
 #[test]
-fn rule_4_1_9_an_unfinished_drain_is_a_claim_a_finished_one_is_not() {
+fn only_unfinished_drain_is_a_claim() {
     for state in [RevokingState::Revoking, RevokingState::Draining, RevokingState::Revoked] {
         let (mut fixture, mut p, _) = two_settled();
         let mut claim = p.request(&mut fixture, true);
@@ -64,11 +63,11 @@ fn rule_4_1_9_an_unfinished_drain_is_a_claim_a_finished_one_is_not() {
     let (mut fixture, mut p, m) = two_settled();
     let ignored = p.request(&mut fixture, true).revoked(&[3, 77]);
     assert_eq!(fixture.send(ignored).status, Status::Ok);
-    assert_eq!(fixture.group().owners()[&3], m.id, "released nothing of anybody else's");
+    assert_eq!(fixture.group().owners()[&3], m.id, "m's shard is not released");
 }
 
 #[test]
-fn rule_4_1_9_a_revoked_for_a_shard_already_released_is_ignored() {
+fn ignores_repeated_release() {
     let (mut fixture, mut p, mut m) = two_settled();
     let mut c = Client::new("c", "c-1");
     settle(&mut fixture, &mut [&mut c, &mut p, &mut m]);
@@ -84,14 +83,14 @@ fn rule_4_1_9_a_revoked_for_a_shard_already_released_is_ignored() {
 }
 
 #[test]
-fn rule_4_1_9_a_claim_outside_the_read_set_fences_but_there_is_nothing_to_hold() {
+fn fences_claim_outside_read_set() {
     let (mut fixture, mut p, _) = two_settled();
     let claim = p.request(&mut fixture, true).owned(&[0, 1, 4]);
     expect_fenced(&mut fixture, claim, &[0, 1]);
 }
 
 #[test]
-fn rule_4_1_9_a_claim_of_a_shard_that_is_its_target_but_held_elsewhere_fences() {
+fn fences_claim_on_pending_shard() {
     let mut fixture = Fixture::new(2);
     let (mut m, mut p) = (Client::new("m", "m-1"), Client::new("p", "p-1"));
     settle(&mut fixture, &mut [&mut m]);
@@ -102,7 +101,7 @@ fn rule_4_1_9_a_claim_of_a_shard_that_is_its_target_but_held_elsewhere_fences() 
 }
 
 #[test]
-fn rule_4_1_9_what_could_be_granted_now_may_be_claimed() {
+fn accepts_claim_on_grantable_shard() {
     let mut fixture = Fixture::new(2);
     let (mut m, mut p) = (Client::new("m", "m-1"), Client::new("p", "p-1"));
     settle(&mut fixture, &mut [&mut m]);
@@ -117,18 +116,22 @@ fn rule_4_1_9_what_could_be_granted_now_may_be_claimed() {
 }
 
 #[test]
-fn rule_4_1_9_what_a_fenced_member_had_sent_before_its_claim_comes_too_late() {
+fn join_older_than_violation_gets_retry() {
     let (mut fixture, mut p, _) = two_settled();
     let join = p.request(&mut fixture, true).epoch(0).owned(&[]);
     let claim = p.request(&mut fixture, true).owned(&[0, 3]);
     expect_fenced(&mut fixture, claim, &[0, 1, 3]);
     let response = fixture.send(join);
-    assert_eq!((response.status, fixture.last_write()), (Status::Retry, None), "an older join is no rejoin");
+    assert_eq!(
+        (response.status, fixture.last_write()),
+        (Status::Retry, None),
+        "a stale join is not a rejoin"
+    );
     assert_eq!(fixture.group().holds.len(), 3);
 }
 
 #[test]
-fn rule_4_1_9_what_is_free_but_another_members_target_may_not_be_claimed() {
+fn fences_claim_on_target_of_other_member() {
     let mut fixture = Fixture::new(2);
     let (mut m, mut p) = (Client::new("m", "m-1"), Client::new("p", "p-1"));
     settle(&mut fixture, &mut [&mut p]);
@@ -145,7 +148,7 @@ fn rule_4_1_9_what_is_free_but_another_members_target_may_not_be_claimed() {
 }
 
 #[test]
-fn rule_4_1_9_what_is_on_hold_may_not_be_claimed() {
+fn fences_claim_on_held_shard() {
     let (mut fixture, _, _) = two_settled();
     let mut second = Client::new("p", "p-2");
     second.heartbeat(&mut fixture);
@@ -156,7 +159,7 @@ fn rule_4_1_9_what_is_on_hold_may_not_be_claimed() {
 }
 
 #[test]
-fn rule_4_1_9_granted_and_draining_shards_may_be_claimed_though_the_target_has_moved() {
+fn accepts_claim_on_reassigned_owned_shard() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     let response = p.heartbeat(&mut fixture);
@@ -166,7 +169,7 @@ fn rule_4_1_9_granted_and_draining_shards_may_be_claimed_though_the_target_has_m
     let draining = fixture.request("p").epoch(response.member_epoch).version(response.metadata_version);
     let draining = draining.owned(&[0]).draining(&[1]).instance("p-1", 8_001);
     assert_eq!(fixture.send(draining.clone()).status, Status::Ok);
-    // And again, now that it is in revoking.
+    // Repeat it, now that the shard is stored as revoking.
     assert_eq!(fixture.send(draining.instance("p-1", 8_002)).status, Status::Ok);
     assert_eq!(violations(&fixture), 0);
 }
@@ -183,18 +186,18 @@ fn progress(shard: u32) -> ShardProgress {
 }
 
 #[test]
-fn rule_4_1_9_progress_rows_of_other_shards_are_dropped_and_counted_not_punished() {
+fn drops_progress_for_unreported_shards() {
     let (mut fixture, mut p, _) = two_settled();
     let mut request = p.request(&mut fixture, true);
     request.shard_progress = vec![progress(0), progress(3), progress(1), progress(99)];
     assert_eq!(fixture.send(request).status, Status::Ok);
     assert_eq!(fixture.stats.last().unwrap().progress_rows_dropped, 2);
     assert_eq!(fixture.group().members["p"].lease.shard_progress, [progress(0), progress(1)]);
-    assert!(fixture.is_lease_only(), "progress travels in the live field");
+    assert!(fixture.is_lease_only(), "progress is stored in the lease field");
 }
 
 #[test]
-fn rule_4_1_10_current_is_what_is_owned_and_revoking_what_is_drained_unfinished() {
+fn stores_current_and_revoking_shards() {
     let (mut fixture, mut p, _) = two_settled();
     let mut request = p.request(&mut fixture, true).owned(&[0]);
     request.revoking_shards.push(revoking(1, RevokingState::Draining, 3));
@@ -212,7 +215,7 @@ fn rule_4_1_10_current_is_what_is_owned_and_revoking_what_is_drained_unfinished(
 }
 
 #[test]
-fn rule_4_1_10_a_shard_in_neither_is_released_by_word_or_by_silence() {
+fn releases_revoked_or_omitted_shard() {
     for silent in [true, false] {
         let mut fixture = Fixture::new(2);
         let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
@@ -236,7 +239,7 @@ fn rule_4_1_10_a_shard_in_neither_is_released_by_word_or_by_silence() {
 }
 
 #[test]
-fn rule_4_1_10_a_grant_newer_than_the_report_is_kept() {
+fn keeps_grant_newer_than_report() {
     let mut fixture = Fixture::new(2);
     let join = fixture.request("p").instance("p-1", 1);
     let granted = fixture.send(join);
@@ -244,11 +247,11 @@ fn rule_4_1_10_a_grant_newer_than_the_report_is_kept() {
         let request = fixture.request("p").epoch(granted.member_epoch).version(version);
         fixture.send(request.instance("p-1", sequence))
     };
-    // It has not seen the answer that granted: it cannot have given anything back.
+    // The report predates the grant.
     let response = report(&mut fixture, 2, granted.metadata_version - 1);
     assert_eq!(assigned(&response), [0, 1]);
     assert_eq!(fixture.stats.last().unwrap().releases, 0);
-    // It has seen it and does not own them: released, and granted anew.
+    // A current report that omits the shards releases them, and they are granted again.
     let tokens = fixture.group().fencing_tokens;
     report(&mut fixture, 3, granted.metadata_version);
     assert_eq!(fixture.stats.last().unwrap().releases, 2);
@@ -256,7 +259,7 @@ fn rule_4_1_10_a_grant_newer_than_the_report_is_kept() {
 }
 
 #[test]
-fn rule_4_1_10_an_accepted_report_renews_the_lease_and_records_what_it_says() {
+fn report_updates_lease_state() {
     let (mut fixture, mut p, _) = two_settled();
     let mut request = p.request(&mut fixture, true);
     request.runtime_consumer_capacity.runtime_max_concurrency = 9;
@@ -271,7 +274,7 @@ fn rule_4_1_10_an_accepted_report_renews_the_lease_and_records_what_it_says() {
 }
 
 #[test]
-fn rule_4_1_a_steady_heartbeat_writes_leases_only_and_moves_nothing_else() {
+fn steady_heartbeat_writes_only_lease() {
     let (mut fixture, mut p, mut m) = two_settled();
     let before = fixture.group();
     let snapshot = fixture.fields["aggregate"].clone();
@@ -290,7 +293,7 @@ fn rule_4_1_a_steady_heartbeat_writes_leases_only_and_moves_nothing_else() {
     let mut after = fixture.group();
     assert_eq!(fixture.fields["aggregate"], snapshot);
     assert_eq!(after.store_revision, before.store_revision);
-    // Nothing but the live fields and the hash's time has moved.
+    // Only the lease fields and `updatedAt` changed.
     after.updated_at = before.updated_at;
     for (id, member) in after.members.iter_mut() {
         assert_eq!(member.lease.last_heartbeat_at, fixture.now);
@@ -300,12 +303,12 @@ fn rule_4_1_a_steady_heartbeat_writes_leases_only_and_moves_nothing_else() {
 }
 
 #[test]
-fn rule_4_1_the_same_heartbeat_sent_twice_gets_an_equivalent_answer() {
+fn repeated_report_gets_same_response() {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::without_instance("p"), Client::without_instance("m"));
     settle(&mut fixture, &mut [&mut p]);
     m.heartbeat(&mut fixture);
-    // p is told to drain two, reports one of them done; that message comes twice.
+    // p must release two shards and reports one as done, twice.
     p.heartbeat_draining(&mut fixture);
     let mut report = p.request(&mut fixture, false).owned(&[0, 1]);
     report.revoking_shards =

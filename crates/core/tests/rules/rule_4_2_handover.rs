@@ -1,4 +1,4 @@
-//! Handing a shard over (protocol 4.2), what *granted* means (protocol 1) and fencing tokens (protocol 4).
+//! Grants, revocations, fencing tokens and the rebalance timeout.
 
 use crate::support::*;
 use rsc_core::member::{Grant, Termination};
@@ -6,7 +6,7 @@ use rsc_core::{HoldCause, Settings};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{HeartbeatResponse, Status, Timestamp};
 
-/// p reads 0 and 1; m has joined and waits for 1; p has not been answered since.
+/// p reads 0 and 1. m has joined and waits for 1, but p does not know yet.
 fn one_waits() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
@@ -25,7 +25,7 @@ fn tokens(response: &HeartbeatResponse) -> Vec<(u32, u64)> {
     response.assignment.assigned_shards.iter().map(row).collect()
 }
 
-/// Time passes up to `instant` while everybody is heard and nobody finishes a drain.
+/// Advances to `instant` while the clients heartbeat without releasing anything.
 fn drain_until(fixture: &mut Fixture, instant: Timestamp, clients: &mut [&mut Client]) {
     while fixture.now.plus(3_000) < instant {
         fixture.advance(3_000);
@@ -36,7 +36,7 @@ fn drain_until(fixture: &mut Fixture, instant: Timestamp, clients: &mut [&mut Cl
     fixture.now = instant;
 }
 
-/// Somebody who holds nothing leaves.
+/// Leaves with all shards released.
 fn leave(fixture: &mut Fixture, client: &mut Client) {
     let request = client.request(fixture, true).epoch(-1).owned(&[]);
     assert_eq!(fixture.send(request).status, Status::Ok);
@@ -44,7 +44,7 @@ fn leave(fixture: &mut Fixture, client: &mut Client) {
 }
 
 #[test]
-fn rule_4_2_what_another_holds_is_pending_and_what_is_free_is_assigned() {
+fn shard_owned_by_another_member_is_pending() {
     let (mut fixture, mut p, mut m) = one_waits();
     let response = m.heartbeat(&mut fixture);
     assert_eq!((assigned(&response), pending(&response), to_revoke(&response)), (vec![], vec![1], vec![]));
@@ -53,7 +53,7 @@ fn rule_4_2_what_another_holds_is_pending_and_what_is_free_is_assigned() {
 }
 
 #[test]
-fn rule_4_2_a_drain_is_told_again_and_again_until_it_is_done() {
+fn repeats_revocation_until_released() {
     let (mut fixture, mut p, mut m) = one_waits();
     for _ in 0..3 {
         let response = p.heartbeat_draining(&mut fixture);
@@ -69,7 +69,7 @@ fn rule_4_2_a_drain_is_told_again_and_again_until_it_is_done() {
 }
 
 #[test]
-fn rule_4_2_granted_counts_as_held_though_nobody_has_reported_to_read() {
+fn unreported_grant_blocks_handoff() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     let response = p.heartbeat(&mut fixture);
@@ -77,13 +77,13 @@ fn rule_4_2_granted_counts_as_held_though_nobody_has_reported_to_read() {
     assert!(fixture.group().members["p"].current.is_empty());
     let mut m = Client::new("m", "m-1");
     let response = m.heartbeat(&mut fixture);
-    assert_eq!((assigned(&response), pending(&response)), (vec![], vec![1]), "an OK has left the building");
+    assert_eq!((assigned(&response), pending(&response)), (vec![], vec![1]), "p may already be reading");
 }
 
 #[test]
-fn protocol_1_granted_grows_with_each_ok_and_an_ok_without_a_shard_does_not_shrink_it() {
+fn revocation_does_not_remove_grant() {
     let (mut fixture, mut p, mut m) = one_waits();
-    // p is told to drain 1, but that answer may be lost: it goes on reading, and it stays a holder.
+    // The responses revoking shard 1 are lost, so p keeps reading it.
     p.owned = vec![0, 1];
     for _ in 0..3 {
         let reading = p.request(&mut fixture, true).owned(&[0, 1]);
@@ -95,7 +95,7 @@ fn protocol_1_granted_grows_with_each_ok_and_an_ok_without_a_shard_does_not_shri
 }
 
 #[test]
-fn protocol_1_a_shard_that_stays_assigned_keeps_its_stamp_and_its_token() {
+fn retained_shard_keeps_grant_version_and_token() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     let first = p.heartbeat(&mut fixture);
@@ -106,18 +106,18 @@ fn protocol_1_a_shard_that_stays_assigned_keeps_its_stamp_and_its_token() {
         fixture.advance(3_000);
         assert_eq!(tokens(&p.heartbeat(&mut fixture)), tokens(&first));
     }
-    // Not even when the version moves for others: somebody comes, waits for nothing and goes.
+    // Another member joins and leaves, which bumps the metadata version.
     let mut m = Client::new("m", "m-1");
     m.heartbeat(&mut fixture);
     leave(&mut fixture, &mut m);
     let response = p.heartbeat(&mut fixture);
     assert!(response.metadata_version > first.metadata_version);
-    assert_eq!(tokens(&response), tokens(&first), "no answer has left a shard out");
+    assert_eq!(tokens(&response), tokens(&first), "no shard was revoked");
     assert!(fixture.group().members["p"].granted.values().all(|grant| *grant == original));
 }
 
 #[test]
-fn protocol_1_an_answer_that_leaves_a_shard_out_is_marked_once_without_moving_the_version() {
+fn revocation_is_stored_without_version_bump() {
     let (mut fixture, mut p, _) = one_waits();
     let before = fixture.group();
     p.heartbeat_draining(&mut fixture);
@@ -125,11 +125,11 @@ fn protocol_1_an_answer_that_leaves_a_shard_out_is_marked_once_without_moving_th
     let grants: Vec<_> = group.members["p"].granted.values().map(|grant| grant.revoked).collect();
     assert_eq!(grants, [false, true]);
     assert_eq!(group.metadata_version, before.metadata_version);
-    assert_eq!(group.store_revision, before.store_revision + 1, "recorded before it is answered");
+    assert_eq!(group.store_revision, before.store_revision + 1, "the revocation is persisted");
 }
 
 #[test]
-fn protocol_1_a_shard_that_comes_back_to_the_member_that_drains_it_is_granted_anew() {
+fn regrants_revoked_shard_that_returns() {
     for revoked in [true, false] {
         let (mut fixture, mut p, mut m) = one_waits();
         let old = fixture.group().members["p"].granted[&1];
@@ -140,32 +140,32 @@ fn protocol_1_a_shard_that_comes_back_to_the_member_that_drains_it_is_granted_an
         let before = fixture.group();
         fixture.advance(7);
         let response = p.heartbeat_draining(&mut fixture);
-        assert_eq!(assigned(&response), [0, 1], "it does not wait for itself: the next OK names it");
+        assert_eq!(assigned(&response), [0, 1], "p need not release the shard first");
         let group = fixture.group();
         let (version, new) = (group.metadata_version, group.members["p"].granted[&1]);
         if revoked {
-            assert_eq!(version, before.metadata_version + 1, "the new stamp is a grant");
+            assert_eq!(version, before.metadata_version + 1, "a regrant bumps the version");
             assert_ne!(group.metadata_token, before.metadata_token);
             assert_eq!(new, Grant { metadata_version: version, revoked: false });
             assert!(group.fencing_tokens[&1] > before.fencing_tokens[&1]);
         } else {
-            assert_eq!((version, new), (before.metadata_version, old), "never told to drain it");
+            assert_eq!((version, new), (before.metadata_version, old), "the grant was never revoked");
             assert_eq!(group.fencing_tokens, before.fencing_tokens);
         }
         assert_eq!(group.fencing_tokens[&0], before.fencing_tokens[&0]);
-        // Once is enough.
+        // The shard is regranted only once.
         let again = p.heartbeat(&mut fixture);
         assert_eq!((tokens(&again), again.metadata_version), (tokens(&response), response.metadata_version));
     }
 }
 
 #[test]
-fn protocol_4_fencing_tokens_are_the_time_in_ms_and_grow_with_each_grant_of_the_shard() {
+fn fencing_tokens_follow_clock_and_increase() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     let now = u64::try_from(fixture.now.as_millis()).unwrap();
     assert_eq!(tokens(&p.heartbeat(&mut fixture)), [(0, now), (1, now)]);
-    // Restarts within one and the same millisecond.
+    // Restart several times within one millisecond.
     for restart in 1..4 {
         let join = fixture.request("p").instance("p-1", 8_000 + 2 * restart);
         let response = fixture.send(join);
@@ -180,20 +180,20 @@ fn protocol_4_fencing_tokens_are_the_time_in_ms_and_grow_with_each_grant_of_the_
 }
 
 #[test]
-fn protocol_4_a_new_owner_gets_a_higher_fencing_token() {
+fn new_owner_gets_higher_fencing_token() {
     let (mut fixture, mut p, mut m) = one_waits();
     let before = fixture.group().fencing_tokens;
     p.heartbeat(&mut fixture);
     p.heartbeat(&mut fixture);
     let response = m.heartbeat(&mut fixture);
     assert!(tokens(&response)[0].1 > before[&1]);
-    assert_eq!(fixture.group().fencing_tokens[&0], before[&0], "kept per shard");
+    assert_eq!(fixture.group().fencing_tokens[&0], before[&0], "tokens are per shard");
 }
 
 #[test]
-fn rule_4_2_nothing_but_release_expiry_or_the_end_of_a_hold_frees_a_shard() {
+fn unresponsive_owner_blocks_handoff_until_expiry() {
     let (mut fixture, p, mut m) = one_waits();
-    // p is silent: not answered, not told; m asks and asks.
+    // p stops heartbeating.
     let lease_end = fixture.group().members["p"].lease.member_lease_expires_at;
     while fixture.now < lease_end {
         assert_eq!(pending(&m.heartbeat(&mut fixture)), [1]);
@@ -204,7 +204,7 @@ fn rule_4_2_nothing_but_release_expiry_or_the_end_of_a_hold_frees_a_shard() {
 }
 
 #[test]
-fn rule_4_2_a_leavers_shards_are_not_free_before_it_says_so() {
+fn leaving_owner_blocks_handoff() {
     let (mut fixture, mut p, mut m) = one_waits();
     p.heartbeat_draining(&mut fixture);
     let request = p.request(&mut fixture, false).epoch(-1);
@@ -213,11 +213,15 @@ fn rule_4_2_a_leavers_shards_are_not_free_before_it_says_so() {
 }
 
 #[test]
-fn rule_4_2_the_clock_starts_when_holding_exceeds_the_target_and_stops_when_it_does_not() {
+fn deadline_exists_while_shards_exceed_target() {
     let (mut fixture, mut p, mut m) = one_waits();
     let started = fixture.now;
-    assert_eq!(deadline(&fixture, "p"), Some(started.plus(REBALANCE)), "though p was not told yet");
-    assert_eq!(deadline(&fixture, "m"), None, "a member that only waits");
+    assert_eq!(
+        deadline(&fixture, "p"),
+        Some(started.plus(REBALANCE)),
+        "the deadline starts before p's next heartbeat"
+    );
+    assert_eq!(deadline(&fixture, "m"), None, "a waiting member has no deadline");
     fixture.advance(5_000);
     p.heartbeat_draining(&mut fixture);
     assert_eq!(deadline(&fixture, "p"), Some(started.plus(REBALANCE)));
@@ -225,14 +229,14 @@ fn rule_4_2_the_clock_starts_when_holding_exceeds_the_target_and_stops_when_it_d
     assert_eq!(deadline(&fixture, "p"), None);
     m.heartbeat(&mut fixture);
     settle(&mut fixture, &mut [&mut p, &mut m]);
-    // A later drain has its own time.
+    // A later rebalance gets a new deadline.
     Client::new("a", "a-1").heartbeat(&mut fixture);
     let drains = ["p", "m"].map(|id| deadline(&fixture, id));
     assert!(drains.iter().flatten().all(|at| *at == fixture.now.plus(REBALANCE)), "{drains:?}");
 }
 
 #[test]
-fn rule_4_2_a_shard_that_comes_back_stops_the_clock() {
+fn returning_shard_clears_deadline() {
     let (mut fixture, mut p, mut m) = one_waits();
     p.heartbeat_draining(&mut fixture);
     leave(&mut fixture, &mut m);
@@ -240,7 +244,7 @@ fn rule_4_2_a_shard_that_comes_back_stops_the_clock() {
 }
 
 #[test]
-fn rule_4_2_who_drains_too_long_is_fenced_and_all_it_holds_is_held_until_its_lease_would_end() {
+fn timeout_fences_member_and_holds_all_shards() {
     let (mut fixture, mut p, mut m) = one_waits();
     let end = deadline(&fixture, "p").unwrap();
     drain_until(&mut fixture, end.plus(-1), &mut [&mut p, &mut m]);
@@ -255,7 +259,11 @@ fn rule_4_2_who_drains_too_long_is_fenced_and_all_it_holds_is_held_until_its_lea
     assert_eq!(fixture.stats.last().unwrap().rebalance_timeouts, 1);
     let held: Vec<_> = group.holds.iter().map(|hold| (hold.shard_index, hold.cause, hold.until)).collect();
     let cause = HoldCause::RebalanceTimeout;
-    assert_eq!(held, [(0, cause, lease_end), (1, cause, lease_end)], "also what it was entitled to");
+    assert_eq!(
+        held,
+        [(0, cause, lease_end), (1, cause, lease_end)],
+        "including the shard that was not revoked"
+    );
     assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::FencedMemberEpoch);
     assert_eq!(pending(&m.heartbeat(&mut fixture)), [0, 1]);
     fixture.now = lease_end;
@@ -263,7 +271,7 @@ fn rule_4_2_who_drains_too_long_is_fenced_and_all_it_holds_is_held_until_its_lea
 }
 
 #[test]
-fn rule_4_2_a_leaver_that_drains_too_long_is_fenced_too() {
+fn timeout_fences_leaving_member() {
     let (mut fixture, mut p, mut m) = one_waits();
     let end = fixture.now.plus(REBALANCE);
     while fixture.now < end {
@@ -279,9 +287,8 @@ fn rule_4_2_a_leaver_that_drains_too_long_is_fenced_too() {
 }
 
 #[test]
-fn rule_4_2_a_member_that_only_waits_is_never_hit_by_the_rebalance_timeout() {
+fn timeout_spares_waiting_member() {
     let (mut fixture, mut p, mut m) = one_waits();
-    // p is fenced, comes back, drains slowly again: m goes on waiting the whole time.
     let end = fixture.now.plus(REBALANCE);
     drain_until(&mut fixture, end.plus(-1), &mut [&mut p, &mut m]);
     assert_eq!(fixture.group().members["m"].state, MemberState::Active);
@@ -292,7 +299,7 @@ fn rule_4_2_a_member_that_only_waits_is_never_hit_by_the_rebalance_timeout() {
 }
 
 #[test]
-fn rule_4_2_the_rebalance_timeout_is_never_shorter_than_the_lease() {
+fn timeout_is_at_least_one_lease() {
     let settings = Settings { rebalance_timeout_ms: 1_000, ..Settings::default() };
     let mut fixture = Fixture::with_settings(2, settings);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
@@ -301,7 +308,7 @@ fn rule_4_2_the_rebalance_timeout_is_never_shorter_than_the_lease() {
     let response = p.heartbeat_draining(&mut fixture);
     assert_eq!(response.rebalance_timeout_ms, 15_000);
     assert_eq!(deadline(&fixture, "p"), Some(fixture.now.plus(LEASE)));
-    // Nor than a lease that has been made longer since.
+    // This also applies after the lease setting increases.
     settle(&mut fixture, &mut [&mut p, &mut m]);
     fixture.settings.member_lease_ttl_ms = 40_000;
     settle(&mut fixture, &mut [&mut p, &mut m]);
@@ -313,7 +320,7 @@ fn rule_4_2_the_rebalance_timeout_is_never_shorter_than_the_lease() {
 }
 
 #[test]
-fn rule_4_2_members_keep_the_rebalance_timeout_they_were_told() {
+fn member_keeps_timeout_from_its_join() {
     let (mut fixture, mut p, mut m) = one_waits();
     settle(&mut fixture, &mut [&mut p, &mut m]);
     fixture.settings.rebalance_timeout_ms = 20_000;
@@ -323,7 +330,7 @@ fn rule_4_2_members_keep_the_rebalance_timeout_they_were_told() {
 }
 
 #[test]
-fn protocol_3_the_state_of_the_group_follows_the_handover() {
+fn group_state_tracks_handoff() {
     let mut fixture = Fixture::new(2);
     assert_eq!(fixture.group().state, GroupState::Empty);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
@@ -340,7 +347,7 @@ fn protocol_3_the_state_of_the_group_follows_the_handover() {
     assert_eq!(fixture.group().state, GroupState::Reconciling, "granted, not yet reported");
     m.heartbeat(&mut fixture);
     assert_eq!(fixture.group().state, GroupState::Stable);
-    // A standby does not disturb.
+    // A member without shards does not affect stability.
     let mut standby = Client::new("z", "z-1");
     standby.heartbeat(&mut fixture);
     assert_eq!(fixture.group().state, GroupState::Stable);

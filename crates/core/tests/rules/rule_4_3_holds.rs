@@ -1,4 +1,4 @@
-//! Holds: shards that somebody outside the accepted membership may still be reading (protocol 4.3).
+//! Holds on shards that a fenced or superseded process may still read.
 
 use crate::support::*;
 use rsc_core::{Hold, HoldCause};
@@ -26,7 +26,7 @@ fn lifted(fixture: &Fixture) -> u64 {
 }
 
 #[test]
-fn rule_4_3_a_hold_names_shard_party_cause_and_the_end_of_the_partys_lease() {
+fn stores_incarnation_cause_and_lease_end() {
     let (fixture, old, _) = superseded();
     let expected = |shard_index| Hold {
         shard_index,
@@ -42,7 +42,7 @@ fn rule_4_3_a_hold_names_shard_party_cause_and_the_end_of_the_partys_lease() {
 }
 
 #[test]
-fn rule_4_3_a_hold_blocks_new_grants_to_others_and_to_the_party_itself_until_it_ends() {
+fn blocks_grants_to_all_members() {
     let (mut fixture, mut old, mut new) = superseded();
     let until = fixture.group().holds[0].until;
     let mut other = Client::new("q", "q-1");
@@ -53,7 +53,7 @@ fn rule_4_3_a_hold_blocks_new_grants_to_others_and_to_the_party_itself_until_it_
             assert_eq!((assigned(&response), pending(&response).len()), (vec![], 1));
         }
         assert_eq!(fixture.group().state, GroupState::Reconciling);
-        // The superseded process goes on reporting: repeating extends nothing.
+        // Further reports from the superseded process do not extend the holds.
         let request = old.request(&mut fixture, true);
         assert_eq!(fixture.send(request).status, Status::FencedMemberEpoch);
         assert!(fixture.group().holds.iter().all(|hold| hold.until == until));
@@ -65,22 +65,22 @@ fn rule_4_3_a_hold_blocks_new_grants_to_others_and_to_the_party_itself_until_it_
 }
 
 #[test]
-fn rule_4_3_a_hold_is_over_at_its_end_and_not_a_millisecond_before() {
+fn expires_exactly_at_its_end() {
     let (mut fixture, _, mut new) = superseded();
     fixture.now = fixture.group().holds[0].until.plus(-1);
     assert!(assigned(&new.heartbeat(&mut fixture)).is_empty());
     fixture.advance(1);
     assert_eq!(assigned(&new.heartbeat(&mut fixture)), [0, 1]);
-    assert!(fixture.group().holds.is_empty(), "and forgotten");
+    assert!(fixture.group().holds.is_empty(), "expired holds are removed");
 }
 
 #[test]
-fn rule_4_3_a_hold_never_takes_a_shard_from_a_holder() {
+fn does_not_revoke_from_current_owner() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut m]);
     settle(&mut fixture, &mut [&mut p, &mut m]);
-    // p claims m's shard: it is put on hold, m goes on reading it.
+    // p's claim puts m's shard on hold.
     let claim = p.request(&mut fixture, true).owned(&[0, 1]);
     assert_eq!(fixture.send(claim).status, Status::FencedMemberEpoch);
     assert_eq!(on_hold(&fixture), [0, 1]);
@@ -91,26 +91,30 @@ fn rule_4_3_a_hold_never_takes_a_shard_from_a_holder() {
 }
 
 #[test]
-fn rule_4_3_a_shard_on_hold_is_not_granted_anew_to_the_member_that_was_told_to_drain_it() {
+fn blocks_regrant_of_revoked_shard() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut m]);
     p.heartbeat(&mut fixture);
     let response = m.heartbeat_draining(&mut fixture);
     assert_eq!(to_revoke(&response), [1]);
-    // p claims it before m has given it back. It may be reading; m has stopped, or is about to.
+    // p claims the shard before m has released it.
     let claim = p.request(&mut fixture, true).owned(&[1]);
     assert_eq!(fixture.send(claim).status, Status::FencedMemberEpoch);
     let until = fixture.group().holds[0].until;
     fixture.advance(1_000);
     let response = m.heartbeat_draining(&mut fixture);
-    assert_eq!((assigned(&response), pending(&response)), (vec![0], vec![1]), "the new stamp is a grant");
+    assert_eq!(
+        (assigned(&response), pending(&response)),
+        (vec![0], vec![1]),
+        "a regrant counts as a new grant"
+    );
     fixture.now = until;
     assert_eq!(assigned(&m.heartbeat_draining(&mut fixture)), [0, 1]);
 }
 
 #[test]
-fn rule_4_3_only_a_newer_message_of_that_very_incarnation_lifts_a_hold() {
+fn only_newer_request_of_same_incarnation_lifts_hold() {
     let (mut fixture, old, _) = superseded();
     let stopped =
         |fixture: &mut Fixture| fixture.request("p").epoch(old.epoch).version(old.version).revoked(&[0, 1]);
@@ -118,9 +122,9 @@ fn rule_4_3_only_a_newer_message_of_that_very_incarnation_lifts_a_hold() {
     let not_enough: [(&str, Option<&str>, Option<u64>); 5] = [
         ("the last applied message again", Some("p-1"), Some(newest)),
         ("an older one", Some("p-1"), Some(newest - 1)),
-        ("one without order", Some("p-1"), None),
+        ("no sequence", Some("p-1"), None),
         ("another incarnation's", Some("p-0"), Some(newest + 1)),
-        ("one of nobody in particular", None, Some(newest + 1)),
+        ("no instance id", None, Some(newest + 1)),
     ];
     for (what, instance, sequence) in not_enough {
         let mut request = stopped(&mut fixture);
@@ -128,7 +132,7 @@ fn rule_4_3_only_a_newer_message_of_that_very_incarnation_lifts_a_hold() {
         assert_eq!(fixture.send(request).status, Status::FencedMemberEpoch);
         assert_eq!(on_hold(&fixture), [0, 1], "{what}");
     }
-    // The same instance under another member id is another party.
+    // The member id must match too.
     let mut elsewhere = stopped(&mut fixture).instance("p-1", newest + 1);
     elsewhere.member_id = "q".to_owned();
     fixture.send(elsewhere);
@@ -139,7 +143,7 @@ fn rule_4_3_only_a_newer_message_of_that_very_incarnation_lifts_a_hold() {
 }
 
 #[test]
-fn rule_4_3_revoked_with_nothing_in_flight_lifts_that_shards_hold_only() {
+fn finished_revocation_lifts_only_its_shard() {
     let (mut fixture, old, mut new) = superseded();
     let report = |fixture: &mut Fixture, sequence| {
         let request = fixture.request("p").epoch(old.epoch).version(old.version);
@@ -153,14 +157,14 @@ fn rule_4_3_revoked_with_nothing_in_flight_lifts_that_shards_hold_only() {
     unfinished.revoking_shards.push(revoking(1, RevokingState::Revoked, 2));
     assert_eq!(send(&mut fixture, unfinished), [0, 1]);
     let silent = report(&mut fixture, 2);
-    assert_eq!(send(&mut fixture, silent), [0, 1], "not naming a shard is no proof outside a round");
+    assert_eq!(send(&mut fixture, silent), [0, 1], "omitting a shard does not lift its hold");
     let one = report(&mut fixture, 3).revoked(&[1]).draining(&[0]);
     assert_eq!(send(&mut fixture, one), [0]);
     assert_eq!(assigned(&new.heartbeat(&mut fixture)), [1]);
 }
 
 #[test]
-fn rule_4_3_a_newer_epoch_0_lifts_all_of_that_partys_holds() {
+fn newer_join_lifts_all_holds() {
     let (mut fixture, old, mut new) = superseded();
     let join = fixture.request("p").instance("p-1", old.sequence + 1);
     assert_eq!(fixture.send(join).status, Status::InvalidRequest);
@@ -169,7 +173,7 @@ fn rule_4_3_a_newer_epoch_0_lifts_all_of_that_partys_holds() {
 }
 
 #[test]
-fn rule_4_3_a_leave_proves_nothing_but_what_it_reports_revoked() {
+fn leave_lifts_only_revoked_shards() {
     let (mut fixture, old, _) = superseded();
     let leave = fixture.request("p").epoch(-1).version(old.version).instance("p-1", old.sequence + 1);
     fixture.send(leave.revoked(&[0]));
@@ -177,13 +181,13 @@ fn rule_4_3_a_leave_proves_nothing_but_what_it_reports_revoked() {
 }
 
 #[test]
-fn rule_4_3_the_message_that_set_a_hold_does_not_lift_it() {
+fn request_cannot_lift_hold_it_caused() {
     let mut fixture = Fixture::new(3);
     let (mut m, mut p) = (Client::new("m", "m-1"), Client::new("p", "p-1"));
     settle(&mut fixture, &mut [&mut m]);
     settle(&mut fixture, &mut [&mut p, &mut m]);
     assert_eq!((m.owned.as_slice(), p.owned.as_slice()), ([0, 1].as_slice(), [2].as_slice()));
-    // It claims m's shard and, in the same breath, gives its own back.
+    // One request claims m's shard and releases p's own.
     let claim = p.request(&mut fixture, true).owned(&[0]).revoked(&[2]);
     fixture.send(claim.clone());
     assert_eq!(on_hold(&fixture), [0, 2]);
@@ -198,7 +202,7 @@ fn rule_4_3_the_message_that_set_a_hold_does_not_lift_it() {
 }
 
 #[test]
-fn rule_4_3_a_fenced_member_that_rejoins_gets_at_once_what_its_own_newer_join_frees() {
+fn sequenced_rejoin_regains_shards_immediately() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut m]);
@@ -209,11 +213,11 @@ fn rule_4_3_a_fenced_member_that_rejoins_gets_at_once_what_its_own_newer_join_fr
     p.owned.clear();
     let response = p.heartbeat(&mut fixture);
     assert_eq!((response.status, on_hold(&fixture)), (Status::Ok, vec![]));
-    assert_eq!(assigned(&response), [1], "m holds only 0");
+    assert_eq!(assigned(&response), [1], "m owns only 0");
 }
 
 #[test]
-fn rule_4_3_a_fenced_member_without_order_waits_for_its_own_hold() {
+fn unsequenced_rejoin_waits_for_own_hold() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::without_instance("p");
     settle(&mut fixture, &mut [&mut p]);
@@ -230,7 +234,7 @@ fn rule_4_3_a_fenced_member_without_order_waits_for_its_own_hold() {
 }
 
 #[test]
-fn rule_4_3_an_ended_lease_needs_no_hold() {
+fn expired_lease_needs_no_hold() {
     let mut fixture = Fixture::new(2);
     let mut old = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut old]);
@@ -242,7 +246,7 @@ fn rule_4_3_an_ended_lease_needs_no_hold() {
 }
 
 #[test]
-fn rule_4_3_a_hold_is_at_most_one_lease_away_and_successive_ones_do_not_add_up() {
+fn repeated_restarts_do_not_extend_hold() {
     let (mut fixture, _, _) = superseded();
     let until = fixture.group().holds[0].until;
     for restart in 3..8 {
@@ -250,13 +254,16 @@ fn rule_4_3_a_hold_is_at_most_one_lease_away_and_successive_ones_do_not_add_up()
         let mut next = Client::new("p", &format!("p-{restart}"));
         next.heartbeat(&mut fixture);
         next.heartbeat(&mut fixture);
-        assert!(fixture.group().holds.iter().all(|hold| hold.until == until), "newcomers held nothing");
+        assert!(
+            fixture.group().holds.iter().all(|hold| hold.until == until),
+            "later incarnations owned nothing"
+        );
         assert_eq!(on_hold(&fixture), [0, 1]);
     }
 }
 
 #[test]
-fn rule_4_3_a_party_that_is_fenced_over_and_over_has_one_hold_per_shard() {
+fn repeated_fencing_keeps_one_hold_per_shard() {
     let mut fixture = Fixture::new(4);
     let mut m = Client::new("m", "m-1");
     let mut p = Client::without_instance("p");
@@ -271,19 +278,19 @@ fn rule_4_3_a_party_that_is_fenced_over_and_over_has_one_hold_per_shard() {
         assert_eq!(on_hold(&fixture), [0, 1, 2, 3]);
         assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     }
-    // It ends with the last lease that it was given.
+    // The holds end with p's latest lease.
     assert!(fixture.group().holds.iter().all(|hold| Some(hold.until) == last_lease_end));
-    assert_eq!(assigned(&m.heartbeat(&mut fixture)), [0, 1], "the holder goes on");
+    assert_eq!(assigned(&m.heartbeat(&mut fixture)), [0, 1], "m keeps its shards");
 }
 
 #[test]
-fn rule_4_3_a_hold_set_again_is_lifted_only_by_what_is_newer_than_the_last_claim() {
+fn renewed_hold_uses_latest_sequence() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
     let first = p.request(&mut fixture, true).owned(&[0, 1, 2]);
     p.apply(&fixture.send(first));
-    // It rejoins without saying when, so that its hold stays, and claims what is on hold.
+    // p rejoins without a sequence, which keeps its holds, and claims the shards again.
     let mut join = p.request(&mut fixture, true);
     join.sequence = None;
     p.apply(&fixture.send(join));
@@ -298,11 +305,11 @@ fn rule_4_3_a_hold_set_again_is_lifted_only_by_what_is_newer_than_the_last_claim
 }
 
 #[test]
-fn rule_4_3_a_lease_that_the_record_may_have_lost_still_holds() {
+fn holds_full_lease_during_expiry_grace_period() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
-    // The record's lease is over, but this instance has not been in service for a lease: renewals may be lost.
+    // The stored lease has ended, but renewals may have been lost.
     fixture.advance(2 * LEASE);
     fixture.may_expire = false;
     let mut successor = Client::new("p", "p-2");

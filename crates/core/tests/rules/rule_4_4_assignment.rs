@@ -1,4 +1,4 @@
-//! Assignment (protocol 4.4): deterministic, balanced, sticky, with the fewest moves that balance allows.
+//! The assignor is deterministic, balanced and moves as few shards as possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +15,10 @@ fn shards_of(targets: &Targets, id: &str) -> Vec<u32> {
     targets[id].iter().collect()
 }
 
-/// The least number of shards that must change their owner, found without the algorithm under test: for
-/// every number of shards that each member could end up with, what it can keep of its own.
+/// Computes the minimum number of moves independently of the assignor.
 ///
-/// Members keep min(own, share); shares are q or q + 1 with exactly r of the latter. The best choice of
-/// those r is found by dynamic programming over members, not by a greedy order.
+/// Each member keeps `min(own, share)` shards, and `remainder` members get `quota + 1`. Dynamic
+/// programming finds the best choice of those members.
 fn min_moves(previous: &Targets, members: &[String], shard_count: u32) -> usize {
     let total = shard_count as usize;
     let (quota, remainder) = (total / members.len(), total % members.len());
@@ -43,7 +42,7 @@ fn owner_of(targets: &Targets) -> BTreeMap<u32, &str> {
     targets.iter().flat_map(|(id, set)| set.iter().map(move |shard| (shard, id.as_str()))).collect()
 }
 
-/// How many shards have another owner than before, or their first one.
+/// Counts shards with a new owner.
 fn moves(previous: &Targets, now: &Targets) -> usize {
     let (before, after) = (owner_of(previous), owner_of(now));
     after.iter().filter(|(shard, id)| before.get(shard) != Some(id)).count()
@@ -63,7 +62,7 @@ impl Case {
     }
 }
 
-/// Any previous target, also an unbalanced one, one of another shard count, or one of members that are gone.
+/// Generates previous targets, including unbalanced ones and ones with removed members or shards.
 fn case() -> impl Strategy<Value = Case> {
     let owners = prop::collection::vec(prop::option::weighted(0.9, 0_u32..9), 0..40);
     let members = prop::collection::btree_set(0_u32..9, 1..9);
@@ -83,30 +82,30 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, .. ProptestConfig::default() })]
 
     #[test]
-    fn rule_4_4_every_shard_has_exactly_one_owner_among_the_members(case in case()) {
+    fn assigns_each_shard_once(case in case()) {
         let result = case.assign();
-        prop_assert_eq!(result.keys().cloned().collect::<Vec<_>>(), case.members, "also who gets nothing");
+        prop_assert_eq!(result.keys().cloned().collect::<Vec<_>>(), case.members, "every member has a target");
         let mut all: Vec<u32> = result.values().flat_map(ShardSet::iter).collect();
         all.sort_unstable();
         prop_assert_eq!(all, (0..case.shard_count).collect::<Vec<_>>());
     }
 
     #[test]
-    fn rule_4_4_counts_differ_by_at_most_one(case in case()) {
+    fn counts_differ_by_at_most_one(case in case()) {
         let result = case.assign();
         let sizes: BTreeSet<usize> = result.values().map(ShardSet::len).collect();
         prop_assert!(sizes.last().unwrap() - sizes.first().unwrap() <= 1, "{:?}", result);
     }
 
     #[test]
-    fn rule_4_4_no_more_shards_move_than_balance_needs(case in case()) {
+    fn moves_minimum_number_of_shards(case in case()) {
         let result = case.assign();
         let least = min_moves(&case.previous, &case.members, case.shard_count);
         prop_assert_eq!(moves(&case.previous, &result), least, "{:?}", result);
     }
 
     #[test]
-    fn rule_4_4_an_owner_that_gives_some_away_gets_none_in_exchange(case in case()) {
+    fn no_member_both_gains_and_loses(case in case()) {
         let result = case.assign();
         for (id, after) in &result {
             let before: ShardSet = case.previous.get(id).into_iter().flat_map(ShardSet::iter)
@@ -117,14 +116,14 @@ proptest! {
     }
 
     #[test]
-    fn rule_4_4_a_balanced_group_comes_out_unchanged(case in case()) {
+    fn keeps_balanced_assignment(case in case()) {
         let once = case.assign();
         let again = Case { previous: once.clone(), ..case };
         prop_assert_eq!(again.assign(), once);
     }
 
     #[test]
-    fn rule_4_4_the_order_of_members_does_not_matter(
+    fn ignores_member_order(
         (case, members) in case().prop_flat_map(|case| (Just(case.clone()), Just(case.members).prop_shuffle())),
     ) {
         let expected = case.assign();
@@ -132,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn rule_4_4_who_joins_and_leaves_again_leaves_no_trace_in_the_counts(case in case()) {
+    fn leave_moves_only_shards_of_leaving_member(case in case()) {
         let before = case.assign();
         let newcomer = Case { previous: before, members: [case.members.clone(), vec!["n".to_owned()]].concat(),
             shard_count: case.shard_count };
@@ -143,10 +142,10 @@ proptest! {
 }
 
 #[test]
-fn rule_4_4_ties_are_decided_by_member_id() {
+fn breaks_ties_by_member_id() {
     let result = assign(&Targets::default(), &["a", "b", "c"], 0..4);
     assert_eq!(result, targets(&[("a", &[0, 1]), ("b", &[2]), ("c", &[3])]));
-    // Three with two each, one of five shards too many: the last id has to be content with one.
+    // With five shards, the last id gets the smaller share.
     let previous = targets(&[("a", &[0, 1]), ("b", &[2, 3]), ("c", &[4, 5])]);
     let result = assign(&previous, &["a", "b", "c"], 0..5);
     assert_eq!(result, targets(&[("a", &[0, 1]), ("b", &[2, 3]), ("c", &[4])]));
@@ -155,20 +154,20 @@ fn rule_4_4_ties_are_decided_by_member_id() {
 }
 
 #[test]
-fn rule_4_4_the_larger_share_stays_with_who_has_it() {
+fn larger_share_stays_with_its_owner() {
     let previous = targets(&[("a", &[0]), ("b", &[1, 2])]);
     assert_eq!(assign(&previous, &["a", "b"], 0..3), previous, "though a comes first");
 }
 
 #[test]
-fn rule_4_4_an_owner_keeps_what_it_has_when_another_goes() {
+fn members_keep_shards_when_another_leaves() {
     let previous = targets(&[("a", &[0, 3]), ("b", &[1, 4]), ("c", &[2, 5])]);
     let result = assign(&previous, &["a", "c"], 0..6);
     assert_eq!(result, targets(&[("a", &[0, 1, 3]), ("c", &[2, 4, 5])]));
 }
 
 #[test]
-fn rule_4_4_members_without_shards_are_standbys_with_an_empty_target() {
+fn surplus_members_get_empty_target() {
     let result = assign(&targets(&[("b", &[0])]), &["a", "b", "c"], 0..2);
     assert_eq!(result, targets(&[("a", &[1]), ("b", &[0]), ("c", &[])]));
     assert_eq!(assign(&result, &["a"], 0..0), targets(&[("a", &[])]), "no shards at all");
@@ -176,27 +175,26 @@ fn rule_4_4_members_without_shards_are_standbys_with_an_empty_target() {
 }
 
 #[test]
-fn rule_4_4_a_shard_that_two_are_recorded_for_gets_one_owner() {
+fn resolves_duplicate_shard() {
     let previous = targets(&[("a", &[0, 1]), ("b", &[1, 2])]);
     let result = assign(&previous, &["a", "b"], 0..3);
     assert_eq!((shards_of(&result, "a"), shards_of(&result, "b")), (vec![0, 1], vec![2]));
 }
 
 #[test]
-fn rule_4_4_a_thousand_members_and_ten_thousand_shards() {
+fn handles_thousand_members() {
     let ids: Vec<String> = (0..1_000).map(|index| format!("member-{index:04}")).collect();
     let mut members: Vec<&str> = ids.iter().map(String::as_str).collect();
     let all = assign(&Targets::default(), &members, 0..10_000);
     assert!(all.values().all(|set| set.len() == 10));
     let gone = members.split_off(990);
     let without = assign(&all, &members, 0..10_000);
-    assert_eq!(moves(&all, &without), 100, "what {} had", gone.len());
+    assert_eq!(moves(&all, &without), 100, "the shards of {} removed members", gone.len());
     assert_eq!(without.values().map(ShardSet::len).sum::<usize>(), 10_000);
 }
 
-/// A member that was evicted comes back while the next one still waits for its shards: nobody is interrupted, and what is read stays.
 #[test]
-fn who_has_too_many_gives_up_first_what_it_only_waits_for() {
+fn moves_pending_shards_first() {
     let (previous, none) = (targets(&[("b", &[0, 1, 2, 3])]), Targets::default());
     let result = assign_with_history(
         &previous,
@@ -208,29 +206,27 @@ fn who_has_too_many_gives_up_first_what_it_only_waits_for() {
     assert_eq!(result, targets(&[("a", &[1, 2]), ("b", &[0, 3])]));
     let result =
         assign_with_history(&previous, &["a", "b", "c"], 0..4, |_, shard| (shard != 2).then_some(0), &none);
-    assert_eq!(result["b"], targets(&[("b", &[0, 1])])["b"], "what it waits for, then the last ones");
+    assert_eq!(result["b"], targets(&[("b", &[0, 1])])["b"], "pending shards move first, then the highest");
 }
 
 #[test]
-fn who_has_too_many_gives_up_what_came_to_it_last() {
+fn moves_most_recent_grants_first() {
     let previous = targets(&[("b", &[0, 1, 2, 3])]);
     let received = |_: &str, shard| Some([7, 9, 8, 3][shard as usize]);
     let result = assign_with_history(&previous, &["a", "b"], 0..4, received, &Targets::default());
     assert_eq!(result, targets(&[("a", &[1, 2]), ("b", &[0, 3])]));
-    // What belonged to who comes back goes first, and to it.
+    // Shards of rejoining members take priority and return to them.
     let returning = targets(&[("c", &[0]), ("d", &[3])]);
     let result = assign_with_history(&previous, &["a", "b", "c", "d"], 0..4, received, &returning);
     assert_eq!(result, targets(&[("a", &[1]), ("b", &[2]), ("c", &[0]), ("d", &[3])]));
-    // What is only waited for goes before that.
+    // Pending shards take priority over those.
     let waits = |_: &str, shard| (shard != 2).then_some(0);
     let result = assign_with_history(&previous, &["b", "c"], 0..4, waits, &targets(&[("c", &[0, 1])]));
     assert_eq!(result, targets(&[("b", &[0, 3]), ("c", &[1, 2])]));
 }
 
-/// Each of a hundred members leaves and comes back, as in a rolling restart: its shards are spread over others and return to it, and no
-/// other shard ever moves.
 #[test]
-fn a_rolling_restart_moves_nothing_but_the_shards_of_who_restarts() {
+fn rolling_restart_moves_only_restarting_members_shards() {
     let ids: Vec<String> = (0..100).map(|index| format!("member-{index:02}")).collect();
     let all: Vec<&str> = ids.iter().map(String::as_str).collect();
     let start = assign(&Targets::default(), &all, 0..1_000);
@@ -251,6 +247,6 @@ fn a_rolling_restart_moves_nothing_but_the_shards_of_who_restarts() {
             current = next;
         }
     }
-    assert_eq!(current, start, "everybody has what was theirs");
+    assert_eq!(current, start, "the original assignment is restored");
     assert_eq!(moved, 2 * 1_000, "each shard once away and once back");
 }

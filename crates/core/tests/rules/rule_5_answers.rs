@@ -1,4 +1,4 @@
-//! What members are answered in a round (protocol 5, *Answers*).
+//! Heartbeat responses during a metadata correction.
 
 use crate::support::rounds::*;
 use crate::support::*;
@@ -10,7 +10,7 @@ fn grants(fixture: &Fixture) -> u64 {
     fixture.stats.iter().map(|counts| counts.grants).sum()
 }
 
-/// Status, assigned, pending, awaited.
+/// Returns the status and the assigned, pending and revoking shards.
 fn view(response: &HeartbeatResponse) -> (Status, Vec<u32>, Vec<u32>, Vec<u32>) {
     (response.status, assigned(response), pending(response), to_revoke(response))
 }
@@ -20,7 +20,7 @@ fn ownership(group: &Group, id: &str) -> Vec<u32> {
 }
 
 #[test]
-fn rule_5_sync_metadata_carries_redis_truth_and_renews_the_lease() {
+fn sync_metadata_carries_stored_state_and_renews_lease() {
     let (mut fixture, mut p, _) = lost_leave();
     fixture.advance(2_000);
     let group = fixture.group();
@@ -44,10 +44,10 @@ fn rule_5_sync_metadata_carries_redis_truth_and_renews_the_lease() {
 }
 
 #[test]
-fn rule_5_sync_metadata_is_cut_to_what_the_report_owns_and_the_rest_is_pending() {
+fn sync_metadata_assigns_only_reported_shards() {
     let (mut fixture, mut p, _) = in_correction();
     fixture.stats.clear();
-    // The client has stopped reading 1 by itself; in a round nothing is started, also not again.
+    // The client stopped reading shard 1 and may not resume during the correction.
     p.owned = vec![0];
     p.version -= 1;
     let response = p.heartbeat_losing_response(&mut fixture);
@@ -55,12 +55,12 @@ fn rule_5_sync_metadata_is_cut_to_what_the_report_owns_and_the_rest_is_pending()
     p.owned = vec![];
     let response = p.heartbeat_losing_response(&mut fixture);
     assert_eq!(view(&response), (Status::SyncMetadata, vec![], vec![0, 1], vec![]));
-    assert_eq!(ownership(&fixture.group(), "p"), [0, 1], "what is not synchronised releases nothing");
+    assert_eq!(ownership(&fixture.group(), "p"), [0, 1], "an unsynchronised report releases nothing");
     assert_eq!(fixture.stats.iter().map(|counts| counts.releases).sum::<u64>(), 0);
 }
 
 #[test]
-fn rule_5_a_shard_being_drained_is_not_among_the_assigned_ones() {
+fn draining_shard_is_not_assigned() {
     let (mut fixture, mut p, _) = in_correction();
     p.owned = vec![0];
     p.draining = vec![1];
@@ -73,7 +73,7 @@ fn rule_5_a_shard_being_drained_is_not_among_the_assigned_ones() {
 }
 
 #[test]
-fn rule_5_the_same_question_gets_the_same_answer_again_and_again() {
+fn repeated_report_gets_same_response() {
     let (mut fixture, mut p, _) = lost_leave();
     let mut first = p.heartbeat_losing_response(&mut fixture);
     for _ in 0..3 {
@@ -84,14 +84,14 @@ fn rule_5_the_same_question_gets_the_same_answer_again_and_again() {
         first.response_to.clear();
         assert_eq!(again, first);
     }
-    // The very same message, too.
+    // So does an exact duplicate.
     let request = p.request(&mut fixture, true);
     let response = fixture.send(request.clone());
     assert_eq!(fixture.send(request), response);
 }
 
 #[test]
-fn rule_5_a_client_that_repeats_the_higher_version_for_ever_is_told_so_until_it_is_fenced() {
+fn fences_client_that_never_adopts_version() {
     let (mut fixture, mut p, mut m) = lost_leave();
     let started = fixture.now;
     while fixture.now < started.plus(REBALANCE) {
@@ -103,17 +103,17 @@ fn rule_5_a_client_that_repeats_the_higher_version_for_ever_is_told_so_until_it_
 }
 
 #[test]
-fn rule_5_a_claimed_shard_that_is_the_members_target_and_nobodys_is_taken_into_current() {
+fn adopts_claim_on_free_target_shard() {
     let (mut fixture, mut p) = lost_grant();
     let granted = grants(&fixture);
     let response = p.heartbeat(&mut fixture);
     assert_eq!(view(&response), (Status::SyncMetadata, vec![0, 1, 2, 3], vec![], vec![]));
     let group = fixture.group();
     assert_eq!(group.members["p"].current, [0, 1, 2, 3].into());
-    assert_eq!(group.holds, [], "no hold against itself");
+    assert_eq!(group.holds, [], "adopted shards are not held");
     let stamp = group.metadata_version;
     let taken = [2, 3].map(|shard| group.members["p"].granted[&shard].metadata_version);
-    assert_eq!((taken, response.metadata_version), ([stamp; 2], stamp), "stamped, as a grant would be");
+    assert_eq!((taken, response.metadata_version), ([stamp; 2], stamp), "adopted shards get a grant version");
     assert_eq!(grants(&fixture), granted + 2);
     assert_eq!(view(&p.heartbeat(&mut fixture)), (Status::RevokePending, vec![0, 1, 2, 3], vec![], vec![]));
     heartbeat_for(&mut fixture, LEASE, &mut [&mut p]);
@@ -122,20 +122,20 @@ fn rule_5_a_claimed_shard_that_is_the_members_target_and_nobodys_is_taken_into_c
 }
 
 #[test]
-fn rule_5_nobody_elses_shard_is_taken() {
+fn does_not_adopt_shard_of_other_member() {
     let (mut fixture, mut p, mut m) = lost_leave();
     assert_eq!(assigned(&p.heartbeat(&mut fixture)), [0, 1]);
     let group = fixture.group();
     assert_eq!(ownership(&group, "p"), [0, 1]);
     assert_eq!(ownership(&group, "m"), [2, 3]);
     assert_eq!([2, 3].map(|shard| correction_holds(&fixture, shard).len()), [1, 1]);
-    // A hold never takes a shard from its holder.
+    // The holds do not affect the owner.
     let response = m.heartbeat(&mut fixture);
     assert_eq!(view(&response), (Status::RevokePending, vec![2, 3], vec![], vec![]));
 }
 
 #[test]
-fn rule_5_a_target_shard_on_hold_for_another_party_is_not_taken() {
+fn does_not_adopt_shard_held_for_another_client() {
     let (mut fixture, mut p) = lost_grant();
     let ahead = p.version;
     let non_member = fixture.request("s").epoch(4).version(ahead).owned(&[3]);
@@ -148,9 +148,9 @@ fn rule_5_a_target_shard_on_hold_for_another_party_is_not_taken() {
 }
 
 #[test]
-fn rule_5_two_members_that_claim_the_same_lost_shard() {
+fn conflicting_claims_resolve_by_arrival_order() {
     for owner_first in [true, false] {
-        // Shard 3 is nobody's; it becomes the target of m, who joins in the round. Both claim it.
+        // Shard 3 is free and becomes m's target. Both members claim it.
         let (mut fixture, mut p) = lost_grant();
         detect_loss(&mut fixture);
         let mut owner = Client::with_token("m", "m-2");
@@ -163,28 +163,28 @@ fn rule_5_two_members_that_claim_the_same_lost_shard() {
         p.version += 10;
         let (first, second) = if owner_first { (&mut owner, &mut p) } else { (&mut p, &mut owner) };
         let kept = [first, second].map(|client| assigned(&client.heartbeat(&mut fixture)).contains(&free));
-        assert_eq!(kept, [owner_first, false], "held against p first, it is nobody's to take");
+        assert_eq!(kept, [owner_first, false], "p's hold prevents adoption");
         assert!(fixture.group().is_on_hold(free, fixture.now));
     }
 }
 
 #[test]
-fn rule_5_the_first_to_claim_its_target_keeps_it_and_the_other_drains() {
+fn later_claim_does_not_revoke_adopted_shard() {
     let (mut fixture, mut p) = lost_grant();
-    // An incarnation of m comes back that reads 3 as well: it had been given it after p's loss.
+    // An incarnation of m also claims shard 3, based on a later lost grant.
     p.heartbeat(&mut fixture);
     let zombie = fixture.request("m").epoch(9).version(p.version + 5).owned(&[3]).instance("m-9", 1);
     assert_eq!(fixture.send(zombie).status, Status::FencedMemberEpoch);
     assert_eq!(correction_holds(&fixture, 3).len(), 1);
-    assert!(assigned(&p.heartbeat(&mut fixture)).contains(&3), "a hold never takes a shard from a holder");
+    assert!(assigned(&p.heartbeat(&mut fixture)).contains(&3), "the hold does not affect the owner");
 }
 
 #[test]
-fn rule_5_revoke_pending_until_the_round_is_over_then_ok() {
+fn revoke_pending_lasts_until_correction_ends() {
     let (mut fixture, mut p, mut m) = lost_leave();
     let end = fixture.now.plus(LEASE);
     p.heartbeat(&mut fixture);
-    // p has drained what Redis does not give it; m is alive after all.
+    // p releases its divergent shards, and m resumes heartbeating.
     while fixture.now < end {
         let response = p.heartbeat(&mut fixture);
         assert_eq!(view(&response), (Status::RevokePending, vec![0, 1], vec![], vec![]));
@@ -197,13 +197,13 @@ fn rule_5_revoke_pending_until_the_round_is_over_then_ok() {
 }
 
 #[test]
-fn rule_5_nothing_new_is_granted_while_young_nor_to_anybody_until_it_is_over() {
+fn grants_nothing_until_correction_ends() {
     let (mut fixture, mut p) = lost_grant();
     p.owned = vec![0, 1];
     let granted = grants(&fixture);
     let end = fixture.now.plus(LEASE);
     let mut q = Client::with_token("q", "q-1");
-    // A hold of the round keeps it open beyond its first lease.
+    // A late hold keeps the correction open beyond its grace period.
     p.heartbeat(&mut fixture);
     heartbeat_until(&mut fixture, end.plus(-1_000), &mut [&mut p, &mut q]);
     let ahead = p.version + 9;
@@ -227,7 +227,7 @@ fn rule_5_nothing_new_is_granted_while_young_nor_to_anybody_until_it_is_over() {
 }
 
 #[test]
-fn rule_5_absence_in_a_synchronised_report_is_a_release() {
+fn synchronised_report_releases_omitted_shard() {
     let (mut fixture, mut p, mut m) = in_correction();
     let version = fixture.group().metadata_version;
     p.owned = vec![0];
@@ -240,8 +240,8 @@ fn rule_5_absence_in_a_synchronised_report_is_a_release() {
 }
 
 #[test]
-fn rule_5_absence_releases_a_grant_that_the_member_never_heard_of() {
-    // The OK that granted 2 and 3 was recorded but lost on its way; then the actor notices a loss.
+fn synchronised_report_releases_unseen_grant() {
+    // The response granting 2 and 3 is lost, then a correction starts.
     let (mut fixture, mut p, m) = two_members();
     let leave =
         fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned).instance("m-1", m.sequence + 1);
@@ -257,7 +257,7 @@ fn rule_5_absence_releases_a_grant_that_the_member_never_heard_of() {
 }
 
 #[test]
-fn rule_5_a_stale_revoked_of_what_redis_never_gave_releases_nothing() {
+fn revoking_unowned_shard_only_lifts_hold() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     let before = fixture.group();
@@ -268,12 +268,12 @@ fn rule_5_a_stale_revoked_of_what_redis_never_gave_releases_nothing() {
     assert_eq!(ownership(&group, "m"), [2, 3]);
     assert_eq!(group.members["m"], before.members["m"]);
     assert_eq!(group.metadata_version, before.metadata_version);
-    assert_eq!(group.holds, [], "but its own holds");
+    assert_eq!(group.holds, [], "p's holds are lifted");
     assert_eq!(m.heartbeat(&mut fixture).status, Status::RevokePending);
 }
 
 #[test]
-fn rule_5_an_unsynchronised_revoked_of_what_redis_gave_releases_nothing() {
+fn unsynchronised_revocation_releases_nothing() {
     let (mut fixture, mut p, _) = in_correction();
     p.owned = vec![0];
     p.draining = vec![1];
@@ -284,7 +284,7 @@ fn rule_5_an_unsynchronised_revoked_of_what_redis_gave_releases_nothing() {
 }
 
 #[test]
-fn rule_5_a_drain_goes_on_in_a_round_and_is_released() {
+fn revocation_proceeds_during_correction() {
     let (mut fixture, mut p, mut m) = in_correction();
     p.heartbeat(&mut fixture);
     m.heartbeat(&mut fixture);
@@ -302,25 +302,25 @@ fn rule_5_a_drain_goes_on_in_a_round_and_is_released() {
 }
 
 #[test]
-fn rule_5_the_epoch_is_confirmed_and_handed_out_in_a_round_too() {
+fn epochs_advance_during_correction() {
     let (mut fixture, mut p, _) = in_correction();
     let before = p.epoch;
     Client::with_token("q", "q-1").heartbeat(&mut fixture);
     assert_eq!(
         p.heartbeat_draining(&mut fixture).status,
         Status::SyncMetadata,
-        "the version moved before p spoke"
+        "the join bumped the version"
     );
     assert!(p.epoch > before);
     p.heartbeat_draining(&mut fixture);
     assert_eq!(fixture.group().members["p"].lease.confirmed_member_epoch, u64::try_from(p.epoch).unwrap());
     let mut stale = p.request(&mut fixture, true).epoch(before);
     stale.sequence = Some(p.sequence);
-    assert_eq!(fixture.send(stale).status, Status::FencedMemberEpoch, "rule 8 as always");
+    assert_eq!(fixture.send(stale).status, Status::FencedMemberEpoch, "stale epochs are still fenced");
 }
 
 #[test]
-fn rule_5_a_higher_epoch_at_the_record_s_version_is_told_the_record_s() {
+fn unissued_epoch_gets_stored_epoch() {
     let (mut fixture, mut p, _) = in_correction();
     p.heartbeat(&mut fixture);
     assert!(has_synchronised(&fixture, "p"));
@@ -328,17 +328,17 @@ fn rule_5_a_higher_epoch_at_the_record_s_version_is_told_the_record_s() {
     let request = p.request(&mut fixture, true).epoch(epoch + 3);
     let response = fixture.send(request);
     assert_eq!((response.status, response.member_epoch), (Status::SyncMetadata, epoch));
-    assert_eq!(corrections_started(&fixture), 2, "and a further loss");
+    assert_eq!(corrections_started(&fixture), 2, "the correction restarts");
 }
 
 #[test]
-fn rule_5_a_starter_that_speaks_from_a_lost_future_after_its_join_is_not_believed() {
+fn divergent_report_after_rejoin_is_not_applied() {
     let (mut fixture, mut p, _) = two_members();
     let request = p.request(&mut fixture, true).version(p.version + 1);
     fixture.send(request);
     let rejoin = p.request(&mut fixture, true).epoch(0).owned(&[]).version(p.version + 1);
     p.apply(&fixture.send(rejoin));
-    // What it claims from there is not its word in this history: no fence, no release, a hold.
+    // The claim only sets a hold: it neither fences p nor releases shards.
     let epoch = p.epoch;
     let request = p.request(&mut fixture, true).version(p.version + 7).epoch(epoch + 2).owned(&[2]);
     let response = fixture.send(request);
@@ -349,7 +349,7 @@ fn rule_5_a_starter_that_speaks_from_a_lost_future_after_its_join_is_not_believe
 }
 
 #[test]
-fn rule_5_joins_in_a_round_are_ok_with_nothing_assigned() {
+fn join_gets_ok_without_shards() {
     let (mut fixture, mut p, _) = in_correction();
     let mut q = Client::with_token("q", "q-1");
     let response = q.heartbeat(&mut fixture);
@@ -368,7 +368,7 @@ fn rule_5_joins_in_a_round_are_ok_with_nothing_assigned() {
 }
 
 #[test]
-fn rule_5_a_repeated_join_is_ok_with_nothing_assigned_and_granted_does_not_shrink() {
+fn duplicate_join_keeps_grants() {
     for old in [false, true] {
         let mut fixture = Fixture::new(4);
         let mut p = if old { Client::without_instance("p") } else { Client::with_token("p", "p-1") };
@@ -378,7 +378,7 @@ fn rule_5_a_repeated_join_is_ok_with_nothing_assigned_and_granted_does_not_shrin
         let response = fixture.send(join);
         assert_eq!(view(&response), (Status::Ok, vec![], vec![0, 1, 2, 3], vec![]));
         assert_eq!(ownership(&fixture.group(), "p"), [0, 1, 2, 3]);
-        // The first answer had arrived before: p reads all of them and may keep them.
+        // p received the first response, so it reads all shards and may keep them.
         p.epoch = response.member_epoch;
         p.version = response.metadata_version;
         p.owned = vec![0, 1, 2, 3];
@@ -388,7 +388,7 @@ fn rule_5_a_repeated_join_is_ok_with_nothing_assigned_and_granted_does_not_shrin
 }
 
 #[test]
-fn rule_5_leaving_in_a_round_is_as_always() {
+fn leave_completes_during_correction() {
     let (mut fixture, mut p, mut m) = in_correction();
     let leave =
         fixture.request("p").epoch(-1).version(p.version).owned(&[0]).revoked(&[1]).instance("p-1", 900);
@@ -406,7 +406,7 @@ fn rule_5_leaving_in_a_round_is_as_always() {
 }
 
 #[test]
-fn rule_5_leaving_from_a_lost_future_holds_what_redis_does_not_give() {
+fn divergent_leave_holds_unowned_shards() {
     let (mut fixture, p, mut m) = lost_leave();
     let leave = |fixture: &mut Fixture, draining: &[u32], sequence| {
         let request = fixture.request("p").epoch(-1).version(p.version).draining(draining);
@@ -427,13 +427,13 @@ fn rule_5_leaving_from_a_lost_future_holds_what_redis_does_not_give() {
         sequence += 1;
         leave(&mut fixture, &[3], sequence);
     }
-    // Redis's own part is long drained; p has gone, as far as the group is concerned.
+    // p has released all stored grants, so its leave is complete.
     assert!(!fixture.group().members["p"].is_live());
 }
 
 #[test]
-fn rule_5_a_leaver_seen_without_a_lost_shard_lifts_its_hold() {
-    // Without instanceId no message proves its order, but a live member's synchronised report does.
+fn leave_omitting_shard_lifts_hold() {
+    // A leaving member counts as synchronised, so this needs no instance id or sequence.
     let mut fixture = Fixture::new(4);
     let mut p = Client::without_instance("p");
     let mut m = Client::with_token("m", "m-1");
@@ -451,7 +451,7 @@ fn rule_5_a_leaver_seen_without_a_lost_shard_lifts_its_hold() {
 }
 
 #[test]
-fn rule_5_a_superseded_incarnation_that_joins_in_a_round_is_answered_retry() {
+fn superseded_join_gets_retry() {
     let (mut fixture, mut p, _) = two_members();
     let mut successor = Client::with_token("p", "p-2");
     successor.heartbeat(&mut fixture);
@@ -459,7 +459,7 @@ fn rule_5_a_superseded_incarnation_that_joins_in_a_round_is_answered_retry() {
     p.epoch = 0;
     p.owned.clear();
     let join = p.request(&mut fixture, true);
-    assert_eq!(fixture.send(join).status, Status::InvalidRequest, "heard: two processes with one id");
+    assert_eq!(fixture.send(join).status, Status::InvalidRequest, "duplicate member id");
     detect_loss(&mut fixture);
     p.sequence += 1;
     let join = p.request(&mut fixture, true);
@@ -470,7 +470,7 @@ fn rule_5_a_superseded_incarnation_that_joins_in_a_round_is_answered_retry() {
 }
 
 #[test]
-fn rule_4_1_3a_a_zombie_is_fenced_without_an_epoch_and_its_claims_are_held_if_it_is_ahead() {
+fn fences_zombie_and_holds_divergent_claims() {
     let (mut fixture, mut p, mut m) = two_members();
     Client::with_token("p", "p-2").heartbeat(&mut fixture);
     detect_loss(&mut fixture);
@@ -490,7 +490,7 @@ fn rule_4_1_3a_a_zombie_is_fenced_without_an_epoch_and_its_claims_are_held_if_it
 }
 
 #[test]
-fn rule_5_terminal_members_are_answered_as_always_and_their_claims_held_if_ahead() {
+fn fences_terminated_member_and_holds_divergent_claims() {
     let (mut fixture, mut p, mut m) = two_members();
     heartbeat_for(&mut fixture, LEASE, &mut [&mut m]);
     fixture.tick();
@@ -506,7 +506,7 @@ fn rule_5_terminal_members_are_answered_as_always_and_their_claims_held_if_ahead
 }
 
 #[test]
-fn rule_5_without_granting_and_with_short_leases_a_member_keeps_what_it_reads() {
+fn member_keeps_shards_while_grants_are_suspended() {
     let settings =
         Settings { member_lease_ttl_ms: 6_000, rebalance_timeout_ms: 6_000, ..Settings::default() };
     let mut fixture = Fixture::with_settings(2, settings);
@@ -525,8 +525,8 @@ fn rule_5_without_granting_and_with_short_leases_a_member_keeps_what_it_reads() 
 }
 
 #[test]
-fn rule_5_a_target_shard_that_another_still_holds_is_not_taken() {
-    // Redis lost that m had given back what p was then granted.
+fn does_not_adopt_target_shard_with_other_owner() {
+    // Redis loses a completed handoff from m to p.
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::with_token("p", "p-1"), Client::with_token("m", "m-1"));
     settle(&mut fixture, &mut [&mut m]);
@@ -541,7 +541,7 @@ fn rule_5_a_target_shard_that_another_still_holds_is_not_taken() {
     assert_eq!(view(&response), (Status::SyncMetadata, vec![], claimed.clone(), vec![]));
     assert!(claimed.iter().all(|shard| is_on_hold(&fixture, *shard)));
     assert_eq!(status_of(&mut p, &mut fixture), Status::RevokePending);
-    // m is told what Redis still waits for; it has drained that long ago.
+    // m is asked again to release the shards.
     assert_eq!(view(&m.heartbeat(&mut fixture)).0, Status::SyncMetadata);
     m.heartbeat(&mut fixture);
     heartbeat_for(&mut fixture, LEASE + 3_000, &mut [&mut p, &mut m]);
@@ -549,10 +549,10 @@ fn rule_5_a_target_shard_that_another_still_holds_is_not_taken() {
 }
 
 #[test]
-fn rule_5_an_old_round_gives_nothing_back_either() {
+fn no_regrant_after_grace_period() {
     let (mut fixture, mut p, mut m) = in_correction();
     p.heartbeat(&mut fixture);
-    // p stops 1 by itself; m keeps the round open.
+    // p stops reading 1, while m keeps the correction open.
     p.owned = vec![0];
     p.draining = vec![1];
     let started = fixture.now;

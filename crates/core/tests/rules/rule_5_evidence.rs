@@ -1,5 +1,4 @@
-//! What shows that Redis lost writes, and who begins a round by it (protocol 5, *Evidence*, and what begins
-//! a round or lets it begin anew).
+//! Evidence of lost writes, and limits on starting corrections.
 
 use crate::support::rounds::*;
 use crate::support::*;
@@ -15,14 +14,14 @@ fn with_token(mut request: HeartbeatRequest, token: &str) -> HeartbeatRequest {
     request
 }
 
-/// Version, token and epochs before and after something that must not move them.
+/// Returns the version, token and epochs.
 fn numbers(fixture: &Fixture) -> (u64, String, u64, u64) {
     let group = fixture.group();
     (group.metadata_version, group.metadata_token, group.group_epoch, group.assignment_epoch)
 }
 
 #[test]
-fn rule_5_a_known_member_with_a_higher_version_begins_a_round() {
+fn higher_version_starts_correction() {
     let (mut fixture, mut p, _) = two_members();
     let before = numbers(&fixture);
     let ahead = p.version + 1;
@@ -38,19 +37,19 @@ fn rule_5_a_known_member_with_a_higher_version_begins_a_round() {
         (before.0, ahead, fixture.now)
     );
     assert_eq!(round.acknowledged_members, Vec::<String>::new());
-    assert_eq!(numbers(&fixture), before, "Redis stays the truth; nothing is bumped");
+    assert_eq!(numbers(&fixture), before, "the stored counters are unchanged");
     assert_eq!((response.metadata_version, response.metadata_token), (before.0, before.1));
 }
 
 #[test]
-fn rule_5_an_absurd_version_of_a_known_member_is_evidence_too() {
+fn huge_version_from_member_starts_correction() {
     let (mut fixture, mut p, _) = two_members();
     let request = p.request(&mut fixture, true).version(1 << 53);
     assert_eq!((fixture.send(request).status, is_correcting(&fixture)), (Status::SyncMetadata, true));
 }
 
 #[test]
-fn rule_5_a_known_member_with_a_higher_epoch_begins_a_round() {
+fn unissued_epoch_starts_correction() {
     let (mut fixture, mut p, _) = two_members();
     let before = numbers(&fixture);
     let request = p.request(&mut fixture, true).epoch(p.epoch + 1);
@@ -63,7 +62,7 @@ fn rule_5_a_known_member_with_a_higher_epoch_begins_a_round() {
 }
 
 #[test]
-fn rule_5_the_stored_version_with_another_token_begins_a_round() {
+fn mismatched_token_starts_correction() {
     let (mut fixture, mut p, _) = two_members();
     let other = with_token(p.request(&mut fixture, true), "of-another-history");
     let response = fixture.send(other);
@@ -72,7 +71,7 @@ fn rule_5_the_stored_version_with_another_token_begins_a_round() {
 }
 
 #[test]
-fn rule_5_an_older_version_a_fitting_token_or_none_is_no_evidence() {
+fn ignores_older_version_and_matching_or_absent_token() {
     let (mut fixture, mut p, _) = two_members();
     let (version, token) = (p.version, p.token.clone());
     for (version, token) in [(version, token.as_str()), (version, ""), (version - 1, "of-an-older-version")] {
@@ -86,33 +85,33 @@ fn rule_5_an_older_version_a_fitting_token_or_none_is_no_evidence() {
 }
 
 #[test]
-fn rule_5_an_unknown_member_with_a_higher_plausible_version_begins_a_round() {
+fn unknown_member_with_higher_version_starts_correction() {
     let (mut fixture, _, _) = two_members();
     let ahead = fixture.group().metadata_version + 5;
     let request = fixture.request("stranger").epoch(7).version(ahead).owned(&[2]);
     let response = fixture.send(request);
-    assert_eq!((response.status, evidence(&fixture)), (Status::UnknownMemberId, 1), "it does not answer");
     assert_eq!(
-        response.metadata_version,
-        ahead - 5,
-        "or a simple client would repeat the higher one for ever"
+        (response.status, evidence(&fixture)),
+        (Status::UnknownMemberId, 1),
+        "the sender is still unknown"
     );
+    assert_eq!(response.metadata_version, ahead - 5, "the client must be able to adopt the stored version");
     assert_eq!(correction(&fixture).observed_metadata_version, ahead);
     assert_eq!(correction_holds(&fixture, 2).len(), 1);
 }
 
 #[test]
-fn rule_5_an_unknown_member_that_joins_with_a_higher_version_begins_a_round_and_joins() {
+fn join_with_higher_version_starts_correction() {
     let (mut fixture, _, _) = two_members();
     let ahead = fixture.group().metadata_version + 5;
     let request = fixture.request("joiner").version(ahead).owned(&[2]);
     let response = fixture.send(request);
     assert_eq!((response.status, assigned(&response), is_correcting(&fixture)), (Status::Ok, vec![], true));
-    assert_eq!(correction_holds(&fixture, 2), [], "what a join reports to own is ignored");
+    assert_eq!(correction_holds(&fixture, 2), [], "shards in a join are ignored");
 }
 
 #[test]
-fn rule_5_an_unknown_member_of_the_stored_version_is_no_evidence() {
+fn ignores_unknown_member_at_stored_version() {
     let (mut fixture, p, _) = two_members();
     for version in [0, p.version - 1, p.version] {
         let request = with_token(fixture.request("stranger").epoch(3).version(version), "whatever");
@@ -122,7 +121,7 @@ fn rule_5_an_unknown_member_of_the_stored_version_is_no_evidence() {
 }
 
 #[test]
-fn rule_5_an_unknown_member_millions_ahead_is_of_another_group_and_only_counted() {
+fn only_counts_implausible_version() {
     let (mut fixture, _, _) = two_members();
     let stored = fixture.group().metadata_version;
     let before = fixture.fields.clone();
@@ -135,7 +134,7 @@ fn rule_5_an_unknown_member_millions_ahead_is_of_another_group_and_only_counted(
 }
 
 #[test]
-fn rule_5_an_implausible_party_sets_no_holds_in_a_running_round_either() {
+fn implausible_version_sets_no_holds() {
     let (mut fixture, _, _) = in_correction();
     let ahead = fixture.group().metadata_version + 2_000_000;
     let request = fixture.request("stranger").epoch(3).version(ahead).owned(&[1]);
@@ -144,7 +143,7 @@ fn rule_5_an_implausible_party_sets_no_holds_in_a_running_round_either() {
 }
 
 #[test]
-fn rule_5_the_actor_begins_a_round_and_every_notice_is_a_further_loss() {
+fn coordinator_can_always_restart_correction() {
     let (mut fixture, _, _) = two_members();
     let before = numbers(&fixture);
     fixture.run(&[Command::LostWrites { observed_metadata_version: before.0 + 9 }]);
@@ -158,16 +157,16 @@ fn rule_5_the_actor_begins_a_round_and_every_notice_is_a_further_loss() {
 }
 
 #[test]
-fn rule_5_a_round_that_begins_anew_in_the_same_millisecond_gets_another_name() {
+fn restart_in_same_millisecond_resets_acknowledgements() {
     let (mut fixture, mut p, _) = in_correction();
     p.heartbeat(&mut fixture);
     assert!(has_synchronised(&fixture, "p"));
     detect_loss(&mut fixture);
-    assert!(!has_synchronised(&fixture, "p"), "acknowledgements begin anew");
+    assert!(!has_synchronised(&fixture, "p"), "acknowledgements are reset");
 }
 
 #[test]
-fn rule_5_evidence_comes_after_the_order_of_messages() {
+fn stale_sequence_is_not_evidence() {
     let (mut fixture, p, _) = two_members();
     let ahead = p.version + 5;
     let late = fixture.request("p").epoch(p.epoch).version(ahead).instance("p-1", p.sequence - 1);
@@ -176,27 +175,27 @@ fn rule_5_evidence_comes_after_the_order_of_messages() {
 }
 
 #[test]
-fn rule_5_evidence_begins_a_round_but_identity_answers() {
+fn fenced_and_leaving_senders_start_correction() {
     let (mut fixture, p, mut m) = two_members();
     let ahead = p.version + 5;
-    // 3a: another incarnation.
+    // Another incarnation.
     let zombie = fixture.request("p").epoch(p.epoch).version(ahead).owned(&[2]).instance("p-0", 1);
     let response = fixture.send(zombie);
     assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
     assert!(is_correcting(&fixture));
-    assert_eq!(correction_holds(&fixture, 2).len(), 1, "what it claims is held");
-    // 8: an epoch below the confirmed one.
+    assert_eq!(correction_holds(&fixture, 2).len(), 1, "its claim is held");
+    // An epoch below the confirmed one.
     let stale = m.request(&mut fixture, true).epoch(1).version(ahead);
     assert!(m.epoch > 1);
     assert_eq!(fixture.send(stale).status, Status::FencedMemberEpoch);
-    assert_eq!(corrections_started(&fixture), 2, "but a further loss it is");
-    // 7: leaving.
+    assert_eq!(corrections_started(&fixture), 2, "the correction restarts");
+    // A leave.
     let leave = fixture.request("p").epoch(-1).version(ahead).instance("p-1", p.sequence + 1);
     assert_eq!((fixture.send(leave).status, corrections_started(&fixture)), (Status::Ok, 3));
 }
 
 #[test]
-fn rule_5_a_further_party_lets_the_round_begin_anew() {
+fn each_divergent_member_restarts_correction() {
     let (mut fixture, mut p, mut m, mut c) = lost_join();
     p.heartbeat_losing_response(&mut fixture);
     let first = correction(&fixture);
@@ -210,7 +209,7 @@ fn rule_5_a_further_party_lets_the_round_begin_anew() {
 }
 
 #[test]
-fn rule_5_another_instance_of_a_starter_is_another_starter() {
+fn starters_are_tracked_per_incarnation() {
     let (mut fixture, mut p, _, _) = lost_join();
     p.heartbeat_losing_response(&mut fixture);
     fixture.advance(1_000);
@@ -220,12 +219,12 @@ fn rule_5_another_instance_of_a_starter_is_another_starter() {
 }
 
 #[test]
-fn rule_5_a_starter_neither_begins_nor_restarts_until_it_has_synchronised() {
+fn starter_cannot_restart_until_synchronised() {
     let (mut fixture, mut p, _) = two_members();
     for lead in 1..5 {
         let request = p.request(&mut fixture, true).version(p.version + lead);
         assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::SyncMetadata, 1));
-        assert_eq!(corrections_started(&fixture), 1, "whatever it reports");
+        assert_eq!(corrections_started(&fixture), 1, "no restart");
         fixture.advance(1_000);
     }
     assert_eq!(fixture.group().correction_starters.len(), 1);
@@ -239,13 +238,13 @@ fn rule_5_a_starter_neither_begins_nor_restarts_until_it_has_synchronised() {
 }
 
 #[test]
-fn rule_5_a_starter_that_only_rejoins_has_not_shown_that_it_reads_answers() {
+fn rejoin_does_not_clear_starter() {
     let (mut fixture, mut p, _) = two_members();
     let request = p.request(&mut fixture, true).version(p.version + 1);
     fixture.send(request);
     let rejoin = p.request(&mut fixture, true).epoch(0).owned(&[]).version(p.version + 1);
     assert_eq!(fixture.send(rejoin).status, Status::Ok);
-    assert!(has_synchronised(&fixture, "p"), "who starts with nothing has nothing to correct");
+    assert!(has_synchronised(&fixture, "p"), "a join counts as synchronised");
     assert_eq!(fixture.group().correction_starters.len(), 1);
     let request = p.request(&mut fixture, true).version(p.version + 7).epoch(p.epoch);
     fixture.send(request);
@@ -253,11 +252,11 @@ fn rule_5_a_starter_that_only_rejoins_has_not_shown_that_it_reads_answers() {
 }
 
 #[test]
-fn rule_5_a_starter_that_speaks_from_the_current_version_after_the_round_may_begin_one_again() {
+fn synchronising_after_correction_clears_starter() {
     let (mut fixture, mut p, mut m, mut c) = lost_join();
     c.heartbeat(&mut fixture);
     assert_eq!(fixture.group().correction_starters.len(), 1);
-    // It comes back only when the round is over.
+    // c returns after the correction has ended.
     heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut p, &mut m]);
     assert!(!is_correcting(&fixture));
     assert_eq!(fixture.group().correction_starters.len(), 1);
@@ -270,7 +269,7 @@ fn rule_5_a_starter_that_speaks_from_the_current_version_after_the_round_may_beg
 }
 
 #[test]
-fn rule_5_starters_are_forgotten_after_the_retention() {
+fn starters_expire_after_retention() {
     let (mut fixture, mut p, mut m) = two_members();
     let ahead = p.version + 5;
     let non_member = |fixture: &mut Fixture| {
@@ -293,11 +292,11 @@ fn rule_5_starters_are_forgotten_after_the_retention() {
 }
 
 #[test]
-fn rule_5_starters_go_with_their_member() {
+fn starters_are_pruned_with_member() {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::with_token("p", "p-1"), Client::with_token("m", "m-1"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
-    // p's membership is over; half a retention later its zombie begins a round.
+    // p leaves, then starts a correction halfway through its retention period.
     let leave = fixture.request("p").epoch(-1).version(p.version).revoked(&p.owned).instance("p-1", 9_000);
     fixture.send(leave);
     let left_at = fixture.now;
@@ -314,9 +313,9 @@ fn rule_5_starters_go_with_their_member() {
 }
 
 #[test]
-fn rule_5_evidence_of_the_second_of_a_batch_answers_the_first_too() {
+fn evidence_affects_earlier_requests_in_batch() {
     let (mut fixture, mut p, mut m, _) = lost_join();
-    // m is told nothing new in this history: it speaks from the record's version.
+    // m's report matches the stored metadata.
     m.version = fixture.group().metadata_version;
     m.token = fixture.group().metadata_token;
     m.epoch = i64::try_from(fixture.group().members["m"].lease.member_epoch).unwrap();
@@ -329,7 +328,7 @@ fn rule_5_evidence_of_the_second_of_a_batch_answers_the_first_too() {
 }
 
 #[test]
-fn ever_new_names_begin_a_bounded_number_of_rounds_and_hold_a_bounded_number_of_shards() {
+fn limits_corrections_and_holds_from_changing_ids() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -345,7 +344,7 @@ fn ever_new_names_begin_a_bounded_number_of_rounds_and_hold_a_bounded_number_of_
     assert_eq!(started, 8);
     let rows = fixture.group().holds.len();
     assert!(rows <= 4 * 4 + 4_096, "{rows}");
-    // The same from one name with ever new incarnations.
+    // One member id with changing instance ids.
     for incarnation in 0..40 {
         let request = fixture.request("p").epoch(1).version(ahead).instance(&format!("p-x{incarnation}"), 1);
         fixture.send(request);
@@ -353,10 +352,10 @@ fn ever_new_names_begin_a_bounded_number_of_rounds_and_hold_a_bounded_number_of_
     }
     assert!(started <= 8 + 17, "{started}");
     assert!(fixture.group().correction_starters.len() <= 8 + 17);
-    // The group comes out of it although somebody goes on speaking so.
+    // The correction ends even though such requests continue.
     let bound = fixture.now.plus(2 * LEASE + REBALANCE);
     while fixture.group().metadata_correction.is_some() {
-        assert!(fixture.now < bound, "frozen");
+        assert!(fixture.now < bound, "the correction never ends");
         let request = fixture.request("stranger-new").epoch(5).version(ahead).owned(&claims);
         fixture.send(request);
         p.heartbeat(&mut fixture);

@@ -1,5 +1,4 @@
-//! Holds for those who speak from a lost future: how long they last, what moves and what lifts them
-//! (protocol 5 and 4.3, rules 4.1.9 and 10).
+//! Holds on shards claimed by divergent clients.
 
 use crate::support::rounds::*;
 use crate::support::*;
@@ -7,7 +6,7 @@ use rsc_core::{Hold, HoldCause};
 use rsc_protocol::Status;
 use rsc_protocol::admin::MemberState;
 
-/// The single hold of the round on `shard`.
+/// Returns the only correction hold on `shard`.
 fn hold(fixture: &Fixture, shard: u32) -> Hold {
     let holds = correction_holds(fixture, shard);
     assert_eq!(holds.len(), 1, "{holds:?}");
@@ -20,18 +19,18 @@ fn hold_end(fixture: &Fixture, shard: u32) -> rsc_protocol::Timestamp {
 }
 
 #[test]
-fn rule_5_what_a_member_claims_and_redis_does_not_give_it_is_held() {
+fn holds_unowned_claims() {
     let (mut fixture, mut p, _) = lost_leave();
     p.heartbeat_losing_response(&mut fixture);
     let held = hold(&fixture, 2);
     assert_eq!((held.member_id.as_str(), held.instance_id.as_deref()), ("p", Some("p-1")));
     assert_eq!((held.cause, held.sequence), (HoldCause::LostFuture, Some(p.sequence)));
     assert_eq!((held.until, held.since), (lease_end(&fixture, "p"), fixture.now));
-    assert!(correction_holds(&fixture, 0).is_empty(), "what it holds in Redis is no hold");
+    assert!(correction_holds(&fixture, 0).is_empty(), "owned shards are not held");
 }
 
 #[test]
-fn rule_5_unfinished_drains_are_claims_too() {
+fn holds_unfinished_drains() {
     let (mut fixture, mut p, _) = lost_leave();
     p.owned = vec![0, 1];
     p.draining = vec![2, 3];
@@ -39,11 +38,11 @@ fn rule_5_unfinished_drains_are_claims_too() {
     assert!(is_on_hold(&fixture, 2) && is_on_hold(&fixture, 3));
     let request = p.request(&mut fixture, true);
     assert_eq!(fixture.send(request).status, Status::SyncMetadata);
-    assert!(fixture.group().holds.is_empty(), "REVOKED with nothing in flight, and newer");
+    assert!(fixture.group().holds.is_empty(), "a newer REVOKED lifts the holds");
 }
 
 #[test]
-fn rule_4_3_it_moves_with_the_lease_of_a_live_member_while_its_reports_name_the_shard() {
+fn follows_lease_while_shard_is_reported() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat_losing_response(&mut fixture);
     for synchronised in [false, true] {
@@ -61,11 +60,11 @@ fn rule_4_3_it_moves_with_the_lease_of_a_live_member_while_its_reports_name_the_
             assert_eq!(hold_end(&fixture, 2), fixture.now.plus(LEASE), "synchronised: {synchronised}");
         }
     }
-    assert!(fixture.is_lease_only(), "the end travels in the live field");
+    assert!(fixture.is_lease_only(), "extending the hold needs only a lease write");
 }
 
 #[test]
-fn rule_4_3_it_ends_with_the_lease_of_a_member_that_falls_silent() {
+fn ends_when_member_expires() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat_losing_response(&mut fixture);
     fixture.advance(3_000);
@@ -81,7 +80,7 @@ fn rule_4_3_it_ends_with_the_lease_of_a_member_that_falls_silent() {
 }
 
 #[test]
-fn rule_4_3_at_most_for_the_rebalance_timeout_then_the_member_is_fenced_and_the_hold_keeps_its_end() {
+fn fences_claimant_after_rebalance_timeout() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     assert_eq!(p.draining, [2, 3]);
@@ -114,18 +113,18 @@ fn rule_4_3_at_most_for_the_rebalance_timeout_then_the_member_is_fenced_and_the_
 }
 
 #[test]
-fn rule_4_3_a_synchronised_report_without_the_shard_lifts_it() {
-    // An old client: no message of it proves an order.
+fn synchronised_report_lifts_hold() {
+    // This works without sequence numbers.
     let (mut fixture, mut p) = old_client_ahead();
     p.heartbeat(&mut fixture);
     assert!(is_on_hold(&fixture, 2));
     assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::RevokePending);
-    assert!(is_on_hold(&fixture, 2), "it still names it");
+    assert!(is_on_hold(&fixture, 2), "the shard is still reported");
     assert_eq!(p.heartbeat(&mut fixture).status, Status::RevokePending);
     assert!(!is_on_hold(&fixture, 2));
 }
 
-/// `p` without our additions reads 0 and 1 by Redis, and 2 besides; `m` reads 2 and 3 by Redis.
+/// p has no instance id, owns 0 and 1, and also reads m's shard 2.
 fn old_client_ahead() -> (Fixture, Client) {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::without_instance("p"), Client::with_token("m", "m-1"));
@@ -137,15 +136,15 @@ fn old_client_ahead() -> (Fixture, Client) {
 }
 
 #[test]
-fn rule_4_3_an_unsynchronised_report_without_the_shard_lifts_nothing_and_moves_nothing() {
+fn unsynchronised_report_neither_lifts_nor_extends_hold() {
     let (mut fixture, mut p) = old_client_ahead();
     p.heartbeat_losing_response(&mut fixture);
-    // Named again: the end moves.
+    // Reporting the shard extends the hold.
     fixture.advance(10_000);
     p.heartbeat_losing_response(&mut fixture);
     let end = fixture.now.plus(LEASE);
     assert_eq!(hold_end(&fixture, 2), end);
-    // A report of before, delayed.
+    // A delayed report omits it.
     fixture.advance(8_000);
     let delayed = fixture.request("p").epoch(p.epoch).version(1).owned(&[0, 1]);
     assert_eq!(fixture.send(delayed).status, Status::SyncMetadata);
@@ -159,7 +158,7 @@ fn rule_4_3_an_unsynchronised_report_without_the_shard_lifts_nothing_and_moves_n
 }
 
 #[test]
-fn rule_4_3_a_newer_revoked_of_that_very_incarnation_lifts_it_and_an_older_one_does_not() {
+fn newer_revocation_of_same_incarnation_lifts_hold() {
     let (mut fixture, mut p, _) = lost_leave();
     p.heartbeat_losing_response(&mut fixture);
     let sequence = p.sequence;
@@ -180,7 +179,7 @@ fn rule_4_3_a_newer_revoked_of_that_very_incarnation_lifts_it_and_an_older_one_d
 }
 
 #[test]
-fn rule_4_3_a_newer_join_of_that_very_incarnation_lifts_it() {
+fn newer_join_of_same_incarnation_lifts_hold() {
     let (mut fixture, mut p, _) = lost_leave();
     p.heartbeat_losing_response(&mut fixture);
     p.epoch = 0;
@@ -190,7 +189,7 @@ fn rule_4_3_a_newer_join_of_that_very_incarnation_lifts_it() {
 }
 
 #[test]
-fn rule_4_3_a_restart_freezes_it_where_the_former_incarnation_s_lease_ends() {
+fn superseding_freezes_hold() {
     for instance in [true, false] {
         let (mut fixture, mut p) = old_client_ahead();
         if instance {
@@ -202,14 +201,18 @@ fn rule_4_3_a_restart_freezes_it_where_the_former_incarnation_s_lease_ends() {
         p.heartbeat_losing_response(&mut fixture);
         let end = fixture.now.plus(LEASE);
         fixture.advance(1_000);
-        // A second process takes the place; it reads nothing and says so.
+        // A second process supersedes p and reports no shards.
         let mut second =
             if instance { Client::with_token("p", "p-2") } else { Client::without_instance("p") };
         assert_eq!(second.heartbeat(&mut fixture).status, Status::Ok);
         assert_eq!(hold_end(&fixture, 2), end);
         for _ in 0..3 {
             assert_eq!(second.heartbeat(&mut fixture).status, Status::RevokePending);
-            assert_eq!(hold_end(&fixture, 2), end, "not its own (instance: {instance})");
+            assert_eq!(
+                hold_end(&fixture, 2),
+                end,
+                "the successor cannot change the hold (instance: {instance})"
+            );
         }
         fixture.now = end.plus(-1);
         second.heartbeat(&mut fixture);
@@ -218,11 +221,11 @@ fn rule_4_3_a_restart_freezes_it_where_the_former_incarnation_s_lease_ends() {
 }
 
 #[test]
-fn rule_4_3_an_instance_that_becomes_known_in_a_round_keeps_its_own_holds() {
+fn adopted_instance_keeps_its_holds() {
     let (mut fixture, mut p) = old_client_ahead();
     p.heartbeat(&mut fixture);
     assert!(is_on_hold(&fixture, 2));
-    // The record has no instance; the first that comes with the current epoch is taken.
+    // The member has no instance id, so it adopts this one.
     p.instance = Some("p-1".to_owned());
     assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::RevokePending);
     assert_eq!(hold_end(&fixture, 2), fixture.now.plus(LEASE));
@@ -231,7 +234,7 @@ fn rule_4_3_an_instance_that_becomes_known_in_a_round_keeps_its_own_holds() {
 }
 
 #[test]
-fn rule_5_an_unknown_party_s_claims_are_held_for_one_lease_once_per_round() {
+fn holds_non_member_claims_once_for_one_lease() {
     let (mut fixture, mut p, mut m, mut c) = lost_join();
     assert_eq!(c.heartbeat_losing_response(&mut fixture).status, Status::UnknownMemberId);
     let shard = c.owned[0];
@@ -242,7 +245,7 @@ fn rule_5_an_unknown_party_s_claims_are_held_for_one_lease_once_per_round() {
         c.heartbeat_losing_response(&mut fixture);
         assert_eq!(hold(&fixture, shard).until, until, "repeating extends nothing");
     }
-    // Another shard of the same party neither.
+    // Further claims from the same client are ignored.
     c.owned = vec![0, 1, 2, 3];
     c.heartbeat_losing_response(&mut fixture);
     assert_eq!(fixture.group().holds.len(), 1);
@@ -254,7 +257,7 @@ fn rule_5_an_unknown_party_s_claims_are_held_for_one_lease_once_per_round() {
 }
 
 #[test]
-fn rule_5_a_further_loss_lets_the_once_begin_anew_without_doubling_holds() {
+fn restart_extends_holds_without_duplicates() {
     let (mut fixture, mut p, _, mut c) = lost_join();
     c.heartbeat_losing_response(&mut fixture);
     p.owned = vec![0, 1, 2];
@@ -281,7 +284,7 @@ fn rule_5_a_further_loss_lets_the_once_begin_anew_without_doubling_holds() {
 }
 
 #[test]
-fn rule_5_a_drainer_of_an_unknown_party_and_its_leave_are_held_too() {
+fn holds_draining_shards_of_unknown_leaver() {
     let (mut fixture, _, _, c) = lost_join();
     let leave = fixture.request("c").epoch(-1).version(c.version).draining(&c.owned);
     assert_eq!(fixture.send(leave).status, Status::UnknownMemberId);
@@ -289,7 +292,7 @@ fn rule_5_a_drainer_of_an_unknown_party_and_its_leave_are_held_too() {
 }
 
 #[test]
-fn rule_5_a_party_at_redis_version_or_behind_sets_no_holds() {
+fn ignores_claims_of_non_divergent_non_member() {
     let (mut fixture, p, _) = in_correction();
     for version in [0, p.version - 1, p.version] {
         let non_member = fixture.request("s").epoch(4).version(version).owned(&[3]);
@@ -299,10 +302,10 @@ fn rule_5_a_party_at_redis_version_or_behind_sets_no_holds() {
 }
 
 #[test]
-fn rule_5_a_shard_that_another_live_member_holds_is_held_against_the_claimant_and_granted_to_nobody() {
+fn hold_blocks_regrant_to_former_owner() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
-    // m gives both up; they are its own target, but p has not stopped yet.
+    // m releases both of its target shards while p is still draining them.
     m.heartbeat(&mut fixture);
     m.owned.clear();
     assert_eq!(m.heartbeat(&mut fixture).status, Status::RevokePending);
@@ -319,23 +322,23 @@ fn rule_5_a_shard_that_another_live_member_holds_is_held_against_the_claimant_an
 }
 
 #[test]
-fn rule_4_1_9_the_shards_of_its_own_holds_are_no_violation() {
+fn claiming_own_held_shard_is_not_violation() {
     let (mut fixture, mut p, _) = lost_leave();
     p.heartbeat(&mut fixture);
     for _ in 0..3 {
         assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::RevokePending);
         fixture.advance(1_000);
     }
-    // Not even as owned, by a client that does not stop.
+    // The same applies if p reports them as owned.
     p.draining.clear();
     p.owned = vec![0, 1, 2, 3];
     let response = p.heartbeat_losing_response(&mut fixture);
     assert_eq!((response.status, assigned(&response)), (Status::RevokePending, vec![0, 1]));
-    assert_eq!(fixture.group().members["p"].current, [0, 1].into(), "the rest stays on its hold alone");
+    assert_eq!(fixture.group().members["p"].current, [0, 1].into(), "held shards do not become owned");
 }
 
 #[test]
-fn rule_4_1_9_a_synchronised_claim_without_a_hold_of_its_own_is_a_violation() {
+fn new_synchronised_claim_is_violation() {
     let (mut fixture, mut p, _) = in_correction();
     p.owned.push(2);
     let response = p.heartbeat_losing_response(&mut fixture);
@@ -343,7 +346,7 @@ fn rule_4_1_9_a_synchronised_claim_without_a_hold_of_its_own_is_a_violation() {
     let group = fixture.group();
     assert!(group.holds.iter().all(|hold| hold.cause == HoldCause::OwnershipViolation));
     assert_eq!(group.holds.iter().map(|hold| hold.shard_index).collect::<Vec<_>>(), [0, 1, 2]);
-    // Another party's hold is none of its own either.
+    // Another client's holds do not excuse a claim.
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     m.heartbeat(&mut fixture);
@@ -353,11 +356,11 @@ fn rule_4_1_9_a_synchronised_claim_without_a_hold_of_its_own_is_a_violation() {
 }
 
 #[test]
-fn rule_4_1_10_a_shard_of_its_own_hold_that_becomes_nobodys_target_is_accepted() {
+fn adopts_held_shard_that_becomes_free_target() {
     let (mut fixture, mut p, m) = lost_leave();
     p.heartbeat(&mut fixture);
     assert!(is_on_hold(&fixture, 2));
-    // m, which the lost future had seen off, expires: 2 and 3 are p's target and nobody's but p's.
+    // m expires, so 2 and 3 become free and join p's target.
     drop(m);
     p.draining.clear();
     p.owned = vec![0, 1, 2, 3];
@@ -365,10 +368,9 @@ fn rule_4_1_10_a_shard_of_its_own_hold_that_becomes_nobodys_target_is_accepted()
     let response = p.heartbeat_losing_response(&mut fixture);
     assert_eq!(assigned(&response), [0, 1, 2, 3]);
     assert_eq!(fixture.group().members["p"].current, [0, 1, 2, 3].into());
-    assert!(correction_holds(&fixture, 2).is_empty(), "a holding needs no hold");
+    assert!(correction_holds(&fixture, 2).is_empty(), "adoption lifts the hold");
 }
 
-/// `p` repeats its report until `m` has expired.
 fn heartbeat_until_m_expires(fixture: &mut Fixture, p: &mut Client) {
     while fixture.group().members["m"].is_live() {
         p.heartbeat_losing_response(fixture);
@@ -377,24 +379,28 @@ fn heartbeat_until_m_expires(fixture: &mut Fixture, p: &mut Client) {
 }
 
 #[test]
-fn rule_5_shards_beyond_the_record_s_count_are_held_like_others() {
-    // Redis lost that the stream had grown: p reads shards that the record does not know.
+fn holds_shards_above_stored_count() {
+    // Redis lost a scale-out.
     let (mut fixture, mut p, _) = two_members();
     p.version += 3;
     p.owned = vec![0, 1, 6];
     assert_eq!(assigned(&p.heartbeat(&mut fixture)), [0, 1]);
     assert!(is_on_hold(&fixture, 6));
-    assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::RevokePending, "it drains: no violation");
+    assert_eq!(
+        p.heartbeat_draining(&mut fixture).status,
+        Status::RevokePending,
+        "draining is not a violation"
+    );
     assert_eq!(p.heartbeat(&mut fixture).status, Status::RevokePending);
     assert!(!is_on_hold(&fixture, 6));
 }
 
 #[test]
-fn rule_5_a_member_that_leaves_keeps_its_hold_until_its_lease_would_have_ended() {
+fn hold_outlasts_leave() {
     let (mut fixture, p, _) = lost_leave();
     let leave =
         fixture.request("p").epoch(-1).version(p.version).draining(&[2]).instance("p-1", p.sequence + 1);
     fixture.send(leave);
-    assert_eq!(fixture.group().members["p"].state, MemberState::Expired, "Redis's own shards it has left");
+    assert_eq!(fixture.group().members["p"].state, MemberState::Expired, "p released all stored grants");
     assert_eq!(hold(&fixture, 2).until, fixture.now.plus(LEASE));
 }

@@ -1,6 +1,7 @@
-//! Redis loses its last writes at every moment of a life with joins, leaves, restarts and crashes: whatever
-//! it lost, the group becomes `STABLE` again within a lease and a rebalance timeout, and no shard is read
-//! twice beyond what the protocol says remains (protocol 5).
+//! Loses writes at each point of a scripted run with joins, leaves, restarts and crashes.
+//!
+//! The group must converge within one lease plus the rebalance timeout. Two readers may overlap
+//! only for one lease, and only through a grant made before the loss was detected.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ fn client(kind: Kind, id: &str, run: u32) -> Client {
     }
 }
 
-/// The processes that run, and when each was allowed what it reads.
+/// The group and its running consumers.
 #[derive(Clone)]
 struct World {
     fixture: Fixture,
@@ -47,7 +48,6 @@ impl World {
         self.processes.push(Process { client, started: BTreeMap::new(), beats: 0 });
     }
 
-    /// A process that is gone without a word.
     fn crash(&mut self, id: &str) {
         self.processes.retain(|process| process.client.id != id);
     }
@@ -56,7 +56,7 @@ impl World {
         let Process { client, started, beats } = &mut self.processes[index];
         client.check_lease(self.fixture.now);
         *beats += 1;
-        // A client with drains takes three heartbeats for one.
+        // Draining takes up to three heartbeats.
         let finish = *beats % 3 == 0 || self.kind == Kind::Legacy;
         let response = if finish {
             client.heartbeat(&mut self.fixture)
@@ -87,7 +87,7 @@ impl World {
             && reading == usize::try_from(SHARDS).unwrap()
     }
 
-    /// Two readers of a shard, if there are: when the younger of their grants was given.
+    /// Returns a shard with two readers, and the time of the later grant.
     fn read_twice(&self) -> Option<(u32, Timestamp)> {
         let mut readers: BTreeMap<u32, Timestamp> = BTreeMap::new();
         for process in &self.processes {
@@ -102,7 +102,7 @@ impl World {
     }
 }
 
-/// A life of the group, and how the world was after each heartbeat of it.
+/// Runs the script and returns the state after each heartbeat.
 fn record_states(kind: Kind) -> Vec<World> {
     let mut world = World { fixture: Fixture::new(SHARDS), kind, processes: Vec::new() };
     let mut states = Vec::new();
@@ -136,13 +136,13 @@ fn record_states(kind: Kind) -> Vec<World> {
     states
 }
 
-/// What follows after Redis has lost `writes` writes; the time until everybody is stable again.
+/// Loses the last `writes` writes and returns the time to converge, in milliseconds.
 fn recover(mut world: World, writes: usize, noticed: bool) -> i64 {
     let lost_at = world.fixture.now;
     let checkpoint = world.fixture.checkpoint().saturating_sub(writes);
     world.fixture.lose_writes_since(checkpoint);
     let mut detected_at = None;
-    // The instance that finds this record has just started, or is behind its own last commit.
+    // The instance has just started or detected the loss, so expiry is suspended.
     world.fixture.may_expire = false;
     if noticed {
         detect_loss(&mut world.fixture);
@@ -185,11 +185,11 @@ fn recovers_from_every_loss(kind: Kind) {
         recover(last.clone(), writes, writes % 2 == 0);
     }
     for (number, state) in states.iter().enumerate() {
-        // A third of these for each moment, another one each time.
+        // Sample a different third of the loss sizes for each state.
         for (_, writes) in [1, 2, 3, 5, 8, 13].into_iter().enumerate().filter(|(i, _)| (i + number) % 3 == 0)
         {
             let mut world = state.clone();
-            // Who speaks first is another one each time.
+            // Vary which process reports first.
             let processes = world.processes.len();
             world.processes.rotate_left(number % processes);
             if writes <= world.fixture.checkpoint() {
@@ -200,16 +200,16 @@ fn recovers_from_every_loss(kind: Kind) {
 }
 
 #[test]
-fn rule_5_recovers_from_every_loss_with_all_additions() {
+fn recovers_with_all_optional_fields() {
     recovers_from_every_loss(Kind::Full);
 }
 
 #[test]
-fn rule_5_recovers_from_every_loss_without_additions() {
+fn recovers_without_optional_fields() {
     recovers_from_every_loss(Kind::Old);
 }
 
 #[test]
-fn rule_5_recovers_from_every_loss_with_clients_that_know_no_drains() {
+fn recovers_without_drain_reports() {
     recovers_from_every_loss(Kind::Legacy);
 }

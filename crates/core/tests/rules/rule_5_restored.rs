@@ -1,4 +1,4 @@
-//! A record of former times that an operator has put back (protocol 3 and 5; ADR 0018).
+//! Restoring a group from a backup (ADR 0018).
 
 use crate::support::rounds::two_members;
 use crate::support::*;
@@ -8,19 +8,19 @@ use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
 use serde_json::{Value, json};
 
-/// Puts `fields` back as `rsc restore` does.
+/// Restores `fields` like `rsc restore`.
 fn restore(fixture: &mut Fixture, fields: &RawFields, observed: u64) -> rsc_core::Write {
     let loaded = load(&fixture.key, fields, &fixture.settings).unwrap();
     let restoration = lifecycle::restore(loaded, fixture.now, observed);
     fixture.fields = fields.clone();
     fixture.store(&restoration.write);
-    assert_eq!(fixture.group(), restoration.group, "what is stored is what was decided");
+    assert_eq!(fixture.group(), restoration.group, "stored state differs from the decision");
     assert_eq!(fixture.group().validate(), []);
     restoration.write
 }
 
 #[test]
-fn protocol_3_a_restored_record_is_the_former_one_and_a_round() {
+fn restores_backup_and_starts_correction() {
     let (mut fixture, ..) = two_members();
     fixture.fields.insert("live:nobody".to_owned(), b"{}".to_vec());
     let (backup, before) = (fixture.fields.clone(), fixture.group());
@@ -40,16 +40,16 @@ fn protocol_3_a_restored_record_is_the_former_one_and_a_round() {
     as_before.metadata_correction = None;
     as_before.store_revision = before.store_revision;
     as_before.updated_at = before.updated_at;
-    assert_eq!(as_before, before, "nothing else: no version, no target, no lease");
-    assert_eq!(write.removed_leases, ["nobody"], "a live field without its member");
+    assert_eq!(as_before, before, "all other fields match the backup");
+    assert_eq!(write.removed_leases, ["nobody"], "the orphaned lease field is deleted");
     let history: Value = serde_json::from_str(&write.history.unwrap()).unwrap();
     assert_eq!(history["transitions"][0], json!({"type": "RESTORED"}));
     assert_eq!(history["transitions"][1]["type"], json!("CORRECTION_BEGUN"));
 }
 
-/// The record knows nobody, a coordinator that has just started neither, and `q` reads everything.
+/// q reads all shards, but is not in the backup.
 #[test]
-fn protocol_5_nothing_is_granted_after_a_restore_before_a_lease_has_passed() {
+fn grants_nothing_for_one_lease() {
     let mut fixture = Fixture::new(4);
     let backup = fixture.fields.clone();
     let mut q = Client::with_token("q", "q-1");
@@ -68,11 +68,11 @@ fn protocol_5_nothing_is_granted_after_a_restore_before_a_lease_has_passed() {
         fixture.advance(1_000);
     }
     settle(&mut fixture, &mut [&mut c]);
-    assert_eq!(c.owned, [0, 1, 2, 3], "q has said nothing, and its lease is over");
+    assert_eq!(c.owned, [0, 1, 2, 3], "q's lease has ended");
 }
 
 #[test]
-fn protocol_5_members_of_the_lost_future_come_back_by_way_of_sync_metadata() {
+fn resynchronises_running_members() {
     let (mut fixture, mut p, mut m) = two_members();
     let backup = fixture.fields.clone();
     let mut c = Client::with_token("c", "c-1");

@@ -1,4 +1,4 @@
-//! How a round is recorded, who has synchronised, and when it ends (protocol 5, *The round*).
+//! How a correction is stored, how members synchronise, and when it ends.
 
 use crate::support::rounds::*;
 use crate::support::*;
@@ -7,7 +7,7 @@ use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{ErrorCode, Status};
 use serde_json::{Value, json};
 
-/// The stored aggregate, changed as another implementation might have written it.
+/// Edits the stored snapshot.
 fn rewrite(fixture: &mut Fixture, change: impl FnOnce(&mut Value)) {
     let mut snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
     change(&mut snapshot);
@@ -15,7 +15,7 @@ fn rewrite(fixture: &mut Fixture, change: impl FnOnce(&mut Value)) {
 }
 
 #[test]
-fn rule_5_the_round_is_recorded_in_the_aggregate_under_the_shared_names() {
+fn uses_shared_field_names() {
     let (mut fixture, mut p, _, _) = lost_join();
     p.heartbeat_losing_response(&mut fixture);
     let snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
@@ -30,11 +30,11 @@ fn rule_5_the_round_is_recorded_in_the_aggregate_under_the_shared_names() {
         assert!(round.contains_key(name), "{name}: {round:?}");
     }
     assert!(round["requestedAt"].is_string());
-    assert_eq!(snapshot["correctionStarters"][0]["memberId"], "p", "outside the round");
+    assert_eq!(snapshot["correctionStarters"][0]["memberId"], "p", "stored outside metadataCorrection");
 }
 
 #[test]
-fn rule_5_start_acknowledgements_holds_and_end_move_no_version() {
+fn correction_keeps_metadata_version() {
     let (mut fixture, mut p, mut m) = lost_leave();
     let group = fixture.group();
     let before = (group.metadata_version, group.metadata_token, group.group_epoch);
@@ -48,9 +48,9 @@ fn rule_5_start_acknowledgements_holds_and_end_move_no_version() {
 }
 
 #[test]
-fn rule_5_a_report_that_only_acknowledges_is_a_lease_only_commit() {
+fn acknowledgement_is_lease_only_write() {
     let (mut fixture, mut p, mut m) = in_correction();
-    // Whoever is told that nothing changes for it has its answer recorded in its live field, too.
+    // Responding with SYNC_METADATA also writes only the lease field.
     for client in [&mut p, &mut m] {
         let request = client.request(&mut fixture, true).version(client.version - 1);
         assert_eq!(fixture.send(request).status, Status::SyncMetadata);
@@ -61,7 +61,7 @@ fn rule_5_a_report_that_only_acknowledges_is_a_lease_only_commit() {
     assert!(has_synchronised(&fixture, "p") && !has_synchronised(&fixture, "m"));
     assert_eq!(p.heartbeat(&mut fixture).status, Status::RevokePending);
     assert!(fixture.is_lease_only());
-    // The aggregate's list is for people; it follows with the next structural commit.
+    // The list in the snapshot is updated by the next metadata change.
     assert_eq!(correction(&fixture).acknowledged_members, Vec::<String>::new());
     let mut q = Client::with_token("q", "q-1");
     q.heartbeat(&mut fixture);
@@ -69,7 +69,7 @@ fn rule_5_a_report_that_only_acknowledges_is_a_lease_only_commit() {
 }
 
 #[test]
-fn rule_5_synchronised_by_the_current_version_but_not_with_another_token() {
+fn current_version_synchronises_unless_token_differs() {
     let (mut fixture, mut p, _, _) = lost_join();
     p.heartbeat_losing_response(&mut fixture);
     let current = fixture.group().metadata_version;
@@ -85,7 +85,7 @@ fn rule_5_synchronised_by_the_current_version_but_not_with_another_token() {
 }
 
 #[test]
-fn rule_5_an_older_version_or_a_later_epoch_does_not_synchronise() {
+fn older_version_or_unissued_epoch_does_not_synchronise() {
     let (mut fixture, mut p, _) = in_correction();
     let older = p.request(&mut fixture, true).version(p.version - 1);
     assert_eq!(fixture.send(older).status, Status::SyncMetadata);
@@ -95,22 +95,22 @@ fn rule_5_an_older_version_or_a_later_epoch_does_not_synchronise() {
 }
 
 #[test]
-fn rule_5_synchronised_by_the_version_that_the_last_answer_carried() {
+fn version_of_last_response_synchronises() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     assert_eq!(fixture.group().members["p"].lease.answered_version, Some(p.version));
-    // Somebody else moves the version meanwhile.
+    // A join bumps the version.
     let answered = p.version;
     Client::with_token("q", "q-1").heartbeat(&mut fixture);
     assert!(fixture.group().metadata_version > answered);
     let mut other = p.clone().request(&mut fixture, true);
     other.metadata_token = Some("of-another-history".to_owned());
-    assert_eq!(fixture.send(other).status, Status::SyncMetadata, "with the token if it sends one");
-    // That answer carried the newer version; what the one before carried no longer counts.
+    assert_eq!(fixture.send(other).status, Status::SyncMetadata, "the token must match");
+    // That response carried the newer version, so the earlier one no longer counts.
     p.sequence += 1;
     let request = p.request(&mut fixture, true);
     assert_eq!(fixture.send(request).status, Status::SyncMetadata);
-    // m was answered nothing in this round yet.
+    // m has had no response in this correction yet.
     assert_eq!(m.heartbeat(&mut fixture).status, Status::SyncMetadata);
     let answered = m.version;
     Client::with_token("r", "r-1").heartbeat(&mut fixture);
@@ -119,28 +119,28 @@ fn rule_5_synchronised_by_the_version_that_the_last_answer_carried() {
 }
 
 #[test]
-fn rule_5_moves_that_others_cause_do_not_undo_it() {
+fn acknowledgement_survives_version_bumps() {
     let (mut fixture, mut p, _) = in_correction();
     assert_eq!(p.heartbeat(&mut fixture).status, Status::RevokePending);
     for other in ["q", "r"] {
         Client::with_token(other, other).heartbeat(&mut fixture);
     }
     assert!(fixture.group().metadata_version > p.version + 1);
-    // The answers that carried the newer versions were lost.
+    // The responses with the newer versions are lost.
     assert_eq!(p.heartbeat_losing_response(&mut fixture).status, Status::RevokePending);
     assert_eq!(p.heartbeat_losing_response(&mut fixture).status, Status::RevokePending);
     assert!(has_synchronised(&fixture, "p"));
 }
 
 #[test]
-fn rule_5_what_an_earlier_round_answered_does_not_synchronise_in_a_later_one() {
+fn response_from_earlier_correction_does_not_synchronise() {
     let (mut fixture, mut p, mut m) = in_correction();
     let request = p.request(&mut fixture, true).version(p.version - 1);
     p.apply(&fixture.send(request));
     let answered = p.clone();
     heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut p, &mut m]);
     assert!(!is_correcting(&fixture));
-    // The version moves on, p's answers are lost; then Redis forgets again.
+    // p misses a version bump, then a second correction starts.
     let mut q = Client::with_token("q", "q-1");
     q.heartbeat(&mut fixture);
     detect_loss(&mut fixture);
@@ -152,7 +152,7 @@ fn rule_5_what_an_earlier_round_answered_does_not_synchronise_in_a_later_one() {
 }
 
 #[test]
-fn rule_5_joins_and_rejoins_count_as_synchronised() {
+fn joins_count_as_synchronised() {
     let (mut fixture, mut p, _) = in_correction();
     let join = fixture.request("q").instance("q-1", 1);
     fixture.send(join.clone());
@@ -164,14 +164,14 @@ fn rule_5_joins_and_rejoins_count_as_synchronised() {
     let restart = fixture.request("m").instance("m-2", 1);
     fixture.send(restart);
     assert!(has_synchronised(&fixture, "m"), "a restart");
-    // The same join again, in a round that has begun anew.
+    // A duplicate join after the correction restarts.
     detect_loss(&mut fixture);
     assert!(!has_synchronised(&fixture, "q"));
-    assert_eq!(fixture.send(join).status, Status::Ok, "the sequence is the same: the same answer");
+    assert_eq!(fixture.send(join).status, Status::Ok, "duplicate sequence");
     let join = fixture.request("q").instance("q-1", 2);
     assert_eq!(fixture.send(join).status, Status::Ok);
     assert!(has_synchronised(&fixture, "q"));
-    // One that had expired.
+    // A rejoin after expiry.
     fixture.advance(2 * LEASE);
     fixture.tick();
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired);
@@ -182,12 +182,12 @@ fn rule_5_joins_and_rejoins_count_as_synchronised() {
     assert!(has_synchronised(&fixture, "p"));
 }
 
-/// The conditions under which a round ends, all met but for what a test adds.
+/// A correction that only waits for the last millisecond of its grace period.
 struct Ending {
     fixture: Fixture,
     p: Client,
     m: Client,
-    /// The instant at which the round is one lease old.
+    /// The end of the grace period.
     at: rsc_protocol::Timestamp,
 }
 
@@ -199,20 +199,19 @@ fn ending() -> Ending {
 }
 
 #[test]
-fn rule_5_a_round_ends_when_it_is_one_lease_old_and_not_a_millisecond_before() {
+fn ends_exactly_after_grace_period() {
     let Ending { mut fixture, mut p, mut m, at } = ending();
     assert_eq!(p.heartbeat(&mut fixture).status, Status::RevokePending);
     fixture.tick();
     assert!(is_correcting(&fixture));
     fixture.now = at;
-    // Maintenance ends it before the request is decided.
     assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     assert!(!is_correcting(&fixture));
     assert_eq!(m.heartbeat(&mut fixture).status, Status::Ok);
 }
 
 #[test]
-fn rule_5_maintenance_ends_a_round_before_the_request_is_decided() {
+fn ends_before_request_is_processed() {
     let (mut fixture, mut former, mut m) = two_members();
     let mut p = Client::with_token("p", "p-2");
     heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut p, &mut m]);
@@ -223,12 +222,12 @@ fn rule_5_maintenance_ends_a_round_before_the_request_is_decided() {
     former.epoch = 0;
     former.owned.clear();
     let response = former.heartbeat(&mut fixture);
-    assert_eq!(response.status, Status::InvalidRequest, "in a round it would be RETRY");
+    assert_eq!(response.status, Status::InvalidRequest, "a correction would yield RETRY");
     assert!(!is_correcting(&fixture));
 }
 
 #[test]
-fn rule_5_a_tick_ends_a_round() {
+fn ends_on_tick() {
     let Ending { mut fixture, at, .. } = ending();
     fixture.now = at;
     fixture.tick();
@@ -237,7 +236,7 @@ fn rule_5_a_tick_ends_a_round() {
 }
 
 #[test]
-fn rule_5_a_round_without_members_ends_too_and_has_a_deadline() {
+fn ends_without_members() {
     let mut fixture = Fixture::new(4);
     detect_loss(&mut fixture);
     let end = fixture.now.plus(LEASE);
@@ -249,7 +248,7 @@ fn rule_5_a_round_without_members_ends_too_and_has_a_deadline() {
 }
 
 #[test]
-fn rule_5_the_last_to_synchronise_ends_an_old_round_with_its_own_heartbeat() {
+fn ends_with_last_acknowledgement() {
     let (mut fixture, mut p, mut m) = in_correction();
     let send_stale = |fixture: &mut Fixture, m: &mut Client| {
         let request = m.request(fixture, true).version(m.version - 1);
@@ -266,7 +265,7 @@ fn rule_5_the_last_to_synchronise_ends_an_old_round_with_its_own_heartbeat() {
 }
 
 #[test]
-fn rule_5_a_member_that_has_not_synchronised_keeps_the_round_open_until_it_is_fenced() {
+fn unsynchronised_member_blocks_end_until_fenced() {
     let (mut fixture, mut p, mut m) = in_correction();
     let started = fixture.now;
     while fixture.now.plus(3_000) < started.plus(REBALANCE) {
@@ -286,11 +285,11 @@ fn rule_5_a_member_that_has_not_synchronised_keeps_the_round_open_until_it_is_fe
     assert_eq!(group.members["m"].state, MemberState::Fenced);
     assert!(group.holds.iter().all(|hold| hold.member_id == "m" && hold.until == until));
     assert_eq!(group.holds.iter().map(|hold| hold.shard_index).collect::<Vec<_>>(), [2, 3]);
-    assert!(!is_correcting(&fixture), "those are ordinary holds");
+    assert!(!is_correcting(&fixture), "ordinary holds do not block the end");
 }
 
 #[test]
-fn rule_5_the_rebalance_timeout_of_a_member_is_the_one_it_was_told() {
+fn uses_timeout_from_members_join() {
     let (mut fixture, mut p, mut m) = in_correction();
     fixture.settings.rebalance_timeout_ms = 20_000;
     for _ in 0..10 {
@@ -302,7 +301,7 @@ fn rule_5_the_rebalance_timeout_of_a_member_is_the_one_it_was_told() {
 }
 
 #[test]
-fn rule_5_a_silent_member_keeps_a_round_open_only_until_it_expires() {
+fn unresponsive_member_blocks_end_until_expired() {
     let (mut fixture, mut p, m) = in_correction();
     drop(m);
     heartbeat_for(&mut fixture, LEASE, &mut [&mut p]);
@@ -312,10 +311,10 @@ fn rule_5_a_silent_member_keeps_a_round_open_only_until_it_expires() {
 }
 
 #[test]
-fn rule_5_a_hold_of_the_round_keeps_it_open() {
+fn correction_hold_blocks_end() {
     let (mut fixture, mut p, mut m) = in_correction();
     heartbeat_for(&mut fixture, 6_000, &mut [&mut p, &mut m]);
-    // A party that may not restart the round: it has begun one before.
+    // The first request makes this client a starter, so its later claim causes no restart.
     let non_member = fixture.request("s").epoch(9).version(p.version + 5);
     fixture.send(non_member.clone());
     let old_enough = correction(&fixture).requested_at.plus(LEASE);
@@ -332,9 +331,9 @@ fn rule_5_a_hold_of_the_round_keeps_it_open() {
 }
 
 #[test]
-fn rule_5_an_ordinary_hold_does_not_keep_it_open() {
+fn ordinary_hold_does_not_block_end() {
     let Ending { mut fixture, mut p, mut m, at } = ending();
-    // m is fenced by the ownership check: what it may be reading is on hold for a lease.
+    // m is fenced for an illegal claim, which sets ordinary holds.
     m.owned.push(0);
     assert_eq!(m.heartbeat(&mut fixture).status, Status::FencedMemberEpoch);
     fixture.now = at;
@@ -343,12 +342,12 @@ fn rule_5_an_ordinary_hold_does_not_keep_it_open() {
     assert_eq!(
         (response.status, pending(&response)),
         (Status::Ok, vec![2, 3]),
-        "they block their own shards"
+        "the held shards stay pending"
     );
 }
 
 #[test]
-fn rule_5_a_revoke_of_its_first_lease_keeps_it_open() {
+fn revocation_in_grace_period_blocks_end() {
     let (mut fixture, mut p, mut m) = in_correction();
     let at = fixture.now.plus(LEASE);
     heartbeat_for(&mut fixture, 6_000, &mut [&mut p, &mut m]);
@@ -364,12 +363,12 @@ fn rule_5_a_revoke_of_its_first_lease_keeps_it_open() {
     p.heartbeat(&mut fixture);
     assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     assert!(!is_correcting(&fixture));
-    // m had nothing to give back.
+    // m had nothing to release.
     assert_eq!(fixture.group().members["m"].ownership(), fixture.group().target("m"));
 }
 
 #[test]
-fn rule_5_a_later_drain_does_not_keep_it_open() {
+fn later_revocation_does_not_block_end() {
     let (mut fixture, mut p, mut m) = in_correction();
     let at = fixture.now.plus(LEASE);
     while fixture.now <= at {
@@ -388,7 +387,7 @@ fn rule_5_a_later_drain_does_not_keep_it_open() {
 }
 
 #[test]
-fn rule_5_a_time_jump_ends_no_round() {
+fn clock_jump_blocks_end() {
     let Ending { mut fixture, mut p, at, .. } = ending();
     fixture.now = at;
     fixture.may_grant = false;
@@ -401,7 +400,7 @@ fn rule_5_a_time_jump_ends_no_round() {
 }
 
 #[test]
-fn rule_5_nobody_expires_and_nobody_is_fenced_for_slowness_while_the_round_is_young() {
+fn grace_period_suspends_expiry_and_fencing() {
     let (mut fixture, mut p, m) = two_members();
     let mut q = Client::with_token("q", "q-1");
     q.heartbeat(&mut fixture);
@@ -423,13 +422,13 @@ fn rule_5_nobody_expires_and_nobody_is_fenced_for_slowness_while_the_round_is_yo
     assert_eq!(group.live_members().count(), 3);
     fixture.advance(1);
     fixture.tick();
-    assert_eq!(fixture.group().live_members().count(), 0, "all of them are silent");
+    assert_eq!(fixture.group().live_members().count(), 0, "all leases have expired");
 }
 
 #[test]
-fn rule_5_an_instance_that_finds_a_young_round_expires_nobody_either() {
+fn grace_period_applies_to_other_instances() {
     let (mut fixture, _, _) = in_correction();
-    // Another instance, in service for long, loads the record.
+    // This instance is not in an expiry grace period of its own.
     fixture.may_expire = true;
     fixture.advance(LEASE - 1);
     fixture.tick();
@@ -437,7 +436,7 @@ fn rule_5_an_instance_that_finds_a_young_round_expires_nobody_either() {
 }
 
 #[test]
-fn rule_5_nobody_is_fenced_by_an_instance_out_of_service() {
+fn expiry_grace_period_suspends_sync_timeout() {
     let (mut fixture, mut p, mut m) = in_correction();
     fixture.may_expire = false;
     for _ in 0..30 {
@@ -453,7 +452,7 @@ fn rule_5_nobody_is_fenced_by_an_instance_out_of_service() {
 }
 
 #[test]
-fn rule_5_the_next_deadline_knows_the_end_of_the_first_lease_and_who_is_not_synchronised() {
+fn next_deadline_includes_grace_period_and_sync_timeout() {
     let (mut fixture, mut p, mut m) = in_correction();
     let started = fixture.now;
     let next = |fixture: &Fixture| fixture.group().next_deadline(&fixture.settings).unwrap();
@@ -467,11 +466,11 @@ fn rule_5_the_next_deadline_knows_the_end_of_the_first_lease_and_who_is_not_sync
         p.heartbeat(&mut fixture);
         fixture.advance(3_000);
     }
-    assert_eq!(next(&fixture), started.plus(REBALANCE), "m is fenced then, though both are heard");
+    assert_eq!(next(&fixture), started.plus(REBALANCE), "m's synchronisation timeout");
 }
 
 #[test]
-fn rule_5_a_group_is_not_deleted_in_a_round() {
+fn blocks_group_deletion() {
     let (fixture, _, _) = in_correction();
     let group = fixture.group();
     for force in [false, true] {
@@ -483,7 +482,7 @@ fn rule_5_a_group_is_not_deleted_in_a_round() {
 }
 
 #[test]
-fn rule_5_the_round_of_another_implementation_goes_on() {
+fn continues_correction_of_other_implementation() {
     let (mut fixture, mut p, mut m) = two_members();
     let requested_at = fixture.now.plus(-5_000);
     let version = fixture.group().metadata_version;
@@ -498,7 +497,7 @@ fn rule_5_the_round_of_another_implementation_goes_on() {
     });
     let round = correction(&fixture);
     assert_eq!((round.observed_metadata_version, round.requested_at), (version + 4, requested_at));
-    assert!(has_synchronised(&fixture, "p"), "acknowledged there");
+    assert!(has_synchronised(&fixture, "p"), "listed in acknowledgedMembers");
     assert!(!has_synchronised(&fixture, "m"));
     let older = m.request(&mut fixture, true).version(version - 1);
     assert_eq!(fixture.send(older).status, Status::SyncMetadata);
@@ -510,7 +509,7 @@ fn rule_5_the_round_of_another_implementation_goes_on() {
 }
 
 #[test]
-fn rule_5_an_acknowledgement_in_the_aggregate_is_not_undone_by_a_live_field_without_it() {
+fn merges_acknowledgements_from_snapshot_and_leases() {
     let (mut fixture, mut p, _) = in_correction();
     p.heartbeat(&mut fixture);
     rewrite(&mut fixture, |snapshot| {
@@ -520,13 +519,13 @@ fn rule_5_an_acknowledgement_in_the_aggregate_is_not_undone_by_a_live_field_with
 }
 
 #[test]
-fn rule_5_an_odd_correction_value_does_not_make_the_group_unreadable() {
+fn defaults_missing_correction_fields() {
     let (mut fixture, mut p, mut m) = two_members();
     fixture.may_expire = true;
     let unchanged = fixture.fields.clone();
     rewrite(&mut fixture, |snapshot| snapshot["metadataCorrection"] = json!(null));
     assert!(!is_correcting(&fixture));
-    // A round of which nothing is known but that it is on: it began with the last write at the latest.
+    // A missing start time defaults to the last write.
     for odd in [
         json!({}),
         json!({"requestedAt": null, "acknowledgedMembers": null, "updatedAt": null,
@@ -538,7 +537,7 @@ fn rule_5_an_odd_correction_value_does_not_make_the_group_unreadable() {
         let snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
         assert_eq!(json!(correction(&fixture).requested_at), snapshot["updatedAt"], "{odd}");
         fixture.tick();
-        assert_eq!(fixture.group().live_members().count(), 2, "nobody is fenced for it");
+        assert_eq!(fixture.group().live_members().count(), 2, "no member is fenced");
         assert_eq!(p.heartbeat(&mut fixture).status, Status::RevokePending);
     }
     heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut p, &mut m]);
@@ -546,7 +545,7 @@ fn rule_5_an_odd_correction_value_does_not_make_the_group_unreadable() {
 }
 
 #[test]
-fn rule_5_a_correction_value_that_is_no_object_is_not_understood() {
+fn rejects_malformed_correction() {
     let (mut fixture, _, _) = two_members();
     for odd in [json!("on"), json!([1]), json!(true), json!({"requestedAt": "yesterday"})] {
         rewrite(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd);
@@ -556,7 +555,7 @@ fn rule_5_a_correction_value_that_is_no_object_is_not_understood() {
 }
 
 #[test]
-fn rule_5_a_round_begun_in_a_batch_is_over_for_none_of_its_answers() {
+fn starts_in_middle_of_batch() {
     let (mut fixture, mut p, mut m) = two_members();
     let commands = [
         heartbeat(p.request(&mut fixture, true)),

@@ -1,4 +1,4 @@
-//! Protocol 6: when a removed shard is given up, and what brings it back.
+//! Draining, retiring and reopening removed shards.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use rsc_protocol::resharding::{MigrationState, Retire};
 
 const GROUPS: [&str; 2] = ["billing", "mail"];
 
-/// A scale-in from 3 to 1 that drains, the caches being over and nothing in its shards.
+/// A scale-in from 3 to 1 with empty shards and expired routing leases.
 fn draining(retire: Retire) -> (Stream, String) {
     let mut stream = Stream::new(3, &GROUPS);
     let mut spec = stream.spec(1);
@@ -21,7 +21,7 @@ fn draining(retire: Retire) -> (Stream, String) {
     (stream, id)
 }
 
-/// Does what is next until a step of this name is what comes next.
+/// Runs until the named step is next.
 fn run_until_step(stream: &mut Stream, driver: &mut Driver, step: &str) {
     for _ in 0..100 {
         if let Some(Action::Step { step: next, .. }) = driver.next_action()
@@ -41,7 +41,7 @@ fn run_until_step(stream: &mut Stream, driver: &mut Driver, step: &str) {
 }
 
 #[test]
-fn protocol_6_removed_shards_are_read_until_they_are_proven_empty() {
+fn reads_removed_shards_until_drained() {
     let (mut stream, id) = draining(Retire::Keep);
     for shard in [1, 2] {
         stream.publish(shard);
@@ -49,7 +49,7 @@ fn protocol_6_removed_shards_are_read_until_they_are_proven_empty() {
     stream.drive();
     assert_eq!(stream.states(&id), [Some(MigrationState::Draining); 2]);
     assert_eq!(stream.read_sets(), vec![vec![0, 1, 2]; 2]);
-    // One group is through with one of them, the other has not even begun.
+    // Only the first group consumes the messages.
     stream.deliver(0, [1, 2]);
     stream.acknowledge(0);
     stream.drive();
@@ -58,17 +58,17 @@ fn protocol_6_removed_shards_are_read_until_they_are_proven_empty() {
     assert_eq!(stream.drive().waits_for, "shards 1-2 are not proven empty", "1 is pending");
     stream.acknowledge(1);
     assert_eq!(stream.drive().waits_for, "shard 2 is not proven empty");
-    assert_eq!(stream.read_sets(), vec![vec![0, 2]; 2], "the proven one has left");
+    assert_eq!(stream.read_sets(), vec![vec![0, 2]; 2], "shard 1 is retired");
     let billing = stream.groups[0].group();
     let migration = billing.migration(&id).unwrap();
     assert_eq!((migration.draining(), &migration.retired), (&[2].into(), &[1].into()));
-    assert_eq!(migration.draining_since, Some(stream.now), "since when");
+    assert_eq!(migration.draining_since, Some(stream.now), "drain start time");
     stream.settle();
     stream.assert_settled(1);
 }
 
 #[test]
-fn protocol_6_a_group_that_nobody_coordinates_counts_too() {
+fn waits_for_uncoordinated_redis_group() {
     let (mut stream, _) = draining(Retire::Keep);
     stream.publish(2);
     stream.add_redis_group(2, "a-script");
@@ -80,7 +80,7 @@ fn protocol_6_a_group_that_nobody_coordinates_counts_too() {
 }
 
 #[test]
-fn protocol_6_a_missing_group_is_provisioned_again_and_never_taken_for_done() {
+fn recreates_missing_redis_group() {
     let (mut stream, _) = draining(Retire::Keep);
     stream.publish(1);
     stream.deliver(0, [1]);
@@ -94,7 +94,7 @@ fn protocol_6_a_missing_group_is_provisioned_again_and_never_taken_for_done() {
 }
 
 #[test]
-fn protocol_6_provisioning_that_fails_holds_the_drain_up_and_loses_nothing() {
+fn provisioning_failure_delays_drain() {
     let (mut stream, id) = draining(Retire::Keep);
     stream.publish(1);
     stream.destroy_redis_group(1, "mail");
@@ -109,7 +109,7 @@ fn protocol_6_provisioning_that_fails_holds_the_drain_up_and_loses_nothing() {
 }
 
 #[test]
-fn protocol_6_provisioning_that_fails_leaves_it_preparing_and_can_be_tried_again() {
+fn provisioning_failure_delays_activation() {
     let mut stream = Stream::new(1, &GROUPS);
     let spec = stream.spec(3);
     stream.prepare(&spec).unwrap();
@@ -124,15 +124,15 @@ fn protocol_6_provisioning_that_fails_leaves_it_preparing_and_can_be_tried_again
 }
 
 #[test]
-fn protocol_6_a_key_that_does_not_exist_is_proven() {
+fn missing_key_counts_as_drained() {
     let (mut stream, _) = draining(Retire::Keep);
     stream.shards.remove(&2);
     assert!(stream.drive().is_settled());
 }
 
 #[test]
-fn protocol_6_a_record_that_slips_in_puts_its_shard_back_into_the_target() {
-    // After one group has given the shard up, after both have, and when only the last step is left.
+fn late_write_reopens_shard() {
+    // Write after one or both groups have retired the shard, and around the first finish.
     for (step, steps) in [("retire", 1), ("retire", 2), ("finish", 0), ("finish", 1)] {
         let (mut stream, id) = draining(Retire::Keep);
         let mut driver = Driver::default();
@@ -140,7 +140,7 @@ fn protocol_6_a_record_that_slips_in_puts_its_shard_back_into_the_target() {
         for _ in 0..steps {
             assert_eq!(driver.step(&mut stream).unwrap(), None);
         }
-        // Somebody who knows no lease.
+        // A producer ignores its routing lease.
         stream.publish(2);
         let next = Driver::default().run(&mut stream).unwrap();
         assert_eq!(next.waits_for, "shard 2 is not proven empty", "{step} {steps}");
@@ -152,7 +152,7 @@ fn protocol_6_a_record_that_slips_in_puts_its_shard_back_into_the_target() {
 }
 
 #[test]
-fn protocol_6_with_delete_a_late_record_is_seen_or_refused() {
+fn late_write_prevents_deletion_or_fails() {
     let (mut stream, id) = draining(Retire::Delete);
     let mut driver = Driver::default();
     loop {
@@ -161,11 +161,11 @@ fn protocol_6_with_delete_a_late_record_is_seen_or_refused() {
             break;
         }
     }
-    // Between the proof and the deleting script.
+    // Write between the drain check and the deletion.
     assert!(stream.publish(2));
     let next = driver.run(&mut stream).unwrap();
     assert_eq!(next.waits_for, "shard 2 is not proven empty");
-    assert!(!stream.publish(1), "refused: its key has been deleted");
+    assert!(!stream.publish(1), "the key was deleted");
     assert!(stream.read_sets().iter().all(|reads| *reads == [0, 2]));
     assert_eq!(stream.roll_back(&id), Err(ErrorCode::RollbackNotAllowed));
     stream.settle();
@@ -174,10 +174,10 @@ fn protocol_6_with_delete_a_late_record_is_seen_or_refused() {
 }
 
 #[test]
-fn protocol_6_the_largest_cache_lease_that_was_handed_out_passes_first() {
+fn waits_for_longest_issued_routing_lease() {
     let (longer, margin) = (120_000_i64, 5_000);
     let mut stream = Stream::new(3, &GROUPS);
-    // mail's producers were told a longer lease once; it is configured no more.
+    // The group mail issued a longer lease under an earlier configuration.
     let long = Settings { routing_cache_ttl_ms: 120_000, ..Settings::default() };
     stream.groups[1].settings = long;
     stream.groups[1].tick();
@@ -194,9 +194,8 @@ fn protocol_6_the_largest_cache_lease_that_was_handed_out_passes_first() {
     assert!(stream.drive().is_settled());
 }
 
-/// Found by a scenario: after an hour's jump draining began at once, while producers held routes they had just been given.
 #[test]
-fn protocol_6_redis_time_that_jumps_forward_does_not_shorten_the_wait() {
+fn clock_jump_restarts_routing_wait() {
     for jump in [3_600_000, ROUTING_WAIT / 2] {
         let mut stream = Stream::new(3, &GROUPS);
         let id = stream.scale(1);
@@ -204,7 +203,7 @@ fn protocol_6_redis_time_that_jumps_forward_does_not_shorten_the_wait() {
         stream.advance(jump);
         let jumped = stream.now;
         stream.groups.iter_mut().for_each(|fixture| fixture.may_grant = false);
-        // Whoever drives does not know of it; each group's actor does.
+        // The planner is unaware of the jump, so the group must reject the step.
         if jump > ROUTING_WAIT {
             let rejected = stream.step_in(0, &id, MigrationStep::BeginDrain);
             assert_eq!(rejected, Err(ErrorCode::StateVersionConflict));
@@ -221,7 +220,7 @@ fn protocol_6_redis_time_that_jumps_forward_does_not_shorten_the_wait() {
 }
 
 #[test]
-fn protocol_6_the_wait_begins_when_the_last_group_is_active() {
+fn routing_wait_starts_at_last_activation() {
     let mut stream = Stream::new(3, &GROUPS);
     let spec = stream.spec(1);
     stream.prepare(&spec).unwrap();
@@ -233,13 +232,13 @@ fn protocol_6_the_wait_begins_when_the_last_group_is_active() {
     stream.drive();
     let activated = stream.now;
     assert_eq!(stream.drive().wake_at, Some(activated.plus(ROUTING_WAIT)));
-    // And no group takes part of that wait for the whole.
+    // The group itself also enforces the wait.
     let rejected = stream.step_in(1, &spec.resharding_id, MigrationStep::BeginDrain);
     assert_eq!(rejected, Err(ErrorCode::StateVersionConflict));
 }
 
 #[test]
-fn protocol_6_each_record_watches_over_its_own_wait() {
+fn group_rejects_premature_steps() {
     let mut stream = Stream::new(3, &GROUPS);
     let id = stream.scale(1);
     stream.advance(ROUTING_WAIT - 1);
@@ -251,15 +250,19 @@ fn protocol_6_each_record_watches_over_its_own_wait() {
     assert_eq!(early(&mut stream, MigrationStep::Finish), Err(ErrorCode::StateVersionConflict));
     stream.advance(1);
     early(&mut stream, MigrationStep::BeginDrain).unwrap();
-    assert_eq!(early(&mut stream, MigrationStep::Finish), Err(ErrorCode::StateVersionConflict), "unproven");
+    assert_eq!(
+        early(&mut stream, MigrationStep::Finish),
+        Err(ErrorCode::StateVersionConflict),
+        "not drained"
+    );
     assert_eq!(early(&mut stream, MigrationStep::BeginDelete), Err(ErrorCode::StateVersionConflict));
     early(&mut stream, MigrationStep::Retire([0, 1, 2].into())).unwrap();
-    assert_eq!(stream.read_sets()[0], [0], "a shard that producers route to is never given up");
+    assert_eq!(stream.read_sets()[0], [0], "a routed shard is never retired");
     early(&mut stream, MigrationStep::Finish).unwrap();
 }
 
 #[test]
-fn protocol_6_deprecated_after_is_the_earliest_end() {
+fn does_not_finish_before_deprecated_after() {
     for (from, to) in [(3, 1), (1, 3)] {
         let mut stream = Stream::new(from, &GROUPS);
         let mut spec = stream.spec(to);
@@ -271,7 +274,7 @@ fn protocol_6_deprecated_after_is_the_earliest_end() {
         assert_eq!(next.wake_at, Some(at), "{next:?}");
         assert_eq!(stream.step_in(0, &id, MigrationStep::Finish), Err(ErrorCode::StateVersionConflict));
         if from > to {
-            // Whoever looks meanwhile sees what has slipped in, and does not wait for the end with it.
+            // Late writes are detected during the wait.
             stream.publish(2);
             stream.drive();
             assert_eq!(stream.read_sets(), vec![vec![0, 2]; 2]);
@@ -282,11 +285,7 @@ fn protocol_6_deprecated_after_is_the_earliest_end() {
         assert!(!stream.drive().is_settled());
         let before = stream.loaded();
         stream.roll_back(&id).unwrap();
-        assert_eq!(
-            stream.states(&id)[0],
-            Some(MigrationState::RollingBack),
-            "until then it can be taken back"
-        );
+        assert_eq!(stream.states(&id)[0], Some(MigrationState::RollingBack), "rollback is still allowed");
         stream.settle();
         stream.assert_settled(from);
         drop(before);
@@ -306,7 +305,7 @@ fn protocol_6_deprecated_after_is_the_earliest_end() {
 }
 
 #[test]
-fn protocol_6_a_proof_is_about_the_shards_it_names() {
+fn checks_shards_without_result() {
     let (mut stream, _) = draining(Retire::Keep);
     stream.groups[0].run(&[Command::Tick]);
     stream.drive();
@@ -319,13 +318,13 @@ fn protocol_6_a_proof_is_about_the_shards_it_names() {
     assert_eq!(
         other.plan(&checks).actions,
         [Action::CheckDrained([1].into())],
-        "what is not known is looked up"
+        "shard 1 has not been checked"
     );
 }
 
-/// Found by an attacker: the shard was read again and given up again without end, and nobody was told why.
+/// Reopening would loop forever, because consumers cannot clear dangling pending entries.
 #[test]
-fn protocol_6_what_only_deleting_cannot_prove_waits_and_is_not_read_again() {
+fn scattered_shard_waits_without_reopening() {
     let (mut stream, id) = draining(Retire::Delete);
     let mut driver = Driver::default();
     run_until_step(&mut stream, &mut driver, "begin-delete");
@@ -335,10 +334,10 @@ fn protocol_6_what_only_deleting_cannot_prove_waits_and_is_not_read_again() {
         group.run(&[Command::Migrate { resharding_id: id.clone(), step: MigrationStep::BeginDelete }]);
     }
     let next = stream.plan(&checks);
-    assert_eq!(next.actions, [], "nothing is given back to be read");
+    assert_eq!(next.actions, [], "no shard is reopened");
     assert!(next.waits_for.contains("1-2") && next.waits_for.contains("XACK"), "{}", next.waits_for);
-    assert_eq!(next.wake_at, Some(stream.now.plus(10_000)), "the proof is work for redis");
-    // One that became provable goes by itself.
+    assert_eq!(next.wake_at, Some(stream.now.plus(10_000)), "the expensive check is delayed");
+    // A shard that is no longer scattered is deleted on its own.
     let mut checks = checks;
     checks.insert(2, DrainCheck { is_scattered: false, ..scattered });
     assert_eq!(stream.plan(&checks).actions, [Action::Delete([2].into())]);

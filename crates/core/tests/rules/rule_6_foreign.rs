@@ -1,5 +1,4 @@
-//! Migrations as another implementation of the protocol writes them (protocol 2, 6): they load, nothing that is
-//! assigned is dropped, what is not ours stays, and what cannot be anybody's is refused.
+//! Migrations written by other implementations of the protocol.
 
 use crate::support::streams::*;
 use crate::support::{Fixture, START};
@@ -16,7 +15,7 @@ fn at(millis: i64) -> Value {
     json!(Timestamp::from_millis(START + millis))
 }
 
-/// A migration with the fields that the protocol names, and nulls and fields of its own.
+/// A migration with the shared fields, nulls and unknown fields.
 fn migration(id: &str, from: u32, to: u32, state: &str) -> Value {
     json!({
         "reshardingId": id, "fromShardCount": from, "toShardCount": to, "state": state,
@@ -25,7 +24,7 @@ fn migration(id: &str, from: u32, to: u32, state: &str) -> Value {
     })
 }
 
-/// A record without our additions: `count` routes, its one member owns `assigned`.
+/// A group with `count` shards, whose only member owns `assigned`.
 fn fixture_with(count: u32, assigned: std::ops::Range<u32>, migrations: Value, active: Value) -> Fixture {
     let member = json!({
         "memberId": "a", "state": "ACTIVE", "memberEpoch": 3, "metadataVersion": 9,
@@ -57,7 +56,7 @@ fn reads(group: &Group) -> Vec<u32> {
     group.read_set().iter().collect()
 }
 
-/// A stream of that one record.
+/// Builds a stream with this one group.
 fn stream_of(fixture: Fixture) -> Stream {
     let mut stream = Stream::new(1, &["billing"]);
     let reads = reads(&fixture.group());
@@ -70,9 +69,9 @@ fn stream_of(fixture: Fixture) -> Stream {
 }
 
 #[test]
-fn protocol_6_a_running_scale_in_of_another_implementation_is_drained() {
+fn drains_running_scale_in() {
     for state in ["ACTIVE", "DRAINING", "DEPRECATED"] {
-        // Its count has moved already; its removed shards are assigned, or no longer.
+        // The count has changed. The removed shards may or may not still be assigned.
         for assigned in [0..4, 0..2] {
             let fixture = running(2, assigned, migration("m", 4, 2, state));
             let group = fixture.group();
@@ -81,7 +80,7 @@ fn protocol_6_a_running_scale_in_of_another_implementation_is_drained() {
             let mut stream = stream_of(fixture);
             stream.publish(3);
             let waits = stream.drive();
-            assert!(!waits.is_settled(), "its producers' caches first: {waits:?}");
+            assert!(!waits.is_settled(), "must wait for routing leases: {waits:?}");
             stream.settle();
             stream.assert_converged(2);
             assert_eq!(stream.states("m"), [Some(MigrationState::Deprecated)]);
@@ -90,7 +89,7 @@ fn protocol_6_a_running_scale_in_of_another_implementation_is_drained() {
 }
 
 #[test]
-fn protocol_6_a_count_that_has_not_moved_yet_is_activated_behind_the_barrier() {
+fn prepares_again_if_count_is_unchanged() {
     for (from, to) in [(4, 2), (2, 4)] {
         for state in ["PREPARING", "ACTIVE", "DRAINING"] {
             let fixture = running(from, 0..from, migration("m", from, to, state));
@@ -106,7 +105,7 @@ fn protocol_6_a_count_that_has_not_moved_yet_is_activated_behind_the_barrier() {
 }
 
 #[test]
-fn protocol_6_on_its_way_back_it_goes_back() {
+fn completes_rollback() {
     for (count, state) in [(2, "ROLLING_BACK"), (4, "ROLLING_BACK"), (4, "ROLLED_BACK")] {
         let fixture = running(count, 0..4, migration("m", 4, 2, state));
         let mut stream = stream_of(fixture);
@@ -118,7 +117,7 @@ fn protocol_6_on_its_way_back_it_goes_back() {
 }
 
 #[test]
-fn protocol_6_assigned_shards_beyond_the_count_are_never_dropped() {
+fn keeps_assigned_shards_above_count() {
     let mut silent = migration("m", 2, 2, "PREPARING");
     silent["createdAt"] = Value::Null;
     silent["updatedAt"] = Value::Null;
@@ -128,9 +127,9 @@ fn protocol_6_assigned_shards_beyond_the_count_are_never_dropped() {
         running(2, 0..5, json!({ "state": "MOVING", "shards": 5 })),
         running(2, 0..5, json!({ "state": "DRAINING" })),
         running(2, 0..5, migration("m", 4, 2, "SOMETHING_NEW")),
-        // Named as running, and not even there.
+        // The active migration is missing.
         fixture_with(2, 0..5, json!({}), json!("m")),
-        // Not named, but not over.
+        // An unfinished migration is not marked active.
         fixture_with(2, 0..5, json!({ "m": migration("m", 5, 2, "DRAINING") }), Value::Null),
     ];
     for fixture in cases {
@@ -145,8 +144,7 @@ fn protocol_6_assigned_shards_beyond_the_count_are_never_dropped() {
 }
 
 #[test]
-fn protocol_6_what_another_implementation_has_finished_decides_nothing() {
-    // The history of a group whose count is right, whatever it calls its migrations and their times.
+fn ignores_inactive_migrations() {
     let mut undated = migration("z", 4, 8, "DEPRECATED");
     undated.as_object_mut().unwrap().retain(|field, _| !field.ends_with("At"));
     let migrations = json!({
@@ -159,7 +157,7 @@ fn protocol_6_what_another_implementation_has_finished_decides_nothing() {
     assert_eq!(group.validate(), []);
     let mut stream = stream_of(fixture);
     assert!(stream.drive().is_settled());
-    // And the next one begins and ends like any other.
+    // A new migration runs normally.
     let id = stream.scale(2);
     stream.settle();
     assert_eq!(stream.states(&id), [Some(MigrationState::Deprecated)]);
@@ -167,8 +165,8 @@ fn protocol_6_what_another_implementation_has_finished_decides_nothing() {
 }
 
 #[test]
-fn protocol_6_the_running_one_is_the_newest() {
-    // Without times, or with wrong ones, it would otherwise be overruled by one that is over.
+fn treats_running_migration_as_newest() {
+    // Otherwise the finished migration would win.
     let mut migrations = json!({
         "m": migration("m", 4, 2, "DRAINING"), "z": migration("z", 8, 4, "DEPRECATED"),
     });
@@ -187,7 +185,7 @@ fn stored(fixture: &Fixture) -> Value {
 }
 
 #[test]
-fn protocol_6_fields_of_others_and_what_is_none_of_ours_stay() {
+fn preserves_unknown_fields_and_entries() {
     let garbage = json!({
         "number": 7, "word": "x", "list": [1, { "a": null }], "null": null, "empty": {},
         "unknown-state": migration("unknown-state", 1, 2, "PAUSED"),
@@ -201,27 +199,27 @@ fn protocol_6_fields_of_others_and_what_is_none_of_ours_stay() {
     let loaded = fixture.group();
     assert_eq!(loaded.foreign_migrations.len(), garbage.as_object().unwrap().len());
     assert_eq!(loaded.migrations.len(), 2);
-    // The first structural commit writes everything anew.
+    // Expire the member to force a full write.
     fixture.advance(20_000);
     fixture.tick();
     let written = stored(&fixture);
     for (id, value) in garbage.as_object().unwrap() {
-        assert_eq!(written["migrations"][id], *value, "{id} as it was");
+        assert_eq!(written["migrations"][id], *value, "{id} is preserved");
     }
     for id in ["m", "done"] {
         let row = &written["migrations"][id];
         assert_eq!(row["strategy"], json!({ "kind": "drain", "weights": [1, 2] }), "{id}");
-        assert!(row.as_object().unwrap().contains_key("owner"), "{id}: nulls of others too");
+        assert!(row.as_object().unwrap().contains_key("owner"), "{id}: nulls are preserved");
         assert_eq!(row["createdAt"], at(-50_000), "{id}");
     }
-    // What is read back is what was written (the bench compares), and writes the same again.
+    // Encoding the loaded group gives the same JSON.
     let group = fixture.group();
     let again = rsc_core::record::encode_snapshot(&group).unwrap();
     assert_eq!(serde_json::from_str::<Value>(&again).unwrap(), written);
 }
 
 #[test]
-fn protocol_6_a_running_one_that_is_not_understood_keeps_what_stood_there() {
+fn placeholder_preserves_undecodable_migration() {
     for garbage in [json!("a word"), json!({ "state": "MOVING", "toShardCount": 9 }), json!(null), json!([1])]
     {
         let mut fixture = running(2, 0..3, garbage.clone());
@@ -231,13 +229,13 @@ fn protocol_6_a_running_one_that_is_not_understood_keeps_what_stood_there() {
         assert_eq!(written["migrations"]["m"]["recordedAs"], garbage);
         let before = fixture.group();
         fixture.tick();
-        assert_eq!(fixture.group().migrations, before.migrations, "the same with every load");
+        assert_eq!(fixture.group().migrations, before.migrations, "stable across loads");
         assert_eq!(before.migration("m").unwrap().unknown["recordedAs"], garbage);
     }
 }
 
 #[test]
-fn protocol_6_numbers_that_nobody_can_work_with_are_refused() {
+fn rejects_out_of_range_shards() {
     let rejected = |fixture: &Fixture| match load(&fixture.key, &fixture.fields, &fixture.settings) {
         Err(LoadError::Snapshot(message)) => message,
         other => panic!("{other:?}"),
@@ -254,7 +252,7 @@ fn protocol_6_numbers_that_nobody_can_work_with_are_refused() {
         let message = rejected(&running(2, 0..2, absurd));
         assert!(message.contains("4294967295 is out of range"), "{message}");
     }
-    // A count too large for the type is no count at all: kept, and not understood.
+    // A count that overflows `u32` makes the entry undecodable, so it is preserved.
     let mut absurd = migration("m", 4, 2, "DEPRECATED");
     absurd["toShardCount"] = json!(1_u64 << 40);
     let group = fixture_with(2, 0..2, json!({ "m": absurd }), Value::Null).group();
@@ -262,8 +260,8 @@ fn protocol_6_numbers_that_nobody_can_work_with_are_refused() {
 }
 
 #[test]
-fn protocol_6_a_record_of_ours_that_contradicts_itself_still_comes_to_an_end() {
-    // Shards that producers route to are not removed, and none is both read and given up.
+fn normalises_inconsistent_shard_sets() {
+    // Routed shards cannot be removed, and no shard can be both draining and retired.
     let mut odd = migration("m", 4, 2, "DRAINING");
     odd["draining"] = shards(0..4);
     odd["retired"] = shards(1..4);
@@ -275,7 +273,7 @@ fn protocol_6_a_record_of_ours_that_contradicts_itself_still_comes_to_an_end() {
     let mut stream = stream_of(fixture);
     stream.settle();
     stream.assert_converged(2);
-    // What is over reads nothing.
+    // A finished migration has no draining shards.
     let mut over = migration("m", 4, 2, "DEPRECATED");
     over["draining"] = shards(2..4);
     let group = fixture_with(2, 0..2, json!({ "m": over }), Value::Null).group();

@@ -1,5 +1,4 @@
-//! Protocol 6: Redis loses the writes of one group only, each being its own key. Counts agree again, and nothing that
-//! was accepted stays unread.
+//! One group of a stream loses writes. Shard counts must converge and no message may be lost.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +21,7 @@ fn started(from: u32, to: u32, retire: Retire) -> (Stream, String) {
     (stream, spec.resharding_id)
 }
 
-/// Takes a migration `todos` far, loses `writes` of one group, and sees it through.
+/// Runs `actions` actions, loses `writes` writes of one group, then completes the migration.
 fn lose_at(from: u32, to: u32, retire: Retire, actions: usize, victim: usize, writes: usize) -> bool {
     let (mut stream, id) = started(from, to, retire);
     let in_progress = run_with_traffic(&mut stream, &mut Driver::default(), actions);
@@ -30,7 +29,7 @@ fn lose_at(from: u32, to: u32, retire: Retire, actions: usize, victim: usize, wr
     stream.traffic();
     run_with_traffic(&mut stream, &mut Driver::twice(), 500);
     let expected = [Some(MigrationState::Deprecated); 3];
-    // A group that lost a migration which all others have finished, and had its count anyhow, is left alone.
+    // A group that lost the finished migration but has the right count needs no repair.
     if stream.states(&id) != expected {
         assert_eq!(stream.counts(), vec![to; 3], "{from} to {to}, {actions}, {victim}, {writes}");
     }
@@ -39,7 +38,7 @@ fn lose_at(from: u32, to: u32, retire: Retire, actions: usize, victim: usize, wr
 }
 
 #[test]
-fn protocol_6_one_group_loses_its_writes_at_any_step_forth() {
+fn survives_loss_at_any_step() {
     for (from, to, retire) in
         [(2, 4, Retire::Keep), (4, 1, Retire::Keep), (3, 0, Retire::Delete), (3, 2, Retire::Delete)]
     {
@@ -56,7 +55,7 @@ fn protocol_6_one_group_loses_its_writes_at_any_step_forth() {
 }
 
 #[test]
-fn protocol_6_one_group_loses_its_writes_at_any_step_back() {
+fn survives_loss_at_any_rollback_step() {
     for (from, to) in [(2, 4), (4, 1), (0, 2)] {
         for victim in [0, 2] {
             for writes in [1, 3, 100] {
@@ -67,7 +66,7 @@ fn protocol_6_one_group_loses_its_writes_at_any_step_back() {
                     stream.roll_back(&id).unwrap();
                     run_with_traffic(&mut stream, &mut Driver::default(), actions);
                     stream.lose_writes(victim, writes);
-                    // If nobody else has heard of the request and it is lost, the stream goes forth.
+                    // If the only copy of the rollback request was lost, the migration continues.
                     let is_back =
                         |state: &Option<MigrationState>| state.is_some_and(MigrationState::is_rollback);
                     let goes_back = stream.states(&id).iter().any(is_back);
@@ -81,12 +80,12 @@ fn protocol_6_one_group_loses_its_writes_at_any_step_back() {
 }
 
 #[test]
-fn protocol_6_until_the_counts_agree_the_read_set_is_the_union() {
+fn reads_union_until_counts_agree() {
     let (mut stream, _) = started(4, 2, Retire::Delete);
     run_with_traffic(&mut stream, &mut Driver::default(), 500);
     stream.assert_settled(2);
     assert!(!stream.shards.contains_key(&2) && !stream.shards.contains_key(&3));
-    // Redis loses all that mail has recorded: its producers are told 4 again, and its members read as much.
+    // The group mail loses the whole migration and routes to 4 shards again.
     stream.lose_writes(1, 100);
     assert_eq!(stream.counts(), [2, 4, 2]);
     let mut driver = Driver::default();
@@ -96,7 +95,7 @@ fn protocol_6_until_the_counts_agree_the_read_set_is_the_union() {
             action,
             Action::Provision { .. } | Action::Step { step: MigrationStep::Reopen(_), .. }
         )),
-        "before anything else: {first:?}"
+        "widening must come first: {first:?}"
     );
     first.iter().for_each(|_| assert!(driver.step(&mut stream).unwrap().is_none()));
     assert_eq!(stream.read_sets(), vec![vec![0, 1, 2, 3]; 3]);
@@ -107,14 +106,13 @@ fn protocol_6_until_the_counts_agree_the_read_set_is_the_union() {
 }
 
 #[test]
-fn protocol_6_a_group_that_is_in_a_round_holds_everybody_up_and_then_goes_on() {
+fn correction_in_one_group_pauses_migration() {
     for lead in 0..16 {
         let (mut stream, id) = started(4, 2, Retire::Keep);
         run_with_traffic(&mut stream, &mut Driver::default(), lead);
         stream.lose_writes(1, 1);
         let observed_metadata_version = stream.groups[1].group().metadata_version + 1;
         stream.groups[1].run(&[Command::LostWrites { observed_metadata_version }]);
-        // Without it nothing is decided that needs all of them.
         let mut rejections = 0;
         let ends_at = stream.now.plus(LEASE - 1);
         while stream.now < ends_at {
@@ -138,25 +136,25 @@ fn protocol_6_a_group_that_is_in_a_round_holds_everybody_up_and_then_goes_on() {
 }
 
 #[test]
-fn protocol_6_a_group_without_the_migration_is_prepared_again() {
+fn prepares_group_that_lost_migration() {
     let (mut stream, id) = started(2, 3, Retire::Keep);
     stream.lose_writes(2, 1);
     assert_eq!(stream.states(&id)[2], None);
     stream.drive();
     assert_eq!((stream.states(&id), stream.counts()), (vec![Some(MigrationState::Active); 3], vec![3; 3]));
     let spec = |group: usize| stream.groups[group].group().migration(&id).unwrap().spec();
-    assert_eq!(spec(2), spec(0), "as it was asked for");
+    assert_eq!(spec(2), spec(0), "same parameters");
 }
 
 #[test]
-fn protocol_6_a_group_with_an_older_migration_drains_on_what_that_drained() {
+fn inherits_draining_shards_of_older_migration() {
     let (mut stream, older) = started(5, 3, Retire::Keep);
     stream.drive();
     stream.advance(ROUTING_WAIT);
     stream.consume();
     stream.traffic();
     let mut driver = Driver::default();
-    // Stopped with search still reading what the others have given up already.
+    // Stop when only the group search still reads the removed shards.
     while stream.read_sets()[1].len() > 3 {
         driver.step(&mut stream).unwrap();
         stream.consume();
@@ -172,14 +170,14 @@ fn protocol_6_a_group_with_an_older_migration_drains_on_what_that_drained() {
     let search = stream.groups[2].group();
     assert_eq!(search.active_resharding_id.as_ref(), Some(&newer), "the newest wins");
     assert_eq!(stream.states(&older)[2], Some(MigrationState::Deprecated));
-    assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4], "nothing that was read is dropped");
+    assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4], "the read set is kept");
     run_with_traffic(&mut stream, &mut driver, 500);
     stream.assert_settled(4);
     assert_eq!(stream.states(&newer), [Some(MigrationState::Deprecated); 3]);
 }
 
 #[test]
-fn protocol_6_what_is_drained_on_is_read_on_when_the_newer_one_is_taken_back() {
+fn rollback_keeps_inherited_shards() {
     let (mut stream, _) = started(5, 3, Retire::Keep);
     stream.drive();
     stream.advance(ROUTING_WAIT);
@@ -193,7 +191,7 @@ fn protocol_6_what_is_drained_on_is_read_on_when_the_newer_one_is_taken_back() {
     run_with_traffic(&mut stream, &mut Driver::default(), 500);
     let newer = stream.spec(4);
     stream.prepare(&newer).unwrap();
-    // Redis loses what came after the drain had begun in search, which is prepared again, and taken back at once.
+    // The group search reverts to the old drain, is prepared again, and is then rolled back.
     stream.groups[2].fields = before;
     Driver::default().step(&mut stream).unwrap();
     assert_eq!(stream.states(&newer.resharding_id), [Some(MigrationState::Preparing); 3]);
@@ -204,13 +202,13 @@ fn protocol_6_what_is_drained_on_is_read_on_when_the_newer_one_is_taken_back() {
     for group in 0..3 {
         stream.step_in(group, &newer.resharding_id, step.clone()).unwrap();
     }
-    assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4], "until it is proven empty");
+    assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4], "the shards are not drained yet");
     run_with_traffic(&mut stream, &mut Driver::twice(), 500);
     stream.assert_settled(3);
 }
 
 #[test]
-fn protocol_6_without_any_migration_the_group_created_first_says_the_count() {
+fn repairs_to_count_of_oldest_group() {
     for (oldest, other) in [(2, 4), (4, 2)] {
         let mut stream = Stream::new(oldest, &["billing"]);
         stream.create("archive", other);
@@ -222,19 +220,19 @@ fn protocol_6_without_any_migration_the_group_created_first_says_the_count() {
         let repair = group.migrations_by_age()[0].clone();
         assert!(repair.repairs && repair.resharding_id.starts_with("reshard-repair-"));
         let id = repair.resharding_id.as_str();
-        assert_eq!(stream.states(id), [Some(MigrationState::Deprecated); 2], "in all groups by the same id");
+        assert_eq!(stream.states(id), [Some(MigrationState::Deprecated); 2], "all groups use the same id");
         let too_late = stream.roll_back(id);
-        assert_eq!(too_late, Err(ErrorCode::RollbackNotAllowed), "nobody has asked for it");
+        assert_eq!(too_late, Err(ErrorCode::RollbackNotAllowed), "a repair cannot be rolled back");
     }
 }
 
 #[test]
-fn protocol_6_two_instances_that_repair_at_once_agree_on_one_id() {
+fn concurrent_repairs_converge() {
     let mut stream = Stream::new(2, &["billing"]);
     stream.create("archive", 4);
     let (mut one, mut other) = (Driver::default(), Driver::default());
     one.step(&mut stream).unwrap();
-    // The other instance had looked before, and made up an id of its own.
+    // The other instance misses the first repair and uses its own id.
     stream.lose_writes(0, 1);
     stream.spec(1);
     other.step(&mut stream).unwrap();
@@ -250,10 +248,10 @@ fn protocol_6_two_instances_that_repair_at_once_agree_on_one_id() {
 }
 
 #[test]
-fn protocol_6_what_was_taken_back_before_anybody_was_told_decides_nothing() {
+fn ignores_migration_cancelled_before_publishing() {
     let (mut stream, first) = started(4, 2, Retire::Keep);
     stream.drive();
-    // Redis loses all of it in mail; the next request finds that out in the middle of preparing.
+    // The group mail loses the migration, so it accepts a new one that the others reject.
     stream.lose_writes(1, 100);
     let mut spec = stream.spec(8);
     spec.from_shard_count = 4;
@@ -271,14 +269,14 @@ fn protocol_6_what_was_taken_back_before_anybody_was_told_decides_nothing() {
 }
 
 #[test]
-fn protocol_6_a_group_that_is_deleted_meanwhile_is_not_waited_for() {
+fn continues_after_group_deletion() {
     let (mut stream, _) = started(4, 2, Retire::Keep);
     stream.drive();
     stream.groups.remove(1);
     stream.advance(ROUTING_WAIT);
     stream.consume();
     let next = stream.drive();
-    assert!(!next.is_settled(), "but its Redis group still counts: {next:?}");
+    assert!(!next.is_settled(), "its Redis consumer group still blocks the drain: {next:?}");
     (2..4).for_each(|shard| stream.destroy_redis_group(shard, "mail"));
     run_with_traffic(&mut stream, &mut Driver::default(), 500);
     stream.assert_settled(2);

@@ -1,4 +1,4 @@
-//! Protocol 6: members that join, leave, crash and are fenced while a migration runs, and none at all.
+//! Membership changes during a migration.
 
 use std::collections::BTreeSet;
 
@@ -9,11 +9,11 @@ use rsc_protocol::Status;
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::resharding::MigrationState;
 
-/// The shards that the clients read, each by one of them.
+/// Returns the shards that the clients read, asserting that they are disjoint.
 fn read_by(clients: &[&Client]) -> BTreeSet<u32> {
     let all: Vec<u32> = clients.iter().flat_map(|client| client.owned.iter().copied()).collect();
     let set: BTreeSet<u32> = all.iter().copied().collect();
-    assert_eq!(all.len(), set.len(), "two read one shard: {all:?}");
+    assert_eq!(all.len(), set.len(), "a shard has two readers: {all:?}");
     set
 }
 
@@ -25,13 +25,12 @@ fn two_members() -> (Stream, Client, Client) {
     (stream, a, b)
 }
 
-/// Heartbeats until nothing moves.
 fn settle_members(stream: &mut Stream, clients: &mut [&mut Client]) {
     settle(&mut stream.groups[0], clients);
     stream.now = stream.groups[0].now;
 }
 
-/// Heartbeats and reading for as long, the migration being driven all the while.
+/// Heartbeats, consumes and drives the migration for `millis`.
 fn run_for(stream: &mut Stream, millis: i64, clients: &mut [&mut Client]) {
     let end = stream.now.plus(millis);
     while stream.now < end {
@@ -46,7 +45,7 @@ fn run_for(stream: &mut Stream, millis: i64, clients: &mut [&mut Client]) {
 }
 
 #[test]
-fn protocol_6_new_shards_join_the_target_and_are_read() {
+fn assigns_new_shards() {
     let (mut stream, mut a, mut b) = two_members();
     stream.scale(6);
     settle_members(&mut stream, &mut [&mut a, &mut b]);
@@ -56,7 +55,7 @@ fn protocol_6_new_shards_join_the_target_and_are_read() {
 }
 
 #[test]
-fn protocol_6_a_removed_shard_stays_with_its_owner_until_it_is_proven_empty() {
+fn owner_keeps_removed_shard_until_drained() {
     let (mut stream, mut a, mut b) = two_members();
     let (owned_a, owned_b) = (a.owned.clone(), b.owned.clone());
     let id = stream.scale(2);
@@ -66,7 +65,7 @@ fn protocol_6_a_removed_shard_stays_with_its_owner_until_it_is_proven_empty() {
         b.heartbeat(&mut stream.groups[0]);
         stream.drive();
         stream.advance(3_000);
-        // Shard 2 is empty, and goes when the caches are over; 3 is not, however long it takes.
+        // The empty shard 2 is retired after the routing wait, but shard 3 has a message.
         assert!(read_by(&[&a, &b]).contains(&3));
     }
     assert_eq!(read_by(&[&a, &b]), [0, 1, 3].into());
@@ -78,7 +77,7 @@ fn protocol_6_a_removed_shard_stays_with_its_owner_until_it_is_proven_empty() {
 }
 
 #[test]
-fn protocol_6_it_does_not_end_while_somebody_holds_a_removed_shard() {
+fn waits_for_release_of_removed_shards() {
     let (mut stream, mut a, mut b) = two_members();
     let id = stream.scale(2);
     let caches_end = stream.now.plus(ROUTING_WAIT);
@@ -88,7 +87,7 @@ fn protocol_6_it_does_not_end_while_somebody_holds_a_removed_shard() {
         stream.advance(3_000);
     }
     stream.drive();
-    // Both have been told to drain 2 and 3; b does so for ever.
+    // Shards 2 and 3 are revoked, but b never releases them.
     a.heartbeat(&mut stream.groups[0]);
     a.heartbeat(&mut stream.groups[0]);
     b.heartbeat_draining(&mut stream.groups[0]);
@@ -112,7 +111,7 @@ fn protocol_6_it_does_not_end_while_somebody_holds_a_removed_shard() {
 }
 
 #[test]
-fn protocol_6_an_owner_that_crashes_is_waited_for_one_lease() {
+fn continues_after_owner_crash() {
     let (mut stream, mut a, b) = two_members();
     let id = stream.scale(2);
     stream.publish(3);
@@ -126,7 +125,7 @@ fn protocol_6_an_owner_that_crashes_is_waited_for_one_lease() {
 }
 
 #[test]
-fn protocol_6_members_join_and_leave_meanwhile() {
+fn tolerates_joins_and_leaves() {
     for (from, to) in [(4, 2), (4, 7), (4, 0)] {
         for lead in [0, 3, 6, 9] {
             let (mut stream, mut a, mut b) = two_members();
@@ -155,7 +154,7 @@ fn protocol_6_members_join_and_leave_meanwhile() {
 }
 
 #[test]
-fn protocol_6_without_live_members_only_the_proof_counts() {
+fn waits_for_drain_without_members() {
     let mut stream = Stream::new(3, &["billing", "mail"]);
     stream.publish(2);
     let id = stream.scale(1);
@@ -163,7 +162,7 @@ fn protocol_6_without_live_members_only_the_proof_counts() {
     assert_eq!(stream.drive().waits_for, "shard 2 is not proven empty");
     stream.advance(3_600_000);
     stream.drive();
-    assert_eq!(stream.states(&id), [Some(MigrationState::Draining); 2], "nobody can acknowledge");
+    assert_eq!(stream.states(&id), [Some(MigrationState::Draining); 2], "the message is still unread");
     stream.consume();
     assert!(stream.drive().is_settled());
     assert!(stream.loaded().iter().all(|group| group.state == GroupState::Empty));
@@ -171,7 +170,7 @@ fn protocol_6_without_live_members_only_the_proof_counts() {
 }
 
 #[test]
-fn protocol_6_at_zero_members_are_healthy_and_read_nothing() {
+fn members_stay_live_with_zero_shards() {
     let (mut stream, mut a, mut b) = two_members();
     stream.scale(0);
     run_for(&mut stream, ROUTING_WAIT + 12_000, &mut [&mut a, &mut b]);
@@ -186,7 +185,7 @@ fn protocol_6_at_zero_members_are_healthy_and_read_nothing() {
 }
 
 #[test]
-fn protocol_6_on_the_way_back_shards_that_had_left_return_to_somebody() {
+fn rollback_reassigns_retired_shards() {
     let (mut stream, mut a, mut b) = two_members();
     let id = stream.scale(2);
     stream.publish(3);

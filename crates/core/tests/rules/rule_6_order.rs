@@ -1,4 +1,4 @@
-//! Protocol 6: whole procedures, step by step over all groups of a stream: in which order, repeated, interrupted.
+//! The order of actions across groups, including repeated and interrupted runs.
 
 use crate::support::drivers::{Driver, run_with_traffic};
 use crate::support::streams::*;
@@ -7,7 +7,6 @@ use rsc_protocol::resharding::{MigrationState, Retire};
 
 const GROUPS: [&str; 2] = ["billing", "mail"];
 
-/// A stream with records in every shard, and a migration recorded in all groups.
 fn started(from: u32, to: u32, retire: Retire) -> (Stream, String) {
     let mut stream = Stream::new(from, &GROUPS);
     stream.traffic();
@@ -26,7 +25,7 @@ fn name(action: &Action) -> String {
     }
 }
 
-/// Everything that is done until it has settled, in its order.
+/// Runs to completion and returns the actions in order.
 fn all_actions(stream: &mut Stream) -> Vec<String> {
     let (mut driver, mut names) = (Driver::twice(), Vec::new());
     for _ in 0..200 {
@@ -40,11 +39,11 @@ fn all_actions(stream: &mut Stream) -> Vec<String> {
             names.push(name(&driver.last_action.clone().unwrap()));
         }
     }
-    panic!("it does not end: {names:?}");
+    panic!("migration did not finish: {names:?}");
 }
 
 #[test]
-fn protocol_6_scale_out_prepares_provisions_activates_and_ends() {
+fn scale_out_provisions_before_activating() {
     let (mut stream, id) = started(2, 4, Retire::Keep);
     assert_eq!(stream.states(&id), [Some(MigrationState::Preparing); 2]);
     assert_eq!((stream.counts(), stream.read_sets()), (vec![2; 2], vec![vec![0, 1]; 2]));
@@ -64,7 +63,7 @@ fn protocol_6_scale_out_prepares_provisions_activates_and_ends() {
 }
 
 #[test]
-fn protocol_6_scale_in_drains_before_anything_is_given_up() {
+fn scale_in_drains_before_retiring() {
     let (mut stream, id) = started(4, 1, Retire::Keep);
     let actions = all_actions(&mut stream);
     let expected = [
@@ -90,7 +89,7 @@ fn protocol_6_scale_in_drains_before_anything_is_given_up() {
 }
 
 #[test]
-fn protocol_6_delete_is_recorded_everywhere_before_the_first_key_goes() {
+fn all_groups_store_begin_delete_before_deletion() {
     let (mut stream, _) = started(3, 2, Retire::Delete);
     let actions = all_actions(&mut stream);
     let at = |what: &str| actions.iter().position(|action| action == what).unwrap();
@@ -101,7 +100,7 @@ fn protocol_6_delete_is_recorded_everywhere_before_the_first_key_goes() {
 }
 
 #[test]
-fn protocol_6_down_to_zero_and_back() {
+fn scales_to_zero_and_back() {
     for retire in [Retire::Keep, Retire::Delete] {
         let (mut stream, _) = started(3, 0, retire);
         assert!(!run_with_traffic(&mut stream, &mut Driver::default(), 500));
@@ -115,14 +114,14 @@ fn protocol_6_down_to_zero_and_back() {
 }
 
 #[test]
-fn protocol_6_whoever_carries_on_needs_nothing_but_the_records() {
+fn resumes_after_crash_at_any_step() {
     for (from, to) in [(2, 4), (4, 1), (3, 0), (0, 3)] {
         for retire in [Retire::Keep, Retire::Delete] {
             let mut actions = 0;
             loop {
                 let (mut stream, id) = started(from, to, retire);
                 let in_progress = run_with_traffic(&mut stream, &mut Driver::default(), actions);
-                // The process dies here; another one finds the records.
+                // A new driver takes over.
                 run_with_traffic(&mut stream, &mut Driver::twice(), 500);
                 assert_eq!(stream.states(&id), [Some(MigrationState::Deprecated); 2], "after {actions}");
                 stream.assert_settled(to);
@@ -131,19 +130,19 @@ fn protocol_6_whoever_carries_on_needs_nothing_but_the_records() {
                 }
                 actions += 1;
             }
-            assert!(actions >= 7, "{from} to {to} has more than {actions} points to die at");
+            assert!(actions >= 7, "{from} to {to}: only {actions} crash points");
         }
     }
 }
 
 #[test]
-fn protocol_6_two_instances_at_once_do_no_harm() {
+fn tolerates_concurrent_drivers() {
     for (from, to) in [(2, 4), (4, 1), (3, 0)] {
         for lead in 1..14 {
             let (mut stream, id) = started(from, to, Retire::Keep);
             let (mut one, mut other) = (Driver::default(), Driver::default());
             run_with_traffic(&mut stream, &mut one, lead);
-            // From here on in turns, each with what it has decided from an older look.
+            // Alternate between the drivers, so that each acts on a stale plan.
             for _ in 0..60 {
                 stream.traffic();
                 for driver in [&mut other, &mut one] {
@@ -161,7 +160,7 @@ fn protocol_6_two_instances_at_once_do_no_harm() {
 }
 
 #[test]
-fn protocol_6_a_settled_stream_has_nothing_to_do() {
+fn settled_stream_needs_no_actions() {
     let mut stream = Stream::new(3, &GROUPS);
     let versions = stream.versions();
     assert!(stream.drive().is_settled());
@@ -179,7 +178,7 @@ fn protocol_6_a_settled_stream_has_nothing_to_do() {
 }
 
 #[test]
-fn protocol_6_what_it_waits_for_is_said() {
+fn reports_wait_reason() {
     let (mut stream, _) = started(3, 2, Retire::Keep);
     let next = stream.drive();
     assert_eq!(next.wake_at, Some(stream.now.plus(ROUTING_WAIT)));

@@ -1,4 +1,4 @@
-//! Protocol 6, `dryRun`: the plan is what comes to pass.
+//! A dry run predicts the result of the migration.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ fn owners(stream: &Stream) -> BTreeMap<u32, String> {
 }
 
 #[test]
-fn protocol_6_a_plan_names_who_moves_what_and_changes_nothing() {
+fn predicts_actual_moves() {
     for (from, to) in [(4, 7), (7, 4), (5, 0), (0, 3), (6, 6)] {
         let mut stream = Stream::new(from, &["billing"]);
         let mut clients: Vec<Client> = ["a", "b", "c"].iter().map(|id| Client::new(id, id)).collect();
@@ -44,7 +44,7 @@ fn protocol_6_a_plan_names_who_moves_what_and_changes_nothing() {
             assert_eq!(after.get(&row.shard_index), row.to.as_ref(), "{from} to {to}");
         }
         let moved = (0..from.max(to)).filter(|shard| before.get(shard) != after.get(shard)).count();
-        assert_eq!(plan.moves.len(), moved, "{from} to {to}: each of them, and no other");
+        assert_eq!(plan.moves.len(), moved, "{from} to {to}: number of moves");
         let sizes: BTreeMap<String, usize> =
             stream.groups[0].group().targets.iter().map(|(id, set)| (id.clone(), set.len())).collect();
         assert_eq!(plan.shards_per_member, sizes);
@@ -52,7 +52,7 @@ fn protocol_6_a_plan_names_who_moves_what_and_changes_nothing() {
 }
 
 #[test]
-fn protocol_6_a_plan_names_who_holds_a_shard_and_not_who_is_next() {
+fn moves_shard_from_current_owner() {
     let mut stream = Stream::new(2, &["billing"]);
     let (mut slow, mut next) = (Client::new("slow", "slow"), Client::new("next", "next"));
     settle(&mut stream.groups[0], &mut [&mut slow]);
@@ -65,14 +65,14 @@ fn protocol_6_a_plan_names_who_holds_a_shard_and_not_who_is_next() {
 }
 
 #[test]
-fn protocol_6_a_plan_without_members_moves_nothing() {
+fn no_moves_without_members() {
     let stream = Stream::new(3, &["billing"]);
     let plan = plan_group(&stream.groups[0].group(), 5);
     assert!(plan.moves.is_empty() && plan.shards_per_member.is_empty());
 }
 
 #[test]
-fn protocol_6_the_share_of_keys_that_change_their_shard() {
+fn computes_fraction_of_moved_keys() {
     for (from, to) in [(1, 2), (4, 6), (6, 4), (12, 12), (7, 5), (8, 16)] {
         // Over one whole period of both remainders.
         let period = from * to;

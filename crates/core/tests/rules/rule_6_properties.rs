@@ -1,7 +1,7 @@
-//! Protocol 6 under random schedules: steps of two instances in any interleaving, crashes between any two of them,
-//! one group whose writes Redis loses again and again, correction rounds, scale-outs, scale-ins, rollbacks, deletions,
-//! producers with cached counts, consumers that take their time. In the end the faults stop: every group has the same
-//! count, nothing runs, and every record that was accepted was read by every group.
+//! Random schedules of migrations, rollbacks, two drivers, crashes, lost writes and stale
+//! producers.
+//!
+//! After the faults stop, all groups must agree on the count and have read every message.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +53,7 @@ enum Op {
         writes: usize,
         noticed: bool,
     },
-    /// A producer that knows no lease writes into a shard that is going away.
+    /// A producer ignores its routing lease and writes to a removed shard.
     LateWrite {
         which: usize,
     },
@@ -77,7 +77,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// What a producer was told, and until when it may use it.
+/// A producer's cached routing.
 #[derive(Clone, Copy)]
 struct Cached {
     count: u32,
@@ -88,9 +88,9 @@ struct World {
     stream: Stream,
     drivers: [Driver; 2],
     producers: [Cached; PRODUCERS],
-    /// The group that Redis loses writes of; without one some producer knows no lease.
+    /// The group that loses writes. If `None`, late writes are enabled instead.
     victim: Option<usize>,
-    /// An instance that was stopped for so long that another took the mutex may still delete one key.
+    /// Whether a paused driver may delete a key after the other driver took over.
     late_deletion: bool,
 }
 
@@ -136,7 +136,7 @@ impl World {
                     stream.prepare(&spec).ok();
                     return;
                 }
-                // Whoever records it dies on the way.
+                // The coordinator crashes after preparing some groups.
                 let mut some = stream.groups.split_off(*recorded_in);
                 stream.prepare(&spec).ok();
                 stream.groups.append(&mut some);
@@ -154,7 +154,7 @@ impl World {
                     .filter_map(rsc_core::Group::active_migration)
                     .flat_map(|migration| migration.removed().iter().collect::<Vec<_>>())
                     .collect();
-                // Not between the last proof and the end, where KEEP promises nothing.
+                // `KEEP` gives no guarantee for writes after the final drain check.
                 if self.victim.is_none() && !removed.is_empty() && self.drivers.iter().all(Driver::is_idle) {
                     stream.publish(removed[which % removed.len()]);
                 }
@@ -171,7 +171,7 @@ impl World {
         }
     }
 
-    /// No more faults: everything ends by itself.
+    /// Runs to completion without faults.
     fn heal(&mut self) {
         for _ in 0..40 {
             if let Ok(next) = Driver::default().run(&mut self.stream)
@@ -184,7 +184,7 @@ impl World {
             self.stream.groups.iter_mut().for_each(crate::support::Fixture::tick);
         }
         let next = self.stream.plan(&BTreeMap::new());
-        panic!("it does not end: {next:#?} {:#?}", self.stream.loaded());
+        panic!("migration did not finish: {next:#?} {:#?}", self.stream.loaded());
     }
 }
 
@@ -192,7 +192,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, max_shrink_iters: 3_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn protocol_6_any_schedule_ends_with_one_count_and_every_record_read(
+    fn converges_without_losing_messages(
         count in 0..5_u32,
         victim in proptest::option::weighted(0.7, 0..GROUPS.len()),
         ops in proptest::collection::vec(op(), 1..120),

@@ -1,4 +1,4 @@
-//! Protocol 6: what one group's record says of a migration, what moves with it, and what is refused.
+//! The effects and preconditions of individual migration steps.
 
 use crate::support::drivers::Driver;
 use crate::support::streams::*;
@@ -13,7 +13,7 @@ fn prepare(spec: &MigrationSpec, compare: bool) -> MigrationStep {
     MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: compare }
 }
 
-/// A migration from 2 to 4, recorded in both groups.
+/// A migration from 2 to 4 shards, prepared in both groups.
 fn prepared() -> (Stream, String) {
     let mut stream = Stream::new(2, &GROUPS);
     let spec = stream.spec(4);
@@ -22,7 +22,7 @@ fn prepared() -> (Stream, String) {
 }
 
 #[test]
-fn protocol_6_prepared_means_recorded_and_nothing_else() {
+fn prepare_only_stores_migration() {
     let (stream, id) = prepared();
     for group in stream.loaded() {
         let migration = group.active_migration().unwrap();
@@ -36,8 +36,8 @@ fn protocol_6_prepared_means_recorded_and_nothing_else() {
 }
 
 #[test]
-fn protocol_6_one_group_that_refuses_makes_it_none() {
-    // The last one already runs another; or is in a correction round; or is not even there yet.
+fn prepare_is_all_or_nothing() {
+    // The second group has another migration, is in a correction, or is not provisioned.
     let mut stream = Stream::new(2, &GROUPS);
     let other = stream.spec(3);
     stream.step_in(1, &other.resharding_id, prepare(&other, false)).unwrap();
@@ -65,7 +65,7 @@ fn protocol_6_one_group_that_refuses_makes_it_none() {
 }
 
 #[test]
-fn protocol_6_a_second_migration_is_told_which_one_runs() {
+fn conflict_names_running_migration() {
     let (mut stream, id) = prepared();
     let spec = stream.spec(8);
     let key = stream.groups[0].key.clone();
@@ -75,7 +75,7 @@ fn protocol_6_a_second_migration_is_told_which_one_runs() {
 }
 
 #[test]
-fn protocol_6_nobody_activates_before_the_barrier() {
+fn activation_waits_for_provisioning_of_all_groups() {
     let (mut stream, id) = prepared();
     let rejected = stream.step_in(0, &id, MigrationStep::Activate);
     assert_eq!(rejected, Err(ErrorCode::StateVersionConflict));
@@ -85,7 +85,6 @@ fn protocol_6_nobody_activates_before_the_barrier() {
     while !is_provisioned(&stream, 0) {
         driver.step(&mut stream).unwrap();
     }
-    // A recorded barrier, over all groups: while one is not there, nobody is told to.
     stream.provisioning_fails = true;
     assert!(driver.run(&mut stream).is_err() && !is_provisioned(&stream, 1));
     assert_eq!(stream.counts(), [2, 2]);
@@ -97,7 +96,7 @@ fn protocol_6_nobody_activates_before_the_barrier() {
 }
 
 #[test]
-fn protocol_6_activate_changes_the_count_and_the_epoch_and_keeps_what_is_read() {
+fn activation_changes_count_and_keeps_read_set() {
     for (from, to) in [(2, 4), (4, 2), (2, 0), (0, 2)] {
         let mut stream = Stream::new(from, &["billing"]);
         let before = stream.loaded().remove(0);
@@ -114,7 +113,7 @@ fn protocol_6_activate_changes_the_count_and_the_epoch_and_keeps_what_is_read() 
 }
 
 #[test]
-fn protocol_6_every_step_moves_the_version_once_and_is_told() {
+fn each_step_bumps_version_once_and_is_logged() {
     let mut stream = Stream::new(4, &["billing"]);
     let spec = stream.spec(2);
     stream.prepare(&spec).unwrap();
@@ -130,7 +129,7 @@ fn protocol_6_every_step_moves_the_version_once_and_is_told() {
             continue;
         }
         if let Some(rsc_core::migration::stream::Action::Step { .. }) = &driver.last_action {
-            // The second time is the bench's last turn; the first one is the one before.
+            // The driver applied the step twice.
             assert_eq!(stream.versions()[0], version + 1);
             names.push(stream.loaded()[0].migration(&spec.resharding_id).unwrap().state);
         }
@@ -151,7 +150,7 @@ fn protocol_6_every_step_moves_the_version_once_and_is_told() {
 }
 
 #[test]
-fn protocol_6_steps_that_do_not_fit_are_refused_and_change_nothing() {
+fn invalid_steps_have_no_effect() {
     let (mut stream, id) = prepared();
     let invalid_steps = [
         MigrationStep::BeginDrain,
@@ -174,14 +173,14 @@ fn protocol_6_steps_that_do_not_fit_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn protocol_6_what_comes_late_does_not_undo_what_came_after_it() {
+fn delayed_step_does_not_undo_newer_migration() {
     let mut stream = Stream::new(2, &["billing"]);
     let first = stream.spec(4);
     stream.start(&first);
     stream.settle();
     let second = stream.scale(3);
     stream.settle();
-    // An instance that was stopped for long takes its last step.
+    // A paused instance resumes the first migration.
     let late = stream.step_in(0, &first.resharding_id, prepare(&first, true));
     assert_eq!(late, Err(ErrorCode::StateVersionConflict));
     assert_eq!(stream.step_in(0, &first.resharding_id, MigrationStep::Activate), Ok(()));
@@ -191,7 +190,7 @@ fn protocol_6_what_comes_late_does_not_undo_what_came_after_it() {
 }
 
 #[test]
-fn protocol_6_the_newest_is_the_newest_also_when_time_ran_backwards() {
+fn order_survives_backward_clock_jump() {
     let mut stream = Stream::new(2, &GROUPS);
     let first = stream.scale(4);
     stream.settle();
@@ -202,7 +201,7 @@ fn protocol_6_the_newest_is_the_newest_also_when_time_ran_backwards() {
     assert_eq!(spec.created_at, newest.plus(1));
     assert_eq!(creation_time(&stream.loaded(), newest.plus(50)), newest.plus(50));
     assert_eq!(creation_time(&[], stream.now), stream.now);
-    // Whoever does not ask for that is refused, and not overruled later by the older one.
+    // A backdated migration is rejected.
     for created_at in [stream.now, newest] {
         let careless = MigrationSpec { created_at, resharding_id: "reshard-0".to_owned(), ..spec.clone() };
         assert_eq!(stream.prepare(&careless), Err(ErrorCode::StateVersionConflict));
@@ -221,7 +220,7 @@ fn protocol_6_the_newest_is_the_newest_also_when_time_ran_backwards() {
 }
 
 #[test]
-fn protocol_6_the_same_id_is_not_used_twice() {
+fn rejects_reused_id() {
     let mut stream = Stream::new(2, &GROUPS);
     let mut spec = stream.spec(4);
     stream.start(&spec);
@@ -232,7 +231,7 @@ fn protocol_6_the_same_id_is_not_used_twice() {
 }
 
 #[test]
-fn protocol_6_a_record_remembers_fifty_migrations_and_never_forgets_the_newest() {
+fn retains_fifty_finished_migrations() {
     let mut stream = Stream::new(1, &["billing"]);
     let mut ids = Vec::new();
     for round in 0..60 {
@@ -243,7 +242,7 @@ fn protocol_6_a_record_remembers_fifty_migrations_and_never_forgets_the_newest()
     let group = stream.loaded().remove(0);
     let retained: Vec<&String> =
         group.migrations_by_age().into_iter().map(|migration| &migration.resharding_id).collect();
-    // One more was running when the oldest was last forgotten.
+    // Pruning happens on prepare, so the newest migration is in addition to the fifty.
     assert_eq!(retained, ids[9..].iter().collect::<Vec<_>>());
     stream.advance(1_000);
     stream.scale(5);
@@ -251,7 +250,7 @@ fn protocol_6_a_record_remembers_fifty_migrations_and_never_forgets_the_newest()
 }
 
 #[test]
-fn protocol_6_a_migration_as_it_is_shown() {
+fn builds_api_response() {
     let mut stream = Stream::new(3, &["billing"]);
     let id = stream.scale(1);
     stream.advance(ROUTING_WAIT);

@@ -1,4 +1,4 @@
-//! Protocol 6: taking a migration back at each of its stages, or being told that it is too late.
+//! Rolling back a migration at each stage.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ fn started(from: u32, to: u32, retire: Retire) -> (Stream, String) {
     (stream, spec.resharding_id)
 }
 
-/// Walks until a step of this name has been done in this group.
+/// Runs until the named step has been applied in `group`.
 fn until(stream: &mut Stream, step: &str, group: &str) {
     let mut driver = Driver::default();
     for _ in 0..200 {
@@ -45,12 +45,12 @@ fn assert_rolled_back(stream: &mut Stream, id: &str, count: u32) {
 }
 
 #[test]
-fn protocol_6_rolled_back_while_preparing_it_has_never_been() {
+fn cancels_unprovisioned_migration_immediately() {
     let (mut stream, id) = started(2, 4, Retire::Keep);
     let versions = stream.versions();
     stream.roll_back(&id).unwrap();
     let next = stream.drive();
-    assert!(next.is_settled(), "nobody was told, nothing is waited for: {next:?}");
+    assert!(next.is_settled(), "nothing was published: {next:?}");
     assert_eq!(stream.versions(), versions.iter().map(|version| version + 1).collect::<Vec<_>>());
     assert_rolled_back(&mut stream, &id, 2);
     assert!(!stream.shards.contains_key(&2));
@@ -58,8 +58,8 @@ fn protocol_6_rolled_back_while_preparing_it_has_never_been() {
 }
 
 #[test]
-fn protocol_6_past_the_barrier_a_rollback_waits_for_producers_that_may_have_been_told() {
-    // billing had activated, and Redis has lost that; its producers have not.
+fn waits_for_routing_leases_once_provisioned() {
+    // Redis loses billing's activation after producers have cached the new count.
     let (mut stream, id) = started(2, 4, Retire::Keep);
     until(&mut stream, "activate", "billing");
     stream.traffic();
@@ -73,7 +73,7 @@ fn protocol_6_past_the_barrier_a_rollback_waits_for_producers_that_may_have_been
 }
 
 #[test]
-fn protocol_6_scale_out_is_rolled_back_with_the_added_shards_drained_first() {
+fn drains_added_shards() {
     for (step, group) in [("activate", "billing"), ("activate", "mail")] {
         let (mut stream, id) = started(2, 4, Retire::Keep);
         until(&mut stream, step, group);
@@ -89,7 +89,7 @@ fn protocol_6_scale_out_is_rolled_back_with_the_added_shards_drained_first() {
 }
 
 #[test]
-fn protocol_6_scale_in_is_rolled_back_at_any_stage_before_the_end() {
+fn rolls_back_scale_in_at_any_stage() {
     let stages =
         [("activate", "billing"), ("activate", "mail"), ("begin-drain", "billing"), ("begin-drain", "mail")];
     for (step, group) in stages.into_iter().chain([("retire", "billing"), ("retire", "mail")]) {
@@ -97,7 +97,7 @@ fn protocol_6_scale_in_is_rolled_back_at_any_stage_before_the_end() {
             let (mut stream, id) = started(4, 1, retire);
             until(&mut stream, step, group);
             stream.roll_back(&id).unwrap();
-            // First everybody reads them again, then producers are told.
+            // All groups must read the shards again before any group routes to them.
             let mut driver = Driver::default();
             loop {
                 let all_read = stream.read_sets().iter().all(|reads| reads.len() == 4);
@@ -106,14 +106,14 @@ fn protocol_6_scale_in_is_rolled_back_at_any_stage_before_the_end() {
                     break;
                 }
             }
-            assert_eq!(stream.counts(), [4, 4], "at once");
+            assert_eq!(stream.counts(), [4, 4], "restored without waiting");
             assert_rolled_back(&mut stream, &id, 4);
         }
     }
 }
 
 #[test]
-fn protocol_6_once_keys_are_deleted_there_is_no_way_back() {
+fn rejected_once_deletion_starts() {
     for group in GROUPS {
         let (mut stream, id) = started(3, 1, Retire::Delete);
         until(&mut stream, "begin-delete", group);
@@ -126,14 +126,14 @@ fn protocol_6_once_keys_are_deleted_there_is_no_way_back() {
         };
         let index = GROUPS.iter().position(|name| *name == group).unwrap();
         assert_eq!(stream.step_in(index, &id, step), Err(ErrorCode::RollbackNotAllowed));
-        assert_eq!(stream.loaded(), before, "and nothing has changed");
+        assert_eq!(stream.loaded(), before, "the rejected rollback has no effect");
         run_with_traffic(&mut stream, &mut Driver::default(), 500);
         stream.assert_settled(1);
     }
 }
 
 #[test]
-fn protocol_6_once_it_is_deprecated_there_is_no_way_back() {
+fn rejected_once_finished() {
     for (from, to, group) in [(3, 1, "billing"), (3, 1, "mail"), (1, 3, "mail")] {
         let (mut stream, id) = started(from, to, Retire::Keep);
         until(&mut stream, "finish", group);
@@ -151,7 +151,7 @@ fn protocol_6_once_it_is_deprecated_there_is_no_way_back() {
 }
 
 #[test]
-fn protocol_6_a_scale_out_can_be_rolled_back_until_the_caches_are_over() {
+fn scale_out_is_reversible_until_routing_leases_expire() {
     let (mut stream, id) = started(1, 3, Retire::Keep);
     stream.drive();
     stream.advance(ROUTING_WAIT - 1);
@@ -167,8 +167,8 @@ fn protocol_6_a_scale_out_can_be_rolled_back_until_the_caches_are_over() {
 }
 
 #[test]
-fn protocol_6_who_lags_behind_or_has_run_ahead_goes_back_with_the_others() {
-    // mail takes the step of an instance that had not heard of the rollback.
+fn all_groups_follow_rollback() {
+    // An instance unaware of the rollback advances the group mail.
     let late: [(&str, MigrationStep, &str); 3] = [
         ("activate", MigrationStep::Activate, "billing"),
         ("begin-drain", MigrationStep::BeginDrain, "billing"),
@@ -178,7 +178,7 @@ fn protocol_6_who_lags_behind_or_has_run_ahead_goes_back_with_the_others() {
         let (mut stream, id) = started(3, 1, Retire::Keep);
         until(&mut stream, step, first);
         if step == "finish" {
-            // Redis has lost that billing is through.
+            // Redis loses billing's finish step.
             stream.lose_writes(0, 1);
             stream.roll_back(&id).unwrap();
         } else {
@@ -193,18 +193,18 @@ fn protocol_6_who_lags_behind_or_has_run_ahead_goes_back_with_the_others() {
 }
 
 #[test]
-fn protocol_6_a_rollback_of_nothing_and_one_asked_for_twice() {
+fn is_idempotent_and_rejects_unknown_id() {
     let (mut stream, id) = started(3, 1, Retire::Keep);
     assert_eq!(stream.roll_back("reshard-unknown"), Err(ErrorCode::MigrationNotFound));
     stream.drive();
     stream.roll_back(&id).unwrap();
     let versions = stream.versions();
     stream.roll_back(&id).unwrap();
-    assert_eq!(stream.versions(), versions, "it is on its way already");
+    assert_eq!(stream.versions(), versions, "already rolling back");
     assert_rolled_back(&mut stream, &id, 3);
     stream.roll_back(&id).unwrap();
     assert!(stream.plan(&BTreeMap::new()).is_settled());
-    // And the stream can be changed again, also to the very count.
+    // The same change can be requested again.
     let again = stream.scale(1);
     run_with_traffic(&mut stream, &mut Driver::default(), 500);
     assert_eq!(stream.states(&again), [Some(MigrationState::Deprecated); 2]);
@@ -212,7 +212,7 @@ fn protocol_6_a_rollback_of_nothing_and_one_asked_for_twice() {
 }
 
 #[test]
-fn protocol_6_with_delete_the_added_shards_go_on_the_way_back() {
+fn deletes_added_shards_if_requested() {
     let (mut stream, id) = started(1, 3, Retire::Delete);
     stream.drive();
     stream.traffic();

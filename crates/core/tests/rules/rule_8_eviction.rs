@@ -1,4 +1,4 @@
-//! Protocol 8: an operator evicts a member.
+//! Eviction by an operator.
 
 use rsc_core::group::HoldCause;
 use rsc_core::member::Termination;
@@ -20,7 +20,7 @@ fn evict(fixture: &mut Fixture, id: &str) -> Result<Evicted, ErrorCode> {
 }
 
 #[test]
-fn rule_8_an_evicted_member_is_fenced_and_what_it_holds_is_held_until_its_lease_would_end() {
+fn fences_member_and_holds_its_shards() {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
@@ -35,7 +35,7 @@ fn rule_8_an_evicted_member_is_fenced_and_what_it_holds_is_held_until_its_lease_
     assert_eq!(fixture.stats.last().unwrap().evictions, 1);
     let held: Vec<_> = group.holds.iter().map(|hold| (hold.cause, hold.until)).collect();
     assert_eq!(held, [(HoldCause::Evicted, lease_end); 2]);
-    // It may still be reading: nobody gets its shards before its lease would have ended, or it says that it stopped.
+    // p may still be reading, so m must wait.
     assert_eq!(
         (assigned(&m.heartbeat(&mut fixture)).len(), pending(&m.heartbeat(&mut fixture)).len()),
         (2, 2)
@@ -47,7 +47,7 @@ fn rule_8_an_evicted_member_is_fenced_and_what_it_holds_is_held_until_its_lease_
 }
 
 #[test]
-fn rule_8_who_rejoins_says_that_it_stopped_and_the_hold_is_over() {
+fn rejoin_lifts_holds() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -60,7 +60,7 @@ fn rule_8_who_rejoins_says_that_it_stopped_and_the_hold_is_over() {
 }
 
 #[test]
-fn rule_8_asked_again_it_changes_nothing_and_strangers_are_unknown() {
+fn is_idempotent_and_rejects_unknown_member() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -74,7 +74,7 @@ fn rule_8_asked_again_it_changes_nothing_and_strangers_are_unknown() {
 }
 
 #[test]
-fn rule_8_while_redis_loss_is_being_mended_nobody_is_evicted() {
+fn rejected_during_correction() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
@@ -83,9 +83,8 @@ fn rule_8_while_redis_loss_is_being_mended_nobody_is_evicted() {
     assert_eq!(fixture.group().members["p"].state, MemberState::Active);
 }
 
-/// What the evicted member did not give back goes to who was waiting for it, and the member gets back what was its own, whenever it returns.
 #[test]
-fn rule_4_4_who_was_evicted_because_it_gave_nothing_back_does_not_get_that_when_it_returns() {
+fn returning_member_does_not_regain_disputed_shards() {
     for waiting in ["a", "z"] {
         for beats_in_between in [0, 1, 3] {
             for returns_as in ["p-1", "p-2"] {
@@ -105,7 +104,7 @@ fn rule_4_4_who_was_evicted_because_it_gave_nothing_back_does_not_get_that_when_
                     "p-1" => p,
                     other => Client::new("p", other),
                 };
-                // Another process than the one that was evicted says nothing about what that one reads.
+                // A different process cannot lift the holds, so wait for them to expire.
                 for _ in 0..6 {
                     p.heartbeat(&mut fixture);
                     m.heartbeat(&mut fixture);

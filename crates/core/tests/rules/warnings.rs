@@ -1,11 +1,11 @@
-//! ADR 0030: what is worth a warning, what it costs, and when it ends.
+//! Warnings about misbehaving consumers (ADR 0030).
 
 use rsc_core::Command;
 use rsc_core::warnings::{AnomalyTracker, MAX_WARNINGS_PER_KIND, WarningKind};
 
 use crate::support::{Client, Fixture, LEASE, REBALANCE, settle};
 
-/// What an actor does after a turn.
+/// Processes the last decision's anomalies like the group actor.
 fn track_anomalies(fixture: &mut Fixture, tracker: &mut AnomalyTracker) {
     let decision = fixture.last.clone().unwrap();
     tracker.observe(decision.anomalies, &decision.group, &fixture.settings);
@@ -36,15 +36,15 @@ fn send_ignoring_responses(
 }
 
 #[test]
-fn a_zombie_is_recorded_when_it_persists_moves_no_version_and_is_forgotten_a_lease_later() {
+fn stores_persistent_zombie_and_expires_warning() {
     let (mut fixture, mut tracker, mut zombie) =
         (Fixture::new(4), AnomalyTracker::default(), Client::new("z", "z-1"));
     evicted(&mut fixture, &mut zombie);
     let (before, version) = (fixture.checkpoint(), fixture.group().metadata_version);
     send_ignoring_responses(&mut fixture, &mut tracker, &mut zombie, 30, 100);
-    assert_eq!(fixture.checkpoint(), before, "within a heartbeat interval answers may just have been lost");
+    assert_eq!(fixture.checkpoint(), before, "no warning within one heartbeat interval");
     send_ignoring_responses(&mut fixture, &mut tracker, &mut zombie, 77, 100);
-    assert_eq!(fixture.checkpoint(), before + 3, "once, and again with each quarter of a lease");
+    assert_eq!(fixture.checkpoint(), before + 3, "one write, then one per quarter lease");
     let group = fixture.group();
     assert_eq!((group.warnings[0].kind, group.warnings[0].times), (WarningKind::Zombie, 107));
     assert_eq!(group.metadata_version, version);
@@ -57,7 +57,7 @@ fn a_zombie_is_recorded_when_it_persists_moves_no_version_and_is_forgotten_a_lea
 }
 
 #[test]
-fn who_stops_and_comes_back_is_no_zombie_however_often() {
+fn rejoin_resets_zombie_detection() {
     let (mut fixture, mut tracker, mut client) =
         (Fixture::new(4), AnomalyTracker::default(), Client::new("m", "m-1"));
     for ignored in [2, 2, 2, 3] {
@@ -71,7 +71,7 @@ fn who_stops_and_comes_back_is_no_zombie_however_often() {
 }
 
 #[test]
-fn a_superseded_process_that_keeps_joining_is_a_duplicate_and_one_restart_is_not() {
+fn detects_duplicate_id_but_not_single_restart() {
     let (mut fixture, mut tracker) = (Fixture::new(4), AnomalyTracker::default());
     let (mut former, mut successor) = (Client::new("m", "m-1"), Client::new("m", "m-2"));
     former.heartbeat(&mut fixture);
@@ -87,7 +87,7 @@ fn a_superseded_process_that_keeps_joining_is_a_duplicate_and_one_restart_is_not
 }
 
 #[test]
-fn invented_names_fill_neither_the_record_nor_redis_with_writes() {
+fn limits_warnings_and_writes_for_many_ids() {
     let (mut fixture, mut tracker) = (Fixture::new(1_000), AnomalyTracker::default());
     for _ in 0..3 {
         fixture.advance(2_000);
@@ -109,7 +109,7 @@ fn invented_names_fill_neither_the_record_nor_redis_with_writes() {
 }
 
 #[test]
-fn who_reports_shards_with_epoch_0_each_time_is_named_for_that() {
+fn detects_repeated_joins() {
     let (mut fixture, mut tracker) = (Fixture::new(4), AnomalyTracker::default());
     send_ignoring_responses(&mut fixture, &mut tracker, &mut Client::new("unanswered", "u-1"), 4, 3_000);
     assert_eq!(fixture.group().warnings, []);
@@ -124,7 +124,7 @@ fn who_reports_shards_with_epoch_0_each_time_is_named_for_that() {
 }
 
 #[test]
-fn who_takes_a_new_id_after_each_fence_is_known_by_its_shards() {
+fn recognises_renamed_member_by_shards() {
     let (mut fixture, mut tracker) = (Fixture::new(4), AnomalyTracker::default());
     settle(&mut fixture, &mut [&mut Client::new("good", "g-1")]);
     for id in ["bad0", "bad1", "bad2"] {
@@ -142,7 +142,7 @@ fn who_takes_a_new_id_after_each_fence_is_known_by_its_shards() {
 }
 
 #[test]
-fn who_runs_into_the_rebalance_timeout_twice_in_a_row_is_named() {
+fn detects_repeated_rebalance_timeouts() {
     let (mut fixture, mut tracker) = (Fixture::new(4), AnomalyTracker::default());
     let mut client = Client::new("m", "m-1");
     for before in 0..2 {
@@ -156,7 +156,7 @@ fn who_runs_into_the_rebalance_timeout_twice_in_a_row_is_named() {
 }
 
 #[test]
-fn who_only_hears_no_answers_is_not_blamed() {
+fn lost_responses_cause_no_warning() {
     let (mut fixture, mut tracker) = (Fixture::new(4), AnomalyTracker::default());
     let mut client = Client::new("m", "m-1");
     settle(&mut fixture, &mut [&mut client]);

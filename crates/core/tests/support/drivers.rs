@@ -1,4 +1,4 @@
-//! Who drives the migrations of a stream, todo by todo (protocol 6).
+//! Executes the resharding planner's actions one at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,8 +6,9 @@ use rsc_core::migration::stream::{Action, DrainCheck, Plan};
 
 use super::streams::{Failure, Stream};
 
-/// Drives todo by todo, at most `todos` of them, under traffic: whenever there is nothing to do now, everything is read
-/// and time passes. `false`: it has settled before.
+/// Runs up to `actions` actions under traffic, consuming and advancing time while waiting.
+///
+/// Returns false if the stream settled first.
 pub fn run_with_traffic(stream: &mut Stream, driver: &mut Driver, actions: usize) -> bool {
     let mut done = 0;
     for _ in 0..1_000 {
@@ -24,17 +25,16 @@ pub fn run_with_traffic(stream: &mut Stream, driver: &mut Driver, actions: usize
             }
         }
     }
-    panic!("it never comes to a rest: {:#?}", stream.plan(&BTreeMap::new()));
+    panic!("stream did not settle: {:#?}", stream.plan(&BTreeMap::new()));
 }
 
-/// One instance at work on the stream: what it has looked up and is about to do is lost with it.
+/// One coordinator instance's in-memory resharding state. Drop it to simulate a crash.
 #[derive(Clone, Default)]
 pub struct Driver {
     checks: BTreeMap<u32, DrainCheck>,
     queue: VecDeque<Action>,
-    /// Every step is done twice; the second time nothing moves.
+    /// Applies each step twice to check idempotence.
     pub twice: bool,
-    /// What it did last.
     pub last_action: Option<Action>,
 }
 
@@ -43,7 +43,7 @@ impl Driver {
         Driver { twice: true, ..Driver::default() }
     }
 
-    /// The next single thing; `Some`: there is nothing to do now.
+    /// Executes one action, or returns the plan if it has none.
     pub fn step(&mut self, stream: &mut Stream) -> Result<Option<Plan>, Failure> {
         if self.queue.is_empty() {
             let next = stream.plan(&self.checks);
@@ -62,17 +62,14 @@ impl Driver {
         result.map(|()| None)
     }
 
-    /// What comes next as far as it knows.
     pub fn plan(&self, stream: &Stream) -> Plan {
         stream.plan(&self.checks)
     }
 
-    /// Whether it knows nothing and intends nothing.
     pub fn is_idle(&self) -> bool {
         self.checks.is_empty() && self.queue.is_empty()
     }
 
-    /// What it is about to do, if it has asked already.
     pub fn next_action(&self) -> Option<&Action> {
         self.queue.front()
     }
@@ -98,13 +95,13 @@ impl Driver {
         Ok(())
     }
 
-    /// Until there is nothing to do now.
+    /// Runs until the plan has no actions.
     pub fn run(&mut self, stream: &mut Stream) -> Result<Plan, Failure> {
         for _ in 0..1_000 {
             if let Some(next) = self.step(stream)? {
                 return Ok(next);
             }
         }
-        panic!("it never comes to a rest: {:#?}", stream.plan(&self.checks));
+        panic!("stream did not settle: {:#?}", stream.plan(&self.checks));
     }
 }

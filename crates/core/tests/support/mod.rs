@@ -1,4 +1,4 @@
-//! A group under test: simulated time, requests in a line, every step through JSON and every invariant.
+//! Test fixtures: a stored group with simulated time, and scripted clients.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
 #![allow(
     clippy::unwrap_used,
@@ -23,14 +23,14 @@ use rsc_protocol::{
     Status, Timestamp,
 };
 
-/// Milliseconds of one lease, one rebalance timeout, one retention with the default settings.
+/// The default lease, rebalance timeout and retention, in milliseconds.
 pub const LEASE: i64 = 15_000;
 pub const REBALANCE: i64 = 60_000;
 pub const RETENTION: i64 = 600_000;
 /// Redis time when the tests begin.
 pub const START: i64 = 1_800_000_000_000;
 
-/// A group in "Redis": what is stored is text, and every turn starts by loading it.
+/// A group stored in an in-memory hash. Every transaction goes through encoding and decoding.
 #[derive(Clone)]
 pub struct Fixture {
     pub fields: RawFields,
@@ -47,9 +47,9 @@ pub struct Fixture {
     pub stats: Vec<DecisionStats>,
     /// The stored hash before each write, oldest first.
     pub history: Vec<RawFields>,
-    /// The same record by partial writes, and what `fields` were then: every test is one of these, too.
+    /// A shadow hash that uses partial writes, and the value of `fields` it corresponds to.
     partial: (RawFields, RawFields),
-    /// What another instance remembers, and how often it needed no more than what was written since.
+    /// The cache of a second instance that follows the changelog.
     peer_cache: Option<Loaded>,
     pub peer_catch_ups: usize,
 }
@@ -93,7 +93,7 @@ impl Fixture {
     }
 
     pub fn group(&self) -> Group {
-        load(&self.key, &self.fields, &self.settings).expect("what we wrote loads").group
+        load(&self.key, &self.fields, &self.settings).expect("written metadata loads").group
     }
 
     /// Writes as the commit script does.
@@ -102,10 +102,10 @@ impl Fixture {
         write.apply(&mut self.fields, &before, &format!("write-{}", self.txn_count));
     }
 
-    /// One turn: load, decide, check every invariant, store.
+    /// Runs one transaction: load, decide, check all invariants, store.
     pub fn run(&mut self, commands: &[Command]) -> Vec<Reply> {
         self.txn_count += 1;
-        let loaded = load(&self.key, &self.fields, &self.settings).expect("what we wrote loads");
+        let loaded = load(&self.key, &self.fields, &self.settings).expect("written metadata loads");
         let context = Context {
             now: self.now,
             settings: self.settings.clone(),
@@ -125,9 +125,9 @@ impl Fixture {
                 self.history.push(self.fields.clone());
                 self.store(write);
                 let stored = self.group();
-                assert_eq!(stored, decision.group, "what is stored is what was decided");
+                assert_eq!(stored, decision.group, "stored state differs from the decision");
             }
-            None => assert_eq!(before, decision.group, "no write, no change"),
+            None => assert_eq!(before, decision.group, "state changed without a write"),
         }
         self.check_partial_writes(commands, context, &decision);
         let replies = decision.replies.clone();
@@ -136,50 +136,50 @@ impl Fixture {
         replies
     }
 
-    /// The same turn on a record that is written partially: it loads as what was decided, whatever was written before.
+    /// Repeats the transaction with partial writes and `idle_until`, expecting the same result.
     fn check_partial_writes(&mut self, commands: &[Command], mut context: Context, expected: &Decision) {
         let (mut fields, of) = std::mem::take(&mut self.partial);
         let before = self.history.last().filter(|_| expected.write.is_some()).unwrap_or(&self.fields);
         if of != *before {
-            // Somebody else has changed the record, as tests do: nobody remembers this one.
+            // The test edited `fields` directly. Copy them and break the changelog chain.
             fields.clone_from(before);
             fields.insert("writeId".to_owned(), format!("changed-before-{}", self.txn_count).into_bytes());
         }
         context.settings.partial_writes = PartialWrites { from_members: 1, one_in: 1 };
-        let loaded = load(&self.key, &fields, &self.settings).expect("what we wrote partially loads");
+        let loaded = load(&self.key, &fields, &self.settings).expect("written delta loads");
         let decision = decide(&loaded, commands, &context);
-        assert_eq!(decision.group, expected.group, "the record is another one after partial writes");
+        assert_eq!(decision.group, expected.group, "partial writes changed the decision");
         if self.last.as_ref().is_some_and(|last| last.group == loaded.group) {
             context.idle_until = loaded.group.idle_until(&self.settings);
             let optimized = decide(&loaded, commands, &context);
             assert_eq!(
                 (&optimized.group, &optimized.write, &optimized.replies),
                 (&decision.group, &decision.write, &decision.replies),
-                "who is not looked at in a quiet group makes no difference"
+                "`idle_until` changed the decision"
             );
         }
         if let Some(write) = &decision.write {
             write.apply(&mut fields, &loaded.store_version, &format!("write-{}", self.txn_count));
-            let stored = load(&self.key, &fields, &self.settings).expect("what we wrote partially loads");
-            assert_eq!(stored.group, decision.group, "what is written partially is what was decided");
+            let stored = load(&self.key, &fields, &self.settings).expect("written delta loads");
+            assert_eq!(stored.group, decision.group, "stored delta differs from the decision");
             assert_eq!(decision.group.validate_write(&loaded.group, write), []);
             let until = loaded.group.idle_until(&self.settings).filter(|_| write.revision().is_some());
             if let Some(until) =
                 until.and_then(|until| decision.group.idle_until_after(until, write, &self.settings))
             {
                 let next = decision.group.next_deadline(&self.settings);
-                assert_eq!(decision.group.idle_until(&self.settings), next, "it is quiet");
+                assert_eq!(decision.group.idle_until(&self.settings), next, "the group must be idle");
                 assert!(next.is_none_or(|next| until <= next), "{next:?} is due before {until}");
             }
             let mut cached = loaded;
             cached.apply_commit(decision.group, stored.store_version.clone(), Some(write));
-            assert_eq!(cached, stored, "what is remembered is what is stored");
+            assert_eq!(cached, stored, "cache differs from stored state");
             self.check_peer_catches_up(&fields, stored);
         }
         self.partial = (fields, self.fields.clone());
     }
 
-    /// Somebody who comes by after each third write, and has to make the same of what was written since.
+    /// On every third transaction, checks that applying the changelog equals a full load.
     fn check_peer_catches_up(&mut self, fields: &RawFields, stored: Loaded) {
         if self.txn_count.is_multiple_of(3) {
             let settings = self.settings.clone();
@@ -190,18 +190,17 @@ impl Fixture {
             });
             self.peer_catch_ups += usize::from(cached.is_some());
             if let Some(cached) = cached {
-                assert_eq!(cached, stored, "what was written since makes the whole");
+                assert_eq!(cached, stored, "changelog result differs from a full load");
             }
             self.peer_cache = Some(stored);
         }
     }
 
-    /// A moment to come back to with [`Bench::restore`].
+    /// Returns a position for [`Fixture::lose_writes_since`].
     pub fn checkpoint(&self) -> usize {
         self.history.len()
     }
 
-    /// Redis loses every write since the mark.
     pub fn lose_writes_since(&mut self, checkpoint: usize) {
         if let Some(fields) = self.history.drain(checkpoint..).next() {
             self.fields = fields;
@@ -217,7 +216,7 @@ impl Fixture {
     }
 
     pub fn send(&mut self, request: HeartbeatRequest) -> HeartbeatResponse {
-        self.try_send(request).expect("answered with a heartbeat response")
+        self.try_send(request).expect("expected a heartbeat response")
     }
 
     pub fn try_send(&mut self, request: HeartbeatRequest) -> Option<HeartbeatResponse> {
@@ -319,7 +318,7 @@ pub fn to_revoke(response: &HeartbeatResponse) -> Vec<u32> {
     response.assignment.revoking_shards.iter().map(|shard| shard.shard_index).collect()
 }
 
-/// A client that keeps the promises of protocol 11 and answers every question with its full state.
+/// A well-behaved consumer (protocol: "Client requirements").
 #[derive(Clone, Debug)]
 pub struct Client {
     pub id: String,
@@ -332,9 +331,9 @@ pub struct Client {
     /// The token received with `version`; sent along only if `sends_token`.
     pub token: String,
     pub sends_token: bool,
-    /// Without it what is taken from the client is stopped at once and never named again.
+    /// If false, revoked shards are stopped immediately and never reported.
     pub reports_drains: bool,
-    /// Until when the client goes on reading, as far as it knows itself.
+    /// The client's own view of its lease.
     pub lease_until: Timestamp,
 }
 
@@ -344,7 +343,7 @@ impl Client {
         Client { instance: Some(instance.to_owned()), ..Self::without_instance(id) }
     }
 
-    /// Without our additions.
+    /// Without `instanceId`, `sequence` or `metadataToken`.
     pub fn without_instance(id: &str) -> Self {
         Client {
             id: id.to_owned(),
@@ -361,17 +360,18 @@ impl Client {
         }
     }
 
-    /// With all of our additions.
+    /// With `instanceId`, `sequence` and `metadataToken`.
     pub fn with_token(id: &str, instance: &str) -> Self {
         Client { sends_token: true, ..Self::new(id, instance) }
     }
 
-    /// Without our additions and without drains: it replaces or intersects its set as the status says.
+    /// Without optional fields or drain reports.
     pub fn legacy(id: &str) -> Self {
         Client { reports_drains: false, ..Self::without_instance(id) }
     }
 
-    /// The next heartbeat: whatever is being drained is reported `REVOKED` if `finish`, else `DRAINING`.
+    /// Builds the next heartbeat. Revoked shards are reported `REVOKED` if `finish`, else
+    /// `DRAINING`.
     pub fn request(&mut self, fixture: &mut Fixture, finish: bool) -> HeartbeatRequest {
         self.sequence += 1;
         let mut request =
@@ -400,7 +400,7 @@ impl Client {
                     self.draining.retain(|shard| !assigned.contains(shard));
                     self.owned = assigned;
                 } else {
-                    // Keeps what it reads and starts nothing.
+                    // No new shards may be started during a correction.
                     self.owned.retain(|shard| assigned.contains(shard));
                 }
                 if self.reports_drains {
@@ -417,12 +417,12 @@ impl Client {
         }
     }
 
-    /// One heartbeat, drains finished at once.
+    /// Sends a heartbeat that releases all revoked shards.
     pub fn heartbeat(&mut self, fixture: &mut Fixture) -> HeartbeatResponse {
         self.exchange(fixture, true)
     }
 
-    /// One heartbeat that keeps draining.
+    /// Sends a heartbeat that keeps draining revoked shards.
     pub fn heartbeat_draining(&mut self, fixture: &mut Fixture) -> HeartbeatResponse {
         self.exchange(fixture, false)
     }
@@ -440,13 +440,12 @@ impl Client {
         response
     }
 
-    /// One heartbeat whose answer is lost; the client goes on as before.
     pub fn heartbeat_losing_response(&mut self, fixture: &mut Fixture) -> HeartbeatResponse {
         let request = self.request(fixture, false);
         fixture.send(request)
     }
 
-    /// Stops everything if the lease is over; the next heartbeat is a join.
+    /// Drops all shards and prepares to rejoin if the lease has expired.
     pub fn check_lease(&mut self, now: Timestamp) {
         if self.epoch != 0 && now >= self.lease_until {
             self.epoch = 0;
@@ -455,14 +454,14 @@ impl Client {
         }
     }
 
-    /// What the client may be touching now, as far as it knows itself.
+    /// Returns the shards the client believes it may use.
     pub fn shards_in_use(&self, now: Timestamp) -> Vec<u32> {
         let alive = now < self.lease_until;
         self.owned.iter().chain(&self.draining).copied().filter(|_| alive).collect()
     }
 }
 
-/// Heartbeats of everybody in turn until nothing moves; panics after too many rounds.
+/// Heartbeats all clients until the group is stable.
 pub fn settle(fixture: &mut Fixture, clients: &mut [&mut Client]) {
     for _ in 0..50 {
         let before = fixture.group();

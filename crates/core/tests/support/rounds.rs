@@ -1,11 +1,11 @@
-//! Scenes in which Redis has lost writes (protocol 5).
+//! Fixtures in which Redis has lost writes.
 
 use rsc_core::{Command, Correction, Hold, HoldCause};
 use rsc_protocol::Status;
 
 use super::*;
 
-/// Four shards, `p` reads 0 and 1, `m` reads 2 and 3, both with all additions, nothing lost yet.
+/// p reads 0 and 1, and m reads 2 and 3. Both send metadata tokens.
 pub fn two_members() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::with_token("p", "p-1"), Client::with_token("m", "m-1"));
@@ -15,8 +15,7 @@ pub fn two_members() -> (Fixture, Client, Client) {
     (fixture, p, m)
 }
 
-/// Redis lost that `m` had left and that `p` reads everything: `p` speaks from a lost future, in which it
-/// was given what the record says `m` reads. Nobody has noticed yet; the process of `m` is gone.
+/// Redis lost m's leave, so p reads shards stored as m's. The loss is not detected yet.
 pub fn lost_leave() -> (Fixture, Client, Client) {
     let (mut fixture, mut p, m) = two_members();
     let checkpoint = fixture.checkpoint();
@@ -29,8 +28,7 @@ pub fn lost_leave() -> (Fixture, Client, Client) {
     (fixture, p, m)
 }
 
-/// Redis lost the grant of 2 and 3 to `p`, but not that `m` has left: they are the target of `p`, and
-/// nobody's.
+/// Redis kept m's leave but lost the grant of 2 and 3 to p.
 pub fn lost_grant() -> (Fixture, Client) {
     let (mut fixture, mut p, m) = two_members();
     let leave =
@@ -44,7 +42,7 @@ pub fn lost_grant() -> (Fixture, Client) {
     (fixture, p)
 }
 
-/// Redis lost that `c` had joined: it is unknown, and `p` and `m` speak from a lost future.
+/// Redis lost c's join, so c is unknown and p and m are divergent.
 pub fn lost_join() -> (Fixture, Client, Client, Client) {
     let (mut fixture, mut p, mut m) = two_members();
     let checkpoint = fixture.checkpoint();
@@ -55,21 +53,21 @@ pub fn lost_join() -> (Fixture, Client, Client, Client) {
     (fixture, p, m, c)
 }
 
-/// `p`, `m` and a round that the actor began; both are on the record's version and not synchronised.
+/// The coordinator started a correction. p and m have the stored version but have not reported yet.
 pub fn in_correction() -> (Fixture, Client, Client) {
     let (mut fixture, p, m) = two_members();
     detect_loss(&mut fixture);
     (fixture, p, m)
 }
 
-/// The running actor finds that Redis is behind its own last commit.
+/// The coordinator finds that Redis is behind its last commit.
 pub fn detect_loss(fixture: &mut Fixture) {
     let observed_metadata_version = fixture.group().metadata_version + 3;
     fixture.run(&[Command::LostWrites { observed_metadata_version }]);
 }
 
 pub fn correction(fixture: &Fixture) -> Correction {
-    fixture.group().metadata_correction.expect("a round is on")
+    fixture.group().metadata_correction.expect("a correction is active")
 }
 
 pub fn is_correcting(fixture: &Fixture) -> bool {
@@ -80,17 +78,15 @@ pub fn corrections_started(fixture: &Fixture) -> u64 {
     fixture.stats.iter().map(|counts| counts.corrections_started).sum()
 }
 
-/// Whether the member's live field says that it has synchronised in the running round.
 pub fn has_synchronised(fixture: &Fixture, id: &str) -> bool {
     fixture.group().members[id].lease.synchronised_at_round == Some(correction(fixture).requested_at)
 }
 
-/// Heartbeats of everybody every three seconds for `millis`, drains finished at once.
+/// Heartbeats all clients every three seconds for `millis`.
 pub fn heartbeat_for(fixture: &mut Fixture, millis: i64, clients: &mut [&mut Client]) {
     heartbeat_until(fixture, fixture.now.plus(millis), clients);
 }
 
-/// The same until `end`.
 pub fn heartbeat_until(fixture: &mut Fixture, end: Timestamp, clients: &mut [&mut Client]) {
     while fixture.now < end {
         clients.iter_mut().for_each(|client| drop(client.heartbeat(fixture)));
@@ -98,7 +94,6 @@ pub fn heartbeat_until(fixture: &mut Fixture, end: Timestamp, clients: &mut [&mu
     }
 }
 
-/// The holds of the round on `shard`.
 pub fn correction_holds(fixture: &Fixture, shard: u32) -> Vec<Hold> {
     let is_match = |hold: &Hold| hold.cause == HoldCause::LostFuture && hold.shard_index == shard;
     fixture.group().holds.into_iter().filter(is_match).collect()
@@ -108,12 +103,10 @@ pub fn is_on_hold(fixture: &Fixture, shard: u32) -> bool {
     fixture.group().is_on_hold(shard, fixture.now)
 }
 
-/// Sends a heartbeat and looks at its status only.
 pub fn status_of(client: &mut Client, fixture: &mut Fixture) -> Status {
     client.heartbeat(fixture).status
 }
 
-/// Until when a member that has just been heard expires.
 pub fn lease_end(fixture: &Fixture, id: &str) -> Timestamp {
     fixture.group().members[id].lease.member_lease_expires_at
 }

@@ -1,5 +1,4 @@
-//! Several groups of one stream, its shards with records in them, producers with cached routing, and what operators ask
-//! for (protocol 6).
+//! A model of a sharded stream with several groups, producers and consumers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +10,17 @@ use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use super::drivers::Driver;
 use super::{Fixture, START};
 
-/// What a routing cache lease and the margin last with the default settings, in milliseconds.
+/// The default routing lease plus publish margin, in milliseconds.
 pub const ROUTING_WAIT: i64 = 30_000 + 5_000;
 
-/// One stream key as Redis has it.
+/// One Redis stream key.
 #[derive(Clone, Debug, Default)]
 pub struct Shard {
     messages: Vec<u64>,
     groups: BTreeMap<String, GroupCursor>,
 }
 
-/// How far one Redis group is: records before `delivered` have been handed out.
+/// The position of a Redis consumer group.
 #[derive(Clone, Debug, Default)]
 struct GroupCursor {
     delivered: usize,
@@ -34,22 +33,20 @@ impl Shard {
     }
 }
 
-/// The groups of the stream `orders`, each a Redis key of its own.
+/// The stream `orders` and its groups.
 pub struct Stream {
     pub groups: Vec<Fixture>,
     pub now: Timestamp,
     pub settings: Settings,
     pub shards: BTreeMap<u32, Shard>,
-    /// Records that `XADD` accepted, and by which groups they were acknowledged.
+    /// For each published message, the groups that acknowledged it.
     pub accepted: BTreeMap<u64, BTreeSet<String>>,
-    /// Streams cannot be created at the moment.
     pub provisioning_fails: bool,
-    /// What producers were told, and until when they may use it.
+    /// The shard counts cached by producers, with their expiry.
     caches: Vec<(u32, Timestamp)>,
     ids: u64,
 }
 
-/// Why something was not done.
 pub type Failure = (ErrorCode, String);
 
 impl Stream {
@@ -69,7 +66,7 @@ impl Stream {
         stream
     }
 
-    /// An operator creates a group; the next one is younger.
+    /// Creates a group and advances time, so that creation times differ.
     pub fn create(&mut self, name: &str, shard_count: u32) {
         let fixture = Fixture::for_group(name, shard_count, self.settings.clone(), self.now);
         self.groups.push(fixture);
@@ -93,13 +90,12 @@ impl Stream {
         self.loaded().iter().map(|group| group.shard_count).collect()
     }
 
-    /// Where each group is with a migration.
+    /// Returns the migration's state in each group.
     pub fn states(&self, id: &str) -> Vec<Option<MigrationState>> {
         let state = |group: &Group| group.migration(id).map(|migration| migration.state);
         self.loaded().iter().map(state).collect()
     }
 
-    /// What each group's consumers read.
     pub fn read_sets(&self) -> Vec<Vec<u32>> {
         self.loaded().iter().map(|group| group.read_set().iter().collect()).collect()
     }
@@ -126,7 +122,7 @@ impl Stream {
         self.groups[group].lose_writes_since(checkpoint);
     }
 
-    /// One step in one group, as an actor records it.
+    /// Applies a step to one group.
     pub fn step(&mut self, group: &GroupKey, id: &str, step: MigrationStep) -> Result<(), Failure> {
         let fixture = self.groups.iter_mut().find(|fixture| fixture.key == *group).unwrap();
         fixture.now = self.now;
@@ -145,7 +141,7 @@ impl Stream {
     /// `XGROUP CREATE key group 0 MKSTREAM`.
     pub fn provision(&mut self, group: &GroupKey, shards: &ShardSet) -> Result<(), Failure> {
         if self.provisioning_fails {
-            return Err((ErrorCode::ProvisioningFailed, "the key holds something else".to_owned()));
+            return Err((ErrorCode::ProvisioningFailed, "wrong key type".to_owned()));
         }
         for shard in shards.iter() {
             let key = self.shards.entry(shard).or_default();
@@ -177,7 +173,7 @@ impl Stream {
         self.check_drained(shards)
     }
 
-    /// `XADD NOMKSTREAM`; whether there is such a key.
+    /// `XADD NOMKSTREAM`. Returns whether the key exists.
     pub fn publish(&mut self, shard: u32) -> bool {
         let Some(key) = self.shards.get_mut(&shard) else { return false };
         self.ids += 1;
@@ -186,8 +182,7 @@ impl Stream {
         true
     }
 
-    /// Producers ask every group for the count, and write one record into every shard that any answer which is still
-    /// good lets them write into.
+    /// Fetches every group's routing, then publishes to each shard that any valid lease allows.
     pub fn traffic(&mut self) {
         for group in self.loaded() {
             let routing = group.routing(self.settings.routing_cache_ttl_ms);
@@ -202,7 +197,7 @@ impl Stream {
         }
     }
 
-    /// The consumers of a group read what is there for them, of `shards` as far as the group reads them at all.
+    /// Delivers new messages from those `shards` that are in the group's read set.
     pub fn deliver(&mut self, group: usize, shards: impl IntoIterator<Item = u32>) {
         let read_set = self.groups[group].group().read_set().to_set();
         let name = self.groups[group].key.consumer_group().to_owned();
@@ -214,7 +209,7 @@ impl Stream {
         }
     }
 
-    /// The consumers of a group finish what they were handed out of shards that the group reads.
+    /// Acknowledges pending messages in the group's read set.
     pub fn acknowledge(&mut self, group: usize) {
         let read_set = self.groups[group].group().read_set().to_set();
         let name = self.groups[group].key.consumer_group().to_owned();
@@ -226,7 +221,7 @@ impl Stream {
         }
     }
 
-    /// Every group reads everything that it may.
+    /// Delivers and acknowledges for every group.
     pub fn consume(&mut self) {
         for group in 0..self.groups.len() {
             self.deliver(group, 0..100);
@@ -234,7 +229,7 @@ impl Stream {
         }
     }
 
-    /// Records that a group has never acknowledged: `(record, group)`.
+    /// Returns the unacknowledged `(message, group)` pairs.
     pub fn unread(&self) -> Vec<(u64, String)> {
         let names: Vec<&str> = self.groups.iter().map(|fixture| fixture.key.consumer_group()).collect();
         let of = |(id, by): (&u64, &BTreeSet<String>)| {
@@ -248,7 +243,7 @@ impl Stream {
         self.shards.get_mut(&shard).unwrap().groups.remove(name);
     }
 
-    /// A Redis group that nobody coordinates.
+    /// Adds a Redis consumer group unknown to the coordinator.
     pub fn add_redis_group(&mut self, shard: u32, name: &str) {
         self.shards.get_mut(&shard).unwrap().groups.insert(name.to_owned(), GroupCursor::default());
     }
@@ -262,7 +257,7 @@ impl Stream {
     }
 }
 
-/// What an operator asks for.
+/// Operator requests.
 impl Stream {
     pub fn spec(&mut self, to: u32) -> MigrationSpec {
         self.ids += 1;
@@ -280,7 +275,7 @@ impl Stream {
         }
     }
 
-    /// Records a migration in every group, or in none.
+    /// Prepares a migration in all groups, or in none.
     pub fn prepare(&mut self, spec: &MigrationSpec) -> Result<(), ErrorCode> {
         let keys: Vec<GroupKey> = self.groups.iter().map(|fixture| fixture.key.clone()).collect();
         for key in &keys {
@@ -302,7 +297,7 @@ impl Stream {
         RollbackNote { requested_by: "ops".to_owned(), reason: "test".to_owned(), requested_at: self.now }
     }
 
-    /// Records the way back in one group, as an operator asks for it: every record is looked at first.
+    /// Checks all groups, then starts the rollback in the first.
     pub fn roll_back(&mut self, id: &str) -> Result<(), ErrorCode> {
         let groups = self.loaded();
         let records: Vec<_> = groups.iter().filter_map(|group| Some((group, group.migration(id)?))).collect();
@@ -322,7 +317,7 @@ impl Stream {
         self.step(&first.key, id, step).map_err(|(code, _)| code)
     }
 
-    /// Prepares, and drives as far as it goes.
+    /// Prepares a migration and runs it until it has to wait.
     pub fn scale(&mut self, to: u32) -> String {
         let spec = self.spec(to);
         self.start(&spec)
@@ -334,12 +329,12 @@ impl Stream {
         spec.resharding_id.clone()
     }
 
-    /// Does everything that can be done now; what it waits for then.
+    /// Runs until the plan has no actions.
     pub fn drive(&mut self) -> Plan {
         Driver::default().run(self).unwrap()
     }
 
-    /// Drives, reads and lets time pass until nothing is under way.
+    /// Drives, consumes and advances time until the stream settles.
     pub fn settle(&mut self) {
         for _ in 0..20 {
             if self.drive().is_settled() {
@@ -349,22 +344,22 @@ impl Stream {
             self.advance(10_000);
             self.groups.iter_mut().for_each(Fixture::tick);
         }
-        panic!("it does not end: {:#?}", self.plan(&BTreeMap::new()));
+        panic!("migration did not finish: {:#?}", self.plan(&BTreeMap::new()));
     }
 
-    /// The groups agree, nothing runs, nothing is lost, and every shard is there with every group on it.
+    /// Like `assert_converged`, and also checks that all shards are provisioned.
     pub fn assert_settled(&mut self, count: u32) {
         self.assert_converged(count);
         assert!(self.is_provisioned());
     }
 
-    /// The same of a stream whose keys somebody else has made.
+    /// Asserts that every group has `count` shards and has read every message.
     pub fn assert_converged(&mut self, count: u32) {
         self.consume();
         assert!(self.plan(&BTreeMap::new()).is_settled());
         assert!(self.counts().iter().all(|found| *found == count), "{:?}", self.counts());
         let only: Vec<u32> = (0..count).collect();
         assert!(self.read_sets().iter().all(|reads| *reads == only), "{:?}", self.read_sets());
-        assert_eq!(self.unread(), [], "every record was read by every group");
+        assert_eq!(self.unread(), [], "unread messages");
     }
 }

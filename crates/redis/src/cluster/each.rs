@@ -1,4 +1,4 @@
-//! Commands about one key that each stand for themselves.
+//! Cluster routing for pipelines of independent commands on one key.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::link::{CommandError, Deadlines, ServerError};
 use crate::servers::{ConnectionRole, pad_replies};
 
 impl Cluster {
-    /// As [`Servers::each`](crate::Servers::each).
+    /// See [`RedisClient::send_independent`](crate::RedisClient::send_independent).
     pub(crate) async fn send_independent(
         self: &Arc<Self>,
         role: ConnectionRole,
@@ -25,7 +25,7 @@ impl Cluster {
         };
         let mut redirections = 0;
         loop {
-            // What is settled is a beginning of the list.
+            // Only a suffix is ever resent, which preserves the order.
             let remaining = &commands[outcomes.len()..];
             let reply = self.send(&to, asking, role, key, remaining, deadlines).await;
             redirections += 1;
@@ -56,7 +56,7 @@ impl Cluster {
                         redirections = 0;
                     }
                 }
-                // An error says that it was not sent again: what the first try was answered says no less.
+                // Nothing was resent, so the results of the last attempt are final.
                 Ok(None) | Err(_) => {
                     outcomes.extend(unsettled);
                     return outcomes;
@@ -66,7 +66,7 @@ impl Cluster {
     }
 }
 
-/// Whether the node did nothing because it is not the one, or not yet.
+/// Returns whether the node rejected the command because it does not currently serve the slot.
 fn is_not_served(server_error: &ServerError) -> bool {
     is_redirection(server_error) || server_error.code == "LOADING"
 }

@@ -1,4 +1,4 @@
-//! One coordinator process: an actor for each group, and the stream's driver.
+//! The state of a simulated coordinator: one actor per group and the resharding driver.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -11,28 +11,21 @@ use super::world::GROUPS;
 use crate::plan::Timing;
 use crate::watch::GraceTracker;
 
-/// What a group's actor is asked to do.
+/// A request to a group actor. `call_id` matches a reply to the driver's call.
 #[derive(Clone, Debug)]
 pub(crate) enum Job {
-    /// Answer a heartbeat.
     Heartbeat {
-        /// The message.
         request: Rc<HeartbeatRequest>,
-        /// The process that sent it.
         process: usize,
     },
-    /// A step of a migration; the driver waits for the answer.
+    /// Applies a step of the migration `id`.
     Migrate {
-        /// The migration.
         id: String,
-        /// The step.
         step: Box<MigrationStep>,
-        /// Which order of the driver it is.
         call_id: u64,
     },
-    /// The group's streams are there; the driver waits for the answer.
+    /// Marks the group's streams as created.
     Provisioned {
-        /// Which order of the driver it is.
         call_id: u64,
     },
 }
@@ -52,55 +45,49 @@ impl Job {
     }
 }
 
-/// A decision whose commit is on its way, or got no answer.
+/// A decision that is being committed.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingCommit {
-    /// What was decided.
     pub(crate) decision: Rc<Decision>,
-    /// The stamp it was decided on.
+    /// The store version on which the decision is based.
     pub(crate) expected: StoreVersion,
-    /// Redis time as *enter* returned it.
+    /// Redis time when the lock was acquired.
     pub(crate) now: Timestamp,
-    /// What it answers.
     pub(crate) jobs: Vec<Job>,
-    /// Whether the first command was the actor's own evidence of a loss.
+    /// Whether the batch starts with `Command::LostWrites`.
     pub(crate) reports_loss: bool,
 }
 
-/// Where a turn is.
+/// The Redis call that a transaction is waiting for.
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
-    /// *enter* is on its way since then.
+    /// Holds the time at which the call was sent.
     Locking(i64),
-    /// *commit* is on its way.
     Committing(Box<PendingCommit>),
-    /// Something is to be done next.
+    /// No call is in flight; the next step is scheduled.
     Waiting,
 }
 
-/// Where a turn goes on.
+/// The next step of a transaction.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// *enter* is sent (again).
     LockAndLoad,
-    /// *commit* is sent.
     Commit(Box<PendingCommit>),
-    /// The answers leave.
     Reply(Box<PendingCommit>),
 }
 
-/// A turn under way.
+/// A running transaction: lock and load, decide, commit, reply.
 #[derive(Clone, Debug)]
 pub(crate) struct Txn {
     pub(crate) jobs: Vec<Job>,
     pub(crate) stage: Stage,
-    /// A commit without an answer.
+    /// A commit that timed out and may have been applied.
     pub(crate) in_doubt: Option<Box<PendingCommit>>,
-    /// Conflicts and lost answers so far.
+    /// Conflicts and timeouts so far.
     pub(crate) attempts: u32,
-    /// Until when the mutex may be waited for.
+    /// Deadline for acquiring the mutex.
     pub(crate) deadline: i64,
-    /// The round trip under way, 0 for none.
+    /// ID of the in-flight Redis call, or 0.
     pub(crate) rpc: u64,
     pub(crate) token: String,
 }
@@ -110,13 +97,12 @@ pub(crate) struct Txn {
 pub(crate) struct Actor {
     pub(crate) queue: VecDeque<Job>,
     pub(crate) txn: Option<Txn>,
-    /// The remembered state.
     pub(crate) cached: Option<Loaded>,
     pub(crate) seen_version: u64,
-    /// Tokens that may hold the mutex although nobody works under them.
+    /// Tokens of timed-out calls, which may still hold the mutex.
     pub(crate) stale_tokens: Vec<String>,
     pub(crate) grace: GraceTracker,
-    /// It found that Redis lost writes, and has not recorded that yet.
+    /// Lost writes were detected, and the correction is not yet committed.
     pub(crate) loss_to_report: bool,
     pub(crate) timer: u64,
 }
@@ -124,20 +110,16 @@ pub(crate) struct Actor {
 /// A coordinator process.
 #[derive(Debug)]
 pub(crate) struct Coordinator {
-    /// Which run of the process this is; what was meant for an earlier one is lost.
+    /// Changes on every crash and restart. Events for older generations are dropped.
     pub(crate) generation: u64,
-    /// Runs.
     pub(crate) alive: bool,
-    /// Stands still until then.
     pub(crate) paused_until: i64,
-    /// By group.
+    /// Indexed by group.
     pub(crate) actors: Vec<Actor>,
-    /// The stream's driver.
     pub(crate) driver: Driver,
 }
 
 impl Coordinator {
-    /// A process that has just started.
     #[must_use]
     pub(crate) fn new(generation: u64, now: i64, timing: &Timing) -> Self {
         let actor = |_| Actor {

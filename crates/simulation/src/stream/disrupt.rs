@@ -1,4 +1,4 @@
-//! What goes wrong, and when; and that it ends.
+//! Fault injection for the stream world.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ enum Disruption {
 use Disruption as D;
 
 impl StreamWorld {
-    /// One thing goes wrong; the next one follows.
+    /// Injects a random fault and schedules the next one.
     pub(crate) fn disrupt(&mut self) {
         if !self.faults_enabled {
             return;
@@ -62,7 +62,6 @@ impl StreamWorld {
         self.schedule(self.now + pause, Event::Disrupt);
     }
 
-    /// A process that runs, if any.
     fn random_process(&mut self) -> Option<usize> {
         let running: Vec<usize> =
             (0..self.processes.len()).filter(|index| !self.processes[*index].is_stopped()).collect();
@@ -111,7 +110,7 @@ impl StreamWorld {
                 if let Some(index) = self.random_process() {
                     let in_flight = self.readers[index].in_flight.clone();
                     self.inject_into_process(index, D::MemberCrashes);
-                    self.log(|_| format!("what it had in hand is deleted: {in_flight:?}"));
+                    self.log(|_| format!("its in-flight messages are deleted: {in_flight:?}"));
                     for (shard, id) in
                         in_flight.iter().flat_map(|(shard, ids)| ids.iter().map(|id| (*shard, *id)))
                     {
@@ -154,7 +153,8 @@ impl StreamWorld {
         }
     }
 
-    /// A count has just changed: now and then those who were told the former one hear no more for a while.
+    /// Sometimes partitions a group's producers just after the count changes, leaving their routing
+    /// stale.
     pub(crate) fn partition_producers(&mut self, group: usize) {
         if self.plan.faults.network() && self.faults_enabled && self.rng.chance(0.4) {
             for index in 0..self.producers.len() {
@@ -165,7 +165,7 @@ impl StreamWorld {
         }
     }
 
-    /// No coordinator is reached any more.
+    /// Disconnects a producer from all coordinators. It can still reach Redis.
     fn partition_producer(&mut self, index: usize) {
         if self.faults_enabled {
             let length = self.rng.between(self.params.routing_ttl / 2, 3 * self.params.routing_ttl);
@@ -208,7 +208,7 @@ impl StreamWorld {
         }
     }
 
-    /// `true` if anybody was started.
+    /// Starts a member that has no running process. Returns `false` if there is none.
     pub(crate) fn start_missing_member(&mut self, group: usize) -> bool {
         let runs = |world: &Self, member: &str| {
             (0..world.processes.len()).any(|index| {
@@ -225,7 +225,6 @@ impl StreamWorld {
         true
     }
 
-    /// Somebody deletes records, delivered or not.
     fn delete_messages(&mut self) {
         let shards: Vec<u32> = self.streams.keys.keys().copied().collect();
         if shards.is_empty() {
@@ -237,13 +236,13 @@ impl StreamWorld {
             ids.collect::<BTreeSet<u64>>()
         };
         let Some(stream) = self.streams.keys.get(&shard) else { return };
-        // The newest ones, which nobody may have read; or those that are being worked on.
+        // Delete either the newest messages, which may be undelivered, or the pending ones.
         let ids: Vec<u64> = if self.rng.chance(0.5) {
             stream.messages.iter().rev().take(3).copied().collect()
         } else {
             pending(stream).into_iter().filter(|id| stream.messages.contains(id)).collect()
         };
-        self.log(|_| format!("records {ids:?} of shard {shard} are deleted"));
+        self.log(|_| format!("messages {ids:?} of shard {shard} are deleted"));
         for id in ids {
             self.streams.delete(shard, id);
             self.ledger.deleted(id);
@@ -260,14 +259,14 @@ impl StreamWorld {
             let Some(stream) = self.streams.keys.get(&shard) else { return };
             let keep = self.rng.below(4);
             let ids: Vec<u64> = stream.messages.iter().rev().skip(keep).copied().collect();
-            self.log(|_| format!("shard {shard} is trimmed to {keep} records"));
+            self.log(|_| format!("shard {shard} is trimmed to {keep} messages"));
             for id in ids {
                 self.streams.delete(shard, id);
                 self.ledger.deleted(id);
             }
             return;
         }
-        // Only where it is provisioned again: on a shard that is going away.
+        // Only destroy groups on draining shards, where the driver recreates them.
         let stored = self.stored();
         let drains = stored.iter().all(|stored| {
             let running = stored.group.active_migration();
@@ -276,7 +275,7 @@ impl StreamWorld {
         });
         let group = self.rng.below(GROUPS.len());
         if drains && self.streams.has_group(shard, group) {
-            self.log(|world| format!("somebody destroys group {} of shard {shard}", world.name(group)));
+            self.log(|world| format!("group {} of shard {shard} is destroyed", world.name(group)));
             if let Some(stream) = self.streams.keys.get_mut(&shard) {
                 stream.groups.remove(&group);
             }
@@ -284,7 +283,7 @@ impl StreamWorld {
         }
     }
 
-    /// A coordinator process dies; what it was doing is lost.
+    /// Crashes a coordinator, dropping its work, and schedules its restart.
     pub(crate) fn crash_coordinator(&mut self, index: usize) {
         self.generations += 1;
         let mut dead = Coordinator::new(self.generations, self.now, &self.params.timing);
@@ -295,7 +294,6 @@ impl StreamWorld {
         self.schedule(self.now + delay, Event::StartCoordinator { coordinator: index });
     }
 
-    /// A new coordinator process starts in its place.
     pub(crate) fn start_coordinator(&mut self, index: usize) {
         if self.coordinators[index].alive {
             return;
@@ -311,7 +309,6 @@ impl StreamWorld {
         self.schedule_drive(index, 1);
     }
 
-    /// A coordinator stands still for so long.
     pub(crate) fn pause_coordinator(&mut self, index: usize, length: i64) {
         let until = self.now + length;
         let coordinator = &mut self.coordinators[index];
@@ -319,7 +316,7 @@ impl StreamWorld {
         coordinator.actors.iter_mut().for_each(|actor| actor.grace.stalled(length, until));
     }
 
-    /// The faults stop, and so does publishing. Returns when the last one that stands still runs again.
+    /// Stops faults and publishing. Returns the time at which the last paused process resumes.
     pub(crate) fn stop_faults(&mut self) -> i64 {
         self.faults_enabled = false;
         self.cancel_starts();
@@ -352,8 +349,10 @@ impl StreamWorld {
         of_processes.chain(of_coordinators).max().unwrap_or(0).max(self.now)
     }
 
-    /// Operators look after what nobody else does: keys that were deleted although no record knows it any more, and
-    /// Redis groups that somebody destroyed on a shard which was rolled back into the count.
+    /// Models the manual repairs that the coordinator does not make.
+    ///
+    /// Recreates shards whose deletion was lost from the metadata, and destroyed consumer groups on
+    /// shards that a rollback put back in use.
     pub(crate) fn repair_streams(&mut self) {
         let all = |shard: &u32| (0..GROUPS.len()).map(|group| (*shard, group)).collect::<Vec<_>>();
         let open: Vec<(u32, usize)> =

@@ -1,5 +1,7 @@
-//! The driver of the stream's migrations on one instance: take the stream's mutex, read all groups' records, ask
-//! [`rsc_core::migration::stream::next`], do that in its order, ask again.
+//! The resharding driver of one coordinator.
+//!
+//! Each pass takes the stream mutex, reads all groups, asks the planner in `rsc-core` for the next
+//! actions, runs them in order, and repeats until none is left.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,50 +14,47 @@ use super::operator::Request;
 use super::plan::StreamModelMutant;
 use super::world::{Caller, Event, Op, RedisReply, StreamWorld};
 
-/// Something the driver does, one round trip or turn at a time.
+/// One call to Redis or a group actor. A planner action consists of one or more calls.
 #[derive(Debug)]
 enum Call {
     Redis(Op),
     Actor { group: usize, job: Job },
 }
 
-/// Where the driver is.
 #[derive(Debug, Default)]
 pub(crate) enum Phase {
     #[default]
     Idle,
     Locking,
-    /// Records are read, group by group.
+    /// Reading each group's metadata.
     Reading,
-    /// Between two todos.
+    /// Extending the stream mutex before an action.
     Renewing,
-    /// Asked Redis, or an actor.
+    /// Waiting for Redis or an actor.
     Executing,
 }
 
-/// The driver.
 #[derive(Debug, Default)]
 pub(crate) struct Driver {
     pub(crate) phase: Phase,
     token: String,
-    /// The round trip or the order that is waited for; 0 for none.
+    /// ID of the in-flight call, or 0.
     pending_call: u64,
-    /// Groups still to be read.
     groups_to_read: VecDeque<usize>,
     groups: Vec<Group>,
     now: i64,
     drain_checks: BTreeMap<u32, DrainCheck>,
     actions: VecDeque<Action>,
     calls: VecDeque<Call>,
-    /// What an operator wants, until it is settled.
+    /// Queued operator requests.
     pub(crate) requests: VecDeque<Request>,
-    /// The todos prepare a change that an operator asked for: all groups, or none.
+    /// The actions prepare a new migration, which must succeed in all groups or none.
     is_preparing: bool,
     prepared_id: String,
-    /// None of the todos was begun: what was read under the mutex must still be ours to act upon. Later on it is
-    /// renewed and not asked for.
+    /// No action has started. The pass aborts if the mutex is lost before the first action; later
+    /// renewals are best effort.
     is_first: bool,
-    /// A change that could not be prepared is taken back: whoever refuses that is left to the next pass.
+    /// A failed preparation is being rolled back. Failures are left to the next pass.
     is_aborting: bool,
     pub(crate) timer: u64,
 }
@@ -65,7 +64,7 @@ impl StreamWorld {
         &mut self.coordinators[index].driver
     }
 
-    /// The driver looks again at that instant, or earlier if it is asked to.
+    /// Schedules the next pass, replacing any earlier timer.
     pub(crate) fn schedule_drive(&mut self, index: usize, after: i64) {
         let driver = self.driver(index);
         driver.timer += 1;
@@ -74,7 +73,7 @@ impl StreamWorld {
         self.schedule(self.now + after, Event::Drive { coordinator: index, generation, timer });
     }
 
-    /// A pass begins.
+    /// Starts a pass.
     pub(crate) fn drive(&mut self, index: usize, timer: u64) {
         let coordinator = &self.coordinators[index];
         let is_idle = matches!(coordinator.driver.phase, Phase::Idle);
@@ -98,12 +97,12 @@ impl StreamWorld {
 
     pub(crate) fn on_driver_timeout(&mut self, index: usize, rpc: u64) {
         if self.driver(index).pending_call == rpc {
-            // Whoever takes over waits until the mutex has ended.
+            // The mutex is left to expire.
             self.end_pass(index, self.params.tick);
         }
     }
 
-    /// The pass is over. A request that it was about has got an error, and is forgotten.
+    /// Ends the pass, dropping any remaining actions.
     fn end_pass(&mut self, index: usize, again_after: i64) {
         let driver = self.driver(index);
         (driver.phase, driver.pending_call) = (Phase::Idle, 0);
@@ -141,7 +140,8 @@ impl StreamWorld {
                     }
                     None if self.plan.has_mutant(StreamModelMutant::MissingMetadataIgnored) => {}
                     None => {
-                        // Nobody knows what its members read: nothing is decided without it.
+                        // Without this group's metadata, it is unknown which shards its members
+                        // read.
                         self.unlock(index);
                         self.end_pass(index, self.params.tick);
                         return;
@@ -150,7 +150,7 @@ impl StreamWorld {
                 self.read_next(index);
             }
             (Phase::Executing, RedisReply::StreamLocked(_)) => {
-                self.log(|_| format!("driver {index}: the deletion came too late"));
+                self.log(|_| format!("driver {index}: the deletion missed its deadline"));
                 self.end_pass(index, self.params.tick);
             }
             (Phase::Executing, reply) => {
@@ -178,7 +178,7 @@ impl StreamWorld {
         }
     }
 
-    /// What the stream needs, by the records that were read.
+    /// Calls the resharding planner.
     pub(crate) fn plan_next(
         &self,
         groups: &[Group],
@@ -194,7 +194,8 @@ impl StreamWorld {
         })
     }
 
-    /// All records are read: what an operator asks for first, then what the stream needs.
+    /// Chooses the next actions once all groups are read. An operator request precedes the
+    /// planner's actions.
     fn plan_pass(&mut self, index: usize) {
         let driver = self.driver(index);
         let (groups, drain_checks, now) =
@@ -227,7 +228,7 @@ impl StreamWorld {
                 }
                 Err(reason) => {
                     self.counts.refused += 1;
-                    self.log(|_| format!("operator: {request:?} is refused: {reason}"));
+                    self.log(|_| format!("operator: {request:?} is rejected: {reason}"));
                 }
             }
         }
@@ -255,7 +256,6 @@ impl StreamWorld {
         self.renew_before_action(index);
     }
 
-    /// Before each todo the mutex is renewed.
     fn renew_before_action(&mut self, index: usize) {
         let token = self.driver(index).token.clone();
         self.driver_send(index, Phase::Renewing, Op::Renew { token });
@@ -274,7 +274,7 @@ impl StreamWorld {
             }
             return;
         };
-        if !self.crash_point(index, "before a todo of the driver", 0.02) {
+        if !self.crash_point(index, "before a driver action", 0.02) {
             return;
         }
         self.log(|_| format!("driver {index}: {}", format_action(&action)));
@@ -323,7 +323,7 @@ impl StreamWorld {
     }
 
     fn next_call(&mut self, index: usize) {
-        if !self.crash_point(index, "between two messages of the driver", 0.01) {
+        if !self.crash_point(index, "between two driver calls", 0.01) {
             return;
         }
         match self.driver(index).calls.pop_front() {
@@ -342,7 +342,7 @@ impl StreamWorld {
         }
     }
 
-    /// An actor has taken a step, or could not.
+    /// Handles an actor's reply. `None` means that its transaction failed.
     pub(crate) fn on_step_result(&mut self, index: usize, call_id: u64, reply: Option<Reply>) {
         if self.driver(index).pending_call != call_id {
             return;
@@ -350,7 +350,7 @@ impl StreamWorld {
         self.driver(index).pending_call = 0;
         match reply {
             Some(Reply::Done) => {
-                if !self.crash_point(index, "after a step of the driver", 0.02) {
+                if !self.crash_point(index, "after a migration step", 0.02) {
                     return;
                 }
                 self.next_call(index);
@@ -359,10 +359,12 @@ impl StreamWorld {
         }
     }
 
-    /// A refusal ends the pass. A change that one group refused, or that it could not be asked for, is taken back from
-    /// all of them: an answer may have been lost.
+    /// Ends the pass after a failed step.
+    ///
+    /// A failed preparation is first rolled back in every group, because it may have been
+    /// committed.
     fn step_failed(&mut self, index: usize, reply: Option<&Reply>) {
-        self.log(|_| format!("driver {index}: refused: {reply:?}"));
+        self.log(|_| format!("driver {index}: step failed: {reply:?}"));
         let driver = self.driver(index);
         if driver.is_aborting {
             self.next_call(index);
@@ -399,7 +401,6 @@ fn index_of(name: &str) -> Option<usize> {
     super::world::GROUPS.iter().position(|one| *one == name)
 }
 
-/// A todo for people.
 fn format_action(action: &Action) -> String {
     match action {
         Action::Provision { group, shards } => {
@@ -408,7 +409,7 @@ fn format_action(action: &Action) -> String {
         Action::Step { group, resharding_id, step } => {
             format!("{} {resharding_id} {}", group.consumer_group(), step.name())
         }
-        Action::CheckDrained(shards) => format!("prove {:?}", shards.iter().collect::<Vec<_>>()),
+        Action::CheckDrained(shards) => format!("check drained {:?}", shards.iter().collect::<Vec<_>>()),
         Action::Delete(shards) => format!("delete {:?}", shards.iter().collect::<Vec<_>>()),
     }
 }

@@ -1,21 +1,20 @@
-//! Redis loses writes of one group or of all, or a key for a while; and what of that is documented to remain.
+//! Injects rollbacks and key losses, and tracks the migration progress that they erase.
 
 use std::collections::BTreeSet;
 
 use super::ledger::LostActivation;
 use super::world::{Event, StreamWorld};
 
-/// What the records of all groups say together.
+/// Migration progress stored in at least one group.
 #[derive(Debug, Default)]
 struct MigrationProgress {
     /// Migrations that were activated, with the counts before and after.
     activated: BTreeSet<(String, u32, u32)>,
-    /// Removed shards whose deletion has begun, by migration.
+    /// Removed shards whose deletion has started, by migration.
     deleting: BTreeSet<(String, u32)>,
 }
 
 impl StreamWorld {
-    /// What records know: migrations that were activated, and removed shards whose deletion has begun.
     fn migration_progress(&self) -> MigrationProgress {
         let mut progress = MigrationProgress::default();
         let stored = self
@@ -34,21 +33,21 @@ impl StreamWorld {
         progress
     }
 
-    /// Redis loses something; what no record knows any more afterwards is what is documented to remain.
+    /// Applies `loss` and tracks the progress that no group stores afterwards.
     pub(super) fn inject_loss(&mut self, loss: impl FnOnce(&mut Self)) {
         let before = self.migration_progress();
         loss(self);
         self.losses += 1;
         let after = self.migration_progress();
-        // Whoever asked before the loss may use the lost count for a cache lease.
+        // Producers may use the lost count until their cached routing expires.
         let until = self.now + self.params.routing_ttl + self.params.max_publish_delay;
         for (id, from, to) in before.activated.difference(&after.activated) {
             let since = self.activated_at.get(id).copied().unwrap_or(0);
-            self.log(|_| format!("no record knows the activation of {id} ({from} to {to}) any more"));
+            self.log(|_| format!("all groups lost the activation of {id} ({from} to {to})"));
             self.ledger.lost_activations.push(LostActivation { shards: *from..*to, since, until });
         }
         for (id, shard) in before.deleting.difference(&after.deleting) {
-            self.log(|_| format!("no record knows any more that {id} deletes shard {shard}"));
+            self.log(|_| format!("all groups lost that {id} deletes shard {shard}"));
             self.lost_deletions.push(*shard);
         }
     }
@@ -72,7 +71,7 @@ impl StreamWorld {
         }
     }
 
-    /// The key goes; it comes back as it was, or as it was some time ago.
+    /// Deletes the metadata key and schedules a restore of its current or an older state.
     pub(super) fn lose_key(&mut self, group: usize) {
         if !self.groups[group].is_admitted {
             return;
@@ -96,6 +95,6 @@ impl StreamWorld {
         storage.redis.history.retain(|one| one.version.live_revision < live_revision);
         storage.replaced_at.truncate(storage.redis.history.len());
         storage.redis.restore(snapshot);
-        self.log(|world| format!("the key of {} comes back", world.name(group)));
+        self.log(|world| format!("the key of {} is restored", world.name(group)));
     }
 }

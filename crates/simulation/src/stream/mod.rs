@@ -1,11 +1,8 @@
-//! The second world: one stream with several groups under one seed, so that its shard count can change while
-//! everything goes wrong (protocol 6, 7, 11).
+//! The stream world: resharding a stream with several groups under faults (protocol: "Resharding").
 //!
-//! What decides is the code that ships: [`rsc_core::decide()`] with [`rsc_core::Command::Migrate`] in each group's
-//! actor, [`rsc_core::migration::stream::next`] in the driver on each instance, [`rsc_client::decision`] in consumers
-//! and producers. What is modelled around them: Redis with a record and a mutex per group, the stream's mutex, and
-//! the shards' streams themselves; operators; crashes, standstills, lost messages, rollbacks of one group or of all.
-//! What is checked: no record is lost, and every migration ends (`docs/simulation.md`).
+//! The engine, the resharding planner, and the consumer and producer state machines are production
+//! code. Redis (including the shard streams), the network and operators are modelled. The main
+//! invariants are that no message is lost and that every migration finishes.
 
 mod coordinator;
 mod disrupt;

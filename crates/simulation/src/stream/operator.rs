@@ -1,4 +1,4 @@
-//! What operators ask for: another count, the way back, another group.
+//! Simulated operator requests: scale, roll back and create a group.
 
 use std::collections::VecDeque;
 
@@ -10,25 +10,19 @@ use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
 use super::plan::StreamModelMutant;
 use super::world::{Event, GROUPS, MAX_SHARDS, StreamWorld};
 
-/// A request of an operator.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    /// Another count.
     Scale {
-        /// The count.
         target: u32,
-        /// What becomes of removed shards.
         retire: Retire,
-        /// The earliest end, in milliseconds from now.
+        /// The earliest finish time, in milliseconds from now.
         deprecated_after: Option<i64>,
     },
-    /// The way back.
     Rollback,
-    /// The last of [`GROUPS`].
+    /// Creates the last group in [`GROUPS`].
     CreateGroup,
 }
 
-/// Who asks for a rollback.
 pub(crate) fn rollback_note(now: i64) -> RollbackNote {
     RollbackNote {
         requested_by: "operator".to_owned(),
@@ -37,7 +31,6 @@ pub(crate) fn rollback_note(now: i64) -> RollbackNote {
     }
 }
 
-/// The migration that steps are about.
 pub(crate) fn migration_id(actions: &VecDeque<Action>) -> String {
     actions
         .iter()
@@ -49,7 +42,7 @@ pub(crate) fn migration_id(actions: &VecDeque<Action>) -> String {
 }
 
 impl StreamWorld {
-    /// An operator asks whichever instance the load balancer picks.
+    /// Sends a random request to a random coordinator and schedules the next one.
     pub(crate) fn operate(&mut self) {
         if !self.faults_enabled {
             return;
@@ -69,7 +62,7 @@ impl StreamWorld {
         let creates = matches!(request, Request::Scale { .. }) && self.rng.chance(0.25);
         self.request(request);
         if creates {
-            // Somebody else, who does not know of the change.
+            // Race a group creation against the migration.
             let soon = self.now + self.rng.between(0, 200);
             self.schedule(soon, Event::CreateGroup);
         }
@@ -77,7 +70,7 @@ impl StreamWorld {
         self.schedule(self.now + pause, Event::Operate);
     }
 
-    /// Everything that has just been taken away is wanted again.
+    /// Scales to the maximum, which recreates recently deleted shards.
     pub(crate) fn scale_out(&mut self) {
         if self.faults_enabled {
             let target = u32::try_from(MAX_SHARDS).unwrap_or(1);
@@ -88,7 +81,7 @@ impl StreamWorld {
     fn request(&mut self, request: Request) {
         let index = self.rng.below(self.coordinators.len());
         if self.coordinators[index].alive {
-            self.log(|_| format!("operator asks coordinator {index}: {request:?}"));
+            self.log(|_| format!("operator request to coordinator {index}: {request:?}"));
             self.coordinators[index].driver.requests.push_back(request);
             if matches!(self.coordinators[index].driver.phase, super::driver::Phase::Idle) {
                 self.schedule_drive(index, 1);
@@ -96,7 +89,6 @@ impl StreamWorld {
         }
     }
 
-    /// Another group is asked for.
     pub(crate) fn request_group(&mut self) {
         let group = GROUPS.len() - 1;
         if !self.faults_enabled || self.groups[group].exists {
@@ -106,7 +98,7 @@ impl StreamWorld {
         if let (true, Some(count)) =
             (self.plan.has_mutant(StreamModelMutant::GroupCreatedDuringMigration), count)
         {
-            self.log(|_| "a group is created whatever runs".to_owned());
+            self.log(|_| "a group is created without checking for migrations".to_owned());
             self.create_group(group, count);
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             let index = self.rng.below(self.coordinators.len());
@@ -118,7 +110,7 @@ impl StreamWorld {
         }
     }
 
-    /// What a request amounts to, by the records of all groups; or why it is refused.
+    /// Returns the actions for a request, or the reason it is rejected.
     pub(crate) fn plan_request(
         &mut self,
         request: &Request,
@@ -134,20 +126,20 @@ impl StreamWorld {
             Request::Scale { target, retire, deprecated_after } => {
                 if let Some(running) = running {
                     let same = running.to_shard_count == *target && !running.state.is_rollback();
-                    return if same { Ok(next.actions.clone()) } else { Err("another migration runs") };
+                    return if same { Ok(next.actions.clone()) } else { Err("another migration is running") };
                 }
                 if in_correction {
-                    return Err("members are being brought back");
+                    return Err("a metadata correction is running");
                 }
                 if !next.is_settled() {
-                    return Err("the groups are being brought to one count");
+                    return Err("the groups' shard counts are being reconciled");
                 }
                 let Some(first) = groups.first() else { return Err("there is no group") };
                 if groups.iter().any(|group| group.provisioning_pending) {
                     return Err("a group is being created");
                 }
                 if first.shard_count == *target {
-                    return Err("it is the present count");
+                    return Err("the count is unchanged");
                 }
                 self.counts.scales += 1;
                 let spec = MigrationSpec {
@@ -169,13 +161,14 @@ impl StreamWorld {
                 Ok(groups.iter().map(prepare).collect())
             }
             Request::Rollback => {
-                let Some(running) = running else { return Err("nothing runs") };
+                let Some(running) = running else { return Err("no migration is running") };
                 if in_correction {
-                    return Err("members are being brought back");
+                    return Err("a metadata correction is running");
                 }
                 if self.params.has_static_producer && running.state == MigrationState::Preparing {
-                    // Its shards stay, and who does not know this protocol may write into them.
-                    return Err("not in this run");
+                    // The prepared shards would remain, and the static producer could write to
+                    // them.
+                    return Err("unsafe with a static producer");
                 }
                 let id = running.resharding_id.clone();
                 let max_count = running.from_shard_count.max(running.to_shard_count);
@@ -184,13 +177,13 @@ impl StreamWorld {
                     migration.state == MigrationState::Deprecated || migration.deleting || migration.repairs
                 };
                 if migrations().any(|(_, migration)| too_far(migration)) {
-                    return Err("it has gone too far");
+                    return Err("too late to roll back");
                 }
                 if migrations().any(|(_, migration)| migration.state.is_rollback()) {
                     return Ok(next.actions.clone());
                 }
                 let was_activated = migrations().any(|(_, migration)| migration.activated_at.is_some());
-                let Some((first, _)) = migrations().next() else { return Err("nothing runs") };
+                let Some((first, _)) = migrations().next() else { return Err("no migration is running") };
                 let step = MigrationStep::Rollback {
                     note: Box::new(rollback_note(now)),
                     published: was_activated,
@@ -204,7 +197,7 @@ impl StreamWorld {
                 let is_free = running.is_none() && next.is_settled();
                 let group = GROUPS.len() - 1;
                 if self.groups[group].exists || !is_free {
-                    return Err("a migration runs");
+                    return Err("a migration is running");
                 }
                 if groups.is_empty() { Err("there is no group") } else { Ok(Vec::new()) }
             }

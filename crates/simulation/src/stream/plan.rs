@@ -1,41 +1,41 @@
-//! What a run of this world is made of.
+//! The inputs of a run of the stream world.
 
 use rsc_core::fault::Mutant as CoreFault;
 
 use crate::dice::Rng;
 use crate::plan::{FaultMix, Timing};
 
-/// A rule outside of the core that is left out: the driver, the store's proof, creation, routing, a producer.
+/// A disabled safety rule in the simulated driver, store or producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StreamModelMutant {
-    /// 6 (empty-because-nobody-asked): a coordinated group that does not exist on a shard counts as done.
+    /// A shard counts as drained although a coordinated group is missing from it.
     MissingGroupIsDone,
-    /// 7 (old-count-fresh-lease): routing is answered from memory, with a full lease.
+    /// Routing is served from the actor's cache with a full TTL.
     RoutingFromMemory,
-    /// 11 (lease-from-receipt): a producer counts its lease from the answer.
+    /// A producer measures the routing TTL from the response instead of the request.
     ProducerLeaseFromReceipt,
-    /// 11: a producer hands records to Redis after its lease.
+    /// A producer publishes after its routing has expired.
     PublishedAfterLease,
-    /// 6 (group-born-during-migration): a group is created while a migration runs.
+    /// A group is created while a migration is running.
     GroupCreatedDuringMigration,
-    /// 6: `lag` is believed instead of looking behind the cursor.
+    /// The drain check trusts `lag` instead of reading past the cursor.
     LagInsteadOfRange,
-    /// 6: pending entries without a record are waited for.
+    /// Pending entries of deleted messages block the drain.
     DanglingEntriesCounted,
-    /// 6: keys are deleted without the proof in the same breath.
+    /// Shards are deleted without an atomic drain check.
     DeletedWithoutCheck,
-    /// A deletion counts however late it reaches Redis, also when others have gone on meanwhile.
+    /// A delayed deletion runs even after the stream mutex may have expired.
     LateDeletion,
-    /// 6: no publish margin.
+    /// The publish margin is zero.
     NoPublishMargin,
-    /// A proof is believed after other steps were taken.
+    /// A drain check result is reused after other actions.
     StaleDrainCheckUsed,
-    /// A group whose record is missing is left out of what is decided.
+    /// The driver ignores a group whose metadata is missing.
     MissingMetadataIgnored,
 }
 
 impl StreamModelMutant {
-    /// Every one of them.
+    /// All variants.
     pub const ALL: &[StreamModelMutant] = &[
         StreamModelMutant::MissingGroupIsDone,
         StreamModelMutant::RoutingFromMemory,
@@ -51,7 +51,7 @@ impl StreamModelMutant {
         StreamModelMutant::MissingMetadataIgnored,
     ];
 
-    /// Faults of the core that show when a stream is resharded.
+    /// The `rsc-core` mutants that only resharding exposes.
     pub const CORE_MUTANTS: &[CoreFault] = &[
         CoreFault::RemovedShardsNotDrained,
         CoreFault::ActivatedUnprovisioned,
@@ -60,24 +60,24 @@ impl StreamModelMutant {
     ];
 }
 
-/// A rule that is left out.
+/// A deliberately disabled safety rule that the stream world must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamMutant {
-    /// In the core.
+    /// A rule in `rsc-core`.
     Core(CoreFault),
-    /// In what this world models.
+    /// A rule in a simulated component.
     Model(StreamModelMutant),
 }
 
 impl StreamMutant {
-    /// Every fault that can be planted here.
+    /// Returns all mutants of the stream world.
     #[must_use]
     pub fn all() -> Vec<StreamMutant> {
         let core = StreamModelMutant::CORE_MUTANTS.iter().copied().map(StreamMutant::Core);
         core.chain(StreamModelMutant::ALL.iter().copied().map(StreamMutant::Model)).collect()
     }
 
-    /// Its name on the command line.
+    /// Returns the name used on the command line.
     #[must_use]
     pub fn name(self) -> String {
         match self {
@@ -86,66 +86,63 @@ impl StreamMutant {
         }
     }
 
-    /// The fault of that name.
+    /// Looks up a mutant by name.
     #[must_use]
     pub fn named(name: &str) -> Option<StreamMutant> {
         Self::all().into_iter().find(|mutant| mutant.name() == name)
     }
 }
 
-/// One run, decided completely.
+/// The inputs that fully determine a run.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamPlan {
-    /// Decides everything that chance decides.
+    /// The random seed.
     pub seed: u64,
-    /// Which faults.
+    /// The kinds of fault.
     pub faults: FaultMix,
-    /// Which rule is missing.
+    /// The enabled mutant, if any.
     pub mutant: Option<StreamMutant>,
 }
 
 impl StreamPlan {
-    /// Whether that rule is missing.
     #[must_use]
     pub(crate) fn has_mutant(&self, mutant: StreamModelMutant) -> bool {
         self.mutant == Some(StreamMutant::Model(mutant))
     }
 }
 
-/// Times of a run, in milliseconds, and what the run is like.
+/// Parameters derived from the seed. Durations are in milliseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Parameters {
-    /// Members and coordinators.
     pub(crate) timing: Timing,
-    /// Groups that the stream begins with.
+    /// The initial number of groups.
     pub(crate) groups: usize,
-    /// How long producers may use what they are told.
     pub(crate) routing_ttl: i64,
-    /// The longest way of an `XADD`.
+    /// Maximum network delay of an `XADD`.
     pub(crate) max_publish_delay: i64,
-    /// How long producers wait for routing.
+    /// Timeout of a routing request.
     pub(crate) producer_timeout: i64,
-    /// The longest way to Redis when nothing is wrong with it.
+    /// Maximum one-way delay to Redis without faults.
     pub(crate) latency: i64,
-    /// Between a driver's looks at the stream.
+    /// Interval between driver passes.
     pub(crate) tick: i64,
-    /// The server drops pending entries whose record is gone when they are claimed (7.0).
+    /// Whether claiming drops pending entries of deleted messages, as in Redis 7.
     pub(crate) drops_dangling: bool,
-    /// Redis loses writes. (Of the runs with every fault some are without, because a loss excuses much.)
+    /// Off in some runs with all faults, because lost writes disable several checks.
     pub(crate) loses_writes: bool,
-    /// One producer never asks again (a program without this protocol). Scale-ins delete then.
+    /// One producer uses a fixed shard count instead of routing. Scale-ins then delete their
+    /// shards.
     pub(crate) has_static_producer: bool,
 }
 
 impl Parameters {
-    /// The shape of a run.
     pub(crate) fn random(rng: &mut Rng, plan: &StreamPlan) -> Self {
         let mut timing = Timing::random(rng);
         timing.configure_partial_writes(plan.seed);
         let unsigned = |millis: i64| u64::try_from(millis).unwrap_or(0);
         let cache = rng.between(timing.lease / 2, timing.lease * 2);
         let flight = timing.mutex_ttl / 2;
-        // A change may be recorded a mutex' life after the instant that it carries.
+        // A change may be committed up to one mutex TTL after its timestamp.
         let loses_writes = plan.faults.rollback() && (plan.faults != FaultMix::All || rng.chance(0.6));
         let margin =
             if plan.has_mutant(StreamModelMutant::NoPublishMargin) { 0 } else { timing.mutex_ttl + flight };

@@ -1,4 +1,4 @@
-//! The producers: the real decisions, and around them the way to the coordinators and to Redis.
+//! Simulated producers, which drive the production state machine.
 
 use std::time::Duration;
 
@@ -8,19 +8,17 @@ use rsc_protocol::routing::ProducerRouting;
 use super::plan::StreamModelMutant;
 use super::world::{Caller, Event, Op, RedisReply, StreamWorld};
 
-/// A producer process.
 #[derive(Debug)]
 pub(crate) struct ProducerProcess {
     machine: ProducerState,
-    /// Whose routing it asks for.
+    /// The group whose routing the producer uses.
     pub(crate) group: usize,
-    /// It was started with this count and never asks (a program without this protocol).
+    /// Set for a producer that never fetches routing.
     static_shard_count: Option<u32>,
-    /// It does not run until then.
     pub(crate) paused_until: i64,
-    /// It reaches no coordinator until then.
+    /// Coordinators are unreachable until this time.
     pub(crate) partitioned_until: i64,
-    /// How much faster its clock runs, in millionths.
+    /// Clock drift in parts per million.
     fast_ppm: i64,
     timer: u64,
     tickets: u64,
@@ -126,14 +124,14 @@ impl StreamWorld {
     fn publish(&mut self, producer: usize) {
         let is_static = self.producers[producer].static_shard_count.is_some();
         let timing = &self.params.timing;
-        // Who is forgotten writes seldom enough for a drain to come to its end.
+        // The static producer publishes rarely, so that drains can finish.
         let max = if is_static { 3 * timing.lease } else { timing.heartbeat * 2 / 3 };
         let pause = self.rng.between(10, max);
         self.schedule(self.now + pause, Event::Publish { producer });
         self.publish_one(producer);
     }
 
-    /// One record of any key.
+    /// Publishes one message with a random key.
     fn publish_one(&mut self, producer: usize) {
         let process = &mut self.producers[producer];
         process.tickets += 1;
@@ -167,7 +165,7 @@ impl StreamWorld {
                 }
                 ProducerAction::Add { publish_id: ticket, shard, valid_until: before, .. } => {
                     let before = i64::try_from(before.as_micros()).unwrap_or(i64::MAX);
-                    // A record may wait for its connection.
+                    // A message may have to wait for a connection.
                     let waits = self.faults_enabled && self.rng.chance(0.2);
                     let delay = self.rng.between(0, if waits { self.params.timing.lease } else { 3 });
                     self.schedule(self.now + delay, Event::SendAdd { producer, ticket, shard, before });
@@ -184,7 +182,7 @@ impl StreamWorld {
         self.schedule(at.max(self.now + 1), Event::ProducerWakes { producer, timer });
     }
 
-    /// Who hears no more often has something to publish just before its lease ends.
+    /// Sometimes makes a partitioned producer publish just before its routing expires.
     fn publish_near_lease_end(&mut self, producer: usize, before: i64) {
         let process = &self.producers[producer];
         let ends_at = before * 1_000 / (1_000_000 + process.fast_ppm);
@@ -194,7 +192,7 @@ impl StreamWorld {
         }
     }
 
-    /// A request for routing is answered from what is stored after it has arrived (protocol 7).
+    /// Serves routing from metadata read after the request arrived (protocol: "Producer routing").
     fn route(
         &mut self,
         coordinator: usize,
@@ -251,12 +249,12 @@ impl StreamWorld {
         }
     }
 
-    /// `XADD NOMKSTREAM` arrives.
+    /// Executes `XADD NOMKSTREAM`.
     fn add(&mut self, producer: usize, ticket: u64, shard: u32) {
         let id = self.streams.add(shard);
         if let Some(id) = id {
             self.ledger.added(id, shard, producer, self.now);
-            self.log(|_| format!("producer {producer} adds record {id} to shard {shard}"));
+            self.log(|_| format!("producer {producer} adds message {id} to shard {shard}"));
             self.check_no_late_publish(producer, shard);
         }
         if !self.is_lost() {
@@ -265,7 +263,7 @@ impl StreamWorld {
         }
     }
 
-    /// A shard was just found empty: now and then somebody who does not know of that writes into it.
+    /// Sometimes makes the static producer write to a shard that was just found drained.
     pub(crate) fn write_after_drain_check(&mut self, shard: u32) {
         let writer = self
             .producers
@@ -280,7 +278,8 @@ impl StreamWorld {
         }
     }
 
-    /// Once the drain has begun in any group nobody publishes into a shard that goes away (protocol 6).
+    /// Checks that no producer writes to a removed shard once any group has started draining it
+    /// (protocol: "Resharding").
     fn check_no_late_publish(&mut self, producer: usize, shard: u32) {
         if self.losses > 0 || self.producers[producer].static_shard_count.is_some() {
             return;

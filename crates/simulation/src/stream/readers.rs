@@ -1,4 +1,4 @@
-//! The consumers: the real decisions, and around them what a shell does with the shards it may read.
+//! Simulated consumers, which read, process and acknowledge the messages of their shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -11,26 +11,22 @@ use super::world::{Event, MEMBERS, StreamWorld};
 use crate::plan::{ClientMix, Plan};
 use crate::process::{ClientKind, Effect, Process};
 
-/// Records a reader has in hand at most, by shard.
+/// Maximum in-flight messages per shard.
 const MAX_IN_FLIGHT: usize = 4;
-/// How long a record takes at most, in milliseconds, where nothing is wrong.
+/// Maximum processing time per message for a healthy consumer.
 const NORMAL_PROCESSING_MS: i64 = 300;
 
-/// What one consumer process has in hand.
+/// The message processing state of a consumer process.
 #[derive(Debug)]
 pub(crate) struct Reader {
-    /// Its group.
     pub(crate) group: usize,
-    /// Records handed to the application and not acknowledged, by shard.
+    /// Unacknowledged message IDs by shard.
     pub(crate) in_flight: BTreeMap<u32, BTreeSet<u64>>,
-    /// Shards that it is draining.
     draining: BTreeSet<u32>,
-    /// How long a record takes at most.
     max_processing_ms: i64,
 }
 
 impl StreamWorld {
-    /// How long a message of a member or producer takes.
     pub(crate) fn network_delay(&mut self) -> i64 {
         if !self.faults_enabled || !self.plan.faults.network() {
             return self.rng.between(1, 20);
@@ -100,7 +96,7 @@ impl StreamWorld {
         self.schedule(self.now + 1, Event::Poll { process: number });
     }
 
-    /// Does what a process wants, and sets its timer.
+    /// Applies a process's effects and resets its timer.
     pub(crate) fn apply_effects(&mut self, process: usize, effects: Vec<Effect>) {
         self.drop_abandoned(process);
         let mut has_started = false;
@@ -130,7 +126,7 @@ impl StreamWorld {
         }
     }
 
-    /// What the lease no longer covers, or the coordinator took away at once, is nobody's business any more.
+    /// Drops in-flight work on shards lost to lease expiry or fencing.
     fn drop_abandoned(&mut self, process: usize) {
         let active = self.processes[process].active_shards(self.now);
         let still = |shard: &u32| active.iter().any(|(one, _)| one == shard);
@@ -148,7 +144,7 @@ impl StreamWorld {
         }
     }
 
-    /// Reads what may be read; what a former owner left pending first.
+    /// Claims pending messages, then reads new ones.
     fn poll(&mut self, process: usize) {
         let group = self.readers[process].group;
         let max_processing_ms =
@@ -226,8 +222,9 @@ impl StreamWorld {
         self.respond(process, &request.request_id, response);
     }
 
-    /// No shard is read by two processes of a group that believe in their lease. What a loss of Redis leaves behind is
-    /// looked at in the other world.
+    /// Checks that no other process of the group uses this process's shards.
+    ///
+    /// Skipped after lost writes; the group world covers that case.
     fn check_single_reader(&mut self, process: usize) {
         if self.losses > 0 {
             return;

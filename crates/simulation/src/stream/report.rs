@@ -1,4 +1,4 @@
-//! Figures over many runs.
+//! Statistics over many runs of the stream world.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -12,11 +12,11 @@ use super::run::{Counters, StreamOutcome};
 pub struct StreamSummary {
     /// Runs without a violation.
     pub runs: u64,
-    /// Simulated milliseconds in them.
+    /// Total simulated time.
     pub simulated_ms: i64,
-    /// What happened in them.
+    /// Event counts.
     pub counts: Counters,
-    /// The longest healing, in simulated milliseconds.
+    /// The longest time to converge.
     pub longest_healing_ms: i64,
 }
 
@@ -30,7 +30,7 @@ impl StreamSummary {
     }
 }
 
-/// Figures by fault mix, as a table.
+/// Formats a Markdown table with one row per fault mix.
 #[must_use]
 pub fn stream_table(figures: &BTreeMap<String, StreamSummary>) -> String {
     let mut text = String::from(

@@ -1,4 +1,4 @@
-//! One run from its first event to its end.
+//! Runs the stream world: inject faults, then wait for convergence.
 
 use std::collections::BTreeMap;
 
@@ -9,35 +9,35 @@ use super::plan::{StreamMutant, StreamPlan};
 use super::world::{GROUPS, StreamWorld};
 use crate::plan::FaultMix;
 
-/// What happened in runs, counted.
+/// Event counts of one or more runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Decisions of the groups' actors.
+    /// Engine decisions.
     pub decisions: u64,
-    /// Changes of the count that were begun.
+    /// Migrations started.
     pub scales: u64,
-    /// Requests of operators that were refused.
+    /// Operator requests rejected.
     pub refused: u64,
-    /// Migrations finished, by group.
+    /// Migrations finished, counted once per group.
     pub finished: u64,
-    /// Of these, on the way back.
+    /// Finished migrations that were rolled back.
     pub rolled_back: u64,
     /// Keys deleted.
     pub deletions: u64,
-    /// Records that were published.
+    /// Messages published.
     pub published: u64,
-    /// Records that producers could not publish.
+    /// Messages that producers failed to publish.
     pub not_published: u64,
     /// Crashes of coordinators.
     pub crashes: u64,
-    /// Losses of Redis.
+    /// Times Redis lost writes.
     pub losses: u64,
-    /// Records left unread as documented: every record of the activation was lost.
+    /// Messages left unread because every group lost a migration's activation.
     pub forgotten: u64,
 }
 
 impl Counters {
-    /// Adds what happened in another run.
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: &Counters) {
         self.decisions += other.decisions;
         self.scales += other.scales;
@@ -53,18 +53,18 @@ impl Counters {
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct StreamOutcome {
-    /// What was wrong, first.
+    /// The first invariant violation.
     pub violation: Option<String>,
-    /// What happened, if it was asked for.
+    /// The event trace, if requested.
     pub trace: Vec<String>,
     /// Simulated milliseconds.
     pub simulated_ms: i64,
-    /// From the last fault until everything was read and nothing was under way, in simulated milliseconds.
+    /// Simulated time from the last fault to convergence.
     pub convergence_ms: i64,
-    /// What happened, counted.
+    /// Event counts.
     pub counts: Counters,
 }
 
@@ -97,20 +97,20 @@ pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
     }
 }
 
-/// Lets everything happen that happens before `until`.
+/// Processes all events before `until`.
 fn advance(world: &mut StreamWorld, until: i64) {
     while world.violation.is_none() && world.next_at().is_some_and(|at| at < until) {
         world.step();
     }
 }
 
-/// Within its bound every migration ends, and every record is read.
+/// Runs until all migrations have finished and all messages are read. Returns the elapsed time.
 fn converge(world: &mut StreamWorld, started: i64) -> i64 {
     let params = &world.params;
     let late = if world.plan.faults == FaultMix::None { 0 } else { 2 * params.timing.lease };
     let margin = i64::try_from(params.timing.core.publish_margin_ms).unwrap_or(0);
-    // Two waits for the producers' caches (a change, and what brings a group that lost it to the same count), two
-    // healings of a group, and what an operator asked for as the earliest end.
+    // Allow for two migrations (the requested one and a repair after lost writes), each with a
+    // routing TTL and a rebalance, plus the maximum `deprecatedAfter`.
     let bound = started
         + late
         + 2 * (params.routing_ttl + margin)
@@ -143,7 +143,7 @@ fn converge(world: &mut StreamWorld, started: i64) -> i64 {
     world.now - started
 }
 
-/// Somebody of each group stays.
+/// Ensures that each group has a member. Returns whether one was started.
 fn restart_members(world: &mut StreamWorld) -> bool {
     let mut starts = false;
     for group in 0..GROUPS.len() {
@@ -158,16 +158,16 @@ fn restart_members(world: &mut StreamWorld) -> bool {
     starts
 }
 
-/// What is still to be done, if anything: the invariant that would not hold, and where.
+/// Returns the first convergence condition that does not hold yet.
 fn unmet_condition(world: &StreamWorld) -> Option<String> {
     let stored = world.stored();
     let groups: Vec<rsc_core::Group> = stored.iter().map(|stored| stored.group.clone()).collect();
     for group in &groups {
         if let Some(id) = &group.active_resharding_id {
-            return Some(format!("migrations-end: {} is not over in {}", id, group.key));
+            return Some(format!("migrations-end: {} is still running in {}", id, group.key));
         }
         if group.provisioning_pending {
-            return Some(format!("groups-are-admitted: {} is not", group.key));
+            return Some(format!("groups-are-provisioned: {} is still pending", group.key));
         }
         if group.shard_count != groups[0].shard_count {
             return Some(format!(
@@ -178,7 +178,7 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
     }
     let now = world.groups[0].redis.time(world.now);
     if !world.plan_next(&groups, now, &BTreeMap::new()).is_settled() {
-        return Some("migrations-end: something is left to be done".to_owned());
+        return Some("migrations-end: the planner has actions left".to_owned());
     }
     for group in &groups {
         if group.state != GroupState::Stable {
@@ -200,7 +200,7 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
     lost.map(|(id, message, groups)| {
         let groups: Vec<&str> = groups.into_iter().map(|group| world.name(group)).collect();
         format!(
-            "record-lost: record {id} of shard {} (by producer {} at {}) is not read by {groups:?}",
+            "message-lost: message {id} of shard {} (by producer {} at {}) is not read by {groups:?}",
             message.shard, message.producer, message.added_at
         )
     })

@@ -1,4 +1,4 @@
-//! What Redis does when it is asked, each at one instant, and every invariant of what that leaves behind.
+//! Executes Redis operations atomically and checks the resulting state.
 
 use std::rc::Rc;
 
@@ -114,14 +114,14 @@ impl StreamWorld {
         let lost = self.ledger.unacknowledged_in(shard).next();
         if let Some((id, groups)) = lost {
             self.report_violation(format!(
-                "record-lost: record {id} of shard {shard} is deleted, groups {groups:?} have not read it"
+                "message-lost: message {id} of shard {shard} was deleted before groups {groups:?} read it"
             ));
         }
         self.destroyed.retain(|(destroyed, _)| *destroyed != shard);
         DrainCheck { is_empty: true, ..DrainCheck::default() }
     }
 
-    /// The commit script, and every invariant of what it wrote.
+    /// Runs the commit script and checks the invariants.
     fn apply(&mut self, group: usize, token: &str, pending: &PendingCommit) -> CommitResult {
         let Some(write) = &pending.decision.write else { return CommitResult::Conflict("nothing to write") };
         let (at, lease) = (self.now, self.params.timing.lease);
@@ -151,7 +151,7 @@ impl StreamWorld {
         committed
     }
 
-    /// What the steps of migrations promise when they are recorded (protocol 6).
+    /// Checks the invariants of committed migration steps (protocol: "Resharding").
     fn check_steps(&mut self, group: usize, before: &Group, after: &Group) -> Vec<String> {
         let mut violations = Vec::new();
         for (id, migration) in &after.migrations {
@@ -181,19 +181,19 @@ impl StreamWorld {
         violations
     }
 
-    /// Nothing is finished while a real record is left.
+    /// Checks that a finished migration leaves no unacknowledged message in its retired shards.
     fn check_retired_are_drained(&self, removed: &rsc_core::ShardSet) -> Option<String> {
-        // After a loss producers may rightly have been told another count in the meantime; the end is looked at then.
+        // Late writes are legitimate in these runs, so only the final check applies.
         if self.losses > 0 || self.params.has_static_producer {
             return None;
         }
         removed.iter().find_map(|shard| {
             let (id, groups) = self.ledger.unacknowledged_in(shard).next()?;
-            Some(format!("finished-while-full: record {id} of shard {shard}, groups {groups:?}"))
+            Some(format!("retired-shards-are-drained: message {id} of shard {shard}, groups {groups:?}"))
         })
     }
 
-    /// A shard below the count that a group of the stream does not exist on.
+    /// Returns a shard below `count` that lacks a consumer group.
     fn unprovisioned(&self, count: u32) -> Option<u32> {
         (0..count).find(|shard| {
             (0..self.groups.len()).any(|group| {
@@ -210,7 +210,7 @@ impl StreamWorld {
         super::world::GROUPS[group]
     }
 
-    /// The records of every group that exists, as far as they are there.
+    /// Returns the metadata of every group whose key exists.
     pub(crate) fn stored(&self) -> Vec<Rc<crate::redis::Snapshot>> {
         self.groups.iter().filter_map(|group| group.redis.stored.clone()).collect()
     }
@@ -227,7 +227,7 @@ fn format_commit(group: &str, pending: &PendingCommit) -> String {
     let transitions: Vec<String> =
         pending.decision.transitions.iter().map(|one| format!("{one:?}")).collect();
     format!(
-        "{group} records r{} v{} count {} {} {}",
+        "{group} commits r{} v{} count {} {} {}",
         decided.store_revision,
         decided.metadata_version,
         decided.shard_count,

@@ -1,25 +1,22 @@
-//! The shards' Redis Streams, as far as resharding sees them: ids that increase, cursors and pending entries by
-//! consumer group, records deleted and trimmed, keys that come and go.
+//! A model of Redis Streams: entries, consumer group cursors and pending lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_core::migration::stream::DrainCheck;
 
-/// A consumer group of one stream.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConsumerGroup {
     /// The last delivered id.
     pub(crate) delivered: u64,
-    /// Records delivered, as `XINFO GROUPS` counts them.
+    /// The `entries-read` counter of `XINFO GROUPS`.
     read: u64,
-    /// Delivered and not acknowledged: who has it.
+    /// The consumer of each pending entry.
     pub(crate) pending: BTreeMap<u64, usize>,
 }
 
-/// One stream.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stream {
-    /// Ids of the records that are there.
+    /// IDs of the existing messages, ascending.
     pub(crate) messages: Vec<u64>,
     added: u64,
     /// By group index.
@@ -31,20 +28,19 @@ impl Stream {
         self.messages.binary_search(&id).is_ok()
     }
 
-    /// Whether a record behind this id is there.
     fn has_entries_after(&self, id: u64) -> bool {
         self.messages.last().is_some_and(|last| *last > id)
     }
 }
 
-/// How a proof is made; everything `true` but `by_lag` and `ghosts_count` is what the protocol says.
+/// Mutant switches for the drain check. The correct check sets only `requires_all_groups`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DrainCheckRules {
     /// Every coordinated group must exist.
     pub(crate) requires_all_groups: bool,
-    /// `lag` of `XINFO GROUPS` is believed.
+    /// Trust the `lag` of `XINFO GROUPS`.
     pub(crate) by_lag: bool,
-    /// Pending entries whose record is gone count.
+    /// Wait for pending entries whose message was deleted.
     pub(crate) counts_dangling: bool,
 }
 
@@ -57,7 +53,7 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
-    /// `XADD NOMKSTREAM`; the new record's id, which no other stream has.
+    /// `XADD NOMKSTREAM`. The returned ID is unique across all shards.
     pub(crate) fn add(&mut self, shard: u32) -> Option<u64> {
         let stream = self.keys.get_mut(&shard)?;
         self.last_id += 1;
@@ -71,13 +67,12 @@ impl Streams {
         self.keys.entry(shard).or_default().groups.entry(group).or_default();
     }
 
-    /// Whether a group exists on a shard.
     #[must_use]
     pub(crate) fn has_group(&self, shard: u32, group: usize) -> bool {
         self.keys.get(&shard).is_some_and(|stream| stream.groups.contains_key(&group))
     }
 
-    /// `XREADGROUP … >`: at most `count` records.
+    /// `XREADGROUP … >` with `COUNT count`.
     pub(crate) fn read(&mut self, shard: u32, group: usize, consumer: usize, count: usize) -> Vec<u64> {
         let Some(stream) = self.keys.get_mut(&shard) else { return Vec::new() };
         let Some(cursor) = stream.groups.get_mut(&group) else { return Vec::new() };
@@ -91,8 +86,7 @@ impl Streams {
         ids
     }
 
-    /// What is pending, whoever has it, becomes this consumer's, unless it has it in hand; entries whose record is gone
-    /// are dropped if the server does that.
+    /// Claims all pending entries that the consumer is not already processing.
     pub(crate) fn claim(
         &mut self,
         shard: u32,
@@ -132,7 +126,7 @@ impl Streams {
         }
     }
 
-    /// One look at a shard, at one instant (protocol 6, *Drain*).
+    /// Checks whether a shard is drained (protocol: "Resharding").
     #[must_use]
     pub(crate) fn check_drained(
         &self,

@@ -1,4 +1,4 @@
-//! The turns of the groups' actors: *enter*, decision, *commit*, each a round trip that may fail.
+//! The transaction loop of the simulated group actors. Every Redis call can fail or time out.
 
 use std::rc::Rc;
 
@@ -9,17 +9,15 @@ use super::coordinator::{Job, PendingCommit, Stage, Step, Txn};
 use super::world::{Caller, Event, Op, RedisReply, StreamWorld};
 use crate::redis::{CommitResult, LockResult};
 
-/// How often a batch is applied anew.
 const MAX_RETRIES: u32 = 5;
 
 impl StreamWorld {
-    /// The way to Redis breaks now and then.
     pub(crate) fn connection_fails(&mut self) -> bool {
         self.faults_enabled && self.plan.faults.network() && self.rng.chance(0.015)
             || self.faults_enabled && self.plan.faults.crash() && self.rng.chance(0.005)
     }
 
-    /// Sends something to Redis. What gets no answer is told by [`Event::TimedOut`].
+    /// Sends an operation to Redis and schedules its timeout. Returns the call ID.
     pub(crate) fn send_to_redis(&mut self, coordinator: usize, caller: Caller, op: Op) -> u64 {
         self.rpc_count += 1;
         let (rpc, generation) = (self.rpc_count, self.coordinators[coordinator].generation);
@@ -41,7 +39,7 @@ impl StreamWorld {
         rpc
     }
 
-    /// A named boundary: here the process may crash or stand still. `false`: it is gone.
+    /// May crash or pause the coordinator. Returns `false` if it crashed.
     pub(crate) fn crash_point(&mut self, index: usize, name: &str, chance: f64) -> bool {
         if !self.faults_enabled || !self.plan.faults.crash() {
             return true;
@@ -53,7 +51,7 @@ impl StreamWorld {
         }
         if self.rng.chance(chance) {
             let timing = &self.params.timing;
-            // For less than a mutex lives, so that what it has begun still counts, or for long.
+            // Pause either within the mutex TTL, so that the commit still succeeds, or much longer.
             let (min, max) = if self.rng.chance(0.5) {
                 (timing.mutex_ttl / 2, timing.mutex_ttl)
             } else {
@@ -66,7 +64,6 @@ impl StreamWorld {
         true
     }
 
-    /// Something to do for a group's actor.
     pub(crate) fn enqueue(&mut self, coordinator: usize, group: usize, job: Job) {
         let actor = &mut self.coordinators[coordinator].actors[group];
         actor.queue.push_back(job);
@@ -318,7 +315,7 @@ impl StreamWorld {
         }
     }
 
-    /// Nothing came of a turn: `RETRY` with a reason, or an error.
+    /// Fails the batch with `RETRY` if a reason is given, otherwise with an error.
     fn fail(&mut self, index: usize, group: usize, retry: Option<&str>) {
         let Some(txn) = self.coordinators[index].actors[group].txn.take() else { return };
         for job in txn.jobs {

@@ -1,4 +1,4 @@
-//! Everything that is simulated for one stream with several groups, and the queue of what happens next.
+//! The state and event loop of the stream world.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
@@ -19,42 +19,44 @@ use crate::dice::Rng;
 use crate::process::Process;
 use crate::redis::{CommitResult, LockResult, Redis, Snapshot};
 
-/// The groups of the stream; the last one is created while the run lasts.
+/// The stream's groups. The last one is created during the run.
 pub(crate) const GROUPS: [&str; 3] = ["billing", "audit", "search"];
 /// The members' ids of each group.
 pub(crate) const MEMBERS: [&str; 3] = ["a", "b", "c"];
-/// The operator asks for fewer shards than this.
+/// The highest shard count that an operator requests.
 pub(crate) const MAX_SHARDS: i64 = 7;
 
-/// One group's record in Redis.
+/// One group's state in Redis.
 #[derive(Debug)]
 pub(crate) struct GroupStorage {
-    /// Which group.
     pub(crate) key: GroupKey,
-    /// Its hash, its mutex, its past.
     pub(crate) redis: Redis,
-    /// When each state of the past was replaced.
+    /// When each entry of `redis.history` was replaced.
     pub(crate) replaced_at: Vec<i64>,
-    /// It was created: the index names it.
+    /// Whether the group is in the index.
     pub(crate) exists: bool,
-    /// Members are admitted.
+    /// Whether provisioning has finished, so that members can join.
     pub(crate) is_admitted: bool,
-    /// What it comes back with while its key is missing.
+    /// The state to restore while the key is missing.
     pub(crate) restored_with: Option<Rc<Snapshot>>,
 }
 
-/// Who asked Redis.
+/// The sender of a Redis operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Caller {
-    /// A group's actor.
+    /// The actor of the group with this index.
     Actor(usize),
-    /// The driver.
     Driver,
     /// A producer's request for routing.
-    Routing { producer: usize, request: u64, tag: Option<String>, sent_at: i64 },
+    Routing {
+        producer: usize,
+        request: u64,
+        tag: Option<String>,
+        sent_at: i64,
+    },
 }
 
-/// What Redis is asked.
+/// An atomic Redis operation. `Lock`, `Renew` and `Unlock` act on the stream mutex.
 #[derive(Debug)]
 pub(crate) enum Op {
     LockAndLoad {
@@ -94,7 +96,7 @@ pub(crate) enum Op {
         shard: u32,
         coordinated: Vec<(usize, String)>,
     },
-    /// `before`: Redis time at which the mutex it was decided under may have ended.
+    /// Runs only if Redis time is earlier than `before`, when the stream mutex may expire.
     Delete {
         shard: u32,
         coordinated: Vec<(usize, String)>,
@@ -102,7 +104,6 @@ pub(crate) enum Op {
     },
 }
 
-/// What it says.
 #[derive(Debug)]
 pub(crate) enum RedisReply {
     GroupLocked(LockResult),
@@ -113,7 +114,6 @@ pub(crate) enum RedisReply {
     Done,
 }
 
-/// Something that happens at an instant.
 #[derive(Debug)]
 pub(crate) enum Event {
     RedisRequest { caller: Caller, coordinator: usize, generation: u64, rpc: u64, op: Op },
@@ -146,51 +146,41 @@ pub(crate) enum Event {
     ScaleOut,
 }
 
-/// A world under one seed.
 #[derive(Debug)]
 pub(crate) struct StreamWorld {
-    /// What is simulated.
     pub(crate) plan: StreamPlan,
-    /// Its times and traits.
     pub(crate) params: Parameters,
-    /// Chance.
     pub(crate) rng: Rng,
-    /// The simulated instant, in milliseconds.
+    /// Simulated time in milliseconds.
     pub(crate) now: i64,
     queue: BinaryHeap<Reverse<(i64, u64)>>,
     events: HashMap<u64, Event>,
     event_count: u64,
-    /// Every group there may be.
+    /// Indexed like [`GROUPS`].
     pub(crate) groups: Vec<GroupStorage>,
-    /// The shards' streams.
     pub(crate) streams: Streams,
-    /// Every record ever taken.
     pub(crate) ledger: Ledger,
-    /// The stream's mutex: token and end.
+    /// The stream mutex: token and expiry.
     pub(crate) lock: Option<(String, i64)>,
-    /// The coordinators.
     pub(crate) coordinators: Vec<Coordinator>,
-    /// Every consumer process there ever was, and what it reads.
+    /// All consumer processes, including stopped ones.
     pub(crate) processes: Vec<Process>,
-    /// The other half of each process.
+    /// Indexed like `processes`.
     pub(crate) readers: Vec<Reader>,
-    /// The producers.
     pub(crate) producers: Vec<ProducerProcess>,
     /// When migrations were first activated.
     pub(crate) activated_at: BTreeMap<String, i64>,
-    /// Shards whose deletion Redis forgot.
+    /// Shards whose deletion was lost from every group's metadata.
     pub(crate) lost_deletions: Vec<u32>,
-    /// Consumer groups of Redis that somebody destroyed: shard and group.
+    /// The (shard, group) pairs whose Redis consumer group was destroyed.
     pub(crate) destroyed: Vec<(u32, usize)>,
-    /// Losses so far.
+    /// Number of times Redis lost writes.
     pub(crate) losses: usize,
-    /// Faults happen.
     pub(crate) faults_enabled: bool,
-    /// What is wrong.
+    /// The first invariant violation.
     pub(crate) violation: Option<String>,
-    /// What happened, for people; only kept when asked for.
+    /// `None` unless tracing is enabled.
     pub(crate) trace: Option<Vec<String>>,
-    /// What happened, counted.
     pub(crate) counts: super::run::Counters,
     pub(crate) generations: u64,
     pub(crate) rpc_count: u64,
@@ -198,7 +188,6 @@ pub(crate) struct StreamWorld {
 }
 
 impl StreamWorld {
-    /// The world of a plan before anything happened.
     #[must_use]
     pub(crate) fn new(plan: StreamPlan, with_trace: bool) -> Self {
         let mut rng = Rng::new(plan.seed ^ 0x5eed_57e4);
@@ -268,7 +257,7 @@ impl StreamWorld {
         }
     }
 
-    /// A group's record comes into being, not admitting anybody yet.
+    /// Stores a new group's metadata, with provisioning still pending.
     pub(crate) fn create_group(&mut self, group: usize, count: u32) {
         let storage = &mut self.groups[group];
         let now = storage.redis.timestamp(self.now);
@@ -278,7 +267,7 @@ impl StreamWorld {
         storage.exists = true;
     }
 
-    /// A group owes what is written from now on.
+    /// Marks a group as provisioned. It must read every message published from now on.
     pub(crate) fn admit(&mut self, group: usize, count: u32) {
         self.groups[group].is_admitted = true;
         self.ledger.add_group(group, count, &self.streams);
@@ -306,7 +295,6 @@ impl StreamWorld {
         self.schedule(first, Event::Operate);
     }
 
-    /// Puts an event into the future.
     pub(crate) fn schedule(&mut self, at: i64, event: Event) {
         self.event_count += 1;
         self.queue.push(Reverse((at.max(self.now), self.event_count)));
@@ -323,13 +311,12 @@ impl StreamWorld {
         }
     }
 
-    /// Something is wrong; the first thing counts.
+    /// Logs a violation and keeps the first one.
     pub(crate) fn report_violation(&mut self, message: String) {
         self.log(|_| format!("VIOLATION {message}"));
         self.violation.get_or_insert(message);
     }
 
-    /// What the core is told about the world.
     pub(crate) fn context(&mut self, now: Timestamp, may_expire: bool, may_grant: bool) -> Context {
         self.tokens += 1;
         Context {
@@ -344,7 +331,6 @@ impl StreamWorld {
         }
     }
 
-    /// How shards are proven empty in this run.
     pub(crate) fn drain_check_rules(&self) -> DrainCheckRules {
         DrainCheckRules {
             requires_all_groups: !self.plan.has_mutant(StreamModelMutant::MissingGroupIsDone),
@@ -353,7 +339,7 @@ impl StreamWorld {
         }
     }
 
-    /// What was to start does not.
+    /// Cancels scheduled member starts, operator requests, faults and publishing.
     pub(crate) fn cancel_starts(&mut self) {
         self.events.retain(|_, event| {
             !matches!(
@@ -363,13 +349,12 @@ impl StreamWorld {
         });
     }
 
-    /// When the next event is due.
     #[must_use]
     pub(crate) fn next_at(&self) -> Option<i64> {
         self.queue.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// Takes the next event and lets it happen.
+    /// Processes the next event.
     pub(crate) fn step(&mut self) {
         let Some(Reverse((at, number))) = self.queue.pop() else { return };
         let Some(event) = self.events.remove(&number) else { return };
@@ -380,7 +365,7 @@ impl StreamWorld {
         }
     }
 
-    /// Whoever stands still takes nothing in.
+    /// If the event's target is paused, returns when it resumes.
     fn resume_time(&self, event: &Event) -> Option<i64> {
         let paused_until = match event {
             Event::Response { process, .. }

@@ -1,4 +1,4 @@
-//! The clock of the memory store: the system's, or one that a test sets.
+//! Clocks for the memory store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -6,18 +6,18 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rsc_protocol::Timestamp;
 
-/// Where the memory store takes its time from.
+/// The time source of the memory store.
 #[derive(Clone, Debug, Default)]
 pub enum Clock {
     /// The system's wall clock.
     #[default]
     System,
-    /// A clock that stands still until it is set.
+    /// A clock controlled by a test.
     Manual(ManualClock),
 }
 
 impl Clock {
-    /// The time now.
+    /// Returns the current time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         match self {
@@ -30,29 +30,29 @@ impl Clock {
     }
 }
 
-/// A clock for tests. Clones show the same time.
+/// A clock that only moves when set. Clones share the same time.
 #[derive(Clone, Debug, Default)]
 pub struct ManualClock(Arc<AtomicI64>);
 
 impl ManualClock {
-    /// A clock that stands at `now`.
+    /// Creates a clock set to `now`.
     #[must_use]
     pub fn at(now: Timestamp) -> Self {
         ManualClock(Arc::new(AtomicI64::new(now.as_millis())))
     }
 
-    /// The time it shows.
+    /// Returns the current time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         Timestamp::from_millis(self.0.load(Ordering::SeqCst))
     }
 
-    /// Sets it, backwards too.
+    /// Sets the time, which may move backwards.
     pub fn set(&self, now: Timestamp) {
         self.0.store(now.as_millis(), Ordering::SeqCst);
     }
 
-    /// Moves it by `millis`, which may be negative.
+    /// Moves the clock by `millis`, which may be negative.
     pub fn advance(&self, millis: i64) {
         self.0.fetch_add(millis, Ordering::SeqCst);
     }

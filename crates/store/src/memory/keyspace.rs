@@ -1,4 +1,4 @@
-//! The part of Redis' data model that the coordinator uses: keys with a type and perhaps a TTL.
+//! A minimal Redis keyspace: typed values with optional TTLs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,7 +6,7 @@ use rsc_core::RawFields;
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 
-/// What a key holds.
+/// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     /// A string: a mutex.
@@ -20,7 +20,7 @@ pub enum Content {
 }
 
 impl Content {
-    /// What Redis' `TYPE` says.
+    /// Returns the name that `TYPE` would report.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -38,7 +38,7 @@ struct Entry {
     expires_at: Option<Timestamp>,
 }
 
-/// Keys and what they hold.
+/// A map from keys to values.
 #[derive(Clone, Debug, Default)]
 pub struct Keyspace {
     entries: BTreeMap<String, Entry>,
@@ -46,34 +46,34 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// Moves on to `now`: what expires then or earlier goes.
+    /// Sets the current time and removes expired keys.
     pub(super) fn set_now(&mut self, now: Timestamp) {
         self.now = now;
         self.entries.retain(|_, entry| entry.expires_at.is_none_or(|expires_at| expires_at > now));
     }
 
-    /// What `key` holds.
+    /// Returns the value of `key`.
     #[must_use]
     pub fn content(&self, key: &str) -> Option<&Content> {
         self.entries.get(key).map(|entry| &entry.content)
     }
 
-    /// Replaces what `key` holds; a TTL is gone.
+    /// Replaces the value of `key` and clears its TTL.
     pub fn set(&mut self, key: &str, content: Content) {
         self.entries.insert(key.to_owned(), Entry { content, expires_at: None });
     }
 
-    /// Removes `key`; returns what it held.
+    /// Removes `key` and returns its value.
     pub fn remove(&mut self, key: &str) -> Option<Content> {
         self.entries.remove(key).map(|entry| entry.content)
     }
 
-    /// Every key, in order.
+    /// Returns all keys in sorted order.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.entries.keys().map(String::as_str)
     }
 
-    /// The fields of the hash under `key`, if it is one.
+    /// Returns the fields of `key` if it is a hash.
     pub fn hash_mut(&mut self, key: &str) -> Option<&mut RawFields> {
         match self.entries.get_mut(key).map(|entry| &mut entry.content) {
             Some(Content::Hash(fields)) => Some(fields),
@@ -81,7 +81,7 @@ impl Keyspace {
         }
     }
 
-    /// The set under `key`, made if there is none; `None` when the key holds something else.
+    /// Returns the set at `key`, creating it if necessary, or `None` if the key has another type.
     pub fn set_mut(&mut self, key: &str) -> Option<&mut BTreeSet<String>> {
         match &mut self.entry_or(key, || Content::Set(BTreeSet::new())).content {
             Content::Set(members) => Some(members),
@@ -89,8 +89,8 @@ impl Keyspace {
         }
     }
 
-    /// Appends to the stream under `key`, of which the newest `most` entries stay. `false`: the key holds
-    /// something else.
+    /// Appends to a stream and trims it to `max_len` entries. Returns `false` if the key has
+    /// another type.
     pub fn append(&mut self, key: &str, text: &str, max_len: usize) -> bool {
         let now = EntryId { milliseconds: self.now.as_millis().try_into().unwrap_or_default(), sequence: 0 };
         let Content::Stream(entries) = &mut self.entry_or(key, || Content::Stream(VecDeque::new())).content
@@ -117,7 +117,7 @@ impl Keyspace {
         }
     }
 
-    /// What is left of the TTL of `key` in milliseconds, if it has one.
+    /// Returns the remaining TTL of `key` in milliseconds.
     #[must_use]
     pub fn ttl_ms(&self, key: &str) -> Option<i64> {
         self.entries.get(key)?.expires_at.map(|expires_at| expires_at.since(self.now))

@@ -1,9 +1,7 @@
-//! The store in this process: for a first look with nothing installed, and for tests. Everything is gone
-//! with the process, and no stream is provisioned.
+//! An in-memory store for demos and tests.
 //!
-//! It keeps the very same keys, fields and texts as the Redis store, in a small [`Keyspace`], so that the
-//! same loading code reads them. [`MemoryStore::edit`] reaches behind the store's back, as an operator with
-//! `redis-cli` would: to lose a key, roll one back, or damage it.
+//! It uses the same keys and fields as the Redis store, so the same code decodes both. It has no
+//! shard streams: provisioning does nothing and every shard counts as drained.
 
 mod clock;
 mod keyspace;
@@ -30,8 +28,7 @@ use crate::group_store::GroupStore;
 use crate::meter::{self, Operation};
 use crate::types::{Conflict, LockResult, MutexToken, ProvisionError, ReadResult, StoreError, WriteOutcome};
 
-/// Group metadata in this process. Clones share one content, so that two coordinators in one process can
-/// work on the same groups.
+/// Group metadata in process memory. Clones share their data.
 #[derive(Clone, Debug)]
 pub struct MemoryStore {
     keys: Keys,
@@ -40,29 +37,28 @@ pub struct MemoryStore {
     keyspace: Arc<Mutex<Keyspace>>,
 }
 
-/// How many history entries a group keeps.
 const MAX_HISTORY_ENTRIES: usize = 1000;
 
 impl MemoryStore {
-    /// An empty store on the system clock; a mutex lasts `mutex_ttl` (at least 1 ms) unless renewed.
+    /// Creates an empty store on the system clock. `mutex_ttl` is raised to at least 1 ms.
     #[must_use]
     pub fn new(keys: Keys, mutex_ttl: Duration) -> Self {
         Self::with_clock(keys, mutex_ttl, Clock::System)
     }
 
-    /// An empty store on another clock.
+    /// Creates an empty store that uses `clock`.
     #[must_use]
     pub fn with_clock(keys: Keys, mutex_ttl: Duration, clock: Clock) -> Self {
         let mutex_ttl_ms = i64::try_from(mutex_ttl.as_millis()).unwrap_or(i64::MAX).max(1);
         MemoryStore { keys, mutex_ttl_ms, clock, keyspace: Arc::default() }
     }
 
-    /// Looks at or changes the content behind the store's back, in one step that no call sees halfway.
+    /// Accesses the keyspace atomically, for example to simulate data loss or corruption.
     pub fn edit<T>(&self, edit: impl FnOnce(&mut Keyspace) -> T) -> T {
         edit(&mut self.locked().0)
     }
 
-    /// The content as it is now: what has expired is gone.
+    /// Locks the keyspace and removes expired keys.
     fn locked(&self) -> (MutexGuard<'_, Keyspace>, Timestamp) {
         let mut keyspace = self.keyspace.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.clock.now();
@@ -173,7 +169,7 @@ impl MemoryStore {
         Ok(WriteOutcome::Applied(StoreVersion::default()))
     }
 
-    /// What somebody else put under the key stays.
+    /// Keeps a key of another type, which may belong to another application.
     fn remove_tombstone(&self, keyspace: &mut Keyspace, group: &GroupKey) {
         let key = self.keys.tombstone(group);
         if matches!(keyspace.content(&key), Some(Content::Hash(_))) {
@@ -186,7 +182,7 @@ impl MemoryStore {
         keyspace.expire_in(mutex, self.mutex_ttl_ms);
     }
 
-    /// Another's mutex ends no later than one that was taken now would, as the scripts have it.
+    /// Limits another holder's TTL to the configured one, like `busy` in `common.lua`.
     fn cap_mutex_ttl(&self, keyspace: &mut Keyspace, mutex: &str) {
         if keyspace.ttl_ms(mutex).is_none_or(|left| left > self.mutex_ttl_ms) {
             keyspace.expire_in(mutex, self.mutex_ttl_ms);
@@ -282,7 +278,7 @@ impl MemoryStore {
     }
 }
 
-/// The token in a mutex key. A key of another type is refused by name, as on Redis.
+/// Returns the token that holds the mutex. Fails if the key is not a string.
 fn mutex_holder(keyspace: &Keyspace, mutex: &str) -> Result<Option<String>, StoreError> {
     match keyspace.content(mutex) {
         None => Ok(None),
@@ -301,7 +297,6 @@ fn read_tombstone(keyspace: &Keyspace, key: &str) -> Option<Tombstone> {
     }
 }
 
-/// What tells one tombstone from another.
 fn identity(tombstone: Option<&Tombstone>) -> Option<Vec<String>> {
     let fields = tombstone.map(tombstone_fields)?;
     Some(fields.into_iter().take(TOMBSTONE_IDENTITY_LEN).map(|(_, text)| text).collect())

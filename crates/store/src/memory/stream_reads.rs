@@ -1,4 +1,4 @@
-//! There are no streams of shards in memory; histories are read like those in Redis.
+//! Stream reads for the memory store, which has histories but no shard streams.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! The audit trail as a stream of Redis.
+//! The audit trail as a Redis stream.
 
 use std::time::Instant as Clock;
 

@@ -1,4 +1,4 @@
-//! *Commit* (protocol 2), a commit that waits for replicas (protocol 12, `redis.wait-replicas`), and one that needs no *enter*.
+//! The three commit paths: locked, replicated (`redis.wait-replicas`) and lock-free lease renewal.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::fields::HashUpdate;
 use crate::meter::{self, Operation};
 use crate::types::{MutexToken, RenewOutcome, ReplicaShortfall, WriteOutcome};
 
-/// How long replicas are waited for that were not there the last time.
+/// `WAIT` timeout while the replicas are known to lag.
 const LAGGING_WAIT_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Keys and arguments of one call of the script.
+/// The keys and arguments for `commit.lua`.
 struct CommitCall {
     keys: [String; 4],
     arguments: Vec<String>,
@@ -53,7 +53,6 @@ impl CommitCall {
     }
 }
 
-/// [`GroupStore::commit`](crate::GroupStore::commit).
 pub(super) async fn commit(
     store: &RedisStore,
     group: &GroupKey,
@@ -68,7 +67,6 @@ pub(super) async fn commit(
     outcome
 }
 
-/// [`GroupStore::commit_at_once`](crate::GroupStore::commit_at_once).
 pub(super) async fn try_renew_leases(
     store: &RedisStore,
     group: &GroupKey,
@@ -99,8 +97,7 @@ pub(super) async fn try_renew_leases(
     outcome
 }
 
-/// [`GroupStore::commit_replicated`](crate::GroupStore::commit_replicated): the script and `WAIT` in one go, over
-/// a connection on which nobody else waits behind it for long.
+/// Pipelines the commit with `WAIT` on a connection reserved for such commits.
 pub(super) async fn commit_replicated(
     store: &RedisStore,
     group: &GroupKey,
@@ -138,15 +135,15 @@ pub(super) async fn commit_replicated(
     (outcome, (confirmed < required).then_some(ReplicaShortfall { required, confirmed }))
 }
 
-/// The answer of the script, and how many replicas have what it wrote.
+/// Returns the script's reply and the number of replicas that confirmed the write.
 async fn send_and_wait(
     store: &RedisStore,
     call: &CommitCall,
     script: Cmd,
     started: Instant,
 ) -> Result<(Value, u32), CommandError> {
-    // What is left of the command timeout is for the script, the way, and whoever is before us on this connection. Once a
-    // wait has come short the next ones only look: each blocks a connection that other groups use too.
+    // Most of the command timeout is left for the script and for queued commands. Lagging replicas
+    // get only a short wait, because `WAIT` blocks a connection shared with other groups.
     let wait_timeout = store.command_timeout / 6;
     let lagging = store.client.replicas_lagging(&call.keys[0]);
     let wait_timeout = if lagging { wait_timeout.min(LAGGING_WAIT_TIMEOUT) } else { wait_timeout };
@@ -163,7 +160,7 @@ async fn send_and_wait(
     let confirmed = match replies.next() {
         Some(Ok(Value::Int(count))) => u32::try_from(count).unwrap_or(0),
         Some(Err(server_error)) => {
-            tracing::warn!(said = server_error.message, "WAIT was refused; redis.wait-replicas needs it");
+            tracing::warn!(said = server_error.message, "WAIT was rejected; redis.wait-replicas requires it");
             0
         }
         _ => 0,

@@ -1,4 +1,4 @@
-//! Proving shards empty, and deleting them (protocol 6, *Drain* and *Finish*).
+//! Drain checks and deletion of removed shards (protocol: "Resharding").
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,12 @@ use super::scripts::{SCRIPTS, Script};
 use crate::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 use crate::types::StoreError;
 
-/// How many shards are asked at the same time; each is a key of its own, perhaps on another node.
+/// Number of shards checked concurrently.
 const MAX_IN_FLIGHT: usize = 16;
 
-/// How many calls a proof may take; each walks some thousand scattered entries.
+/// Script calls per drain check. Each inspects about 1,000 scattered entries.
 const MAX_SCRIPT_CALLS: usize = 500;
 
-/// What one call of a script says.
 #[derive(Debug, PartialEq, Eq)]
 enum DrainReply {
     TooLate,
@@ -30,11 +29,10 @@ enum DrainReply {
         dangling: u64,
     },
     Blocked(Vec<DrainBlocker>),
-    /// The rows so far, and the arguments to go on with: groups and where their pending entries were left.
+    /// The blockers found so far, and the `group, cursor` arguments for the next call.
     Undecided(Vec<DrainBlocker>, Vec<Vec<u8>>),
 }
 
-/// [`GroupStore::prove_empty`](crate::GroupStore::prove_empty).
 pub(super) async fn check_drained(
     store: &RedisStore,
     stream_prefix: &str,
@@ -68,7 +66,7 @@ async fn check_shard(
 
 fn into_status(reply: DrainReply) -> DrainStatus {
     match reply {
-        // No proof is ever too late.
+        // Only `delete_shard.lua` returns `TooLate`.
         DrainReply::Absent | DrainReply::TooLate => DrainStatus::Empty { key_exists: false, dangling: 0 },
         DrainReply::Drained { dangling } => DrainStatus::Empty { key_exists: true, dangling },
         DrainReply::Blocked(blockers) | DrainReply::Undecided(blockers, _) => {
@@ -77,7 +75,6 @@ fn into_status(reply: DrainReply) -> DrainStatus {
     }
 }
 
-/// [`GroupStore::shard_times`](crate::GroupStore::shard_times).
 pub(super) async fn shard_times(
     store: &RedisStore,
     stream_prefix: &str,
@@ -91,7 +88,6 @@ pub(super) async fn shard_times(
     stream::iter(times).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
 }
 
-/// [`GroupStore::delete_shard`](crate::GroupStore::delete_shard).
 pub(super) async fn delete(
     store: &RedisStore,
     stream_prefix: &str,
@@ -127,7 +123,7 @@ async fn run_check(
 
 fn parse_reply(value: Value) -> Result<DrainReply, StoreError> {
     let mut items = list(value)?.into_iter();
-    let mut next = || items.next().ok_or_else(|| unexpected("the answer about a shard is too short"));
+    let mut next = || items.next().ok_or_else(|| unexpected("truncated drain check reply"));
     Ok(match text(next()?)?.as_str() {
         "too_late" => DrainReply::TooLate,
         "absent" => DrainReply::Absent,
@@ -138,24 +134,24 @@ fn parse_reply(value: Value) -> Result<DrainReply, StoreError> {
             parse_blockers(next()?)?,
             list(next()?)?.into_iter().map(bytes).collect::<Result<_, _>>()?,
         ),
-        other => return Err(unexpected(&format!("the answer about a shard is {other:?}"))),
+        other => return Err(unexpected(&format!("unknown drain status {other:?}"))),
     })
 }
 
-/// The rows of what waits; an answer without any would pass for a proof.
+/// Rejects an empty list, which could be mistaken for a drained shard.
 fn parse_blockers(value: Value) -> Result<Vec<DrainBlocker>, StoreError> {
     let rows: Vec<DrainBlocker> = list(value)?.into_iter().map(parse_blocker).collect::<Result<_, _>>()?;
-    if rows.is_empty() { Err(unexpected("a shard waits for nobody")) } else { Ok(rows) }
+    if rows.is_empty() { Err(unexpected("blocked shard has no blockers")) } else { Ok(rows) }
 }
 
 pub(super) fn parse_blocker(value: Value) -> Result<DrainBlocker, StoreError> {
-    let row: [Value; 8] = list(value)?.try_into().map_err(|_| unexpected("what waits has not 8 parts"))?;
+    let row: [Value; 8] =
+        list(value)?.try_into().map_err(|_| unexpected("expected 8 elements in a drain blocker"))?;
     let [group, reason, undelivered, at_least, pending, at_most, dangling, oldest] = row;
-    let reason =
-        BlockReason::parse(&text(reason)?).ok_or_else(|| unexpected("a shard waits for no reason"))?;
+    let reason = BlockReason::parse(&text(reason)?).ok_or_else(|| unexpected("unknown block reason"))?;
     let oldest = text(oldest)?;
     Ok(DrainBlocker {
-        // For people: any bytes may be the name of a group.
+        // Group names may be arbitrary bytes. This one is only displayed.
         consumer_group: String::from_utf8_lossy(&bytes(group)?).into_owned(),
         reason,
         undelivered: number(undelivered)?,
@@ -170,18 +166,18 @@ pub(super) fn parse_blocker(value: Value) -> Result<DrainBlocker, StoreError> {
 pub(super) fn list(value: Value) -> Result<Vec<Value>, StoreError> {
     match value {
         Value::Array(items) => Ok(items),
-        _ => Err(unexpected("an answer about a shard has no list where one belongs")),
+        _ => Err(unexpected("expected an array")),
     }
 }
 
 pub(super) fn bytes(value: Value) -> Result<Vec<u8>, StoreError> {
     match value {
         Value::BulkString(bytes) => Ok(bytes),
-        _ => Err(unexpected("an answer about a shard has no bytes where they belong")),
+        _ => Err(unexpected("expected a bulk string")),
     }
 }
 
 pub(super) fn number(value: Value) -> Result<u64, StoreError> {
     let number = if let Value::Int(number) = value { u64::try_from(number).ok() } else { None };
-    number.ok_or_else(|| unexpected("an answer about a shard has no number where one belongs"))
+    number.ok_or_else(|| unexpected("expected a non-negative integer"))
 }

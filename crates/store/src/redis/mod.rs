@@ -1,25 +1,11 @@
-//! The store on one Redis server: two scripts per critical section, and of every write one of four outcomes.
+//! The Redis store.
 //!
-//! # What an error says about a write
+//! A failed write is [`WriteOutcome::NotApplied`] if it was never sent or the server rejected it,
+//! because scripts cannot fail after their first write. It is [`WriteOutcome::Unknown`] if the
+//! connection broke after sending, or the reply was late or malformed.
 //!
-//! | what happened | outcome |
-//! | --- | --- |
-//! | no connection, and none could be made in time | [`Outcome::NotApplied`] |
-//! | the server answered with an error (`OOM`, `READONLY`, `NOPERM`, `LOADING`, `BUSY`, `MISCONF` …) | [`Outcome::NotApplied`]: no script writes anything before it can fail |
-//! | the connection broke after the request was handed over, or no answer came in time | [`Outcome::Unknown`] |
-//! | an answer that no script gives | [`Outcome::Unknown`] |
-//!
-//! Nothing is sent twice, with one exception: `NOSCRIPT` says that a script was not run because the server
-//! had forgotten it, and the same call is made once more with its text. Text and call are one command, so
-//! that a `SCRIPT FLUSH` in between cannot fail it.
-//!
-//! # What the user needs
-//!
-//! `EVALSHA`, `EVAL`, `SCRIPT|LOAD`, `TIME`, `TYPE`, `GET`, `SET`, `DEL`, `PTTL`, `PEXPIRE`, `PERSIST`,
-//! `HGETALL`, `HMGET`, `HSET`, `HDEL`, `XADD`, `SMEMBERS`, `SISMEMBER`, `SADD`, `SREM` on the coordinator's
-//! own keys, and `XGROUP|CREATE`, `TYPE`, `XINFO|GROUPS`, `XRANGE`, `XPENDING`, `XACK` and `UNLINK` on the
-//! shards' keys; for monitoring also `XINFO|STREAM` and `XREVRANGE` on these and on histories, and, if it may,
-//! `MEMORY|USAGE`.
+//! The store retries a command only after `NOSCRIPT`. The retry uses `EVAL`, so a concurrent
+//! `SCRIPT FLUSH` cannot make it fail again.
 
 mod audit;
 mod commands;
@@ -75,19 +61,18 @@ pub struct RedisStore {
     wait_replicas: u32,
     audit_enabled: bool,
     suppress_warnings: Arc<AtomicBool>,
-    /// `COMMAND INFO` was refused.
     command_info_denied: AtomicBool,
     uses_sentinel: bool,
     _io_runtime: IoRuntime,
 }
 
 impl RedisStore {
-    /// A store that connects with its first call and again after every loss, so that a process can start
-    /// while Redis is away. [`GroupStore::ping`] tells whether it is there. Connections live on a
-    /// thread of the store's own, or on the caller's if it [keeps them](crate::keep_connections_here); calls can come from any tokio runtime that has its timers enabled.
+    /// Creates a store that connects on first use, so the process can start while Redis is down.
+    ///
+    /// It can be called from any tokio runtime with timers enabled.
     ///
     /// # Errors
-    /// When the settings cannot work with any server.
+    /// Fails if the settings are invalid.
     pub fn new(settings: &RedisSettings) -> Result<Self, SettingsError> {
         let Deployment { client, io_runtime: home, suppress_warnings, sentinels, .. } =
             Deployment::new(&settings.validated_connection()?)?;
@@ -106,7 +91,7 @@ impl RedisStore {
         })
     }
 
-    /// Runs a script. `keys[0]` chooses the connection.
+    /// Runs a script on the default connection for `keys[0]`.
     async fn run<A: ToRedisArgs + Sync>(
         &self,
         script: &'static Script,
@@ -116,7 +101,7 @@ impl RedisStore {
         self.run_on(ConnectionRole::Default, script, keys, arguments).await
     }
 
-    /// Runs a script through this lane.
+    /// Runs a script on the connection with the given role.
     async fn run_on<A: ToRedisArgs + Sync>(
         &self,
         role: ConnectionRole,
@@ -141,7 +126,7 @@ impl RedisStore {
         let command = script_call("EVALSHA", &script.sha, keys, arguments);
         let mut reply = self.client.command(role, key, &command, deadline).await;
         if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
-            tracing::debug!(script = script.name, "the server had forgotten a script");
+            tracing::debug!(script = script.name, "script not cached; retrying with EVAL");
             meter::script_resent(script.name);
             let command = script_call("EVAL", script.source, keys, arguments);
             reply = Box::pin(self.client.command(role, key, &command, deadline)).await;
@@ -156,7 +141,7 @@ impl RedisStore {
         }
     }
 
-    /// Runs a command that is no script.
+    /// Runs a plain command. `name` labels its metric and span.
     async fn run_command(&self, name: &'static str, key: &str, command: &Cmd) -> Result<Value, StoreError> {
         let started = Instant::now();
         let request =
@@ -167,7 +152,7 @@ impl RedisStore {
         reply.map_err(|failure| failure.with_key(key).into_error())
     }
 
-    /// Turns what a writing script answered, or how it failed, into one of the four outcomes.
+    /// Classifies the result of a write script.
     fn write_outcome(
         &self,
         reply: Result<Value, CommandError>,
@@ -182,17 +167,17 @@ impl RedisStore {
         match reply::parse_write(value, mutex) {
             Ok(WriteReply::Applied { ttl_removed, history_error }) => {
                 if ttl_removed {
-                    tracing::warn!(mutex, "removed a TTL from the metadata key beside this mutex");
+                    tracing::warn!(mutex, "removed an unexpected TTL from the metadata key");
                     meter::ttl_removed();
                 }
                 if !history_error.is_empty() {
-                    tracing::warn!(mutex, error = history_error, "could not append to the history");
+                    tracing::warn!(mutex, error = history_error, "failed to append to the group history");
                     meter::history_failed();
                 }
                 WriteOutcome::Applied(version)
             }
             Ok(WriteReply::Conflict(conflict)) => WriteOutcome::Conflict(conflict),
-            // The one refusal of ours: the mutex key holds something else.
+            // Scripts check key types before they write.
             Err(error @ StoreError::WrongType(_)) => WriteOutcome::NotApplied(error),
             Err(error) => WriteOutcome::Unknown(error),
         }
@@ -231,7 +216,7 @@ impl RedisStore {
     }
 }
 
-/// Adds to the refusal of a command on the index what to do about it, when the key holds something else than a set.
+/// Converts a `WRONGTYPE` reply for the index into an error with repair instructions.
 fn no_index(error: StoreError, key: &str) -> StoreError {
     match error {
         StoreError::Rejected(message) if message.starts_with("WRONGTYPE") => StoreError::WrongType(format!(
@@ -242,16 +227,16 @@ fn no_index(error: StoreError, key: &str) -> StoreError {
     }
 }
 
-/// The command that runs a script, by its hash or its text.
+/// Builds an `EVAL` or `EVALSHA` command.
 fn script_call<A: ToRedisArgs>(command: &str, script: &str, keys: &[&str], arguments: &[A]) -> Cmd {
-    // Room for the usual: a name and a lease are some 300 bytes.
+    // A lease field and its value take about 300 bytes together.
     let count = 3 + keys.len() + arguments.len();
     let mut call = Cmd::with_capacity(count, count * 160);
     call.arg(command).arg(script).arg(keys.len()).arg(keys).arg(arguments);
     call
 }
 
-/// A stamp as the scripts take it: three texts.
+/// Encodes a version as script arguments.
 fn version_args(version: &StoreVersion) -> [String; 3] {
     [version.revision.to_string(), version.live_revision.to_string(), version.write_id.clone()]
 }
@@ -391,7 +376,7 @@ impl GroupStore for RedisStore {
         let metadata = self.keys.metadata(group);
         let command = ::redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
         let values = self.run_command("stamp", &metadata, &command).await?;
-        let values = values.into_sequence().map_err(|_| reply::unexpected("HMGET answers no list"))?;
+        let values = values.into_sequence().map_err(|_| reply::unexpected("expected an array from HMGET"))?;
         let mut fields = rsc_core::RawFields::new();
         for (field, value) in FIELDS.into_iter().zip(values) {
             if value != Value::Nil {
@@ -405,7 +390,8 @@ impl GroupStore for RedisStore {
         let key = self.keys.groups();
         let members = self.run_command("index", &key, ::redis::cmd("SMEMBERS").arg(&key)).await;
         let members = members.map_err(|error| no_index(error, &key))?;
-        let members = members.into_sequence().map_err(|_| reply::unexpected("the index is no list"))?;
+        let members =
+            members.into_sequence().map_err(|_| reply::unexpected("expected an array from SMEMBERS"))?;
         members.into_iter().map(reply::text).collect()
     }
 
@@ -441,7 +427,6 @@ impl GroupStore for RedisStore {
         self.release_mutex(&self.keys.stream_mutex(stream_prefix), token).await
     }
 
-    /// As the trait says; a batch of 250 shards has the command timeout for itself.
     async fn provision(
         &self,
         stream_prefix: &str,
@@ -451,7 +436,6 @@ impl GroupStore for RedisStore {
         provision::provision(&self.client, stream_prefix, consumer_group, shards, self.command_timeout).await
     }
 
-    /// As the trait says; each call of the script has the command timeout for itself.
     async fn check_drained(
         &self,
         stream_prefix: &str,

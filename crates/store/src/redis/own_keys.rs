@@ -1,6 +1,8 @@
-//! What the user may not do on the coordinator's own keys by their very names. Patterns and selectors of a user can leave out one of
-//! them while a probe key beside it passes, so each is asked about. Nothing is written, and nothing is in the server's log of refusals:
-//! Redis 7 tells without trying (`may.lua`); before that a user has one set of commands for all keys, and `TYPE` tells of the key.
+//! Checks ACL permissions on the coordinator's actual keys.
+//!
+//! Key patterns and selectors can exclude a real key while allowing the probe key. Redis 7 can
+//! check a command without running it (`acl_check.lua`). Older servers allow the same commands on
+//! all of a user's keys, so one `TYPE` call per key is enough. Nothing is written.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +17,10 @@ use super::scripts::SCRIPTS;
 use super::start_check::is_about_rights;
 use crate::types::{MissingPermissions, StoreError};
 
-/// How many keys are asked about in one round trip, which has the command timeout for itself.
+/// Keys checked per round trip.
 const BATCH_SIZE: usize = 250;
 
-/// What is called on a key: the command with its subcommand, and what comes after the key.
+/// A command in ACL syntax and the arguments that follow its key.
 type Call = (&'static str, &'static [&'static str]);
 
 const SCRIPT: Call = ("EVALSHA", &[]);
@@ -49,7 +51,7 @@ const TOMBSTONE: &[Call] =
 const INDEX: &[Call] = &[("SMEMBERS", &[]), ("SISMEMBER", &["m"]), ("SADD", &["m"]), ("SREM", &["m"])];
 const AUDIT: &[Call] = &[("TYPE", &[]), ("XADD", &["*", "f", "v"]), ("XREVRANGE", &["+", "-"])];
 
-/// A key, and what is called on it.
+/// A key and the commands that the coordinator runs on it.
 #[derive(Clone, Debug)]
 struct KeyUsage {
     key: String,
@@ -70,11 +72,12 @@ impl KeyUsage {
 }
 
 impl RedisStore {
-    /// What the user may not do on the index, on the audit trail if it is kept in Redis, and on the keys of these groups; with none of
-    /// them on those of a group of nobody. Changes nothing.
+    /// Returns the permissions missing on the index, the audit trail and the keys of `groups`.
+    ///
+    /// Checks a placeholder group if `groups` is empty.
     ///
     /// # Errors
-    /// When the store does not answer, or refuses for another reason than rights.
+    /// Fails if Redis is unavailable or rejects the check for a reason other than permissions.
     pub async fn missing_metadata_permissions(
         &self,
         groups: &[GroupKey],
@@ -105,7 +108,7 @@ impl RedisStore {
         self.check_usages(&usage).await
     }
 
-    /// The same for these keys of the coordinator's own, whichever they are.
+    /// Returns the permissions missing on `keys`, ignoring keys outside the coordinator's prefix.
     pub(super) async fn missing_key_permissions(
         &self,
         keys: &[&str],
@@ -140,7 +143,7 @@ impl RedisStore {
                 let commands = match reply {
                     Ok(Value::Nil) => self.denied_before_redis_7(usage).await?,
                     Ok(positions) => parse_denied(usage, positions)?,
-                    // Without scripts nothing works, and the probe has told so.
+                    // Scripts are denied altogether, which the ACL probe reports.
                     Err(server_error) if is_about_rights(&server_error) => return Ok(missing),
                     Err(server_error) => return Err(server_error.with_key(&usage.key).into_error()),
                 };
@@ -158,7 +161,7 @@ impl RedisStore {
         Ok(missing)
     }
 
-    /// Asks the script about each of these keys; whoever has forgotten it is told its text.
+    /// Runs `acl_check.lua` for each key, falling back to `EVAL` after `NOSCRIPT`.
     async fn run_acl_check(
         &self,
         calls: &[(String, Vec<String>)],
@@ -198,7 +201,7 @@ impl RedisStore {
         replies.map_err(CommandError::into_error)
     }
 
-    /// Which commands are refused on this key by a server that cannot be asked: all, or none.
+    /// Returns all of the key's commands if access to it is denied, and none otherwise.
     async fn denied_before_redis_7(&self, usage: &KeyUsage) -> Result<Vec<String>, StoreError> {
         let kind = ::redis::cmd("TYPE").arg(&usage.key).to_owned();
         match self.send_probes(&[(usage.key.clone(), kind)]).await?.pop() {
@@ -211,7 +214,6 @@ impl RedisStore {
     }
 }
 
-/// The script's arguments that ask about everything that is called on a key.
 fn acl_check_args(usage: &KeyUsage) -> Vec<String> {
     let encode = |call| {
         let args = usage.command_line(call);
@@ -220,9 +222,10 @@ fn acl_check_args(usage: &KeyUsage) -> Vec<String> {
     usage.calls.iter().flat_map(encode).collect()
 }
 
-/// The commands at these positions.
+/// Maps the positions returned by `acl_check.lua` to command names.
 fn parse_denied(usage: &KeyUsage, positions: Value) -> Result<Vec<String>, StoreError> {
-    let positions = positions.into_sequence().map_err(|_| unexpected("refused calls are no list"))?;
+    let positions =
+        positions.into_sequence().map_err(|_| unexpected("expected an array from the ACL check"))?;
     let command = |position| match position {
         Value::Int(position) => usize::try_from(position).ok().and_then(|at| usage.calls.get(at)),
         _ => None,
@@ -231,5 +234,5 @@ fn parse_denied(usage: &KeyUsage, positions: Value) -> Result<Vec<String>, Store
         .into_iter()
         .map(|position| command(position).map(|(name, _)| (*name).to_owned()))
         .collect::<Option<_>>()
-        .ok_or_else(|| unexpected("refused calls have no such positions"))
+        .ok_or_else(|| unexpected("invalid position in the ACL check reply"))
 }

@@ -1,4 +1,4 @@
-//! Consumer groups on the streams of shards (protocol 6, *provision*).
+//! Creates shard streams and their consumer groups (protocol: "Resharding").
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use super::reply::text;
 use crate::types::ProvisionError;
 
-/// How many shards go into one round trip, which has the command timeout for itself.
+/// Shards per round trip. Each batch gets the full command timeout.
 const BATCH_SIZE: usize = 250;
 
-/// Creates `consumer_group` at the beginning of every shard's stream, and the streams where there are none.
+/// Creates `consumer_group` at the start of each shard, creating missing streams.
 pub(super) async fn provision(
     client: &RedisClient,
     stream_prefix: &str,
@@ -48,7 +48,7 @@ pub(super) async fn provision(
     Ok(())
 }
 
-/// Asks what a key holds that is not a stream; the server's own words do not name the key.
+/// Adds the key, and its actual type after `WRONGTYPE`, to a server error.
 async fn provision_error(
     client: &RedisClient,
     key: String,

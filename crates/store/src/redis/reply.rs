@@ -1,5 +1,4 @@
-//! Takes apart what the scripts answer. Whatever does not look as the scripts make it is
-//! [`StoreError::Unexpected`]: another program's proxy, or a server that is no Redis.
+//! Parses script replies. A malformed reply is [`StoreError::Unexpected`].
 
 use ::redis::Value;
 use rsc_core::RawFields;
@@ -10,32 +9,30 @@ pub(super) use rsc_redis::{text, unexpected};
 use crate::fields::{foreign_value, parse_tombstone};
 use crate::types::{Conflict, LockResult, ReadResult, StoreError};
 
-/// What *commit*, *create* and *delete* answer.
+/// The reply of the commit, create and delete scripts.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum WriteReply {
-    /// Written.
     Applied {
-        /// The key carried a TTL, which is gone now.
         ttl_removed: bool,
-        /// Why the history entry could not be written; empty when it was, or when there was none.
+        /// The error from appending to the history, or an empty string.
         history_error: String,
     },
-    /// Not written.
     Conflict(Conflict),
 }
 
-/// The items of one script's answer, taken one after the other.
+/// A cursor over the elements of a script reply.
 #[derive(Debug)]
 pub(super) struct ScriptReply {
     items: std::vec::IntoIter<Value>,
 }
 
 impl ScriptReply {
-    /// Reads a script's answer: its first item, which says what kind it is, and the rest. An answer that
-    /// says that the mutex key holds something else is an error that names the key.
+    /// Splits a reply into its status and the remaining elements.
+    ///
+    /// Fails with `WrongType` if the script found that `mutex` is not a string.
     pub(super) fn parse(value: Value, mutex: &str) -> Result<(String, Self), StoreError> {
         let Value::Array(items) = value else {
-            return Err(unexpected("a script's answer is no list"));
+            return Err(unexpected("expected an array from the script"));
         };
         let mut reply = ScriptReply { items: items.into_iter() };
         let kind = reply.text()?;
@@ -50,10 +47,9 @@ impl ScriptReply {
     }
 
     fn next(&mut self) -> Result<Value, StoreError> {
-        self.items.next().ok_or_else(|| unexpected("a script's answer is too short"))
+        self.items.next().ok_or_else(|| unexpected("truncated script reply"))
     }
 
-    /// The next item as text.
     pub(super) fn text(&mut self) -> Result<String, StoreError> {
         text(self.next()?)
     }
@@ -61,7 +57,7 @@ impl ScriptReply {
     fn flag(&mut self) -> Result<bool, StoreError> {
         match self.next()? {
             Value::Int(number) => Ok(number != 0),
-            _ => Err(unexpected("a script's answer has no number where one belongs")),
+            _ => Err(unexpected("expected an integer")),
         }
     }
 
@@ -71,20 +67,17 @@ impl ScriptReply {
     }
 
     fn fields(&mut self) -> Result<RawFields, StoreError> {
-        let pairs = self
-            .next()?
-            .into_map_iter()
-            .map_err(|_| unexpected("a script's answer has no fields where they belong"))?;
+        let pairs = self.next()?.into_map_iter().map_err(|_| unexpected("expected field-value pairs"))?;
         pairs
             .map(|(name, value)| match value {
                 Value::BulkString(bytes) => Ok((text(name)?, bytes)),
-                _ => Err(unexpected("a field is no bytes")),
+                _ => Err(unexpected("expected a bulk string")),
             })
             .collect()
     }
 }
 
-/// What *enter* answered.
+/// Parses the reply of `lock_and_load.lua`.
 pub(super) fn parse_lock(value: Value, mutex: &str) -> Result<LockResult, StoreError> {
     let (kind, mut reply) = ScriptReply::parse(value, mutex)?;
     if kind == "busy" {
@@ -95,7 +88,7 @@ pub(super) fn parse_lock(value: Value, mutex: &str) -> Result<LockResult, StoreE
     }
     if kind == "changed" {
         let (now, has_ttl, fields) = (reply.now()?, reply.flag()?, reply.fields()?);
-        let removed = reply.next()?.into_sequence().map_err(|_| unexpected("no list where one belongs"))?;
+        let removed = reply.next()?.into_sequence().map_err(|_| unexpected("expected an array"))?;
         let removed = removed.into_iter().map(text).collect::<Result<_, _>>()?;
         return Ok(LockResult::Changed { now, changes: Changes { fields, removed }, has_ttl });
     }
@@ -106,16 +99,16 @@ pub(super) fn parse_lock(value: Value, mutex: &str) -> Result<LockResult, StoreE
     })
 }
 
-/// What *at once* answered: Redis time if it was written.
+/// Parses the reply of `renew_leases.lua`: the Redis time, or `None` if it declined.
 pub(super) fn parse_renewal(value: Value) -> Result<Option<Timestamp>, StoreError> {
     match value {
         Value::Int(now) => Ok(Some(Timestamp::from_millis(now))),
         Value::Nil => Ok(None),
-        _ => Err(unexpected("a script's answer is of no kind that it has")),
+        _ => Err(unexpected("expected an integer or nil")),
     }
 }
 
-/// What *read* answered.
+/// Parses the reply of `read.lua`.
 pub(super) fn parse_read(value: Value) -> Result<ReadResult, StoreError> {
     let (kind, mut reply) = ScriptReply::parse(value, "")?;
     let mut found = parse_state(&kind, &mut reply)?;
@@ -134,11 +127,10 @@ fn parse_state(kind: &str, reply: &mut ScriptReply) -> Result<ReadResult, StoreE
         }
         "missing" => Ok(ReadResult::Missing { now, tombstone: parse_tombstone(&reply.fields()?) }),
         "wrong_type" => Ok(ReadResult::WrongType { now, found: reply.text()? }),
-        other => Err(unexpected(&format!("a script answered {other:?}"))),
+        other => Err(unexpected(&format!("unknown script status {other:?}"))),
     }
 }
 
-/// What *commit*, *create* or *delete* answered.
 pub(super) fn parse_write(value: Value, mutex: &str) -> Result<WriteReply, StoreError> {
     let (kind, mut reply) = ScriptReply::parse(value, mutex)?;
     match kind.as_str() {
@@ -150,30 +142,29 @@ pub(super) fn parse_write(value: Value, mutex: &str) -> Result<WriteReply, Store
             "wrong_type" => Conflict::WrongType,
             "exists" => Conflict::Exists,
             "tombstone_moved" => Conflict::TombstoneMismatch,
-            other => return Err(unexpected(&format!("a script reported the conflict {other:?}"))),
+            other => return Err(unexpected(&format!("unknown conflict {other:?}"))),
         })),
         "foreign" => {
             let (key, found, is_for) = (reply.text()?, reply.text()?, reply.text()?);
             Err(foreign_value(&key, &found, &is_for))
         }
-        other => Err(unexpected(&format!("a script answered {other:?}"))),
+        other => Err(unexpected(&format!("unknown script status {other:?}"))),
     }
 }
 
-/// Reads what `TIME` answers: seconds and microseconds.
+/// Converts the seconds and microseconds returned by `TIME`.
 pub(super) fn timestamp(parts: [Value; 2]) -> Result<Timestamp, StoreError> {
     let mut numbers = [0_i64; 2];
     for (number, part) in numbers.iter_mut().zip(parts) {
-        *number = text(part)?.parse().map_err(|_| unexpected("the time is no number"))?;
+        *number = text(part)?.parse().map_err(|_| unexpected("expected a number from TIME"))?;
     }
     let [seconds, microseconds] = numbers;
     Ok(Timestamp::from_millis(seconds.saturating_mul(1000).saturating_add(microseconds / 1000)))
 }
 
-/// Reads a whole answer to `TIME`.
 pub(super) fn parse_time(reply: Value) -> Result<Timestamp, StoreError> {
-    let parts = reply.into_sequence().map_err(|_| unexpected("the time is no list"))?;
-    timestamp(parts.try_into().map_err(|_| unexpected("the time has not two parts"))?)
+    let parts = reply.into_sequence().map_err(|_| unexpected("expected an array from TIME"))?;
+    timestamp(parts.try_into().map_err(|_| unexpected("expected 2 elements from TIME"))?)
 }
 
 #[cfg(test)]
@@ -185,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_script_says_is_unexpected_and_no_panic() {
+    fn rejects_malformed_replies() {
         let replies = [
             Value::Nil,
             Value::Okay,
@@ -213,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_bytes() {
+    fn preserves_binary_field_values() {
         let pairs = vec![bulk("aggregate"), Value::BulkString(vec![0, 255, 10])];
         let reply = Value::Array(vec![
             bulk("loaded"),
@@ -225,7 +216,7 @@ mod tests {
         ]);
         let Ok(ReadResult::Metadata { now, fields, has_ttl, invalid_mutex_type: None }) = parse_read(reply)
         else {
-            panic!("no record")
+            panic!("expected metadata")
         };
         assert_eq!((now.as_millis(), has_ttl), (1000, true));
         assert_eq!(fields["aggregate"], [0, 255, 10]);

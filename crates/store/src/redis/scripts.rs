@@ -1,16 +1,15 @@
-//! The scripts that do the work on the server, one file each under `src/scripts/`, each but `at_once.lua` with `common.lua`
-//! in front of it; those that look into shards have `proof.lua` in between.
+//! The Lua scripts in `lua/`. Each file documents its keys, arguments and reply.
+//!
+//! Redis scripts cannot import each other, so shared code is prepended at compile time.
 
 use std::sync::LazyLock;
 
-/// One script: its text and the SHA-1 under which the server knows it.
 #[derive(Debug)]
 pub(super) struct Script {
-    /// What metrics and error texts call it.
+    /// The label for metrics and spans.
     pub(super) name: &'static str,
-    /// The whole text that the server runs.
     pub(super) source: &'static str,
-    /// SHA-1 of the text, in hexadecimal.
+    /// Hexadecimal SHA-1 of `source`, for `EVALSHA`.
     pub(super) sha: String,
 }
 
@@ -20,43 +19,26 @@ impl Script {
     }
 }
 
-/// Every script there is.
 #[derive(Debug)]
 pub(super) struct Scripts {
-    /// Takes a group's mutex and returns what is stored.
     pub(super) lock_and_load: Script,
-    /// Writes a group under its mutex.
     pub(super) commit: Script,
-    /// Renews leases while nobody holds the mutex.
     pub(super) renew_leases: Script,
-    /// Creates a group's key and keeps the mutex.
     pub(super) create: Script,
-    /// Deletes a group's key and leaves a tombstone.
     pub(super) delete: Script,
-    /// Reads a group without the mutex.
     pub(super) read: Script,
-    /// Takes the mutex of a stream prefix.
     pub(super) lock: Script,
-    /// Gives a mutex back.
     pub(super) unlock: Script,
-    /// Extends a mutex.
     pub(super) extend_lock: Script,
-    /// Proves a shard empty.
     pub(super) check_drained: Script,
-    /// Deletes a shard that it proves empty.
     pub(super) delete_shard: Script,
-    /// Tells the time of the server that holds a shard.
     pub(super) shard_time: Script,
-    /// Shows what a shard's key holds.
     pub(super) view: Script,
-    /// Names what the user may not do.
     pub(super) acl_probe: Script,
-    /// Tells which calls the user may not make.
     pub(super) acl_check: Script,
 }
 
 impl Scripts {
-    /// All of them, for loading them into a server at once.
     pub(super) fn all(&self) -> [&Script; 15] {
         [
             &self.lock_and_load,
@@ -92,7 +74,6 @@ macro_rules! script {
     };
 }
 
-/// The scripts, hashed once.
 pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
     lock_and_load: script!("enter"),
     commit: script!("commit"),

@@ -1,4 +1,4 @@
-//! How to reach Redis and what to call the keys there, checked before anything is connected.
+//! Settings of the Redis store.
 
 use std::time::Duration;
 
@@ -7,28 +7,25 @@ use rsc_redis::{ConnectionSettings, SettingNameStyle, SettingsError};
 
 use super::scripts::SCRIPTS;
 
-/// How [`RedisStore`](super::RedisStore) reaches Redis and what it calls its keys. Shown without secrets.
+/// Settings for [`RedisStore`](super::RedisStore). The `Debug` output omits secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisSettings {
-    /// How servers are reached. All calls for one group go through the same one of its connections; what people read of streams
-    /// goes through one more, made when it is first needed. The command timeout cuts an attempt to connect, too. The store adds
-    /// its scripts.
+    /// Connection settings. The store supplies the `scripts` field itself.
     pub connection: ConnectionSettings,
-    /// Names the coordinator's own keys.
+    /// The names of the coordinator's keys.
     pub keys: Keys,
-    /// How long a mutex lasts unless renewed; at least 1 ms (protocol 10: 5 s).
+    /// TTL of the group and stream mutexes. At least 1 ms (protocol: "Timing").
     pub mutex_ttl: Duration,
-    /// How long one call may take, connecting included; more than 0.
+    /// Time limit for one command, including connecting. At least 1 ms.
     pub command_timeout: Duration,
-    /// How many replicas [`GroupStore::commit_replicated`](crate::GroupStore::commit_replicated) waits for.
+    /// Number of replicas that a replicated commit waits for.
     pub wait_replicas: u32,
-    /// Whether the audit trail is kept here too.
+    /// Whether the audit trail is stored in Redis.
     pub audit_enabled: bool,
 }
 
 impl RedisSettings {
-    /// The defaults for a server at `url`: mutex TTL 5 s, command timeout 2 s, connect timeout 1 s, two
-    /// connections.
+    /// Creates settings with two connections, a 5 s mutex TTL and a 2 s command timeout.
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
         RedisSettings {
@@ -46,15 +43,15 @@ impl RedisSettings {
         }
     }
 
-    /// Checks everything that needs no server, files included.
+    /// Validates the settings and the TLS files without connecting.
     ///
     /// # Errors
-    /// What cannot work with any server.
+    /// Returns the first invalid setting.
     pub fn check(&self) -> Result<(), SettingsError> {
         self.validated_connection().map(|_| ())
     }
 
-    /// What concerns the connections, if the rest can work.
+    /// Validates the settings and returns the connection settings with the store's scripts.
     pub(super) fn validated_connection(&self) -> Result<ConnectionSettings, SettingsError> {
         for (name, duration) in
             [("coordination.mutex-ttl", self.mutex_ttl), ("redis.command-timeout", self.command_timeout)]
@@ -75,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_work_is_refused_with_the_key_that_is_wrong() {
+    fn errors_name_the_invalid_setting() {
         let broken = |change: fn(&mut RedisSettings)| {
             let mut settings = RedisSettings::new("redis://127.0.0.1");
             change(&mut settings);

@@ -1,4 +1,4 @@
-//! What people are shown of streams, over a connection of its own (protocol 8).
+//! Monitoring reads of shard streams and histories.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,13 +23,13 @@ use crate::stream_reads::{
 };
 use crate::types::StoreError;
 
-/// How many shards are looked into at the same time; each is a key of its own, perhaps on another node.
+/// Number of shards read concurrently.
 const MAX_IN_FLIGHT: usize = 16;
-/// How many short commands go into one round trip, which has the command timeout for itself.
+/// Commands per round trip. Each batch gets the full command timeout.
 const BATCH_SIZE: usize = 250;
-/// Records asked for first. Nobody knows how large they are.
+/// Small, because the size of the messages is not known yet.
 const INITIAL_FETCH_SIZE: usize = 10;
-/// Bytes after which a page of records ends.
+/// A page ends once it exceeds this size.
 const MAX_PAGE_BYTES: usize = 4 << 20;
 
 #[async_trait]
@@ -144,7 +144,6 @@ impl StreamReads for RedisStore {
                 .iter()
                 .map(|(group, after)| {
                     let key = self.keys.history(group);
-                    // Not above the highest id there can be: nothing is.
                     let from = after.next().unwrap_or(EntryId::MAX).to_string();
                     let mut command = ::redis::cmd("XRANGE");
                     command.arg(&key).arg(from).arg("+").arg("COUNT").arg(limit);
@@ -156,7 +155,7 @@ impl StreamReads for RedisStore {
                     Ok(reply) => {
                         entry_texts(list(reply)?.into_iter().map(parse_message).collect::<Result<_, _>>()?)
                     }
-                    // Something else is under the key; the group's own health says so.
+                    // The group's health check reports the wrong type.
                     Err(server_error) if server_error.code == "WRONGTYPE" => Vec::new(),
                     Err(server_error) => {
                         return Err(server_error.with_key(&self.keys.history(group)).into_error());
@@ -169,7 +168,7 @@ impl StreamReads for RedisStore {
 }
 
 impl RedisStore {
-    /// Entries of a stream whose records have one field, `entry`; newest first, below `before`. `what` it should be.
+    /// Reads a history or audit stream, newest first. `what` describes the key in errors.
     pub(super) async fn entries(
         &self,
         key: &str,
@@ -190,7 +189,6 @@ impl RedisStore {
         Ok(HistoryPage { entries: entry_texts(page.messages), more: page.more })
     }
 
-    /// Sends several commands at once, each about its own key.
     async fn monitoring_pipeline(
         &self,
         name: &'static str,
@@ -204,14 +202,14 @@ impl RedisStore {
         replies.map_err(CommandError::into_error)
     }
 
-    /// Reads in steps that grow as long as the records turn out to be small: one question for a thousand of them
-    /// could be one for a gigabyte.
+    /// Reads a page in batches that grow while the messages are small. A single request for 1,000
+    /// messages could return a gigabyte.
     async fn page(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError> {
         let mut page = MessagePage::default();
         let (mut bytes, mut fetch_size) = (0, INITIAL_FETCH_SIZE);
         let mut rest = Some(*range);
         while let Some(range) = rest {
-            // One more than wanted tells whether there are more.
+            // Fetch one extra message to learn whether there is another page.
             let missing = (range.limit + 1).saturating_sub(page.messages.len());
             let count = fetch_size.min(missing);
             let type_of = ::redis::cmd("TYPE").arg(key).to_owned();
@@ -250,7 +248,7 @@ impl RedisStore {
     }
 }
 
-/// What stands in the field `entry` of records, which have no other.
+/// Extracts the `entry` field of each message.
 fn entry_texts(messages: Vec<StreamMessage>) -> Vec<(EntryId, String)> {
     let text = |message: StreamMessage| {
         let entry = message.fields.into_iter().find(|(name, _)| name == b"entry");
@@ -275,7 +273,7 @@ fn range_command(key: &str, range: &MessageRange, count: usize) -> Cmd {
     command
 }
 
-/// What is left of a range behind its last record so far; `None` where nothing can be.
+/// Returns the part of `range` after `last`, or `None` if it is empty.
 fn remaining_range(range: &MessageRange, last: Option<&StreamMessage>) -> Option<MessageRange> {
     let last = last?.id;
     let rest = if range.newest_first {
@@ -288,7 +286,7 @@ fn remaining_range(range: &MessageRange, last: Option<&StreamMessage>) -> Option
 
 fn parse_shard_view(value: Value) -> Result<ShardView, StoreError> {
     let mut items = list(value)?.into_iter();
-    let mut next = || items.next().ok_or_else(|| unexpected("the view of a shard is too short"));
+    let mut next = || items.next().ok_or_else(|| unexpected("truncated shard view"));
     Ok(match text(next()?)?.as_str() {
         "absent" => ShardView::Absent,
         "wrong_type" => ShardView::OtherType { found: text(next()?)? },
@@ -302,13 +300,13 @@ fn parse_shard_view(value: Value) -> Result<ShardView, StoreError> {
             groups: list(next()?)?.into_iter().map(parse_group_view).collect::<Result<_, _>>()?,
             backlog: list(next()?)?.into_iter().map(parse_blocker).collect::<Result<_, _>>()?,
         })),
-        other => return Err(unexpected(&format!("the view of a shard is {other:?}"))),
+        other => return Err(unexpected(&format!("unknown shard view status {other:?}"))),
     })
 }
 
 fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
     let row: [Value; 8] =
-        list(value)?.try_into().map_err(|_| unexpected("the view of a group has not 8 parts"))?;
+        list(value)?.try_into().map_err(|_| unexpected("expected 8 elements in a group view"))?;
     let [name, consumers, pending, cursor, lag, read, undelivered, at_least] = row;
     let is_lower_bound = number(at_least)? != 0;
     Ok(GroupView {
@@ -316,7 +314,7 @@ fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
         consumers: number(consumers)?,
         pending: number(pending)?,
         cursor: parse_id(cursor)?,
-        // Negative after some deletions: not known either.
+        // Redis can report a negative lag after deletions. Treat it as unknown.
         lag: optional(lag, |lag| Ok(number(lag).ok()))?.flatten(),
         entries_read: optional(read, |read| Ok(number(read).ok()))?.flatten(),
         undelivered: optional(undelivered, number)?.map(|count| Undelivered { count, is_lower_bound }),
@@ -325,11 +323,11 @@ fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
 
 fn parse_consumers(value: Value) -> Result<Vec<(String, u64)>, StoreError> {
     let [_total, _lowest, _highest, rows]: [Value; 4] =
-        list(value)?.try_into().map_err(|_| unexpected("pending entries are not told in 4 parts"))?;
+        list(value)?.try_into().map_err(|_| unexpected("expected 4 elements from XPENDING"))?;
     let consumer = |row: Value| {
         let [name, count]: [Value; 2] =
-            list(row)?.try_into().map_err(|_| unexpected("a consumer is not told in 2 parts"))?;
-        let count = text(count)?.parse().map_err(|_| unexpected("a consumer's entries are no number"))?;
+            list(row)?.try_into().map_err(|_| unexpected("expected a consumer name and count"))?;
+        let count = text(count)?.parse().map_err(|_| unexpected("invalid pending count"))?;
         Ok((text(name)?, count))
     };
     optional(rows, list)?.unwrap_or_default().into_iter().map(consumer).collect()
@@ -337,10 +335,10 @@ fn parse_consumers(value: Value) -> Result<Vec<(String, u64)>, StoreError> {
 
 fn parse_message(value: Value) -> Result<StreamMessage, StoreError> {
     let [id, fields]: [Value; 2] =
-        list(value)?.try_into().map_err(|_| unexpected("a record has not 2 parts"))?;
+        list(value)?.try_into().map_err(|_| unexpected("expected a message ID and fields"))?;
     let fields: Vec<Vec<u8>> = list(fields)?.into_iter().map(bytes).collect::<Result<_, _>>()?;
     if !fields.len().is_multiple_of(2) {
-        return Err(unexpected("a record has a field without a value"));
+        return Err(unexpected("message field has no value"));
     }
     let mut fields = fields.into_iter();
     let mut pairs = Vec::with_capacity(fields.len() / 2);

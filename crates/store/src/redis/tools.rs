@@ -1,5 +1,4 @@
-//! Raw commands on the servers of a deployment, for the operator's tools (protocol 12: `rsc doctor`, `repair`,
-//! `backup`, `restore`). The coordinator itself never comes here.
+//! Direct access to individual servers for `rsc doctor`, `repair`, `backup` and `restore`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,25 +16,25 @@ use super::reply::{text, unexpected};
 use super::settings::RedisSettings;
 use crate::types::StoreError;
 
-/// Whether a server takes writes.
+/// The replication role of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeRole {
-    /// It does.
+    /// A master.
     Master,
-    /// It follows a master, or was replaced as one.
+    /// A replica, or a failed master that has been replaced.
     Replica,
 }
 
-/// One server that holds the data, or a copy of it.
+/// A data server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisNode {
-    /// As it is reached, `host:port`.
+    /// The `host:port` after applying node mappings.
     pub address: String,
-    /// What it says about itself; of one that was not asked, what the others say.
+    /// The role reported by the server, its cluster or its sentinels.
     pub role: NodeRole,
 }
 
-/// Raw commands on the servers of a deployment, for the operator's tools. It connects with the first command.
+/// Sends raw commands for the maintenance tools.
 #[derive(Debug)]
 pub struct RedisAdmin {
     deployment: Deployment,
@@ -44,10 +43,10 @@ pub struct RedisAdmin {
 }
 
 impl RedisAdmin {
-    /// Connections of its own, made as the settings say.
+    /// Creates a client that connects on first use.
     ///
     /// # Errors
-    /// When the settings cannot work with any server.
+    /// Fails if the settings are invalid.
     pub fn new(settings: &RedisSettings) -> Result<Self, SettingsError> {
         let deployment = Deployment::new(&settings.validated_connection()?)?;
         Ok(RedisAdmin {
@@ -57,11 +56,12 @@ impl RedisAdmin {
         })
     }
 
-    /// Every server known to hold the data, reachable or not: masters first. A single server that does not let this user
-    /// ask for its role is taken for a master.
+    /// Lists all known data servers, masters first, including unreachable ones.
+    ///
+    /// A standalone server whose role cannot be queried is assumed to be a master.
     ///
     /// # Errors
-    /// When nobody tells: the one server, the sentinels, or all nodes cannot be reached or logged in to.
+    /// Fails if no configured server can be reached and authenticated with.
     pub async fn nodes(&self) -> Result<Vec<RedisNode>, StoreError> {
         if let RedisClient::Cluster(cluster) = &self.deployment.client {
             cluster.ensure_slot_map(Instant::now() + self.command_timeout).await?;
@@ -81,10 +81,10 @@ impl RedisAdmin {
         if let Some(sentinels) = &self.deployment.sentinels {
             let master = sentinels.master().await?.to_string();
             let mut nodes = vec![RedisNode { address: master.clone(), role: NodeRole::Master }];
-            // A master that hangs or forbids the question tells of nobody else.
+            // Best effort: the master may be unresponsive or deny `ROLE`.
             let mut replicas =
                 self.send(&master, &::redis::cmd("ROLE")).await.ok().and_then(parse_role_replicas);
-            // Who is away is known to sentinels alone.
+            // Only the sentinels know about disconnected replicas.
             for (_, reply) in sentinels.query_all("REPLICAS").await {
                 replicas
                     .get_or_insert_default()
@@ -99,7 +99,7 @@ impl RedisAdmin {
             return Ok(nodes);
         }
         let Some(endpoint) = self.deployment.endpoints.first() else {
-            return Err(unexpected("no server is named"));
+            return Err(unexpected("no server is configured"));
         };
         let address = endpoint.to_string();
         let role = match self.send(&address, &::redis::cmd("ROLE")).await {
@@ -110,8 +110,7 @@ impl RedisAdmin {
         Ok(vec![RedisNode { address, role }])
     }
 
-    /// What each sentinel that the URLs name answers to `SENTINEL question` about the master, by its address. There are none in
-    /// other modes.
+    /// Sends `SENTINEL <subcommand> <master>` to each sentinel. Returns nothing in other modes.
     pub async fn query_sentinels(&self, subcommand: &str) -> Vec<(String, Result<Value, StoreError>)> {
         match &self.deployment.sentinels {
             Some(sentinels) => sentinels.query_all(subcommand).await,
@@ -119,22 +118,20 @@ impl RedisAdmin {
         }
     }
 
-    /// Which of these commands a server does not have, by these names.
+    /// Returns those of `commands` that `node` does not support.
     ///
     /// # Errors
-    /// When it does not answer, or refuses to be asked (`COMMAND INFO` is no right that the coordinator needs).
+    /// Fails if the node is unavailable or denies `COMMAND INFO`.
     pub async fn missing_commands<'c>(
         &self,
         node: &RedisNode,
         commands: &[&'c str],
     ) -> Result<Vec<&'c str>, StoreError> {
         let reply = self.send_to_node(node, &command_info(commands)).await?;
-        parse_missing(reply, commands)
-            .ok_or_else(|| unexpected("COMMAND INFO does not answer for each command"))
+        parse_missing(reply, commands).ok_or_else(|| unexpected("incomplete COMMAND INFO reply"))
     }
 
-    /// Replicas, and masters that were replaced, as the first node tells them that does: those that `CLUSTER SLOTS` leaves out
-    /// too. Who may not ask goes without.
+    /// Lists the replicas and failed masters known to the first node that replies. Best effort.
     async fn slotless_in_cluster(&self, nodes: &[(Address, bool)]) -> Vec<Address> {
         let tls = self.deployment.inspection_dialer.tls.is_some();
         for (address, _) in nodes {
@@ -143,7 +140,7 @@ impl RedisAdmin {
             };
             let slotless =
                 match query("SHARDS").await.and_then(|reply| parse_slotless_shards(reply, address, tls)) {
-                    // A node that has just come to know the cluster names shards before it names their slots.
+                    // A node that has just joined may list shards without their slots.
                     Some(replicas) if !replicas.is_empty() => Some(replicas),
                     _ => query("NODES").await.and_then(|reply| parse_slotless_nodes(reply, address)),
                 };
@@ -165,19 +162,18 @@ impl RedisAdmin {
         }
     }
 
-    /// One command on this very node. It has the command timeout for itself, and is never sent twice.
+    /// Sends a command to `node`, without retries.
     ///
     /// # Errors
-    /// When the node does not answer, or refuses (the text begins with the server's own code, `NOPERM` for instance).
+    /// Fails if the node is unavailable or rejects the command.
     pub async fn send_to_node(&self, node: &RedisNode, command: &Cmd) -> Result<Value, StoreError> {
         self.send(&node.address, command).await
     }
 
-    /// One command on the master that holds `key`. It has the command timeout for itself, and is sent again only if it
-    /// was certainly not carried out.
+    /// Sends a command to the master that owns `key`, following redirections.
     ///
     /// # Errors
-    /// As [`RedisTools::on`].
+    /// Fails if the master is unavailable or rejects the command.
     pub async fn send_by_key(&self, key: &str, command: &Cmd) -> Result<Value, StoreError> {
         let deadline = Instant::now() + self.command_timeout;
         let reply = self.deployment.client.command(ConnectionRole::Default, key, command, deadline).await;
@@ -211,23 +207,21 @@ impl RedisAdmin {
     }
 }
 
-/// Whether the server said that the user may not.
 fn is_forbidden(error: &StoreError) -> bool {
     matches!(error, StoreError::Rejected(text) if text.starts_with("NOPERM"))
 }
 
-/// Reads what `ROLE` answers: a list whose first item says it.
 fn parse_role(reply: Value) -> Result<NodeRole, StoreError> {
-    let mut items = reply.into_sequence().map_err(|_| unexpected("ROLE answers no list"))?;
+    let mut items = reply.into_sequence().map_err(|_| unexpected("expected an array from ROLE"))?;
     if items.is_empty() {
-        return Err(unexpected("ROLE answers an empty list"));
+        return Err(unexpected("empty ROLE reply"));
     }
-    // A sentinel has a role of its own; that it is none of these servers is for `INFO` to say.
+    // A sentinel counts as a master here. The mode check reports it.
     let is_replica = text(items.swap_remove(0))? == "slave";
     Ok(if is_replica { NodeRole::Replica } else { NodeRole::Master })
 }
 
-/// The replicas that a master names in its answer to `ROLE`: role, offset, and a list of address, port and offset.
+/// Parses a master's `ROLE` reply: `[role, offset, [[host, port, offset], ...]]`.
 fn parse_role_replicas(reply: Value) -> Option<Vec<Address>> {
     let replicas = reply.into_sequence().ok()?.into_iter().nth(2)?.into_sequence().ok()?;
     Some(
@@ -242,7 +236,7 @@ fn parse_role_replicas(reply: Value) -> Option<Vec<Address>> {
     )
 }
 
-/// The replicas that a sentinel names in its answer to `SENTINEL REPLICAS`, living or not: a row of names and values each.
+/// Parses a `SENTINEL REPLICAS` reply, which includes replicas that are down.
 fn parse_sentinel_replicas(reply: Value) -> Option<Vec<Address>> {
     let address = |row: Value| {
         let mut fields: HashMap<String, String> = row

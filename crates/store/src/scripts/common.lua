@@ -1,10 +1,10 @@
--- Put in front of every script but at_once.lua (a Redis script cannot import another one).
+-- Helpers prepended to the other scripts.
 --
--- Two rules hold for all scripts that write. Whatever can be refused (a check, memory, permissions, a
--- read-only server) is refused before or by the first write, so that an error reply always means that
--- nothing was written. What comes after the first write is called with pcall and cannot fail the script.
+-- An error reply must always mean that nothing was written, so write scripts follow two rules:
+-- 1. Anything that can fail (preconditions, OOM, ACL, READONLY) fails by the first write.
+-- 2. Later commands use pcall and cannot fail the script.
 
--- How many items of ARGV go into one call: Lua's stack takes some 8,000.
+-- Maximum arguments per command. The Lua stack holds about 8,000.
 local CHUNK = 1000
 
 -- Whether pcall returned an error.
@@ -12,7 +12,8 @@ local function is_error(reply)
   return type(reply) == 'table' and reply.err ~= nil
 end
 
--- The token in a mutex key, or false. Second result: the key's type, if it is no string.
+-- Returns the token that holds the mutex, or false. Also returns the key's type if it is not a
+-- string.
 local function holder_of(mutex)
   local kind = redis.call('TYPE', mutex).ok
   if kind == 'none' then
@@ -24,9 +25,8 @@ local function holder_of(mutex)
   return redis.call('GET', mutex)
 end
 
--- Tells who holds the mutex that another one wants. One that would last longer than whoever asks may hold it is cut to that:
--- Redis time has gone back since it was taken, or somebody set it without an end, and the group would wait as long. A
--- holder that is alive renews it.
+-- Builds the reply for a held mutex and caps its TTL at `ttl`. A longer or missing TTL, caused by a
+-- clock jump or a manual SET, would block the group. A running holder renews its TTL anyway.
 local function busy(mutex, holder, ttl)
   local left = redis.call('PTTL', mutex)
   if left < 0 or left > tonumber(ttl) then
@@ -35,7 +35,7 @@ local function busy(mutex, holder, ttl)
   return { 'busy', holder }
 end
 
--- Whether the hash has this stamp. Numbers are compared as texts: Lua's would lose digits above 2^53.
+-- Compares as strings, because Lua numbers lose precision above 2^53.
 local function has_stamp(metadata, revision, live_revision, write_id)
   local stored = redis.call('HMGET', metadata, 'revision', 'liveRevision', 'writeId')
   return (stored[1] or '') == revision
@@ -43,7 +43,7 @@ local function has_stamp(metadata, revision, live_revision, write_id)
     and (stored[3] or '') == write_id
 end
 
--- What forbids writing over this key, or nil.
+-- Returns the conflict that prevents writing the metadata, or nil.
 local function conflict_of(metadata, revision, live_revision, write_id)
   local kind = redis.call('TYPE', metadata).ok
   if kind == 'none' then
@@ -58,7 +58,7 @@ local function conflict_of(metadata, revision, live_revision, write_id)
   return nil
 end
 
--- The fields of a tombstone; empty when there is none or when the key holds something else.
+-- Returns the tombstone's fields, or an empty table if the key is not a hash.
 local function tombstone_of(tombstone)
   if redis.call('TYPE', tombstone).ok ~= 'hash' then
     return {}
@@ -66,21 +66,21 @@ local function tombstone_of(tombstone)
   return redis.call('HGETALL', tombstone)
 end
 
--- Removes a tombstone; what somebody else put under its key stays.
+-- Keeps a key of another type, which may belong to another application.
 local function remove_tombstone(tombstone)
   if redis.call('TYPE', tombstone).ok == 'hash' then
     redis.pcall('DEL', tombstone)
   end
 end
 
--- Calls a command on a key with ARGV[first] to ARGV[last], in as many calls as it takes.
+-- Runs a command with ARGV[first..last], split into chunks.
 local function call_in_chunks(call, command, key, first, last)
   for from = first, last, CHUNK do
     call(command, key, unpack(ARGV, from, math.min(from + CHUNK - 1, last)))
   end
 end
 
--- Appends to the history, which is for people only: returns the error, if there was one, and never fails.
+-- Returns the error text or ''. The history is informational, so this never fails the script.
 local function append_history(history, entry)
   if entry == '' then
     return ''

@@ -1,10 +1,10 @@
--- Creates a group's key where there is none, and keeps the mutex.
+-- Creates a group's metadata key and keeps the mutex.
 -- KEYS: 1 metadata, 2 mutex, 3 history, 4 tombstone
--- ARGV: 1 token, 2 mutex TTL in ms, 3 history entry or '', 4 '1' if the caller read a tombstone, 5 to 10 its
---       names and numbers, then field and value to set
+-- ARGV: 1 token, 2 mutex TTL in ms, 3 history entry or '', 4 '1' if a tombstone is expected, 5-10
+-- its identifying fields, then field-value pairs
 local FIRST = 11
 
--- A number as the loading side reads it: anything but a plain decimal counts as 0.
+-- Anything but a plain decimal counts as 0. Must match `parse_decimal` in fields.rs.
 local function reached(text)
   if text and #text <= 19 and (text == '0' or string.find(text, '^[1-9]%d*$')) then
     return text
@@ -56,7 +56,7 @@ if conflict then
 end
 
 redis.call('SET', KEYS[2], ARGV[1], 'PX', ARGV[2])
--- The mutex is the first write, so a refused HSET has to take it back.
+-- Taking the mutex was the first write, so it must be undone if HSET fails.
 local refused
 call_in_chunks(function(...)
   if not refused then

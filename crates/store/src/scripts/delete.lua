@@ -1,7 +1,7 @@
--- Deletes a group's key and history, leaves a tombstone, and releases the mutex.
+-- Deletes a group's metadata and history, writes a tombstone and unlocks.
 -- KEYS: 1 metadata, 2 mutex, 3 history, 4 tombstone
--- ARGV: 1 token, 2 '1' if a stamp is expected, 3 to 5 that stamp, 6 TTL of the tombstone in ms, then field
---       and value of the tombstone; none of them: no tombstone is left
+-- ARGV: 1 token, 2 '1' to check the version, 3-5 expected version, 6 tombstone TTL in ms, then the
+-- tombstone's field-value pairs, if any
 local FIRST = 7
 local holder, foreign = holder_of(KEYS[2])
 if foreign then
@@ -18,7 +18,7 @@ if ARGV[2] == '1' then
   end
 end
 
--- What somebody else put there is neither overwritten nor removed: nothing is changed.
+-- A key of another type may belong to another application, so abort without changes.
 for key, kind in pairs({ [KEYS[3]] = 'stream', [KEYS[4]] = 'hash' }) do
   local found = redis.call('TYPE', key).ok
   if found ~= 'none' and found ~= kind then
@@ -26,9 +26,8 @@ for key, kind in pairs({ [KEYS[3]] = 'stream', [KEYS[4]] = 'hash' }) do
   end
 end
 
--- The tombstone first: one beside a key that could not be deleted says nothing to anybody, a deleted group
--- without its tombstone would start again below itself. DEL, because a script that began with DEL is not refused
--- for want of memory.
+-- Write the tombstone first. A stray one is harmless, but without one a recreated group would reuse
+-- epochs. Starting with DEL exempts the script from OOM rejection.
 local function undone(reply)
   redis.pcall('DEL', KEYS[4])
   return reply

@@ -1,12 +1,13 @@
--- Takes the mutex of a group, or says who holds it, and returns what is stored.
+-- Acquires a group's mutex and returns its metadata, or returns the current holder.
 -- KEYS: 1 metadata, 2 mutex, 3 tombstone
--- ARGV: 1 token, 2 token that may be taken over or '', 3 mutex TTL in ms, 4 '1' if a stamp is remembered,
---       5 to 7 that stamp
--- As many writes are remembered, and these fields are always read (`recent.rs` of the core).
+-- ARGV: 1 token, 2 token to take over or '', 3 mutex TTL in ms, 4 '1' if the caller has a cached
+-- version, 5-7 that version
+--
+-- Both constants must match the changelog in rsc-core.
 local REMEMBERED = 32
 local ALWAYS = { 'revision', 'liveRevision', 'writeId', 'schemaVersion', 'layoutVersion', 'updatedAt' }
 
--- The names of the fields that were written since that stamp, or nil where the last writes do not tell.
+-- Returns the fields written since the given version, or nil if the changelog does not cover it.
 local function written_since(metadata, live_revision, write_id)
   local stored = redis.call('HMGET', metadata, 'liveRevision', 'writeId')
   local first, last = tonumber(live_revision), tonumber(stored[1] or '')
@@ -34,7 +35,7 @@ local function written_since(metadata, live_revision, write_id)
   return write_id == stored[2] and names or nil
 end
 
--- Fields and values of those that are there, and the names of those that are not.
+-- Returns the field-value pairs that exist and the names of those that do not.
 local function read(metadata, names)
   local fields, removed = {}, {}
   for from = 1, #names, CHUNK do

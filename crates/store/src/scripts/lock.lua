@@ -1,4 +1,4 @@
--- Takes a mutex that stands for itself (the one of a stream prefix), or says who holds it.
+-- Acquires a stream mutex, or returns the current holder.
 -- KEYS: 1 mutex
 -- ARGV: 1 token, 2 TTL in ms
 local holder, foreign = holder_of(KEYS[1])

@@ -1,6 +1,6 @@
--- Tells which calls the user may not make, without making them.
--- ARGV: for each call how many words it has, then its words
--- positions of the calls that would be refused, from 0; or nothing where the server cannot tell (before Redis 7)
+-- Checks commands against the user's ACL without running them.
+-- ARGV: for each command, its length followed by its name and arguments
+-- Returns the zero-based positions of the denied commands, or nil before Redis 7.
 if not redis.acl_check_cmd then
   return false
 end

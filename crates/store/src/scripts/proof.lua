@@ -1,24 +1,22 @@
--- The proof that a shard is read to its end (protocol 6, *Drain*), for the scripts that need it.
+-- The drain check, prepended to the scripts that inspect shards (protocol: "Resharding").
 --
--- It changes nothing. Its work is bounded however much the stream holds: what is there is counted up to a
--- limit, and pending entries are walked in leaps. From a pending entry to the first record at or behind
--- it, from that record to the first pending entry at or behind it, and so on: a run of a million ghosts
--- (pending entries whose record is gone) or of a million acknowledged records is one leap.
+-- It writes nothing and does a bounded amount of work. The pending list and the stream are
+-- intersected by seeking alternately in each, so a long run of acknowledged messages or of dangling
+-- entries (pending entries whose message was deleted) costs one step.
 
--- Undelivered records and real pending entries are counted up to this many.
+-- Counting of undelivered and pending messages stops here.
 local COUNTED = 100
--- Records come with their content; what goes beyond these bytes is not fetched for the sake of a count.
+-- XRANGE returns payloads, so counting also stops at this size.
 local COUNTED_BYTES = 262144
--- How many commands (8 µs each) one call of a script may spend on pending entries: a proof that can go on,
--- and one that has to be whole.
+-- Commands (about 8 µs each) that one script call may spend on pending entries.
 local WALKED = 2000
 local WALKED_AT_ONCE = 10000
--- How many of them where the answer is known already and only the figures are wanted.
+-- The budget when the shard is known to be blocked and only the counts are needed.
 local WALKED_FOR_FIGURES = 500
--- There is nothing behind this id; Redis refuses to look.
+-- Redis rejects an exclusive range that starts at this ID.
 local LAST_ID = '18446744073709551615-18446744073709551615'
 
--- The start of a range behind an id, or nil.
+-- Returns the exclusive range start for an ID, or nil.
 local function behind(id)
   if id == LAST_ID then
     return nil
@@ -26,7 +24,7 @@ local function behind(id)
   return '(' .. id
 end
 
--- A flat list of names and values as a table.
+-- Converts a flat list of names and values to a table.
 local function named(pairs_of)
   local fields = {}
   for at = 1, #pairs_of, 2 do
@@ -35,7 +33,7 @@ local function named(pairs_of)
   return fields
 end
 
--- Counts records behind an id. Second result: 1 if there may be more. Third: the first one's id.
+-- Returns the number of messages after an ID, 1 if that is a lower bound, and the oldest ID.
 local function records_behind(key, id)
   local start, counted, bytes, oldest = behind(id), 0, 0, ''
   local ask = 1
@@ -62,8 +60,8 @@ local function records_behind(key, id)
   return counted, 0, oldest
 end
 
--- Walks a group's pending entries from a start on, until enough real ones were found, the commands are
--- spent, or the end is reached (`complete`). Up to `start` there is then no real one but those counted.
+-- Counts a group's pending messages from `start`, skipping dangling entries. Stops at the count
+-- limit, the command budget or the end (`complete`). The result's `start` is where to resume.
 local function walk_pending(key, group, start, commands)
   local walk = { real = 0, oldest = '', complete = false, start = start, spent = 0 }
   local ask = 1
@@ -104,11 +102,12 @@ local function walk_pending(key, group, start, commands)
   return walk
 end
 
--- Looks for what waits on a stream, for any consumer group. `coordinated`: names of groups that have to exist
--- on it. `starts`: by group, where to go on with its pending entries. `left`: the commands that may be spent
--- on them. Returns `rows` of what waits, `ghosts` (all of them), and `undecided`, groups and their starts, if
--- the commands were spent before anything was found. A row: group, reason, undelivered, 1 if that is at
--- least, pending, 1 if that is at most, ghosts, oldest id.
+-- Finds the consumer groups that block a drain. The `coordinated` groups must exist, `cursors`
+-- holds each group's resume position, and `budget` limits the commands spent on pending entries.
+--
+-- Returns `rows`, the total of `dangling` entries, and `undecided`: the group-cursor pairs to
+-- resume from if the budget ran out before a blocker was found. Each row is:
+-- { group, reason, undelivered, is lower bound, pending, is upper bound, dangling, oldest ID }
 local function judge(key, coordinated, starts, left)
   local rows, go_on, all_ghosts = {}, {}, 0
   local decided, open = false, false
@@ -147,7 +146,7 @@ local function judge(key, coordinated, starts, left)
   end
   for _, name in ipairs(coordinated) do
     if not exists[name] then
-      -- What it would have to read once it is created, at the beginning.
+      -- Once created, the group will read from the start.
       local undelivered, at_least, oldest = records_behind(key, '0-0')
       rows[#rows + 1] = { name, 'GROUP_MISSING', undelivered, at_least, 0, 0, 0, oldest }
       decided = true
@@ -156,16 +155,14 @@ local function judge(key, coordinated, starts, left)
   return { rows = rows, ghosts = all_ghosts, undecided = open and not decided and go_on }
 end
 
--- Proves that nothing on the key waits, or says what does.
---   { 'absent' }, { 'wrong_type', type }, { 'proven', ghosts },
---   { 'waits', rows }, or { 'undecided', rows, groups and their starts }
+-- Returns { 'absent' }, { 'wrong_type', type }, { 'drained', dangling }, { 'blocked', rows } or {
+-- 'undecided', rows, cursors }.
 local function prove(key, coordinated, starts, left)
   local kind = redis.call('TYPE', key).ok
   if kind ~= 'none' and kind ~= 'stream' then
     return { 'wrong_type', kind }
   end
-  -- Acknowledges nothing, and is refused where writes are: what a replica or a master cut off from its
-  -- replicas does not have proves nothing.
+  -- A no-op write. It fails on a replica or an isolated master, whose data may be stale.
   redis.call('XACK', key, '', '0-0')
   if kind == 'none' then
     return { 'absent' }
@@ -180,7 +177,7 @@ local function prove(key, coordinated, starts, left)
   return { 'proven', found.ghosts }
 end
 
--- ARGV as the scripts take it: 1 number of coordinated groups, these, then groups and their starts.
+-- ARGV: 1 number of coordinated groups, then their names, then group-cursor pairs
 local function coordinated_and_starts()
   local coordinated, starts = {}, {}
   local last = 1 + tonumber(ARGV[1])

@@ -1,5 +1,5 @@
--- Proves that a shard is read to its end, or says what waits; nothing is written.
--- KEYS: 1 the shard's stream
--- ARGV: as coordinated_and_starts takes them
+-- Checks whether a shard is drained.
+-- KEYS: 1 shard stream
+-- ARGV: see parse_drain_args
 local coordinated, starts = coordinated_and_starts()
 return prove(KEYS[1], coordinated, starts, WALKED)

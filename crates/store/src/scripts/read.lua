@@ -1,5 +1,5 @@
--- Returns what is stored, without the mutex and without writing.
--- KEYS: 1 metadata, 2 tombstone, 3 mutex, of which only the type is told if it is none
+-- Reads a group without taking its mutex.
+-- KEYS: 1 metadata, 2 tombstone, 3 mutex (only its type is checked)
 local time = redis.call('TIME')
 local kind = redis.call('TYPE', KEYS[1]).ok
 if kind == 'none' then

@@ -1,4 +1,4 @@
--- Gives a mutex back, if the token still holds it.
+-- Releases a mutex if the token holds it.
 -- KEYS: 1 mutex
 -- ARGV: 1 token
 local holder, foreign = holder_of(KEYS[1])

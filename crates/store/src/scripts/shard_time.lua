@@ -1,3 +1,3 @@
--- The clock of the server that holds a shard: with the key, so that a cluster sends the question to who has it now.
--- KEYS: 1 the shard's stream
+-- Returns the time of the server that owns a shard.
+-- KEYS: 1 shard stream (only used for cluster routing)
 return redis.call('TIME')

@@ -1,9 +1,9 @@
--- Shows what a shard's key holds and how far it has been read; nothing is written.
--- KEYS: 1 the shard's stream
--- ARGV: 1 consumer group whose undelivered records are counted, 2 '1' if everything unread is wanted
--- { 'absent' }, { 'wrong_type', type }, or { 'stream', length, first id, last id, last generated id, entries added, memory,
--- groups, unread as rows of proof.lua }; what is not known is nil. A group: name, consumers, pending, cursor,
--- lag, entries read, undelivered or nil, 1 if that is at least
+-- Describes a shard's stream and its consumer groups. Unknown values are nil.
+-- KEYS: 1 shard stream
+-- ARGV: 1 group whose undelivered messages to count, 2 '1' to include drain blockers
+-- Returns { 'absent' }, { 'wrong_type', type } or { 'stream', length, first ID, last ID, last
+-- generated ID, entries added, memory, groups, blockers }. Each group is:
+-- { name, consumers, pending, cursor, lag, entries read, undelivered, is lower bound }
 local kind = redis.call('TYPE', KEYS[1]).ok
 if kind == 'none' then
   return { 'absent' }
@@ -31,7 +31,7 @@ local unread = {}
 if ARGV[2] == '1' then
   unread = judge(KEYS[1], { ARGV[1] }, {}, WALKED).rows
 end
--- Older servers, and users without the right, do not tell.
+-- Optional: the command may be unsupported or denied.
 local memory = redis.pcall('MEMORY', 'USAGE', KEYS[1])
 if type(memory) ~= 'number' then
   memory = false

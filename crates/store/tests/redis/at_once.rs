@@ -1,4 +1,4 @@
-//! Leases that are renewed in one round trip: written exactly if a critical section would have found what was remembered.
+//! The fast path: renewing leases in one round trip without the group mutex.
 
 use std::ops::RangeInclusive;
 
@@ -21,7 +21,7 @@ async fn renew(store: &RedisStore, expected: &StoreVersion) -> RenewOutcome {
 }
 
 #[tokio::test]
-async fn writes_what_a_commit_would_write_and_leaves_no_mutex() {
+async fn matches_locked_commit_without_taking_mutex() {
     let server = RedisServer::start();
     let store = store(server.url());
     let first = create_group(&store, &group("orders")).await;
@@ -44,7 +44,7 @@ async fn writes_what_a_commit_would_write_and_leaves_no_mutex() {
 }
 
 #[tokio::test]
-async fn without_a_write_it_only_looks() {
+async fn only_verifies_version_without_write() {
     let server = RedisServer::start();
     let store = store(server.url());
     let version = create_group(&store, &group("orders")).await;
@@ -55,16 +55,16 @@ async fn without_a_write_it_only_looks() {
 }
 
 #[tokio::test]
-async fn declines_whatever_a_critical_section_has_to_see() {
+async fn declines_when_locked_path_is_required() {
     let server = RedisServer::start();
     let store = store(server.url());
     let version = create_group(&store, &group("orders")).await;
     let changes: [(&str, &[&str], &[&str]); 4] = [
-        ("somebody holds the mutex", &["SET", MUTEX, "b:1"], &["DEL", MUTEX]),
+        ("the mutex is held", &["SET", MUTEX, "b:1"], &["DEL", MUTEX]),
         ("the key has a TTL", &["PEXPIRE", METADATA, "600000"], &["PERSIST", METADATA]),
         ("there is a tombstone", &["HSET", TOMBSTONE, "a", "b"], &["DEL", TOMBSTONE]),
         (
-            "somebody else wrote",
+            "another instance wrote",
             &["HSET", METADATA, "writeId", "x"],
             &["HSET", METADATA, "writeId", &version.write_id],
         ),
@@ -79,8 +79,8 @@ async fn declines_whatever_a_critical_section_has_to_see() {
     let now = store.ping().await.unwrap();
     let write = lease_write(&[("m1", "{}")]);
     for (case, times) in [
-        ("it is later than was thought", now.plus(-60_000)..=now.plus(-1)),
-        ("it is earlier than was thought", now.plus(60_000)..=now.plus(120_000)),
+        ("Redis time is after the range", now.plus(-60_000)..=now.plus(-1)),
+        ("Redis time is before the range", now.plus(60_000)..=now.plus(120_000)),
     ] {
         let reply = store.try_renew_leases(&group("orders"), &version, Some(&write), times).await;
         assert!(matches!(reply, RenewOutcome::Declined), "{case}");
@@ -88,10 +88,10 @@ async fn declines_whatever_a_critical_section_has_to_see() {
     let full = full_write("{}", 2);
     let reply =
         store.try_renew_leases(&group("orders"), &version, Some(&full), around_now(&store).await).await;
-    assert!(matches!(reply, RenewOutcome::Declined), "more than leases");
+    assert!(matches!(reply, RenewOutcome::Declined), "not a lease-only write");
     assert!(
         matches!(renew(&store, &version).await, RenewOutcome::Applied { .. }),
-        "nothing was in the way of it but that"
+        "succeeds once all conditions hold"
     );
 
     for (case, command) in [("a string", &["SET", METADATA, "x"][..]), ("nothing", &["DEL", METADATA])] {

@@ -1,4 +1,4 @@
-//! One behaviour, two stores: every case runs on a redis-server of its own and in memory.
+//! Runs every contract test against both `RedisStore` and `MemoryStore`.
 
 macro_rules! behaviour {
     ($($room:ident { $($case:ident $(with $mutex_ttl_ms:literal)?),* $(,)? })*) => {
@@ -25,7 +25,7 @@ macro_rules! behaviour {
     };
 }
 
-/// A mutex TTL that no test outlives, unless the case wants a short one.
+/// Replaces zero with a mutex TTL that no test outlives.
 fn or_long(mutex_ttl: std::time::Duration) -> std::time::Duration {
     if mutex_ttl.is_zero() { std::time::Duration::from_secs(600) } else { mutex_ttl }
 }

@@ -1,4 +1,4 @@
-//! The store on a real Redis Cluster: keys of one group in one slot, shards all over, slots that move, masters that die.
+//! The store on Redis Cluster: key placement, slot migration and failover.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use rsc_store::{
     ShardDeletion, StoreError, StreamReads, WriteOutcome,
 };
 
-/// Settings for a cluster with timeouts that no slow machine reaches.
+/// Cluster settings with generous timeouts.
 fn cluster_settings(urls: Vec<String>) -> RedisSettings {
     let mut settings = settings(String::new());
     (settings.connection.mode, settings.connection.urls) = (RedisMode::Cluster, urls);
@@ -27,7 +27,6 @@ fn key(group: &GroupKey) -> String {
     format!("redis-stream:coord:{{{}:{}}}:metadata", group.stream_prefix(), group.consumer_group())
 }
 
-/// Groups that live on every master.
 fn group_per_master(cluster: &RedisCluster) -> Vec<GroupKey> {
     let mut missing: Vec<usize> = cluster.masters();
     let mut found = Vec::new();
@@ -45,7 +44,7 @@ fn group_per_master(cluster: &RedisCluster) -> Vec<GroupKey> {
     found
 }
 
-/// Commits one more revision, asking again while the slot or its master is on the move.
+/// Commits `revision`, retrying during a slot migration or failover.
 async fn commit_until_applied(store: &RedisStore, group: &GroupKey, revision: u64) {
     eventually("a commit is applied", || async {
         let lock_token = token();
@@ -63,9 +62,9 @@ async fn revision(store: &RedisStore, group: &GroupKey) -> Option<u64> {
 }
 
 #[tokio::test]
-async fn groups_and_shards_live_on_every_node() {
+async fn routes_groups_and_shards_to_every_master() {
     let cluster = RedisCluster::start();
-    // Any node is enough to find the others, a replica too.
+    // Any node can be the seed, including a replica.
     let replica = cluster.replica_of(cluster.masters()[0]);
     let store = RedisStore::new(&cluster_settings(vec![cluster.urls()[replica].clone()])).unwrap();
     store.preflight().await.unwrap();
@@ -104,7 +103,7 @@ async fn groups_and_shards_live_on_every_node() {
 }
 
 #[tokio::test]
-async fn a_slot_that_moves_is_followed_at_each_step() {
+async fn follows_slot_migration() {
     let cluster = RedisCluster::start();
     let store = store(&cluster);
     let group = group("orders");
@@ -125,7 +124,7 @@ async fn a_slot_that_moves_is_followed_at_each_step() {
     moving.finish();
     assert!(store.existing_streams("orders", 0..1).await.unwrap().contains(0));
 
-    // A group's keys are several: TRYAGAIN until all have arrived. What is asked meanwhile waits, and succeeds.
+    // Multi-key scripts get TRYAGAIN during the migration. The store retries until it ends.
     let moving = cluster.start_slot_move(slot, other_than(slot));
     moving.move_key(&key(&group));
     let lock_token = token();
@@ -136,7 +135,7 @@ async fn a_slot_that_moves_is_followed_at_each_step() {
     assert!(matches!(lock_result, Ok(LockResult::Loaded { .. })), "{lock_result:?}");
     store.unlock(&group, &lock_token).await.unwrap();
 
-    // In a hurry: a refusal that says why, and nothing written.
+    // With a short timeout, the call fails with an explanation and writes nothing.
     let hasty_store = RedisStore::new(&RedisSettings {
         command_timeout: Duration::from_millis(300),
         ..cluster_settings(cluster.urls())
@@ -155,7 +154,7 @@ async fn a_slot_that_moves_is_followed_at_each_step() {
     assert_eq!(revision(&hasty_store, &group).await, Some(2));
 }
 
-/// How often a node has told its time.
+/// Returns the number of `TIME` calls a node has served.
 fn time_calls(cluster: &RedisCluster, node: usize) -> u64 {
     let stats: String = cluster.command(node, &["INFO", "commandstats"]);
     let line = stats.lines().find(|line| line.starts_with("cmdstat_time:calls="));
@@ -163,7 +162,7 @@ fn time_calls(cluster: &RedisCluster, node: usize) -> u64 {
 }
 
 #[tokio::test]
-async fn a_shards_time_is_told_by_who_holds_it_now_and_not_by_its_former_master() {
+async fn reads_shard_time_from_current_slot_owner() {
     let cluster = RedisCluster::start();
     let store = store(&cluster);
     let shards: ShardSet = (0..1).collect();
@@ -174,7 +173,7 @@ async fn a_shards_time_is_told_by_who_holds_it_now_and_not_by_its_former_master(
     let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
     let calls = || (time_calls(&cluster, from), time_calls(&cluster, to));
 
-    // The key has arrived, the slot has not: ASK. Then all of it has: MOVED.
+    // ASK while only the key has moved, then MOVED once the slot has.
     let moving = cluster.start_slot_move(slot, to);
     moving.move_key("orders:0");
     let before = calls();
@@ -185,31 +184,30 @@ async fn a_shards_time_is_told_by_who_holds_it_now_and_not_by_its_former_master(
     store.shard_times("orders", &shards).await.unwrap();
     assert_eq!(calls(), (before.0, before.1 + 1), "when it has moved");
 
-    // And by a server that has forgotten the script.
+    // Also works after the script cache is flushed.
     cluster.command::<()>(to, &["SCRIPT", "FLUSH"]);
     store.shard_times("orders", &shards).await.unwrap();
     assert_eq!(calls(), (before.0, before.1 + 2));
 }
 
 #[tokio::test]
-async fn the_master_that_holds_a_group_dies_and_comes_back() {
+async fn survives_master_failover_and_failback() {
     let cluster = RedisCluster::start();
     let store = store(&cluster);
     let group = group("orders");
     create_group(&store, &group).await;
     let (slot, master) = (cluster.slot_of(&key(&group)), cluster.master_of(&key(&group)));
-    // What was acknowledged may be lost in a failover; this is not, because the replica has it.
+    // Wait for replication so that the failover does not lose the group.
     cluster.node(master).write_replicated(&["SET", &format!("{{{}}}", "orders:billing"), "x"], 1);
     cluster.kill(master);
-    // Whether it left before the connection was seen to be dead or not: it was not applied, and nobody says that it was. Who had
-    // no mutex is a conflict only for a server that has answered, and that one is dead.
+    // The outcome depends on whether the commit is sent before the disconnect is detected.
     let failed =
         store.commit(&group, &token(), &rsc_core::StoreVersion::default(), &full_write("{}", 2)).await;
     assert!(
         matches!(failed, WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(StoreError::Unavailable(_))),
         "{failed:?}"
     );
-    // From then on there is no connection that it could have left over.
+    // Without a connection, the commit is certainly not sent.
     let failed =
         store.commit(&group, &token(), &rsc_core::StoreVersion::default(), &full_write("{}", 2)).await;
     assert!(matches!(failed, WriteOutcome::NotApplied(_)), "{failed:?}");
@@ -218,14 +216,14 @@ async fn the_master_that_holds_a_group_dies_and_comes_back() {
     assert_eq!(revision(&store, &group).await, Some(2));
     cluster.restart(master);
     cluster.wait_until_healthy();
-    // Back to where it was: MOVED, while the former master still answers.
+    // Fail back. The demoted master is still up and replies MOVED.
     cluster.take_over(master);
     commit_until_applied(&store, &group, 3).await;
     assert_eq!(cluster.command::<u64>(master, &["HGET", &key(&group), "revision"]), 3);
 }
 
 #[tokio::test]
-async fn a_hung_master_gives_an_unknown_outcome_and_never_a_second_write() {
+async fn hung_master_yields_unknown_outcome_without_resend() {
     let cluster = RedisCluster::start();
     let settings =
         RedisSettings { command_timeout: Duration::from_millis(500), ..cluster_settings(cluster.urls()) };
@@ -247,19 +245,19 @@ async fn a_hung_master_gives_an_unknown_outcome_and_never_a_second_write() {
     let outcome = store.commit(&group, &holder, &version, &full_write("{\"storeRevision\":2}", 2)).await;
     assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
     let successor = cluster.wait_for_failover(slot, master);
-    // The replica that took over had everything but what the hung master was sent.
+    // The promoted replica has everything except the commit sent to the hung master.
     eventually("the successor is found", || async { store.read_version(&group).await.is_ok() }).await;
     assert_eq!(revision(&store, &group).await, Some(1));
     assert_eq!(cluster.command::<u64>(successor, &["HGET", &key(&group), "revision"]), 1);
     cluster.resume(master);
     cluster.wait_until_healthy();
-    // Whatever the former master did with it when it woke up: it is a replica now, and has what its master has.
+    // The old master rejoins as a replica, discarding the commit if it ran it.
     eventually("the store has settled", || async { store.read_version(&group).await.is_ok() }).await;
     assert_eq!(revision(&store, &group).await, Some(1));
 }
 
 #[tokio::test]
-async fn announced_addresses_are_mapped_or_named() {
+async fn maps_announced_addresses_or_reports_them() {
     for announced in [Announced::Ports, Announced::HostNames] {
         let cluster = RedisCluster::start_with(ClusterSettings { announced, ..Default::default() });
         let mut settings = cluster_settings(cluster.urls());
@@ -287,7 +285,7 @@ async fn announced_addresses_are_mapped_or_named() {
 }
 
 #[tokio::test]
-async fn slots_that_nobody_serves_are_refused_and_the_others_work() {
+async fn uncovered_slots_fail_without_affecting_others() {
     let cluster = RedisCluster::start_with(ClusterSettings {
         arguments: vec!["--cluster-require-full-coverage".into(), "no".into()],
         ..Default::default()
@@ -307,7 +305,7 @@ async fn slots_that_nobody_serves_are_refused_and_the_others_work() {
     }
     cluster.restart(master);
     cluster.wait_until_serving();
-    // It kept nothing (no append-only file): the key is missing, and that is told as what it is.
+    // The node restarts without persistence, so the key is reported as missing.
     eventually("its slots are served again", || async {
         matches!(store.read(lost).await, Ok(ReadResult::Missing { .. }))
     })

@@ -1,4 +1,4 @@
-//! Connections: made late, made again, shared, and never confused about whose answer is whose.
+//! Connection handling: lazy connects, reconnects, sharing and cancellation.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,19 +12,19 @@ use crate::support::{create_group, eventually, expect_applied, full_write, group
 use rsc_protocol::GroupKey;
 use rsc_store::{GroupStore, LockResult, ReadResult, RedisSettings, RedisStore, StoreError};
 
-/// A failed attempt to connect stands for a moment.
+/// Waits out the reconnect backoff.
 async fn wait_for_reconnect(store: &RedisStore) {
-    eventually("the store answers again", || async { store.ping().await.is_ok() }).await;
+    eventually("the store reconnects", || async { store.ping().await.is_ok() }).await;
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_does_not_get_a_connection_per_request() {
+async fn backs_off_after_failed_connect() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
     let store = store(format!("redis://127.0.0.1:{port}"));
     let attempts = Arc::new(std::sync::atomic::AtomicU32::new(0));
     let counted = Arc::clone(&attempts);
-    // Hangs up on everybody, until the test's process ends.
+    // Close every connection immediately.
     std::thread::spawn(move || {
         for connection in listener.incoming() {
             counted.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
@@ -35,14 +35,14 @@ async fn a_server_that_refuses_does_not_get_a_connection_per_request() {
     for _ in 0..50 {
         store.ping().await.unwrap_err();
     }
-    // And one look, in all, whether it is a web server.
+    // Allow one extra connection for the protocol probe.
     let max = 2 + started.elapsed().as_millis() / 50;
     let made = attempts.load(std::sync::atomic::Ordering::SeqCst);
     assert!(made >= 1 && u128::from(made) <= max, "{made} attempts, {max} at most");
 }
 
 #[tokio::test]
-async fn a_store_is_made_while_redis_is_away_and_works_when_it_comes() {
+async fn connects_once_redis_becomes_available() {
     let mut server = RedisServer::start();
     server.kill();
     let store = store(server.url());
@@ -55,7 +55,7 @@ async fn a_store_is_made_while_redis_is_away_and_works_when_it_comes() {
 }
 
 #[tokio::test]
-async fn a_restart_of_redis_needs_no_help() {
+async fn reconnects_after_redis_restart() {
     let mut server = RedisServer::start();
     let mut settings = settings(server.url());
     settings.connection.connections = 3;
@@ -71,7 +71,7 @@ async fn a_restart_of_redis_needs_no_help() {
         }
         server.start_again();
         for group in &groups {
-            eventually("the group's connection is made again", || async {
+            eventually("the group's connection is restored", || async {
                 matches!(store.read(group).await, Ok(ReadResult::Missing { .. }))
             })
             .await;
@@ -80,7 +80,7 @@ async fn a_restart_of_redis_needs_no_help() {
 }
 
 #[tokio::test]
-async fn a_password_that_comes_to_be_right_is_found_right() {
+async fn retries_authentication() {
     let server = RedisServer::start();
     let mut settings = settings(server.url());
     settings.connection.username = Some("rsc".into());
@@ -98,7 +98,7 @@ async fn a_password_that_comes_to_be_right_is_found_right() {
 }
 
 #[tokio::test]
-async fn a_server_that_wants_a_password_says_so() {
+async fn reports_missing_password() {
     let server = RedisServer::start_with(&["--requirepass", "geheim"]);
     let error = store(server.url()).ping().await.unwrap_err();
     assert!(matches!(&error, StoreError::Misconfigured(text) if text.contains("NOAUTH")), "{error:?}");
@@ -111,28 +111,28 @@ async fn a_server_that_wants_a_password_says_so() {
 }
 
 #[tokio::test]
-async fn a_full_server_is_asked_again() {
+async fn retries_after_max_clients_error() {
     let server = RedisServer::start();
     let store = store(server.url());
     let holder = server.blocking_connection();
     server.exec(&["CONFIG", "SET", "maxclients", "2"]);
     let second = server.blocking_connection();
-    // Both places are taken, so nothing but the store's own failure can be seen.
+    // Both client slots are taken.
     store.ping().await.unwrap_err();
     drop(second);
-    eventually("a place is free", || async { store.ping().await.is_ok() }).await;
+    eventually("a client slot is free", || async { store.ping().await.is_ok() }).await;
     drop(holder);
 }
 
 #[tokio::test]
-async fn a_connection_that_stays_silent_is_replaced() {
+async fn replaces_unresponsive_connection() {
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port()).await;
     let mut settings = settings(proxy.redis_url());
     settings.command_timeout = Duration::from_secs(2);
     let store = RedisStore::new(&settings).unwrap();
     store.ping().await.unwrap();
-    // From here on the first connection is a hole; later ones are not.
+    // Only existing connections stop responding.
     proxy.mute_open_connections();
     let error = store.ping().await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
@@ -140,8 +140,8 @@ async fn a_connection_that_stays_silent_is_replaced() {
 }
 
 #[tokio::test]
-async fn many_callers_share_one_attempt_to_connect() {
-    // Accepts and never answers: every attempt takes the whole connect timeout.
+async fn concurrent_callers_share_one_connect_attempt() {
+    // The listener never replies, so every attempt takes the full connect timeout.
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let mut settings = settings(format!("redis://127.0.0.1:{}", listener.local_addr().unwrap().port()));
     settings.connection.connect_timeout = Duration::from_millis(400);
@@ -157,7 +157,7 @@ async fn many_callers_share_one_attempt_to_connect() {
         let error = caller.await.unwrap();
         assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
     }
-    // One after the other would take 20 s.
+    // Sequential attempts would take 20 s.
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
     listener.set_nonblocking(true).unwrap();
     let attempts = std::iter::from_fn(|| listener.accept().ok()).count();
@@ -165,7 +165,7 @@ async fn many_callers_share_one_attempt_to_connect() {
 }
 
 #[tokio::test]
-async fn an_attempt_to_connect_outlives_an_impatient_caller() {
+async fn connect_attempt_outlives_timed_out_caller() {
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port()).await;
     proxy.discard_replies(true);
@@ -174,24 +174,23 @@ async fn an_attempt_to_connect_outlives_an_impatient_caller() {
     let store = RedisStore::new(&settings).unwrap();
     let error = store.ping().await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
-    // The attempt that the caller began is still waiting for its first answer; a next caller joins it.
+    // The second caller joins the attempt that is still in progress.
     store.ping().await.unwrap_err();
     assert_eq!(proxy.accepted_connections(), 1);
 }
 
-/// Polls a call once.
 async fn poll_once<F: Future + Unpin>(call: &mut F) -> Poll<F::Output> {
     std::future::poll_fn(|context| Poll::Ready(Pin::new(&mut *call).poll(context))).await
 }
 
-/// Every group's aggregate is its own name, so that a foreign answer shows.
+/// Each group's snapshot is its name, which exposes a reply delivered to the wrong caller.
 async fn read_own(store: &RedisStore, group: &GroupKey) {
     let ReadResult::Metadata { fields, .. } = store.read(group).await.unwrap() else { panic!("no record") };
     assert_eq!(fields["aggregate"], group.stream_prefix().as_bytes());
 }
 
 #[tokio::test]
-async fn a_dropped_call_shifts_nobodys_answer() {
+async fn cancelled_call_does_not_misroute_replies() {
     let server = RedisServer::start();
     let store = Arc::new(store(server.url()));
     let groups: Vec<GroupKey> = (0..20).map(|number| group(&format!("orders-{number}"))).collect();
@@ -203,7 +202,7 @@ async fn a_dropped_call_shifts_nobodys_answer() {
     for round in 0..300 {
         let dropped = &groups[round % groups.len()];
         {
-            // Polled so often that some are dropped before they were sent and some when the answer is there.
+            // Vary the poll count to cancel both before sending and after the reply arrives.
             let mut call = Box::pin(store.read(dropped));
             for _ in 0..round % 7 {
                 if poll_once(&mut call).await.is_ready() {
@@ -225,7 +224,7 @@ async fn a_dropped_call_shifts_nobodys_answer() {
 }
 
 #[tokio::test]
-async fn a_call_dropped_while_the_server_is_stopped_shifts_nobodys_answer() {
+async fn cancelled_call_on_paused_server_does_not_misroute_replies() {
     let server = RedisServer::start();
     let store = Arc::new(store(server.url()));
     let groups: Vec<GroupKey> = (0..4).map(|number| group(&format!("orders-{number}"))).collect();
@@ -240,7 +239,7 @@ async fn a_call_dropped_while_the_server_is_stopped_shifts_nobodys_answer() {
         for call in &mut calls {
             assert!(poll_once(call).await.is_pending());
         }
-        // All are on their way; two are dropped.
+        // Let all four requests be sent, then cancel two.
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }
@@ -255,7 +254,7 @@ async fn a_call_dropped_while_the_server_is_stopped_shifts_nobodys_answer() {
 }
 
 #[tokio::test]
-async fn two_instances_work_on_one_group_by_turns() {
+async fn mutex_serialises_concurrent_instances() {
     let server = RedisServer::start();
     let stores: Vec<_> = (0..4).map(|_| Arc::new(store(server.url()))).collect();
     let group = group("orders");
@@ -297,9 +296,9 @@ async fn two_instances_work_on_one_group_by_turns() {
     assert_eq!(fields["revision"], b"201");
 }
 
-/// An HTTP worker that called first is stopped at shutdown; an actor's call goes on.
+/// At shutdown, the HTTP worker that opened a connection may stop while an actor still uses it.
 #[test]
-fn a_call_under_way_outlives_the_runtime_that_made_the_connection() {
+fn call_outlives_runtime_that_connected() {
     let runtime =
         || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let server = RedisServer::start();
@@ -310,18 +309,18 @@ fn a_call_under_way_outlives_the_runtime_that_made_the_connection() {
     server.pause();
     let orders = group("orders");
     let mut call = store.read(&orders);
-    // Polled once, it has handed its command over and waits for the answer.
+    // After one poll, the command is queued and awaits its reply.
     assert!(second.block_on(poll_once(&mut call)).is_pending());
     drop(first);
     server.resume();
     let found = second.block_on(call).unwrap();
     assert!(matches!(found, ReadResult::Missing { .. }), "{found:?}");
-    // And a store may be dropped anywhere.
+    // The store can be dropped inside a runtime.
     second.block_on(async move { drop(store) });
 }
 
 #[tokio::test]
-async fn a_unix_socket() {
+async fn connects_over_unix_socket() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("redis.sock");
     let _server = RedisServer::start_with(&["--unixsocket", socket.to_str().unwrap()]);
@@ -330,16 +329,16 @@ async fn a_unix_socket() {
 }
 
 #[tokio::test]
-async fn settings_that_can_never_work_make_no_store() {
+async fn rejects_invalid_urls() {
     for url in ["nonsense", "http://127.0.0.1"] {
         RedisStore::new(&RedisSettings::new(url)).unwrap_err();
     }
     RedisStore::new(&RedisSettings::new(format!("redis://127.0.0.1:{}", free_port()))).unwrap();
 }
 
-/// The thread of a connection stands still for longer than an answer may take. The answer has come meanwhile, and counts.
+/// A reply that arrived in time is accepted even if the thread was blocked past the timeout.
 #[tokio::test]
-async fn an_answer_that_came_while_the_thread_stood_still_is_found() {
+async fn accepts_reply_received_while_thread_was_blocked() {
     let server = RedisServer::start();
     let mut settings = settings(server.url());
     settings.command_timeout = Duration::from_millis(300);
@@ -350,7 +349,7 @@ async fn an_answer_that_came_while_the_thread_stood_still_is_found() {
         let mut redis = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
         let _: () = redis::cmd("CLIENT").arg("PAUSE").arg(150).arg("ALL").query(&mut redis).unwrap();
         let block_thread = async {
-            // The request is on its way by then.
+            // Let the request be sent first.
             tokio::time::sleep(Duration::from_millis(30)).await;
             std::thread::sleep(Duration::from_millis(600));
         };

@@ -1,5 +1,5 @@
-//! When a shard is proven empty, and when it is not (protocol 6, *Drain*), on streams as a real server
-//! leaves them: deleted, trimmed, claimed, read without acknowledgement, moved by hand.
+//! The drain check on real streams, including deleted, trimmed and claimed entries (protocol:
+//! "Resharding").
 
 use crate::support::server::{RedisServer, free_port};
 use crate::support::stores::store;
@@ -58,7 +58,7 @@ impl Shard {
         }
     }
 
-    /// The one group that waits.
+    /// Returns the only blocker.
     async fn blocker(&self) -> DrainBlocker {
         let mut blockers = self.blockers().await;
         assert_eq!(blockers.len(), 1, "{blockers:?}");
@@ -77,7 +77,7 @@ impl Shard {
     }
 }
 
-/// A group that waits, with exact figures.
+/// Builds a blocker with exact counts: undelivered, pending and dangling.
 fn blocked_by(group: &str, reason: BlockReason, counts: [u64; 3], oldest: Option<&str>) -> DrainBlocker {
     let [undelivered, pending, dangling] = counts;
     DrainBlocker {
@@ -93,7 +93,7 @@ fn blocked_by(group: &str, reason: BlockReason, counts: [u64; 3], oldest: Option
 }
 
 #[tokio::test]
-async fn undelivered_then_pending_then_empty() {
+async fn reports_undelivered_then_pending_then_drained() {
     let shard = Shard::provisioned().await;
     shard.add(1..=3);
     assert_eq!(shard.blocker().await, blocked_by("billing", Undelivered, [3, 0, 0], Some("1-0")));
@@ -109,7 +109,7 @@ async fn undelivered_then_pending_then_empty() {
 }
 
 #[tokio::test]
-async fn groups_that_nobody_coordinates_count_too() {
+async fn uncoordinated_groups_block_drain() {
     let shard = Shard::provisioned().await;
     shard.ok(&format!("XGROUP CREATE {KEY} audit 0"));
     shard.ok(&format!("XGROUP CREATE {KEY} warehouse 0"));
@@ -130,7 +130,7 @@ async fn groups_that_nobody_coordinates_count_too() {
 }
 
 #[tokio::test]
-async fn a_coordinated_group_that_is_missing_is_reported_also_on_an_empty_stream() {
+async fn reports_missing_coordinated_group() {
     let shard = Shard::provisioned().await;
     let check = shard.check_for(&["billing", "audit"]).await;
     let missing = blocked_by("audit", GroupMissing, [0, 0, 0], None);
@@ -144,7 +144,7 @@ async fn a_coordinated_group_that_is_missing_is_reported_also_on_an_empty_stream
     shard.ok(&format!("DEL {KEY}"));
     let check = shard.check_for(&["billing", "audit"]).await;
     assert_eq!(check, DrainStatus::Empty { key_exists: false, dangling: 0 });
-    // Somebody wrote without groups.
+    // A producer recreates the stream without groups.
     shard.add(1..=1);
     let blockers = shard.blockers().await;
     assert_eq!(blockers, [blocked_by("billing", GroupMissing, [1, 0, 0], Some("1-0"))]);
@@ -153,7 +153,7 @@ async fn a_coordinated_group_that_is_missing_is_reported_also_on_an_empty_stream
 }
 
 #[tokio::test]
-async fn a_cursor_counts_wherever_somebody_set_it() {
+async fn respects_manually_set_cursor() {
     let shard = Shard::provisioned().await;
     shard.add(1..=5);
     shard.ok(&format!("XGROUP SETID {KEY} billing $"));
@@ -167,7 +167,7 @@ async fn a_cursor_counts_wherever_somebody_set_it() {
 }
 
 #[tokio::test]
-async fn records_deleted_before_they_were_delivered_are_not_waited_for() {
+async fn ignores_messages_deleted_before_delivery() {
     let shard = Shard::provisioned().await;
     shard.add(1..=3);
     shard.read("billing");
@@ -176,16 +176,16 @@ async fn records_deleted_before_they_were_delivered_are_not_waited_for() {
     shard.delete(4..=4);
     assert_eq!(shard.blocker().await, blocked_by("billing", Undelivered, [1, 0, 0], Some("5-0")));
     shard.delete(5..=5);
-    // The trap: for people, not for proofs.
+    // Redis reports a misleading lag here, so the check must not use it.
     assert_ne!(shard.lag(), redis::Value::Int(0));
     shard.assert_drained(0).await;
-    // Nothing but tombstones.
+    // Delete all remaining messages.
     shard.delete(1..=3);
     shard.assert_drained(0).await;
 }
 
 #[tokio::test]
-async fn records_trimmed_before_they_were_delivered_are_not_waited_for() {
+async fn ignores_messages_trimmed_before_delivery() {
     let shard = Shard::provisioned().await;
     shard.add(1..=20);
     shard.ok(&format!("XREADGROUP GROUP billing someone COUNT 5 STREAMS {KEY} >"));
@@ -197,7 +197,7 @@ async fn records_trimmed_before_they_were_delivered_are_not_waited_for() {
 }
 
 #[tokio::test]
-async fn ghosts_are_counted_and_not_in_the_way() {
+async fn dangling_entries_are_counted_but_do_not_block() {
     let shard = Shard::provisioned().await;
     shard.add(1..=9);
     shard.read("billing");
@@ -209,7 +209,7 @@ async fn ghosts_are_counted_and_not_in_the_way() {
     assert_eq!(shard.blocker().await, blocked_by("billing", Pending, [0, 1, 4], Some("7-0")));
     shard.delete(7..=7);
     shard.assert_drained(5).await;
-    // A record behind all ghosts, acknowledged; then one that is pending.
+    // Add one acknowledged and one pending message after the dangling entries.
     shard.add(10..=11);
     shard.read("billing");
     shard.acknowledge("billing", 10..=10);
@@ -219,14 +219,14 @@ async fn ghosts_are_counted_and_not_in_the_way() {
 }
 
 #[tokio::test]
-async fn consumers_make_no_difference() {
+async fn counts_pending_entries_of_all_consumers() {
     let shard = Shard::provisioned().await;
     shard.add(1..=4);
     shard.ok(&format!("XREADGROUP GROUP billing one COUNT 1 STREAMS {KEY} >"));
     shard.ok(&format!("XREADGROUP GROUP billing two COUNT 1 STREAMS {KEY} >"));
     shard.ok(&format!("XREADGROUP GROUP billing three NOACK STREAMS {KEY} >"));
     assert_eq!(shard.blocker().await, blocked_by("billing", Pending, [0, 2, 0], Some("1-0")));
-    // Removing a consumer forgets what it had not acknowledged.
+    // Deleting a consumer discards its pending entries.
     shard.ok(&format!("XGROUP DELCONSUMER {KEY} billing one"));
     assert_eq!(shard.blocker().await, blocked_by("billing", Pending, [0, 1, 0], Some("2-0")));
     shard.ok(&format!("XGROUP DELCONSUMER {KEY} billing two"));
@@ -234,7 +234,7 @@ async fn consumers_make_no_difference() {
 }
 
 #[tokio::test]
-async fn an_entry_claimed_by_force_counts_behind_no_cursor() {
+async fn counts_force_claimed_entry() {
     let shard = Shard::provisioned().await;
     shard.add(1..=2);
     shard.read("billing");
@@ -244,7 +244,7 @@ async fn an_entry_claimed_by_force_counts_behind_no_cursor() {
 }
 
 #[tokio::test]
-async fn the_last_id_there_can_be() {
+async fn handles_maximum_entry_id() {
     let shard = Shard::provisioned().await;
     let last = "18446744073709551615-18446744073709551615";
     shard.ok(&format!("XADD {KEY} {last} field value"));
@@ -258,7 +258,7 @@ async fn the_last_id_there_can_be() {
 }
 
 #[tokio::test]
-async fn a_key_of_another_type_is_never_proven() {
+async fn wrong_key_type_blocks_drain() {
     let shard = Shard::provisioned().await;
     for command in ["RPUSH orders:0 x", "SET orders:0 x", "HSET orders:0 f x"] {
         shard.ok(&format!("DEL {KEY}"));
@@ -268,7 +268,7 @@ async fn a_key_of_another_type_is_never_proven() {
 }
 
 #[tokio::test]
-async fn many_are_counted_up_to_a_limit() {
+async fn caps_backlog_counts() {
     let shard = Shard::provisioned().await;
     shard.add(1..=99);
     assert_eq!(shard.blocker().await, blocked_by("billing", Undelivered, [99, 0, 0], Some("1-0")));
@@ -283,7 +283,7 @@ async fn many_are_counted_up_to_a_limit() {
 }
 
 #[tokio::test]
-async fn big_records_are_not_fetched_for_the_sake_of_a_count() {
+async fn stops_counting_early_for_large_messages() {
     let shard = Shard::provisioned().await;
     let big = "x".repeat(100_000);
     for id in 1..=60 {
@@ -294,7 +294,7 @@ async fn big_records_are_not_fetched_for_the_sake_of_a_count() {
 }
 
 #[tokio::test]
-async fn a_name_that_is_no_utf_8_is_shown_with_replacements() {
+async fn decodes_group_name_lossily() {
     let shard = Shard::provisioned().await;
     shard.add(1..=1);
     shard.read("billing");
@@ -307,7 +307,7 @@ async fn a_name_that_is_no_utf_8_is_shown_with_replacements() {
 }
 
 #[tokio::test]
-async fn a_thousand_shards_in_one_question() {
+async fn checks_a_thousand_shards() {
     let server = RedisServer::start();
     let store = store(server.url());
     let shards = ShardSet::from(0..1000);
@@ -328,12 +328,12 @@ async fn a_thousand_shards_in_one_question() {
 }
 
 #[tokio::test]
-async fn without_an_answer_there_is_no_proof() {
+async fn fails_on_replica_or_unavailable_server() {
     let mut shard = Shard::provisioned().await;
     let shards = ShardSet::from(0..40);
     shard.server.exec(&["REPLICAOF", "127.0.0.1", &free_port().to_string()]);
     let error = shard.store.check_drained("orders", &shards, &[]).await.unwrap_err();
-    // What a replica has not got yet is not nothing.
+    // A replica may lag, so it cannot confirm that a shard is drained.
     assert!(matches!(&error, StoreError::Rejected(text) if text.contains("READONLY")), "{error:?}");
     shard.server.kill();
     let error = shard.store.check_drained("orders", &shards, &[]).await.unwrap_err();

@@ -1,5 +1,5 @@
-//! Proofs over long lists of pending entries, and deletion with the proof in the same breath (protocol 6,
-//! *Finish*).
+//! Atomic check-and-delete of shards, and drain checks over long pending lists (protocol:
+//! "Resharding").
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use rsc_store::{BlockReason, DrainBlocker, DrainStatus, GroupStore, RedisStore, 
 
 const KEY: &str = "orders:0";
 
-/// Writes `ARGV[1]` records, delivers all to the groups that follow, deletes or acknowledges every second one.
+/// Adds `ARGV[1]` messages, delivers them to the listed groups, then acknowledges the even IDs and
+/// deletes the odd ones.
 const SCATTERED: &str = "
 for id = 1, tonumber(ARGV[1]) do redis.call('XADD', KEYS[1], id .. '-0', 'f', 'v') end
 for at = 2, #ARGV do
@@ -20,7 +21,7 @@ for at = 2, #ARGV do
 end
 for id = 1, tonumber(ARGV[1]), 2 do redis.call('XDEL', KEYS[1], id .. '-0') end";
 
-/// Writes and delivers `ARGV[1]` records to `billing`, and trims all but the last `ARGV[2]`.
+/// Adds and delivers `ARGV[1]` messages to `billing`, then trims to the last `ARGV[2]`.
 const CONTIGUOUS: &str = "
 for id = 1, tonumber(ARGV[1]) do redis.call('XADD', KEYS[1], id .. '-0', 'f', 'v') end
 redis.call('XREADGROUP', 'GROUP', 'billing', 'c', 'COUNT', ARGV[1], 'STREAMS', KEYS[1], '>')
@@ -61,7 +62,7 @@ fn only(blockers: &[DrainBlocker]) -> &DrainBlocker {
 }
 
 #[tokio::test]
-async fn a_long_run_of_ghosts_is_one_leap() {
+async fn skips_contiguous_dangling_entries() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
     run(&server, CONTIGUOUS, &["100000", "1"]);
@@ -81,7 +82,7 @@ async fn a_long_run_of_ghosts_is_one_leap() {
 }
 
 #[tokio::test]
-async fn scattered_ghosts_take_several_calls_and_are_never_deleted_unproven() {
+async fn scans_scattered_dangling_entries_in_bounded_calls() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing", "audit"]).await;
     run(&server, SCATTERED, &["24000", "billing", "audit"]);
@@ -97,7 +98,7 @@ async fn scattered_ghosts_take_several_calls_and_are_never_deleted_unproven() {
         "{blockers:?}"
     );
     assert!(server.exists(KEY));
-    // Something real behind all of them.
+    // Add a real pending message after the dangling entries.
     server.exec(&["XADD", KEY, "50000-0", "f", "v"]);
     server.exec(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", KEY, ">"]);
     server.exec(&["XGROUP", "SETID", KEY, "audit", "$"]);
@@ -108,14 +109,14 @@ async fn scattered_ghosts_take_several_calls_and_are_never_deleted_unproven() {
     server.exec(&["XTRIM", KEY, "MAXLEN", "0"]);
     assert_eq!(deletion(&store).await, ShardDeletion::Deleted);
     assert!(!server.exists(KEY));
-    // A deletion, which has to prove at once, may look at more than one call of a proof.
+    // Deletion must finish its check in one call, so it has a larger scan budget.
     store.provision("orders", "billing", &ShardSet::from([0])).await.unwrap();
     run(&server, SCATTERED, &["8000", "billing"]);
     assert_eq!(deletion(&store).await, ShardDeletion::Deleted);
 }
 
 #[tokio::test]
-async fn what_is_known_already_costs_little_more() {
+async fn limits_pending_scan_when_messages_are_undelivered() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
     run(&server, SCATTERED, &["24000", "billing"]);
@@ -128,7 +129,7 @@ async fn what_is_known_already_costs_little_more() {
 }
 
 #[tokio::test]
-async fn what_keeps_the_shard_anyway_ends_the_question() {
+async fn stops_scanning_when_another_group_blocks() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
     run(&server, SCATTERED, &["24000", "billing"]);
@@ -146,7 +147,7 @@ async fn what_keeps_the_shard_anyway_ends_the_question() {
 }
 
 #[tokio::test]
-async fn what_waits_is_not_deleted() {
+async fn keeps_shard_with_backlog() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing", "audit"]).await;
     server.exec(&["XADD", KEY, "1-0", "f", "v"]);
@@ -170,10 +171,9 @@ async fn what_waits_is_not_deleted() {
     assert!(server.exists(KEY));
 }
 
-/// A producer whose route is stale writes with `NOMKSTREAM` while the shard is deleted: the record is either
-/// refused or keeps the shard.
+/// A stale producer writes with `NOMKSTREAM` while the shard is being deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_record_is_refused_or_seen() {
+async fn concurrent_write_is_rejected_or_prevents_deletion() {
     let server = RedisServer::start();
     let store = provisioned(&server, &[]).await;
     let (mut rejected, mut seen) = (0, 0);
@@ -207,7 +207,7 @@ async fn a_late_record_is_refused_or_seen() {
 }
 
 #[tokio::test]
-async fn a_deletion_whose_answer_is_lost_can_be_asked_for_again() {
+async fn deletion_can_be_retried_after_lost_reply() {
     let server = RedisServer::start();
     let direct_store = provisioned(&server, &["billing"]).await;
     let proxy = Proxy::start(server.port()).await;
@@ -230,7 +230,7 @@ async fn a_deletion_whose_answer_is_lost_can_be_asked_for_again() {
 }
 
 #[tokio::test]
-async fn a_server_that_may_not_write_deletes_nothing() {
+async fn deletes_nothing_when_writes_are_rejected() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
     server.exec(&["CONFIG", "SET", "min-replicas-to-write", "1"]);

@@ -1,6 +1,4 @@
-//! The stores on real servers.
-//!
-//! One binary for all of them: what they share is compiled and linked once.
+//! Store tests against real Redis servers, in one binary to limit link time.
 #![allow(
     clippy::expect_used,
     clippy::panic,

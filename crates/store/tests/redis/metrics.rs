@@ -1,4 +1,4 @@
-//! The metrics that the crate's documentation lists.
+//! Store and connection metrics.
 
 use crate::support::server::{RedisServer, free_port};
 use crate::support::stores::{HISTORY, METADATA, store};
@@ -7,7 +7,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use rsc_store::GroupStore;
 
 #[tokio::test]
-async fn every_metric_is_counted_under_its_name() {
+async fn records_store_metrics() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let rendered = recorder.handle();
     metrics::set_global_recorder(recorder).unwrap();
@@ -60,6 +60,6 @@ async fn work() {
 
     let store_down = store(format!("redis://127.0.0.1:{}", free_port()));
     store_down.lock_and_load(&group, &token(), None, None).await.unwrap_err();
-    // The failure just now answers this one too.
+    // Fails during the reconnect backoff, without another connect attempt.
     let _down = store_down.delete(&group, &token(), None, None).await;
 }

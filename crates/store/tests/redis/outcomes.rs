@@ -1,5 +1,5 @@
-//! What an error says about a write: refused by the server means that nothing was written, whatever the
-//! reason; lost on the way means that nobody knows.
+//! Write outcomes: an error reply means that nothing was written; a lost reply means that the
+//! outcome is unknown.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ fn assert_rejected(outcome: &WriteOutcome, code: &str) {
     }
 }
 
-/// Enters, lets `break_it` change the server, commits, and checks that the answer was this refusal and that
-/// nothing was written.
+/// Asserts that a commit fails with `code` and writes nothing after `break_command`, and succeeds
+/// after `repair_command`.
 async fn assert_commit_rejected(code: &str, break_command: &[&str], repair_command: &[&str]) {
     let server = RedisServer::start();
     let store = store(server.url());
@@ -38,18 +38,18 @@ async fn assert_commit_rejected(code: &str, break_command: &[&str], repair_comma
 }
 
 #[tokio::test]
-async fn no_memory_left() {
+async fn out_of_memory_rejects_commit() {
     assert_commit_rejected("OOM", &["CONFIG", "SET", "maxmemory", "1"], &["CONFIG", "SET", "maxmemory", "0"])
         .await;
 }
 
 #[tokio::test]
-async fn a_replica() {
+async fn replica_rejects_commit() {
     assert_commit_rejected("READONLY", &["REPLICAOF", "127.0.0.1", "1"], &["REPLICAOF", "NO", "ONE"]).await;
 }
 
 #[tokio::test]
-async fn a_master_that_became_a_replica_is_connected_to_anew() {
+async fn reconnects_after_readonly_error() {
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port()).await;
     let store = store(proxy.redis_url());
@@ -63,14 +63,14 @@ async fn a_master_that_became_a_replica_is_connected_to_anew() {
 }
 
 #[tokio::test]
-async fn too_few_replicas() {
+async fn missing_replicas_reject_commit() {
     let setting = "min-replicas-to-write";
     assert_commit_rejected("NOREPLICAS", &["CONFIG", "SET", setting, "1"], &["CONFIG", "SET", setting, "0"])
         .await;
 }
 
 #[tokio::test]
-async fn without_memory_a_group_is_entered_by_nobody_but_deleted_all_the_same() {
+async fn out_of_memory_blocks_locking_but_allows_deletion() {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
@@ -89,7 +89,7 @@ async fn without_memory_a_group_is_entered_by_nobody_but_deleted_all_the_same() 
 }
 
 #[tokio::test]
-async fn a_busy_server() {
+async fn busy_server_rejects_commit() {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
@@ -110,7 +110,7 @@ async fn a_busy_server() {
     expect_applied(store.commit(&group, &holder, &version, &largest_write(2)).await);
 }
 
-/// Commits, creates and deletes against a server that is not there.
+/// Attempts a commit, a creation and a deletion.
 async fn every_write(
     store: &RedisStore,
     group: &GroupKey,
@@ -125,7 +125,7 @@ async fn every_write(
 }
 
 #[tokio::test]
-async fn a_server_that_is_not_there_has_applied_nothing() {
+async fn unreachable_server_yields_not_applied() {
     let store = store(format!("redis://127.0.0.1:{}", free_port()));
     for outcome in every_write(&store, &group("orders"), &token(), &StoreVersion::default()).await {
         match outcome {
@@ -140,15 +140,14 @@ async fn a_server_that_is_not_there_has_applied_nothing() {
 }
 
 #[tokio::test]
-async fn a_server_killed_between_enter_and_commit() {
+async fn commit_fails_if_server_dies_after_lock() {
     let mut server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
     let version = create_group(&store, &group).await;
     let (holder, _) = lock_and_load(&store, &group, None).await;
     server.kill();
-    // Whether the loss of the connection is seen before or after the request was handed over, is chance;
-    // that nothing is claimed to be written, is not.
+    // The outcome depends on whether the commit is sent before the disconnect is detected.
     let first = store.commit(&group, &holder, &version, &largest_write(2)).await;
     assert!(
         matches!(first, WriteOutcome::Unknown(_) | WriteOutcome::NotApplied(StoreError::Unavailable(_))),
@@ -159,10 +158,9 @@ async fn a_server_killed_between_enter_and_commit() {
     }
 }
 
-/// The end of a connection arrives while nobody asks anything; the next write goes over a new one and is
-/// applied. A slow machine may not see it in time, but not always.
+/// Retries because a slow machine may not detect the disconnect before the commit.
 #[tokio::test]
-async fn a_connection_seen_to_end_is_not_used_for_a_write() {
+async fn reconnects_before_writing_to_closed_connection() {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
@@ -170,7 +168,7 @@ async fn a_connection_seen_to_end_is_not_used_for_a_write() {
     for _ in 0..30 {
         let (holder, _) = lock_and_load(&store, &group, None).await;
         server.exec(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
-        eventually("the server has forgotten the connection", || async {
+        eventually("the server has closed the connection", || async {
             let clients: String = server.try_query(&["INFO", "clients"]).unwrap();
             clients.contains("connected_clients:1\r\n")
         })
@@ -186,7 +184,7 @@ async fn a_connection_seen_to_end_is_not_used_for_a_write() {
 }
 
 #[tokio::test]
-async fn a_server_that_stops_during_a_commit() {
+async fn commit_timeout_yields_unknown() {
     let server = RedisServer::start();
     let timeout = Duration::from_millis(1500);
     let store = store_with_timeout(server.url(), timeout);
@@ -199,12 +197,12 @@ async fn a_server_that_stops_during_a_commit() {
     let took = started.elapsed();
     assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
     assert!(took >= timeout && took < timeout * 5, "{took:?}");
-    // Still stopped: no connection can be made, so nothing is sent any more.
+    // The server is still paused, so reconnecting fails and nothing is sent.
     let outcome = store.commit(&group, &holder, &version, &largest_write(2)).await;
     assert!(matches!(outcome, WriteOutcome::NotApplied(StoreError::Unavailable(_))), "{outcome:?}");
     server.resume();
     eventually("the store works again", || async { store.ping().await.is_ok() }).await;
-    // The delayed commit may have been carried out or not; the next turn takes its token over and sees.
+    // The delayed commit may or may not have run. Take over its token and reload.
     let fresh = token();
     let mut lock_result = store.lock_and_load(&group, &fresh, Some(&holder), Some(&version)).await;
     while let Err(error) = lock_result {
@@ -219,19 +217,19 @@ async fn a_server_that_stops_during_a_commit() {
         }
         other => panic!("{other:?}"),
     };
-    // Whichever it was, the earlier token writes nothing now.
+    // Either way, the old token can no longer write.
     let late = store.commit(&group, &holder, &version, &largest_write(2)).await;
     assert!(matches!(late, WriteOutcome::Conflict(Conflict::MutexLost)), "{late:?} at {revision}");
 }
 
-/// Creates a group with a store whose timeout is short, on a machine that may be slow.
+/// Waits for the server first, because the store's timeout is short.
 async fn eventually_created(store: &RedisStore, group: &GroupKey) -> StoreVersion {
-    eventually("the server answers in time", || async { store.ping().await.is_ok() }).await;
+    eventually("the server replies in time", || async { store.ping().await.is_ok() }).await;
     create_group(store, group).await
 }
 
 #[tokio::test]
-async fn an_answer_lost_on_the_way_of_a_commit_that_happened() {
+async fn lost_reply_yields_unknown() {
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port()).await;
     let store = store_with_timeout(proxy.redis_url(), Duration::from_secs(2));
@@ -249,7 +247,7 @@ async fn an_answer_lost_on_the_way_of_a_commit_that_happened() {
 }
 
 #[tokio::test]
-async fn a_connection_cut_before_the_answer_of_each_write() {
+async fn disconnect_before_reply_yields_unknown() {
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port()).await;
     let store = store(proxy.redis_url());
@@ -265,8 +263,8 @@ async fn a_connection_cut_before_the_answer_of_each_write() {
 
     proxy.disconnect_on_next_reply();
     store.lock_and_load(&group, &creator, None, None).await.unwrap_err();
-    // What was cut may have been the new connection's greeting: that failure stands for a moment.
-    eventually("it enters again", || async {
+    // The cut may have hit the handshake, which starts the reconnect backoff.
+    eventually("locking succeeds again", || async {
         store.lock_and_load(&group, &creator, None, None).await.is_ok()
     })
     .await;
@@ -283,8 +281,7 @@ async fn a_connection_cut_before_the_answer_of_each_write() {
 }
 
 #[tokio::test]
-async fn something_that_is_no_redis() {
-    // The proxy in front of itself would be one; a server that answers every line with a status is shorter.
+async fn reports_non_redis_server() {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! A user who lacks a permission: every write is whole or did not happen, and the answer says which.
+//! Writes stay atomic and report the correct outcome when an ACL permission is missing.
 
 use crate::support::server::RedisServer;
 use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields};
@@ -9,13 +9,13 @@ use rsc_store::{
     GroupStore, MessageRange, RedisStore, ShardDeletion, ShardView, StoreError, StreamReads, WriteOutcome,
 };
 
-/// The commands that the scripts use, for taking each of them away.
+/// The commands that the scripts use.
 const COMMANDS: [&str; 15] = [
     "get", "set", "del", "hset", "hdel", "hmget", "hgetall", "persist", "pexpire", "xadd", "type", "time",
     "pttl", "evalsha", "script",
 ];
 
-/// A server whose default user lacks one command while `work` runs.
+/// Runs `work` while the default user is denied `command`.
 async fn without_permission<T>(server: &RedisServer, command: &str, work: impl Future<Output = T>) -> T {
     server.exec(&["ACL", "SETUSER", "default", &format!("-{command}")]);
     let result = work.await;
@@ -24,7 +24,7 @@ async fn without_permission<T>(server: &RedisServer, command: &str, work: impl F
 }
 
 #[tokio::test]
-async fn without_one_permission_a_commit_is_whole_or_nothing() {
+async fn commit_is_atomic_with_missing_permission() {
     for command in COMMANDS {
         let server = RedisServer::start();
         let store = store(server.url());
@@ -51,7 +51,7 @@ async fn without_one_permission_a_commit_is_whole_or_nothing() {
 }
 
 #[tokio::test]
-async fn without_one_permission_a_creation_is_whole_or_nothing() {
+async fn creation_is_atomic_with_missing_permission() {
     for command in COMMANDS {
         let server = RedisServer::start();
         let store = store(server.url());
@@ -75,7 +75,7 @@ async fn without_one_permission_a_creation_is_whole_or_nothing() {
 }
 
 #[tokio::test]
-async fn without_one_permission_a_deletion_is_whole_or_nothing() {
+async fn deletion_is_atomic_with_missing_permission() {
     for command in COMMANDS {
         let server = RedisServer::start();
         let store = store(server.url());
@@ -100,7 +100,7 @@ async fn without_one_permission_a_deletion_is_whole_or_nothing() {
 }
 
 #[tokio::test]
-async fn without_one_permission_no_shard_is_proven_or_deleted() {
+async fn drain_check_and_shard_deletion_fail_with_missing_permission() {
     let coordinated = ["billing".to_owned()];
     let shards = ShardSet::from([0]);
     for command in ["type", "xack", "xinfo", "xrange", "xpending", "unlink", "evalsha"] {
@@ -113,7 +113,7 @@ async fn without_one_permission_no_shard_is_proven_or_deleted() {
         if command != "unlink" {
             let checking = store.check_drained("orders", &shards, &coordinated);
             let Err(StoreError::Rejected(text)) = without_permission(&server, command, checking).await else {
-                panic!("{command}: proven");
+                panic!("{command}: drain check succeeded");
             };
             assert!(text.contains("orders:0"), "{command}: {text}");
         }
@@ -144,7 +144,7 @@ fn documented(on: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_is_documented_is_enough() {
+async fn documented_permissions_are_sufficient() {
     let server = RedisServer::start();
     let everywhere = documented("everything").join(" ");
     let selector = |keys: &str, on: &str| format!("(~{keys} {everywhere} {})", documented(on).join(" "));
@@ -202,7 +202,7 @@ async fn what_is_documented_is_enough() {
     expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
     let (holder, _) = lock_and_load(&store, &group, None).await;
     store.unlock(&group, &holder).await.unwrap();
-    // The log of refusals is empty: nothing was tried that is not documented.
+    // An empty ACL log shows that no undocumented command was attempted.
     let rejected: redis::Value = server.try_query(&["ACL", "LOG"]).unwrap();
     assert_eq!(rejected, redis::Value::Array(Vec::new()));
 }

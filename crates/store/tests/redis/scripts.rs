@@ -1,5 +1,4 @@
-//! The scripts on the server: two calls per critical section, each sent once, and a server that forgets
-//! them costs nobody a request.
+//! Script execution and shard provisioning.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +16,7 @@ use rsc_store::{
 };
 
 #[tokio::test]
-async fn a_critical_section_is_two_script_calls() {
+async fn locked_transaction_takes_two_script_calls() {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
@@ -41,7 +40,7 @@ fn received(server: &RedisServer) -> u64 {
 }
 
 #[tokio::test]
-async fn a_big_aggregate_is_sent_once_also_by_the_first_commit_after_a_restart() {
+async fn sends_large_snapshot_once_after_restart() {
     let mut server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
@@ -60,7 +59,7 @@ async fn a_big_aggregate_is_sent_once_also_by_the_first_commit_after_a_restart()
 }
 
 #[tokio::test]
-async fn a_forgotten_script_costs_nobody_a_request() {
+async fn reloads_flushed_scripts() {
     let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
@@ -100,7 +99,7 @@ async fn a_forgotten_script_costs_nobody_a_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scripts_flushed_under_load() {
+async fn survives_script_flush_under_load() {
     let server = RedisServer::start();
     let store = Arc::new(store(server.url()));
     let done = Arc::new(AtomicBool::new(false));
@@ -139,12 +138,12 @@ async fn scripts_flushed_under_load() {
     }
     done.store(true, Ordering::SeqCst);
     assert!(flushing.join().unwrap() > 10);
-    assert!(server.call_count("eval") > 0, "no script was ever forgotten");
+    assert!(server.call_count("eval") > 0, "no script had to be resent");
 }
 
-/// A cluster's node refuses a script whose keys lie in several slots, or that reaches for another slot.
+/// A cluster node rejects scripts that access more than one slot.
 #[tokio::test]
-async fn the_keys_of_a_script_share_one_slot() {
+async fn script_keys_share_one_slot() {
     let server = RedisServer::start_with(&["--cluster-enabled", "yes"]);
     let slots: Vec<String> = (0..16384).map(|slot| slot.to_string()).collect();
     let parts: Vec<&str> =
@@ -199,7 +198,7 @@ async fn the_keys_of_a_script_share_one_slot() {
 }
 
 #[tokio::test]
-async fn a_shard_key_of_another_type_is_named() {
+async fn provisioning_reports_wrong_key_type() {
     let server = RedisServer::start();
     let store = store(server.url());
     server.exec(&["RPUSH", "orders:301", "x"]);
@@ -213,7 +212,7 @@ async fn a_shard_key_of_another_type_is_named() {
 }
 
 #[tokio::test]
-async fn provisioning_begins_at_the_first_record_and_keeps_what_was_read() {
+async fn provisioning_starts_at_first_message_and_keeps_cursor() {
     let server = RedisServer::start();
     let store = store(server.url());
     server.exec(&["XADD", "orders:0", "1-1", "a", "b"]);
@@ -227,7 +226,7 @@ async fn provisioning_begins_at_the_first_record_and_keeps_what_was_read() {
 }
 
 #[tokio::test]
-async fn provisioning_that_is_refused_or_cannot_be_sent() {
+async fn provisioning_reports_redis_errors() {
     let mut server = RedisServer::start();
     let store = store(server.url());
     store.ping().await.unwrap();

@@ -1,4 +1,4 @@
-//! The store on a master that real sentinels name: replaced after its death, its pause, and by order.
+//! The store on Redis Sentinel: master discovery and failover.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::support::stores::{METADATA, settings};
 use crate::support::{create_group, eventually, full_write, group, lock_and_load, token};
 use rsc_store::{GroupStore, LockResult, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome};
 
-/// Settings for sentinels with timeouts that no slow machine reaches.
+/// Sentinel settings with generous timeouts.
 fn sentinel_settings(redis: &RedisSentinel) -> RedisSettings {
     let mut settings = settings(String::new());
     settings.connection.mode = RedisMode::Sentinel { master: redis.name().to_owned() };
@@ -37,7 +37,7 @@ fn stored_revision(redis: &RedisSentinel, server: usize) -> u64 {
 }
 
 #[tokio::test]
-async fn a_master_that_cannot_be_reached_where_it_is_announced_is_named_with_the_key_that_helps() {
+async fn unreachable_master_suggests_node_mappings() {
     let redis = RedisSentinel::start();
     redis.servers().for_each(|server| redis.kill(server));
     let mut settings = sentinel_settings(&redis);
@@ -49,7 +49,7 @@ async fn a_master_that_cannot_be_reached_where_it_is_announced_is_named_with_the
             && text.contains(&format!("the sentinels name {address} as master"))),
         "{error:?}"
     );
-    // That no sentinel answers is another matter.
+    // The hint does not apply when no sentinel replies.
     redis.sentinels().for_each(|sentinel| redis.sentinel(sentinel).kill());
     let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     assert!(
@@ -59,11 +59,11 @@ async fn a_master_that_cannot_be_reached_where_it_is_announced_is_named_with_the
 }
 
 #[tokio::test]
-async fn the_master_is_found_and_found_again() {
+async fn follows_failovers() {
     let settings = SentinelSettings { password: Some("geheim".into()), ..Default::default() };
     let redis = RedisSentinel::start_with(settings);
     let mut settings = sentinel_settings(&redis);
-    // A master that hangs is given up soon.
+    // Detect a hung master quickly.
     settings.command_timeout = Duration::from_secs(2);
     let store = RedisStore::new(&settings).unwrap();
     store.preflight().await.unwrap();
@@ -77,7 +77,7 @@ async fn the_master_is_found_and_found_again() {
     redis.restart_as_replica(0);
     redis.wait_until_healthy();
 
-    // Replaced while it hangs: when it wakes it takes itself for a master until it is told, and takes writes.
+    // Fail over while the master is paused. It accepts writes after resuming, until it is demoted.
     redis.pause(second);
     let third = redis.wait_for_promotion(second);
     redis.resume(second);
@@ -90,7 +90,7 @@ async fn the_master_is_found_and_found_again() {
     .await;
     redis.wait_until_healthy();
 
-    // By order, while everybody lives.
+    // Fail over manually with all servers up.
     let fourth = redis.fail_over();
     eventually("commits go to the newest master", || async {
         revision.set(revision.get() + 1);
@@ -101,9 +101,9 @@ async fn the_master_is_found_and_found_again() {
 }
 
 #[tokio::test]
-async fn a_sentinel_that_was_cut_off_is_outvoted() {
+async fn outvotes_stale_sentinel() {
     let redis = RedisSentinel::start();
-    // The first one tells of a former master for ever.
+    // The first sentinel misses the failover and keeps reporting the old master.
     redis.pause(0);
     redis.sentinel(0).pause();
     let second = redis.wait_for_promotion(0);
@@ -115,7 +115,7 @@ async fn a_sentinel_that_was_cut_off_is_outvoted() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_said_and_what_may_pass_is_told_apart() {
+async fn distinguishes_misconfiguration_from_outage() {
     let redis =
         RedisSentinel::start_with(SentinelSettings { password: Some("geheim".into()), ..Default::default() });
     let good = sentinel_settings(&redis);
@@ -132,10 +132,10 @@ async fn what_is_wrong_is_said_and_what_may_pass_is_told_apart() {
         other => panic!("{parts:?}: {other:?}"),
     };
     check(&|_| {}).await.unwrap();
-    let other_name = RedisMode::Sentinel { master: "nobody".into() };
+    let other_name = RedisMode::Sentinel { master: "no-such-master".into() };
     assert_misconfigured(
         check(&|settings| settings.connection.mode.clone_from(&other_name)).await,
-        &["nobody", "redis.sentinel-master"],
+        &["no-such-master", "redis.sentinel-master"],
     );
     assert_misconfigured(
         check(&|settings| settings.connection.password = None).await,
@@ -163,7 +163,7 @@ async fn what_is_wrong_is_said_and_what_may_pass_is_told_apart() {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_and_lost_is_another_stamp() {
+async fn detects_write_lost_in_failover() {
     let redis = RedisSentinel::start_with(SentinelSettings { replicas: 1, ..Default::default() });
     let store = RedisStore::new(&sentinel_settings(&redis)).unwrap();
     let group = group("orders");
@@ -176,7 +176,7 @@ async fn what_was_acknowledged_and_lost_is_another_stamp() {
     redis.kill(0);
     redis.resume(1);
     redis.wait_for_promotion(0);
-    eventually("the new master answers", || async { store.ping().await.is_ok() }).await;
+    eventually("the new master replies", || async { store.ping().await.is_ok() }).await;
     let (_, lock_result) = lock_and_load(&store, &group, Some(&lost)).await;
     let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
     assert_eq!(rsc_core::record::read_version(&fields).unwrap(), version);

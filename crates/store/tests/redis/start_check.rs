@@ -1,4 +1,4 @@
-//! What is looked at before anything is done: the kind of server, the login, rights, TLS.
+//! Preflight checks: server mode, authentication, permissions and TLS.
 
 use crate::support::server::RedisServer;
 use crate::support::stores::{settings, store};
@@ -17,7 +17,7 @@ async fn assert_misconfigured(settings: &RedisSettings, parts: &[&str]) {
 }
 
 #[tokio::test]
-async fn another_mode_than_the_configured_one_is_named() {
+async fn reports_mode_mismatch() {
     let plain = RedisServer::start();
     let node = RedisServer::start_with(&["--cluster-enabled", "yes"]);
     let as_mode = |mode: RedisMode, url: String| {
@@ -36,13 +36,13 @@ async fn another_mode_than_the_configured_one_is_named() {
         &["redis.mode is sentinel", "a standalone server", "redis.urls"],
     )
     .await;
-    // A node without slots may get some: that passes.
+    // A node without slots is a transient error.
     let error = RedisStore::new(&cluster(node.url())).unwrap().preflight().await.unwrap_err();
     assert!(
         matches!(&error, StoreError::Rejected(text) if text.starts_with("CLUSTERDOWN") && text.contains("no node that serves slots")),
         "{error:?}"
     );
-    // A replica is no master; that too may pass.
+    // So is a replica.
     plain.exec(&["REPLICAOF", "127.0.0.1", "1"]);
     assert!(
         matches!(store(plain.url()).preflight().await, Err(StoreError::Rejected(text)) if text.contains("READONLY"))
@@ -50,7 +50,7 @@ async fn another_mode_than_the_configured_one_is_named() {
 }
 
 #[tokio::test]
-async fn every_missing_right_is_named() {
+async fn reports_missing_permissions() {
     const NEEDED: [&str; 17] = [
         "time",
         "type",
@@ -103,14 +103,14 @@ async fn every_missing_right_is_named() {
     assert_misconfigured(&settings, &["redis-stream:coord:*"]).await;
     server.exec(&["ACL", "SETUSER", "u", "~redis-stream:coord:*"]);
     RedisStore::new(&settings).unwrap().preflight().await.unwrap();
-    // Nothing of it is left but what a user who may not delete cannot remove: for a second.
-    crate::support::eventually("nothing is left", || async {
+    // Probe keys that the user could not delete expire after a second.
+    crate::support::eventually("the probe keys expire", || async {
         server.try_query::<u64>(&["DBSIZE"]).unwrap() == 0
     })
     .await;
 }
 
-/// A certificate authority, a server's certificate for 127.0.0.1, and a client's.
+/// A test CA with server and client certificates.
 struct Certificates {
     directory: TempDir,
 }
@@ -119,7 +119,7 @@ impl Certificates {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.distinguished_name.push(DnType::CommonName, "authority of a test");
+        params.distinguished_name.push(DnType::CommonName, "test CA");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         let write = |name: &str, text: String| std::fs::write(directory.path().join(name), text).unwrap();
@@ -140,7 +140,7 @@ impl Certificates {
 
     fn server(&self, name: &str, auth_clients: &str) -> RedisServer {
         let (certificate, key) = (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));
-        // The plain port stays open, for the test's own hands; TLS is on one of its own.
+        // The plain port stays open for the test's own commands.
         let port = crate::support::server::free_port().to_string();
         RedisServer::start_with(&[
             "--tls-port",
@@ -163,7 +163,7 @@ fn tls_url(server: &RedisServer) -> String {
 }
 
 #[tokio::test]
-async fn tls_works_or_says_what_is_wrong() {
+async fn connects_over_tls_and_explains_failures() {
     let certificates = Certificates::new();
     let server = certificates.server("server", "no");
     let trusting = |url: String| {
@@ -183,7 +183,7 @@ async fn tls_works_or_says_what_is_wrong() {
     let mut other_name = good.clone();
     other_name.connection.tls.server_name = Some("redis.example.org".into());
     assert_misconfigured(&other_name, &["certificate", "redis.tls.server-name"]).await;
-    // Neither side of a misunderstanding says so; who looks is told what it is.
+    // A TLS mismatch gives no useful protocol error, so the store has to diagnose it.
     let mut mistaken = trusting(server.url().replace("redis://", "rediss://"));
     mistaken.connection.connect_timeout = std::time::Duration::from_millis(500);
     assert_misconfigured(&mistaken, &["is a Redis without TLS", "redis://"]).await;
@@ -199,7 +199,7 @@ async fn tls_works_or_says_what_is_wrong() {
 }
 
 #[tokio::test]
-async fn a_server_that_asks_for_our_certificate_gets_it_or_says_so() {
+async fn supports_client_certificates() {
     let certificates = Certificates::new();
     let server = certificates.server("server", "yes");
     let mut settings = settings(tls_url(&server));

@@ -1,4 +1,4 @@
-//! What people are shown of the streams of shards, on a real server.
+//! Monitoring reads of shard streams.
 
 use crate::support::server::RedisServer;
 use crate::support::stores::store;
@@ -33,7 +33,7 @@ async fn stream(store: &RedisStore, check_drain: bool) -> StreamView {
 }
 
 #[tokio::test]
-async fn a_stream_and_its_groups_are_shown() {
+async fn describes_stream_and_groups() {
     let server = RedisServer::start();
     let store = store(server.url());
     store.provision("orders", "billing", &ShardSet::from([0])).await.unwrap();
@@ -65,7 +65,7 @@ async fn a_stream_and_its_groups_are_shown() {
         (BlockReason::Undelivered, 3, 1, 1)
     );
 
-    // Redis does not know any more, and says so.
+    // Redis can no longer compute the lag after this deletion.
     run(&server, &format!("XDEL {KEY} 5-0"));
     let info = stream(&store, false).await;
     assert_eq!(info.groups[1].lag, None);
@@ -73,7 +73,7 @@ async fn a_stream_and_its_groups_are_shown() {
 }
 
 #[tokio::test]
-async fn what_is_no_stream_is_named_and_what_may_not_be_asked_is_unknown() {
+async fn reports_wrong_type_and_denied_commands() {
     let server = RedisServer::start();
     let store = store(server.url());
     run(&server, "SET orders:0 x");
@@ -104,7 +104,7 @@ async fn what_is_no_stream_is_named_and_what_may_not_be_asked_is_unknown() {
 }
 
 #[tokio::test]
-async fn a_group_that_is_missing_where_shards_are_judged_has_read_nothing() {
+async fn missing_group_has_full_backlog() {
     let server = RedisServer::start();
     let store = store(server.url());
     run(&server, &format!("XADD {KEY} 1-0 f v"));
@@ -114,12 +114,12 @@ async fn a_group_that_is_missing_where_shards_are_judged_has_read_nothing() {
 }
 
 #[tokio::test]
-async fn nothing_is_written_by_looking() {
+async fn reads_work_on_replica() {
     let server = RedisServer::start();
     let store = store(server.url());
     store.provision("orders", "billing", &ShardSet::from([0])).await.unwrap();
     run(&server, &format!("XADD {KEY} 1-0 f v"));
-    // A replica takes no writes; what it has can be shown.
+    // A replica would reject any write.
     run(&server, "REPLICAOF 127.0.0.1 1");
     stream(&store, true).await;
     store.pending_by_consumer("orders", "billing", &ShardSet::from([0])).await.unwrap();
@@ -127,7 +127,7 @@ async fn nothing_is_written_by_looking() {
 }
 
 #[tokio::test]
-async fn pending_entries_by_consumer() {
+async fn counts_pending_entries_by_consumer() {
     let server = RedisServer::start();
     let store = store(server.url());
     store.provision("orders", "billing", &ShardSet::from([0, 1])).await.unwrap();
@@ -147,7 +147,7 @@ async fn pending_entries_by_consumer() {
 }
 
 #[tokio::test]
-async fn records_are_paged_both_ways() {
+async fn pages_messages_in_both_directions() {
     let server = RedisServer::start();
     let store = store(server.url());
     for entry in 1..=500 {
@@ -181,7 +181,7 @@ async fn records_are_paged_both_ways() {
 }
 
 #[tokio::test]
-async fn a_page_of_big_records_ends_early_and_says_so() {
+async fn limits_page_size_in_bytes() {
     let server = RedisServer::start();
     let store = store(server.url());
     let big = "x".repeat(400_000);
@@ -199,7 +199,7 @@ async fn a_page_of_big_records_ends_early_and_says_so() {
 }
 
 #[tokio::test]
-async fn fields_are_bytes_and_ids_go_to_the_end() {
+async fn reads_binary_fields_and_maximum_id() {
     let server = RedisServer::start();
     let store = store(server.url());
     let last = EntryId::MAX.to_string();
@@ -219,7 +219,7 @@ async fn fields_are_bytes_and_ids_go_to_the_end() {
 }
 
 #[tokio::test]
-async fn reading_goes_through_a_connection_of_its_own() {
+async fn uses_dedicated_connection() {
     let server = RedisServer::start();
     let store = store(server.url());
     store.ping().await.unwrap();

@@ -1,4 +1,4 @@
-//! Reads, the index, names, provisioning.
+//! Lock-free reads, the group index, special characters in names, and provisioning.
 
 use rsc_core::{RawFields, ShardSet, StoreVersion};
 use rsc_protocol::GroupKey;
@@ -62,7 +62,7 @@ pub(crate) async fn names_of_every_kind(fixture: &Backend) {
         for consumer_group in ["b:c", "c", "소비자🙂%"] {
             let group = GroupKey::new(stream_prefix, consumer_group).unwrap();
             let key = fixture.keys.metadata(&group);
-            // `a:b`+`c` and `a`+`b:c` have one key (protocol 2); the loading side tells them apart.
+            // `a:b` + `c` and `a` + `b:c` share a key (protocol: "Redis layout").
             if fixture.key_type(&key) == "none" {
                 create_group(&*fixture.store, &group).await;
             }

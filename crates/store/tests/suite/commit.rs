@@ -1,4 +1,4 @@
-//! Enter and commit: stamps, fields, conflicts.
+//! Loading and committing: version checks, written fields and conflicts.
 
 use rsc_core::partial::Delta;
 use rsc_core::{StoreVersion, Write, WriteKind};
@@ -48,7 +48,7 @@ pub(crate) async fn unchanged_only_if_all_three_match(fixture: &Backend) {
 }
 
 pub(crate) async fn absent_live_revision_and_write_id_count(fixture: &Backend) {
-    // As another implementation of the protocol writes it.
+    // Other implementations omit these two fields.
     let group = group("orders");
     let key = fixture.keys.metadata(&group);
     fixture.put_hash(&key, &[("aggregate", b"{}"), ("revision", b"7"), ("schemaVersion", b"1")]);
@@ -63,7 +63,7 @@ pub(crate) async fn absent_live_revision_and_write_id_count(fixture: &Backend) {
 }
 
 pub(crate) async fn the_same_revision_with_another_write_id_does_not_pass(fixture: &Backend) {
-    // counterexample same-number-other-history
+    // After lost writes, the same revision can be reached again with different content.
     let group = group("orders");
     let cached = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.metadata(&group);
@@ -144,7 +144,7 @@ pub(crate) async fn lease_only_leaves_aggregate_and_revision_alone(fixture: &Bac
     assert_eq!(hash["updatedAt"], b"2023-11-14T22:13:21.000Z");
     assert_eq!(hash["live:m"], b"{\"l\":1}");
     assert!(is_unlocked(&*fixture.store, &group).await);
-    // A structural commit afterwards does not take the live revision back.
+    // The live revision keeps increasing across a full write.
     let (token, _) = lock_and_load(&*fixture.store, &group, Some(&after)).await;
     let third = expect_applied(fixture.store.commit(&group, &token, &after, &full_write("{}", 2)).await);
     assert_eq!(third.live_revision, after.live_revision + 1);
@@ -156,7 +156,7 @@ pub(crate) async fn partial_writes_lie_over_the_aggregate_until_it_is_written(fi
     let key = fixture.keys.metadata(&group);
     let aggregate = fixture.field(&key, "aggregate");
     let (token, _) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
-    // More members than one call of HSET takes.
+    // More members than fit in one HSET call.
     let members: Vec<_> = (0..1_200).map(|number| (format!("m{number}"), number.to_string())).collect();
     let kind = WriteKind::Partial { group: "{}".into(), members, revision: 2, delta: Delta::default() };
     let write = Write::new(kind, None, Timestamp::default());
@@ -210,21 +210,21 @@ pub(crate) async fn who_remembers_a_late_state_is_told_what_was_written_since(fi
     assert!(!changes(&second).await.expect("one write ago").fields.contains_key("live:주문🙂"));
 
     let other = StoreVersion { write_id: "lost".into(), ..first.clone() };
-    assert_eq!(changes(&other).await, None, "of another history");
+    assert_eq!(changes(&other).await, None, "divergent history");
     let ahead = StoreVersion { live_revision: third.live_revision + 1, ..third.clone() };
     assert_eq!(changes(&ahead).await, None, "redis has lost writes");
-    // Of somebody who does not remember them.
+    // A write without a changelog entry forces a full load.
     let fourth = commit(&third, lease_write(&live)).await;
     assert_eq!((changes(&first).await, changes(&third).await), (None, None));
     let mut last = commit(&fourth, with_changelog(full_write("{}", 2))).await;
-    assert_eq!(changes(&fourth).await, None, "everything was written");
+    assert_eq!(changes(&fourth).await, None, "a full write forces a full load");
     let cached = last.clone();
     for _ in 0..32 {
         last = commit(&last, with_changelog(lease_write(&live))).await;
     }
     assert!(changes(&cached).await.is_some());
     commit(&last, with_changelog(lease_write(&live))).await;
-    assert_eq!(changes(&cached).await, None, "too long ago");
+    assert_eq!(changes(&cached).await, None, "older than the changelog");
 }
 
 pub(crate) async fn a_lost_mutex_writes_nothing(fixture: &Backend) {
@@ -260,7 +260,7 @@ pub(crate) async fn a_key_of_another_type_is_never_touched(fixture: &Backend) {
     let version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.metadata(&group);
     let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
-    fixture.put_string(&key, "somebody else's");
+    fixture.put_string(&key, "unrelated value");
     let outcome = fixture.store.commit(&group, &token, &version, &full_write("{}", 2)).await;
     assert_conflict(&outcome, Conflict::WrongType);
     let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
@@ -330,7 +330,7 @@ pub(crate) async fn numbers_keep_every_digit(fixture: &Backend) {
         ],
     );
     let version = StoreVersion { revision: big, live_revision: big, write_id: String::new() };
-    // One less is the same number to a float.
+    // As floats, `big` and `big - 1` are equal.
     for near in [
         StoreVersion { revision: big - 1, ..version.clone() },
         StoreVersion { live_revision: big - 1, ..version.clone() },

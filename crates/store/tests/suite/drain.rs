@@ -1,4 +1,4 @@
-//! Proving shards empty and deleting them, as far as it is the same without streams.
+//! Drain checks and deletion of shards without messages.
 
 use rsc_core::ShardSet;
 use rsc_store::{DrainStatus, ShardDeletion};
@@ -33,7 +33,7 @@ pub(crate) async fn what_was_only_provisioned_is_proven_and_deleted(fixture: &Ba
     for check in fixture.store.check_drained("orders", &shards, &coordinated()).await.unwrap().values() {
         assert_eq!(*check, DrainStatus::Empty { key_exists: exists, dangling: 0 });
     }
-    // A call that was held up for too long on its way looks at nothing and deletes nothing.
+    // A call that arrives after its deadline deletes nothing.
     let past = rsc_protocol::Timestamp::from_millis(1);
     let late = fixture.store.delete_shard("orders", 3, &coordinated(), past).await.unwrap();
     let expected = if exists { ShardDeletion::TooLate } else { ShardDeletion::Absent };

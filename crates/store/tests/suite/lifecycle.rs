@@ -30,7 +30,7 @@ fn tombstone(group: &GroupKey) -> Tombstone {
     }
 }
 
-/// Deletes a group that is there, leaving this tombstone.
+/// Creates and deletes a group, leaving `tombstone`.
 async fn deleted(fixture: &Backend, group: &GroupKey, tombstone: &Tombstone) {
     let version = create_group(&*fixture.store, group).await;
     let (token, _) = lock_and_load(&*fixture.store, group, None).await;
@@ -73,7 +73,7 @@ pub(crate) async fn create_refuses_what_is_there_already(fixture: &Backend) {
     let again = fixture.store.create(&group, &token(), None, &full_write("{\"second\":1}", 1)).await;
     assert_conflict(&again, Conflict::Exists);
     assert!(is_unlocked(&*fixture.store, &group).await);
-    // Also from somebody who has entered, who then has the mutex no more.
+    // The mutex holder is rejected too, and its mutex is released.
     let (holder, _) = lock_and_load(&*fixture.store, &group, None).await;
     let again = fixture.store.create(&group, &holder, None, &full_write("{\"second\":1}", 1)).await;
     assert_conflict(&again, Conflict::Exists);
@@ -141,7 +141,7 @@ pub(crate) async fn a_commit_to_a_restored_group_removes_its_tombstone(fixture: 
     assert_eq!(
         fixture.key_type(&fixture.keys.tombstone(&group)),
         "none",
-        "or a later loss would pass for a deletion"
+        "a stale tombstone would make lost metadata look like a deletion"
     );
 }
 
@@ -180,7 +180,7 @@ pub(crate) async fn a_damaged_or_foreign_tombstone_stops_nobody(fixture: &Backen
         [fixture.key_type(&key), fixture.key_type(&fixture.keys.metadata(&foreign))],
         ["string", "hash"]
     );
-    // Nor does a commit take it away.
+    // A commit also leaves the key alone.
     let version =
         expect_applied(fixture.store.commit(&foreign, &token, &version, &full_write("{}", 2)).await);
     assert_eq!(fixture.key_type(&key), "string");
@@ -190,7 +190,7 @@ pub(crate) async fn a_damaged_or_foreign_tombstone_stops_nobody(fixture: &Backen
     assert_eq!(fixture.key_type(&key), "hash");
 }
 
-/// A refusal that names the key and says what to do.
+/// Asserts a wrong-type error that names the key and gives a hint.
 fn assert_wrong_type(outcome: &WriteOutcome, key: &str, expected: &str) {
     let WriteOutcome::NotApplied(StoreError::WrongType(message)) = outcome else { panic!("{outcome:?}") };
     for part in [key, expected, "nothing was deleted", "RENAME"] {
@@ -204,7 +204,7 @@ pub(crate) async fn a_foreign_history_is_not_deleted_with_its_group(fixture: &Ba
     let key = fixture.keys.history(&group);
     fixture.put_string(&key, "no stream");
     let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
-    // With a stamp and without one: whoever forces the deletion of a record means the record.
+    // Even a forced deletion must not remove an unrelated key.
     for expected in [Some(&version), None] {
         let outcome = fixture.store.delete(&group, &token, expected, Some(&tombstone(&group))).await;
         assert_wrong_type(&outcome, &key, "holds a string, not a history");

@@ -1,4 +1,4 @@
-//! The cases, by subject. Each takes a world and knows nothing of the store in it.
+//! Contract tests that every store implementation must pass.
 
 pub(crate) mod around;
 pub(crate) mod commit;

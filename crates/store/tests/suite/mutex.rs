@@ -1,4 +1,4 @@
-//! Mutexes: of a group, and of a stream prefix.
+//! Group and stream mutexes.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ pub(crate) async fn it_expires_by_itself(fixture: &Backend) {
     assert!(matches!(late, WriteOutcome::Conflict(Conflict::MutexLost)), "{late:?}");
 }
 
-/// Set by hand, or taken before Redis time went back: nobody would get in for as long.
+/// A mutex set by hand, or before Redis time jumped back, would otherwise block the group.
 pub(crate) async fn one_without_an_end_or_with_one_too_far_away_ends_in_time(fixture: &Backend) {
     let group = group("orders");
     create_group(&*fixture.store, &group).await;
@@ -85,17 +85,17 @@ pub(crate) async fn one_without_an_end_or_with_one_too_far_away_ends_in_time(fix
     }
     try_lock().await;
     for key in [&of_group, &of_stream] {
-        assert!(is_long(fixture.ttl_ms(key)), "it had no end");
+        assert!(is_long(fixture.ttl_ms(key)), "a missing TTL is set");
         fixture.expire_in(key, Duration::from_secs(3_600));
     }
     try_lock().await;
     for key in [&of_group, &of_stream] {
-        assert!(fixture.ttl_ms(key).is_some_and(|left| left <= 600_000), "it had an hour");
+        assert!(fixture.ttl_ms(key).is_some_and(|left| left <= 600_000), "an excessive TTL is capped");
         fixture.expire_in(key, SHORT);
     }
     try_lock().await;
     for key in [&of_group, &of_stream] {
-        assert!(!is_long(fixture.ttl_ms(key)), "asking prolongs nothing");
+        assert!(!is_long(fixture.ttl_ms(key)), "a failed attempt does not extend the TTL");
     }
 }
 
@@ -112,7 +112,7 @@ pub(crate) async fn taking_it_again_starts_its_ttl_anew(fixture: &Backend) {
     assert!(is_long(fixture.ttl_ms(&key)));
 }
 
-/// Much shorter than the TTL of the cases that do not wait for its end, and longer than any of them.
+/// Well below the default test TTL, but longer than any test runs.
 const SHORT: Duration = Duration::from_secs(200);
 
 fn is_long(ttl_ms: Option<i64>) -> bool {
@@ -141,7 +141,7 @@ pub(crate) async fn renew_extends_only_the_holders(fixture: &Backend) {
     assert!(!is_long(fixture.ttl_ms(&key)));
     assert!(fixture.store.extend_lock(&group, &holder).await.unwrap());
     assert!(is_long(fixture.ttl_ms(&key)));
-    // What has expired is not revived.
+    // An expired mutex cannot be extended.
     fixture.remove(&key);
     assert!(!fixture.store.extend_lock(&group, &holder).await.unwrap());
     assert_eq!(fixture.key_type(&key), "none");

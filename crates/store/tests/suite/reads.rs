@@ -1,4 +1,4 @@
-//! What people are shown of streams, as far as it is the same without any.
+//! Monitoring reads of missing streams and of the group history.
 
 use rsc_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
@@ -49,7 +49,7 @@ pub(crate) async fn a_history_is_paged_downwards(fixture: &Backend) {
     assert_eq!((exactly.entries.len(), exactly.more), (7, false));
     assert!(fixture.store.history(&group, Some(EntryId::MIN), 7).await.unwrap().entries.is_empty());
     fixture.put_string(&fixture.keys.history(&group), "no stream");
-    // Never taken for a history without entries where a server says what is there.
+    // Redis reports the wrong type; the memory store returns an empty page.
     match fixture.store.history(&group, None, 7).await {
         Ok(page) => assert!(page.entries.is_empty()),
         Err(StoreError::WrongType(message)) => assert!(message.contains("history"), "{message}"),

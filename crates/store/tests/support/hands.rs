@@ -1,5 +1,4 @@
-//! Hands that reach behind a store's back, the same for Redis and memory, and the two worlds that the
-//! behaviour suite runs in.
+//! The two backends of the shared store suite, with direct access to their keys.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use rsc_store::{GroupStore, MemoryStore, RedisSettings, RedisStore};
 
 use super::server::RedisServer;
 
-/// A store and hands on its content.
+/// A store, plus raw key access that bypasses it.
 pub struct Backend {
     pub store: Arc<dyn GroupStore>,
     pub keys: Keys,
@@ -27,7 +26,7 @@ enum RawAccess {
 }
 
 impl Backend {
-    /// On a redis-server of its own.
+    /// Creates a store on a new Redis server.
     pub fn redis(mutex_ttl: Duration) -> Self {
         let server = RedisServer::start();
         let mut settings = RedisSettings::new(server.url());
@@ -38,14 +37,14 @@ impl Backend {
         Backend { store: Arc::new(store), keys: settings.keys, raw: RawAccess::Redis(server) }
     }
 
-    /// In this process, on the system's clock.
+    /// Creates an in-memory store that uses the system clock.
     pub fn memory(mutex_ttl: Duration) -> Self {
         let keys = Keys::default();
         let store = MemoryStore::new(keys.clone(), mutex_ttl);
         Backend { store: Arc::new(store.clone()), keys, raw: RawAccess::Memory(store) }
     }
 
-    /// The server behind it, if there is one.
+    /// Returns the Redis server, or `None` for the in-memory backend.
     pub fn server(&self) -> Option<&RedisServer> {
         match &self.raw {
             RawAccess::Redis(server) => Some(server),
@@ -53,7 +52,7 @@ impl Backend {
         }
     }
 
-    /// Writes a hash anew.
+    /// Replaces `key` with a hash.
     pub fn put_hash(&self, key: &str, fields: &[(&str, &[u8])]) {
         match &self.raw {
             RawAccess::Redis(server) => {
@@ -68,7 +67,6 @@ impl Backend {
         }
     }
 
-    /// Writes a string.
     pub fn put_string(&self, key: &str, text: &str) {
         match &self.raw {
             RawAccess::Redis(server) => server.blocking_connection().set(key, text).unwrap(),
@@ -95,7 +93,6 @@ impl Backend {
         }
     }
 
-    /// Removes a key.
     pub fn remove(&self, key: &str) {
         match &self.raw {
             RawAccess::Redis(server) => server.blocking_connection().del(key).unwrap(),
@@ -105,7 +102,6 @@ impl Backend {
         }
     }
 
-    /// Gives a key a TTL.
     pub fn expire_in(&self, key: &str, ttl: Duration) {
         let ttl_ms = i64::try_from(ttl.as_millis()).unwrap();
         match &self.raw {
@@ -114,7 +110,6 @@ impl Backend {
         }
     }
 
-    /// What is left of a key's TTL in milliseconds, if it has one.
     pub fn ttl_ms(&self, key: &str) -> Option<i64> {
         match &self.raw {
             RawAccess::Redis(server) => {
@@ -125,7 +120,7 @@ impl Backend {
         }
     }
 
-    /// What `TYPE` says; `none` when there is no such key.
+    /// Returns the key's `TYPE`, which is `none` if it does not exist.
     pub fn key_type(&self, key: &str) -> String {
         match &self.raw {
             RawAccess::Redis(server) => server.try_query(&["TYPE", key]).unwrap(),
@@ -135,7 +130,7 @@ impl Backend {
         }
     }
 
-    /// The fields of a hash; none when there is no such key.
+    /// Returns the fields of a hash; empty if the key does not exist.
     pub fn hash(&self, key: &str) -> RawFields {
         match &self.raw {
             RawAccess::Redis(server) => server.blocking_connection().hgetall(key).unwrap(),

@@ -1,7 +1,5 @@
-//! What the store's tests share: a real redis-server, a proxy in front of it, and hands that reach behind
-//! the store's back.
+//! Helpers for the store tests.
 
-// Every test binary compiles this module and uses its own part of it.
 #![allow(dead_code, unreachable_pub)]
 
 pub mod hands;
@@ -16,32 +14,30 @@ use rsc_core::{StoreVersion, Write, WriteKind};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{GroupStore, LockResult, MutexToken, WriteOutcome};
 
-/// Asks again until `condition` holds, at most 20 s.
+/// Polls `condition` until it holds. Panics after 20 seconds.
 pub async fn eventually<F: Future<Output = bool>>(description: &str, mut condition: impl FnMut() -> F) {
     let started = Instant::now();
     while !condition().await {
-        assert!(started.elapsed() < Duration::from_secs(20), "never happened: {description}");
+        assert!(started.elapsed() < Duration::from_secs(20), "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// A group of this stream prefix.
 pub fn group(stream_prefix: &str) -> GroupKey {
     GroupKey::new(stream_prefix, "billing").unwrap()
 }
 
-/// A fresh token.
 pub fn token() -> MutexToken {
     MutexToken::generate("test")
 }
 
-/// A structural write of `aggregate` that makes this revision.
+/// Builds a write that replaces the snapshot.
 pub fn full_write(aggregate: &str, revision: u64) -> Write {
     let kind = WriteKind::Full { snapshot: aggregate.to_owned(), revision };
     Write::new(kind, None, Timestamp::from_millis(1_700_000_000_000))
 }
 
-/// A lease-only write of these members' live fields.
+/// Builds a write that only renews leases, from `(member id, lease JSON)` pairs.
 pub fn lease_write(live: &[(&str, &str)]) -> Write {
     Write {
         leases: live.iter().map(|(id, json)| ((*id).to_owned(), (*json).to_owned())).collect(),
@@ -49,7 +45,7 @@ pub fn lease_write(live: &[(&str, &str)]) -> Write {
     }
 }
 
-/// The stamp of an applied write.
+/// Asserts that the write was applied and returns the new version.
 #[track_caller]
 pub fn expect_applied(outcome: WriteOutcome) -> StoreVersion {
     match outcome {
@@ -58,7 +54,7 @@ pub fn expect_applied(outcome: WriteOutcome) -> StoreVersion {
     }
 }
 
-/// Creates a group at revision 1, releases its mutex, and returns its stamp.
+/// Creates a group at revision 1, releases its mutex and returns its version.
 pub async fn create_group(store: &dyn GroupStore, group: &GroupKey) -> StoreVersion {
     let token = token();
     let version =
@@ -67,7 +63,7 @@ pub async fn create_group(store: &dyn GroupStore, group: &GroupKey) -> StoreVers
     version
 }
 
-/// Enters and panics when somebody else holds the mutex.
+/// Locks and loads the group. Panics if it is already locked.
 pub async fn lock_and_load(
     store: &dyn GroupStore,
     group: &GroupKey,
@@ -79,7 +75,7 @@ pub async fn lock_and_load(
     (token, locked)
 }
 
-/// Whether the group's mutex is free; takes it for a moment to find out.
+/// Checks whether the group mutex is free by briefly acquiring it.
 pub async fn is_unlocked(store: &dyn GroupStore, group: &GroupKey) -> bool {
     let token = token();
     let free =

@@ -1,4 +1,4 @@
-//! Redis stores for tests, and the keys of the group `orders`/`billing` on the server.
+//! Redis store constructors, and the keys of the group `orders:billing`.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub const MUTEX: &str = "redis-stream:coord:{orders:billing}:mutex";
 pub const HISTORY: &str = "redis-stream:coord:{orders:billing}:history";
 pub const TOMBSTONE: &str = "redis-stream:coord:{orders:billing}:tombstone";
 
-/// Settings with one connection and timeouts that no slow machine reaches.
+/// Returns settings with one connection and generous timeouts.
 pub fn settings(url: String) -> RedisSettings {
     let mut settings = RedisSettings::new(url);
     settings.command_timeout = Duration::from_secs(20);
@@ -23,24 +23,21 @@ pub fn settings(url: String) -> RedisSettings {
     settings
 }
 
-/// A store with these settings.
 pub fn store(url: String) -> RedisStore {
     RedisStore::new(&settings(url)).unwrap()
 }
 
-/// A store that gives up sooner.
 pub fn store_with_timeout(url: String, timeout: Duration) -> RedisStore {
     let mut settings = settings(url);
     settings.command_timeout = timeout;
     RedisStore::new(&settings).unwrap()
 }
 
-/// The fields of the group's hash on the server.
 pub fn stored_fields(server: &RedisServer) -> RawFields {
     server.try_query(&["HGETALL", METADATA]).unwrap()
 }
 
-/// A write that uses every command that *commit* knows.
+/// Builds a write that exercises every command of the commit script.
 pub fn largest_write(revision: u64) -> Write {
     let mut write = full_write("{\"full\":1}", revision);
     write.leases = (0..1500).map(|number| (format!("m{number}"), "{}".to_owned())).collect();

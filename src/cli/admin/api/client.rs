@@ -1,4 +1,4 @@
-//! The coordinators that a command asks: the next one is tried when one is unreachable or terminating.
+//! HTTP client that fails over to the next coordinator if one is unreachable or shutting down.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,16 +18,13 @@ use super::session::{self, Session, address};
 use crate::cli::admin::arguments::ServerArguments;
 use crate::cli::admin::output::command::shell_quote;
 
-/// How long a connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a read may take before the next coordinator is asked.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a mutation may take: many shards are created one after the other, and nobody is asked twice.
+/// Long, because shards are created sequentially and mutations are never retried.
 const MUTATION_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a probe may take: `/readyz` itself waits 2 s for the store.
+/// Must exceed the 2 s that `/readyz` waits for the store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How we prove who we are.
 #[derive(Clone)]
 enum Credentials {
     Anonymous,
@@ -41,13 +38,13 @@ struct Coordinator {
     credentials: Credentials,
 }
 
-/// One or several instances.
+/// A client for one or more coordinator instances.
 pub(crate) struct Client {
     http: reqwest::Client,
     coordinators: Vec<Coordinator>,
 }
 
-/// A success, read to its end.
+/// The body of a successful response.
 pub(crate) struct ResponseBody {
     pub(crate) text: String,
 }
@@ -56,23 +53,23 @@ impl ResponseBody {
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, CommandError> {
         serde_json::from_str(&self.text).map_err(|error| {
             CommandError::failed(format!(
-                "the answer is not understood ({error}): is the coordinator newer than this rsc {}?",
+                "failed to parse the response ({error}); check that the coordinator matches rsc {}",
                 env!("CARGO_PKG_VERSION")
             ))
         })
     }
 }
 
-/// What came of asking one coordinator.
+/// Outcome of sending a request to one coordinator.
 enum Attempt {
     Succeeded(Response),
-    /// Nothing was done there: somebody else may be asked.
+    /// The request had no effect, so it is safe to try another coordinator.
     Unavailable(String),
     Failed(CommandError),
 }
 
 impl Client {
-    /// Nothing is connected yet; a password may be asked for.
+    /// Creates a client without connecting. May prompt for a password.
     pub(crate) fn new(arguments: &ServerArguments) -> Result<Self, CommandError> {
         let urls = parse_urls(&arguments.coordinator.coordinators)?;
         let http = http_client(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
@@ -92,7 +89,7 @@ impl Client {
         Ok(Client { http, coordinators })
     }
 
-    /// Who we are for the coordinator, as far as we know.
+    /// Returns the user name, if the credentials include one.
     pub(crate) fn user(&self) -> Option<&str> {
         self.coordinators.iter().find_map(|coordinator| match &coordinator.credentials {
             Credentials::Basic { user, .. } => Some(user.as_str()),
@@ -109,7 +106,7 @@ impl Client {
         self.read(path, query).await
     }
 
-    /// Reads and understands.
+    /// Sends a `GET` request and parses the response.
     pub(crate) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> Result<T, CommandError> {
         self.read(path, &[]).await?.parse()
     }
@@ -135,7 +132,7 @@ impl Client {
         Err(all_unavailable(&unavailable))
     }
 
-    /// Changes something. Where it may have been done and nobody answered, nobody else is asked.
+    /// Sends a mutation. Fails over only if the request certainly had no effect.
     pub(crate) async fn mutate(
         &self,
         method: Method,
@@ -161,8 +158,7 @@ impl Client {
         Err(all_unavailable(&unavailable))
     }
 
-    /// What each coordinator says to a probe, such as `readyz`; nobody is asked in place of another. Failures name the
-    /// coordinator.
+    /// Requests a probe such as `readyz` from every coordinator. Returns the results by address.
     pub(crate) async fn probe(&self, name: &str) -> Vec<(String, Result<(), CommandError>)> {
         let probe_one = async |coordinator: &Coordinator| {
             let at = address(&coordinator.url);
@@ -172,10 +168,10 @@ impl Client {
                 segments.pop_if_empty().push(name);
             }
             let result = match self.send(coordinator, self.http.get(url).timeout(PROBE_TIMEOUT), true).await {
-                // Something else may listen there, and say 200 to everything.
+                // An unrelated server may respond with 200 to any path.
                 Attempt::Succeeded(response) => match response.json::<Value>().await {
                     Ok(response) if response["status"] == "UP" => Ok(()),
-                    _ => Err(CommandError::failed(format!("{at}: the answer is not a coordinator's"))),
+                    _ => Err(CommandError::failed(format!("{at}: the response is not from a coordinator"))),
                 },
                 Attempt::Unavailable(reason) => Err(CommandError::new(Exit::Unreachable, reason)),
                 Attempt::Failed(error) => Err(CommandError::new(error.exit, format!("{at}: {error}"))),
@@ -185,12 +181,14 @@ impl Client {
         join_all(self.coordinators.iter().map(probe_one)).await
     }
 
-    /// How many coordinators there are.
+    /// Returns the number of coordinators.
     pub(crate) fn count(&self) -> usize {
         self.coordinators.len()
     }
 
-    /// Opens a stream of events at one of the coordinators, counted over all of them; `Ok(Err(_))`: it is away, and why.
+    /// Opens the event stream of coordinator `at` (modulo their number).
+    ///
+    /// The inner error means that this coordinator is unavailable and another may be tried.
     pub(crate) async fn subscribe(
         &self,
         at: usize,
@@ -211,7 +209,7 @@ impl Client {
             Ok(Attempt::Unavailable(reason)) => Err(reason),
             Ok(Attempt::Failed(error)) if error.exit == Exit::Unreachable => Err(error.message),
             Ok(Attempt::Failed(error)) => return Err(error),
-            Err(_) => Err(format!("{}: no answer in time", address(&coordinator.url))),
+            Err(_) => Err(format!("{}: timed out", address(&coordinator.url))),
         })
     }
 
@@ -225,13 +223,13 @@ impl Client {
         let response = match request.send().await {
             Ok(response) if response.status().is_success() => return Attempt::Succeeded(response),
             Ok(response) => response,
-            // What never left us was not done.
+            // Reads are idempotent, and a failed connect sent nothing.
             Err(error) if is_read || error.is_connect() => {
                 return Attempt::Unavailable(transport_error(coordinator, &error));
             }
             Err(error) if error.is_builder() => {
                 return Attempt::Failed(CommandError::usage(format!(
-                    "the request cannot be made: {}",
+                    "failed to build the request: {}",
                     root_cause(&error)
                 )));
             }
@@ -243,7 +241,7 @@ impl Client {
         if should_try_next(status, body.as_ref()) {
             let what = body.map_or_else(|| format!("HTTP status {status}"), |body| body.message);
             let unavailable = format!("{}: {what}", address(&coordinator.url));
-            // A proxy that gives up may have handed on what we sent.
+            // A proxy that returns 502 or 504 may already have forwarded the request.
             return if is_read || status == 503 {
                 Attempt::Unavailable(unavailable)
             } else {
@@ -255,15 +253,14 @@ impl Client {
     }
 }
 
-/// A stream of events that has begun.
+/// An open server-sent event stream.
 pub(crate) struct EventStream {
     pub(crate) address: String,
     pub(crate) response: Response,
-    /// When it began, by the coordinator's clock.
+    /// The coordinator's time when the stream was opened.
     pub(crate) date: Option<Timestamp>,
 }
 
-/// The HTTP client for these addresses.
 pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwest::Client, CommandError> {
     let needs_tls = urls.iter().any(|url| url.scheme() == "https");
     let trust = match ca_file {
@@ -278,35 +275,37 @@ pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwes
         .no_proxy()
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
-        // A connection that was closed meanwhile would leave it open whether a mutation was heard.
+        // Never reuse connections: a stale one would make a mutation's outcome unknown.
         .pool_max_idle_per_host(0)
         .user_agent(concat!("rsc/", env!("CARGO_PKG_VERSION")))
         .build()
-        .map_err(|error| CommandError::failed(format!("no HTTP client: {}", root_cause(&error))))
+        .map_err(|error| {
+            CommandError::failed(format!("failed to create the HTTP client: {}", root_cause(&error)))
+        })
 }
 
-/// The coordinators' addresses, checked.
+/// Parses and validates the `--coordinator` values.
 pub(crate) fn parse_urls(texts: &[String]) -> Result<Vec<Url>, CommandError> {
     let read = |text: &String| {
         let invalid = |reason: &str| CommandError::usage(format!("--coordinator {text:?} {reason}"));
         let url = Url::parse(text.trim())
-            .map_err(|error| invalid(&format!("is no URL ({error}): write http://host:8080")))?;
+            .map_err(|error| invalid(&format!("is not a URL ({error}): expected http://host:8080")))?;
         if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
-            return Err(invalid("is neither http:// nor https://"));
+            return Err(invalid("must start with http:// or https://"));
         }
         if url.path().contains("/coord/v1") {
-            return Err(invalid("is inside the API: leave out /coord/v1 and what follows"));
+            return Err(invalid("must not include the /coord/v1 path"));
         }
         Ok(url)
     };
     texts.iter().map(read).collect()
 }
 
-/// Below `/coord/v1`, each piece percent-encoded.
+/// Builds a URL under `/coord/v1`, percent-encoding each path segment.
 pub(crate) fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> Result<Url, CommandError> {
     let mut url = base.clone();
     if let Some(name) = path.iter().find(|name| matches!(**name, "." | ".." | "")) {
-        return Err(CommandError::usage(format!("{name:?} cannot stand in a URL: give another name")));
+        return Err(CommandError::usage(format!("{name:?} is not a valid URL path segment")));
     }
     url.set_query(None);
     if let Ok(mut segments) = url.path_segments_mut() {
@@ -318,7 +317,7 @@ pub(crate) fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> Re
     Ok(url)
 }
 
-/// A user in the URL, as `consume` and `produce` take it.
+/// Extracts `user:password@` credentials.
 fn url_credentials(url: &Url) -> Option<Credentials> {
     let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let user = decoded(url.username());
@@ -329,16 +328,16 @@ fn url_credentials(url: &Url) -> Option<Credentials> {
 fn explicit_credentials(arguments: &ServerArguments) -> Result<Option<Credentials>, CommandError> {
     let token = arguments.coordinator.token.as_deref().filter(|token| !token.is_empty());
     if let Some(user) = &arguments.user {
-        // The environment may keep a token that this start does not need.
+        // `--user` overrides a token that comes from the environment.
         if token.is_some() && std::env::var_os("RSC_TOKEN").is_none() {
-            return Err(CommandError::usage("--user and --token both say who asks: give one of them"));
+            return Err(CommandError::usage("--user and --token cannot be used together"));
         }
         let password = crate::cli::admin::commands::login::password(user)?;
         return Ok(Some(Credentials::Basic { user: user.clone(), password }));
     }
     let Some(token) = token else { return Ok(None) };
     if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let reason = "--token has blanks, line ends or other characters that cannot stand in a request";
+        let reason = "--token contains whitespace or other invalid characters";
         return Err(CommandError::usage(format!("{reason}: copy it again")));
     }
     Ok(Some(Credentials::Token(token.to_owned())))
@@ -349,14 +348,14 @@ fn login_hint(coordinator: &Coordinator) -> String {
     let run = format!("run rsc login --coordinator {}", shell_quote(&at));
     match &coordinator.credentials {
         Credentials::Anonymous => run,
-        Credentials::Token(_) => format!("the token of --token or RSC_TOKEN is refused: {run}"),
+        Credentials::Token(_) => format!("the token from --token or RSC_TOKEN was rejected: {run}"),
         Credentials::Stored(session) => {
             format!(
-                "the stored token of {:?}, good until {}, is refused: {run}",
+                "the stored token for {:?} (valid until {}) was rejected: {run}",
                 session.user, session.expires_at
             )
         }
-        Credentials::Basic { user, .. } => format!("user {user:?} or the password is wrong"),
+        Credentials::Basic { user, .. } => format!("wrong user name or password for {user:?}"),
     }
 }
 
@@ -367,7 +366,7 @@ fn date(response: &Response) -> Option<Timestamp> {
 }
 
 fn transport_error(coordinator: &Coordinator, error: &reqwest::Error) -> String {
-    let reason = if error.is_timeout() { "no answer in time".to_owned() } else { root_cause(error) };
+    let reason = if error.is_timeout() { "timed out".to_owned() } else { root_cause(error) };
     let hint = match coordinator.url.scheme() {
         "http" if reason.contains("HTTP") => ": if it speaks TLS there, write https://",
         "https" if reason.contains("InvalidContentType") => ": it does not speak TLS there; write http://",
@@ -379,7 +378,7 @@ fn transport_error(coordinator: &Coordinator, error: &reqwest::Error) -> String 
     format!("{}: {reason}{hint}", address(&coordinator.url))
 }
 
-/// What is behind an error, which reqwest leaves out of its own text.
+/// Returns the innermost error, which reqwest omits from its own message.
 pub(crate) fn root_cause(error: &reqwest::Error) -> String {
     let mut innermost: &dyn std::error::Error = error;
     while let Some(source) = innermost.source() {
@@ -389,14 +388,13 @@ pub(crate) fn root_cause(error: &reqwest::Error) -> String {
 }
 
 fn all_unavailable(unavailable: &[String]) -> CommandError {
-    let message = format!("no coordinator answers: {}; check --coordinator", unavailable.join("; "));
+    let message = format!("no coordinator is available: {}; check --coordinator", unavailable.join("; "));
     CommandError::new(Exit::Unreachable, message)
 }
 
 fn outcome_unknown(what: &str) -> CommandError {
-    let message = format!(
-        "{what}; it may have been done all the same: look before you try again (rsc audit, rsc history)"
-    );
+    let message =
+        format!("{what}; the change may have been applied: check rsc audit or rsc history before retrying");
     CommandError::new(Exit::Unreachable, message)
 }
 
@@ -405,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stay_one_piece_of_the_path() {
+    fn encodes_path_segments() {
         let base = Url::parse("http://host:1/rsc/").unwrap();
         let url =
             api_url(&base, &["streams", "a/b?c", "groups", "ü %"], &[("before", "1-0".to_owned())]).unwrap();
@@ -419,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_checked() {
+    fn rejects_invalid_addresses() {
         for text in ["host:8080", "ftp://host", "", "http://host/coord/v1/streams"] {
             let rejected = parse_urls(&[text.to_owned()]).unwrap_err();
             assert_eq!(rejected.exit, Exit::Usage, "{rejected}");

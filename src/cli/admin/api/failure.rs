@@ -1,11 +1,11 @@
-//! Why a command did not do what it was asked, and the exit code that says so to scripts.
+//! Errors and exit codes of the admin commands.
 
 use std::process::ExitCode;
 
 use rsc_protocol::{ErrorBody, ErrorCode};
 use thiserror::Error;
 
-/// The table of exit codes, as `--help` shows it. docs/command-line.md has the same.
+/// Shown by `--help`. Keep in sync with docs/command-line.md.
 pub(crate) const EXIT_CODES: &str = "Exit codes:
   0  done
   1  anything else: not let in (401, 403), a fault (500), --timeout is over
@@ -14,10 +14,10 @@ pub(crate) const EXIT_CODES: &str = "Exit codes:
   4  the state forbids it (409, 422)
   5  no coordinator answers, or not now (429, 503)";
 
-/// What an exit code says.
+/// Process exit codes; see [`EXIT_CODES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// Nobody reads standard output any more: `rsc groups | head -1`.
+    /// Standard output was closed, as in `rsc groups | head -1`. Not a failure.
     BrokenPipe = 0,
     Failed = 1,
     Usage = 2,
@@ -26,13 +26,13 @@ pub(crate) enum Exit {
     Unreachable = 5,
 }
 
-/// One sentence, and its exit code.
+/// A message for the user and the exit code for scripts.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{message}")]
 pub(crate) struct CommandError {
     pub(crate) exit: Exit,
     pub(crate) message: String,
-    /// What the coordinator answered, if it is that.
+    /// The API error code, if the coordinator returned one.
     pub(crate) code: Option<ErrorCode>,
 }
 
@@ -49,7 +49,7 @@ impl CommandError {
         CommandError::new(Exit::Usage, message)
     }
 
-    /// What a refusal with this status means; `body` is empty where the answer is not the API's.
+    /// Converts an error response. `body` is `None` if it was not in the API's error format.
     pub(crate) fn from_response(status: u16, body: Option<&ErrorBody>) -> Self {
         let message = match body {
             Some(body) if body.in_doubt => {
@@ -57,7 +57,7 @@ impl CommandError {
                 format!("{}: {said} (it may have been done all the same)", body.error_code.as_str())
             }
             Some(body) => format!("{}: {}", body.error_code.as_str(), in_flags(&body.message)),
-            None => format!("HTTP status {status}, and no answer of a coordinator: is --coordinator right?"),
+            None => format!("unexpected response with HTTP status {status}; check --coordinator"),
         };
         CommandError {
             code: body.map(|body| body.error_code),
@@ -65,7 +65,6 @@ impl CommandError {
         }
     }
 
-    /// The same with what to do about it.
     pub(crate) fn with_hint(mut self, hint: &str) -> Self {
         self.message.push_str("; ");
         self.message.push_str(hint);
@@ -101,11 +100,11 @@ fn exit_for_status(status: u16) -> Exit {
     }
 }
 
-/// Whether another instance may answer what this one did not.
+/// Returns whether this instance is unavailable, so that another might succeed.
 pub(crate) fn should_try_next(status: u16, body: Option<&ErrorBody>) -> bool {
     match body {
         Some(body) => body.error_code == ErrorCode::CoordinatorTerminating,
-        // A proxy before an instance that is away.
+        // The response came from a proxy.
         None => matches!(status, 502..=504),
     }
 }
@@ -115,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_of_the_api_has_its_exit_code() {
+    fn maps_api_errors_to_exit_codes() {
         for code in ErrorCode::ALL {
             let body = ErrorBody::new(*code, "why");
             let error = CommandError::from_response(code.http_status(), Some(&body));
@@ -151,13 +150,13 @@ mod tests {
     }
 
     #[test]
-    fn doubt_is_told() {
+    fn reports_unknown_outcome() {
         let body = ErrorBody { in_doubt: true, ..ErrorBody::new(ErrorCode::RedisUnavailable, "lost") };
-        assert!(CommandError::from_response(503, Some(&body)).message.contains("may have been done"));
+        assert!(CommandError::from_response(503, Some(&body)).message.contains("may have been applied"));
     }
 
     #[test]
-    fn only_who_ends_is_left_for_another() {
+    fn fails_over_only_if_instance_is_unavailable() {
         let body = |code| ErrorBody::new(code, "why");
         assert!(should_try_next(503, Some(&body(ErrorCode::CoordinatorTerminating))));
         assert!(!should_try_next(503, Some(&body(ErrorCode::RedisUnavailable))));

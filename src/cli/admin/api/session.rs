@@ -1,4 +1,4 @@
-//! Tokens of `rsc login`, one file for each coordinator, readable by its owner alone.
+//! Stores login tokens in one owner-only file per coordinator.
 
 use std::fs;
 use std::io::{self, Write};
@@ -13,10 +13,9 @@ use url::Url;
 
 use super::failure::CommandError;
 
-/// What a file name may hold besides letters and digits.
 const FILE_NAME_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
-/// A token, and what is known about it.
+/// The contents of a token file.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Session {
@@ -28,7 +27,7 @@ pub(crate) struct Session {
     pub(crate) roles: Vec<String>,
 }
 
-/// A coordinator's address as it names a session, and as it is shown: without a user, and without a slash at its end.
+/// Normalises a URL for display and token lookup, removing credentials and any trailing slash.
 pub(crate) fn address(url: &Url) -> String {
     let mut url = url.clone();
     let _ = (url.set_username(""), url.set_password(None));
@@ -37,7 +36,7 @@ pub(crate) fn address(url: &Url) -> String {
     url.as_str().trim_end_matches('/').to_owned()
 }
 
-/// The stored session; `None` where there is none.
+/// Loads the stored session, if any. Fails if other users can access the file.
 pub(crate) fn load(coordinator: &str) -> Result<Option<Session>, CommandError> {
     // Without a home directory nothing was stored.
     let Ok(path) = path(coordinator) else { return Ok(None) };
@@ -55,7 +54,7 @@ fn load_from(path: &Path) -> Result<Option<Session>, CommandError> {
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         let reason =
-            format!("may be used by others (mode {mode:03o}): remove it with rsc logout, then run rsc login");
+            format!("is accessible to other users (mode {mode:03o}): run rsc logout, then rsc login");
         return Err(unusable(reason));
     }
     let text = fs::read(path).map_err(|error| unusable(format!("cannot be read: {error}")))?;
@@ -64,7 +63,7 @@ fn load_from(path: &Path) -> Result<Option<Session>, CommandError> {
         .map_err(|error| unusable(format!("is damaged ({error}): run rsc login again")))
 }
 
-/// Keeps a session; returns where.
+/// Saves a session and returns the file's path.
 pub(crate) fn store(session: &Session) -> Result<PathBuf, CommandError> {
     let path = path(&session.coordinator)?;
     store_at(&path, session)?;
@@ -73,12 +72,12 @@ pub(crate) fn store(session: &Session) -> Result<PathBuf, CommandError> {
 
 fn store_at(path: &Path, session: &Session) -> Result<(), CommandError> {
     let failed = |error: io::Error| {
-        CommandError::failed(format!("the token cannot be kept in {}: {error}", path.display()))
+        CommandError::failed(format!("failed to store the token in {}: {error}", path.display()))
     };
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
     let text = serde_json::to_vec_pretty(session).map_err(|error| failed(error.into()))?;
-    // It is made with mode 0600, and takes the place of a former one whole.
+    // The temporary file is created with mode 0600 and renamed atomically.
     let mut file = tempfile::NamedTempFile::new_in(directory).map_err(failed)?;
     file.write_all(&text).and_then(|()| file.write_all(b"\n")).map_err(failed)?;
     file.as_file().set_permissions(fs::Permissions::from_mode(0o600)).map_err(failed)?;
@@ -86,22 +85,21 @@ fn store_at(path: &Path, session: &Session) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Forgets a session; whether there was one.
+/// Removes a session and returns whether it existed.
 pub(crate) fn remove(coordinator: &str) -> Result<bool, CommandError> {
     let path = path(coordinator)?;
     match fs::remove_file(&path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => {
-            Err(CommandError::failed(format!("the token {} cannot be removed: {error}", path.display())))
+            Err(CommandError::failed(format!("failed to remove the token {}: {error}", path.display())))
         }
     }
 }
 
 fn path(coordinator: &str) -> Result<PathBuf, CommandError> {
-    let base = etcetera::base_strategy::Xdg::new().map_err(|_| {
-        CommandError::failed("there is no home directory to keep a token in: set XDG_CONFIG_HOME")
-    })?;
+    let base = etcetera::base_strategy::Xdg::new()
+        .map_err(|_| CommandError::failed("no home directory for storing the token: set XDG_CONFIG_HOME"))?;
     let name = utf8_percent_encode(coordinator, FILE_NAME_ESCAPES).to_string();
     Ok(base.config_dir().join("rsc").join("sessions").join(name + ".json"))
 }
@@ -111,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_coordinator_has_one_name() {
+    fn normalises_addresses() {
         for text in ["http://host:8080", "http://host:8080/", "http://me:secret@HOST:8080/?x=1#y"] {
             assert_eq!(address(&Url::parse(text).unwrap()), "http://host:8080");
         }
@@ -119,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_its_owners_alone() {
+    fn token_file_must_be_private() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a").join("b.json");
         let session = Session {

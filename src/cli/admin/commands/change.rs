@@ -1,4 +1,4 @@
-//! `rsc create`, `delete`, `rollback`, `evict`: what changes something at once. `scale` has its own room.
+//! `rsc create`, `delete`, `rollback` and `evict`.
 
 use std::io::{self, BufRead, Write};
 
@@ -19,22 +19,22 @@ use crate::cli::admin::arguments::{ChangeArguments, CommonArguments, GroupArgume
 use crate::cli::admin::output::command::shell_command;
 use crate::cli::admin::output::screen::{Screen, escaped};
 
-/// Create a stream with its groups, or one group on a stream.
+/// Create a stream, or add a group to a stream.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CreateArguments {
     /// The stream prefix
     #[arg(value_name = "STREAM")]
     stream: String,
-    /// One group to create on the stream [default: a whole stream]
+    /// Group to add to the stream [default: create a new stream]
     #[arg(value_name = "GROUP", conflicts_with = "groups")]
     group: Option<String>,
-    /// A group of the new stream; repeat it to name several [default: one group named like the stream]
+    /// Group of the new stream; may be repeated [default: one group named after the stream]
     #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<String>,
-    /// How many shards [default: what the coordinator is configured with, or what the stream has]
+    /// Shard count [default: the stream's count, or the coordinator's default]
     #[arg(long, value_name = "N")]
     shards: Option<i64>,
-    /// Why, for the record
+    /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]
@@ -43,15 +43,15 @@ pub(crate) struct CreateArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Delete a group: its record, not its stream and not its records.
+/// Delete a consumer group; messages are kept.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DeleteArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Why, for the record
+    /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: String,
-    /// Delete although members are live, a migration runs, or the record cannot be read
+    /// Delete even if members are live, a migration is running or the metadata is corrupt
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -60,15 +60,15 @@ pub(crate) struct DeleteArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Take a change of the shard count back.
+/// Roll back a shard count change.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RollbackArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// The migration's id, as rsc migrations shows it
+    /// Migration id, as shown by rsc migrations
     #[arg(value_name = "MIGRATION")]
     migration: String,
-    /// Why, for the record
+    /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: String,
     #[command(flatten)]
@@ -77,17 +77,18 @@ pub(crate) struct RollbackArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// End a membership at once; its shards are held until its lease would have run out, or it joins again.
+/// Remove a member from its group.
 ///
-/// The client may join again: stop its process, or take its credentials, to keep it away.
+/// Its shards stay on hold until its lease expires or it rejoins. To keep it from rejoining, stop
+/// its process or revoke its credentials.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct EvictArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// The member's id, as rsc members shows it
+    /// Member id, as shown by rsc members
     #[arg(value_name = "MEMBER")]
     member: String,
-    /// Why, for the record
+    /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: String,
     #[command(flatten)]
@@ -96,20 +97,22 @@ pub(crate) struct EvictArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Asks on a terminal whether it is meant.
+/// Prints `summary` and fails unless the user confirms.
 pub(crate) fn confirm(summary: &str) -> Result<(), CommandError> {
-    let io_error = |error: io::Error| CommandError::failed(format!("the terminal cannot be asked: {error}"));
-    write!(io::stderr(), "{}\ndo it? [y/N] ", escaped(summary)).map_err(io_error)?;
+    let io_error =
+        |error: io::Error| CommandError::failed(format!("failed to prompt for confirmation: {error}"));
+    write!(io::stderr(), "{}\ncontinue? [y/N] ", escaped(summary)).map_err(io_error)?;
     let mut response = String::new();
     io::stdin().lock().read_line(&mut response).map_err(io_error)?;
     if matches!(response.trim().to_lowercase().as_str(), "y" | "yes") {
         return Ok(());
     }
-    Err(CommandError::failed("nothing was changed: it was not confirmed"))
+    Err(CommandError::failed("cancelled, nothing was changed"))
 }
 
-/// Ends a dry run, or asks whether it is meant. `true`: the change is to be sent, whoever asks: the coordinator refuses it, and keeps the
-/// attempt on its audit trail.
+/// Handles `--dry-run` and the confirmation prompt. Returns whether to send the request.
+///
+/// A request that is predicted to fail is still sent, so that the attempt is audited.
 async fn should_proceed(
     client: &Client,
     screen: &Screen,
@@ -126,7 +129,7 @@ async fn should_proceed(
     }
     let summary = match plans::preflight(client, requester, plan).await {
         Ok(Plan::Accepted(summary)) => summary,
-        // What would be refused now may be done a moment later, when the change is sent: it is asked about all the same.
+        // Prompt anyway: the conflict may have cleared by the time the request is sent.
         Ok(Plan::Rejected(reason)) => format!("{}: {reason}", plans::WOULD_BE_REJECTED),
         Err(reason) if reason.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
             format!("{}: {reason}", plans::WOULD_BE_REJECTED)
@@ -172,14 +175,14 @@ pub(crate) async fn create(
     let text = if arguments.group.is_some() {
         let group: GroupResponse = response.parse()?;
         format!(
-            "group {stream}/{} is created, {}",
+            "created group {stream}/{} with {}",
             group.consumer_group,
             pluralize(group.shard_count, "shard")
         )
     } else {
         let created: CreateStreamResponse = response.parse()?;
         let groups = created.consumer_groups.join(", ");
-        format!("stream {stream} is created, {}, groups: {groups}", pluralize(created.shard_count, "shard"))
+        format!("created stream {stream} with {}, groups: {groups}", pluralize(created.shard_count, "shard"))
     };
     screen.print(&escaped(&text))
 }
@@ -206,7 +209,7 @@ pub(crate) async fn delete(
         return screen.json(&response.text);
     }
     screen.print(&escaped(&format!(
-        "group {stream}/{group} is deleted; its streams and their records are not. {}",
+        "deleted group {stream}/{group}; messages are kept. {}",
         plans::CONSUMER_GROUP_KEPT_NOTE
     )))
 }
@@ -233,7 +236,7 @@ pub(crate) async fn roll_back(
     }
     let row: MigrationResponse = response.parse()?;
     screen.print(&escaped(&format!(
-        "migration {id} is {}: producers are back at {}; {} shows what follows",
+        "migration {id} is {}: producers are back at {}; run {} to follow progress",
         row.state.as_str(),
         pluralize(row.from_shard_count, "shard"),
         shell_command("migrations", &[stream], "")
@@ -263,19 +266,19 @@ pub(crate) async fn evict(
     let held: ShardSet = evicted.held_shards.iter().map(|shard| shard.shard_index).collect();
     let text = if evicted.previous_state.is_live() {
         let held = match held.is_empty() {
-            true => "it held no shard".to_owned(),
+            true => "it owned no shards".to_owned(),
             false => format!(
-                "{} held until its lease would have run out{}",
+                "{} on hold until its lease expires{}",
                 held.describe_with_verb(),
                 match evicted.readers_left {
-                    Some(0) => ", and nobody reads them then until a consumer joins: no other is live",
+                    Some(0) => ", then unowned until a consumer joins",
                     _ => "",
                 }
             ),
         };
-        format!("member {id:?} is {}: {held}; it may join again{REJOIN_NOTE}", wire_name(evicted.state))
+        format!("member {id:?} is {}: {held}; {REJOIN_NOTE}", wire_name(evicted.state))
     } else {
-        format!("member {id:?} was {} already: nothing was changed", wire_name(evicted.state))
+        format!("member {id:?} was already {}: nothing was changed", wire_name(evicted.state))
     };
     screen.print(&escaped(&text))
 }
@@ -287,17 +290,17 @@ async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> 
     let assignments: Assignments = client.fetch(&monitoring_path(stream, group, &["assignments"])).await?;
     let member = member.ok_or_else(|| unknown_member(stream, group, id, &assignments))?;
     Ok(match (plans::describe_eviction(&summary, &members, member), assignments.fenced_again(id)) {
-        // What it is when the eviction comes nobody knows.
-        (Plan::Accepted(_), Some(reason)) => Plan::Accepted(format!(
-            "member {id:?} would be fenced once more, or is FENCED already, and nothing would be changed: {reason}"
-        )),
+        // The member alternates between active and fenced, so its state is unpredictable.
+        (Plan::Accepted(_), Some(reason)) => {
+            Plan::Accepted(format!("evicting member {id:?} would have no lasting effect: {reason}"))
+        }
         (Plan::Accepted(summary), None) => Plan::Accepted(summary + &assignments.warnings_of(id)),
         (plan, _) => plan,
     })
 }
 
 pub(crate) fn unknown_member(stream: &str, group: &str, id: &str, assignments: &Assignments) -> CommandError {
-    // A process may go on for longer than its member is remembered.
+    // A process can keep running after its member has been pruned.
     let warnings = escaped(&assignments.warnings_of(id));
     let see = shell_command("members", &[stream, group], "");
     let message = format!("NOT_FOUND: group {stream}/{group} has no member {id:?}: see {see}{warnings}");

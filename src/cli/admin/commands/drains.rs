@@ -1,4 +1,4 @@
-//! What removed shards wait for, in lines; of many of which the same is to be said, one.
+//! Summarises the backlog of removed shards, merging similar shards into one line.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{DrainRow, DrainWait};
 
-/// Shards of one stream with their keys.
+/// Redis stream keys by shard index.
 #[derive(Default)]
 pub(crate) struct ShardKeys<'r>(BTreeMap<u32, &'r str>);
 
@@ -45,19 +45,19 @@ impl fmt::Display for ShardKeys<'_> {
     }
 }
 
-/// Lines about what consumer groups have left in shards, in the order in which they were first told of.
+/// Backlog totals, in insertion order.
 #[derive(Default)]
 pub(crate) struct DrainSummary<'r> {
     lines: Vec<(ShardKeys<'r>, DrainWait)>,
-    /// Where the line is that says the same.
+    /// Index into `lines`.
     positions: BTreeMap<LineKey<'r>, usize>,
 }
 
-/// What has to be the same for one line: who reads, since when it drains, who has something left, why, and since when nothing has moved.
+/// Shards share a line if reader, drain start, consumer group, reason and stall time all match.
 type LineKey<'r> = (String, Option<Timestamp>, &'r str, &'r str, Option<Timestamp>);
 
 impl<'r> DrainSummary<'r> {
-    /// `reader`: a part of the sentence.
+    /// Adds one consumer group's backlog on `shard`. `reader` is printed after the shard names.
     pub(crate) fn add(&mut self, shard: &'r DrainRow, wait: &'r DrainWait, reader: String) {
         let key = (reader, shard.since, wait.consumer_group.as_str(), wait.reason.as_str(), wait.still_since);
         let next = self.lines.len();
@@ -88,38 +88,36 @@ impl<'r> DrainSummary<'r> {
 }
 
 fn line(keys: &ShardKeys<'_>, wait: &DrainWait, reader: &str, since: Option<Timestamp>) -> String {
-    // Before, producers may still write into it.
+    // Draining starts only once producers can no longer write to the shard.
     let drains = match since {
-        Some(since) => format!("{} since {since}", keys.verb("drains", "drain")),
-        None => format!("{} to be drained", keys.verb("is", "are")),
+        Some(since) => format!("{} since {since}", keys.verb("is draining", "are draining")),
+        None => format!("{} waiting to drain", keys.verb("is", "are")),
     };
-    let stalled =
-        wait.still_since.map(|since| format!("; nothing has moved since {since}")).unwrap_or_default();
+    let stalled = wait.still_since.map(|since| format!("; no progress since {since}")).unwrap_or_default();
     format!("  {}{reader} {drains}: {}{stalled}", keys.named(), describe_backlog(wait, keys))
 }
 
-/// Who holds a shard, and who is next.
 pub(crate) fn describe_reader(shard: &DrainRow) -> String {
     match (&shard.owner, &shard.next_owner) {
         (Some(owner), None) => format!("read by {owner:?}"),
         (Some(owner), Some(next)) => {
-            format!("held by {owner:?}, which has to give it back to be read by {next:?}")
+            format!("moving from {owner:?} to {next:?}")
         }
-        (None, Some(next)) => format!("read by nobody yet, {next:?} is next"),
-        (None, None) => "read by nobody".to_owned(),
+        (None, Some(next)) => format!("about to be granted to {next:?}"),
+        (None, None) => "with no owner".to_owned(),
     }
 }
 
 fn describe_backlog(wait: &DrainWait, keys: &ShardKeys<'_>) -> String {
-    let unmanaged = if wait.coordinated { "" } else { ", which no coordinator knows," };
+    let unmanaged = if wait.coordinated { "" } else { " (unmanaged)" };
     let group = format!("consumer group {:?}{unmanaged}", wait.consumer_group);
     let at_least = if wait.undelivered_is_at_least { "at least " } else { "" };
     let at_most = if wait.pending_is_at_most { "at most " } else { "" };
     match wait.reason.as_str() {
-        "GROUP_MISSING" => format!("{group} is not there yet: it is created again"),
-        "WRONG_TYPE" => format!("the {} no stream", keys.verb("key holds", "keys hold")),
+        "GROUP_MISSING" => format!("{group} is missing and will be recreated"),
+        "WRONG_TYPE" => format!("the {} the wrong type", keys.verb("key has", "keys have")),
         reason => format!(
-            "{group} has {at_least}{} undelivered and {at_most}{} pending records ({reason})",
+            "{group} has {at_least}{} undelivered and {at_most}{} pending messages ({reason})",
             wait.undelivered, wait.pending
         ),
     }
@@ -132,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_so_for_many_shards_is_said_once() {
+    fn merges_similar_shards() {
         let row = |shard: u32, pending: u64| -> DrainRow {
             let wait = json!({"consumerGroup": "g", "coordinated": true, "reason": "PENDING", "undelivered": 0,
                 "undeliveredIsAtLeast": false, "pending": pending, "pendingIsAtMost": false, "pendingWithoutRecord": 0});

@@ -1,4 +1,4 @@
-//! `rsc health`: what `/readyz` and `/livez` say, as an exit code. It is the health check of the container image.
+//! `rsc health`: turns `/readyz` or `/livez` into an exit code, for container health checks.
 
 use clap::Args;
 use serde_json::json;
@@ -8,13 +8,13 @@ use crate::cli::admin::api::failure::CommandError;
 use crate::cli::admin::arguments::CommonArguments;
 use crate::cli::admin::output::screen::{Screen, escaped};
 
-/// Ask each coordinator whether it can take work.
+/// Check whether coordinators are ready.
 ///
-/// Code 0 if every one that is named says yes, otherwise 5 with the reason: Redis does not answer, it is shutting down, nobody
-/// is there. With several coordinators none stands in for another.
+/// Exits with 0 if every listed coordinator is ready. Exits with 5 if any is unreachable, is
+/// shutting down or cannot reach Redis.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct HealthArguments {
-    /// Ask only whether the process answers, whatever Redis does
+    /// Check only that the process responds, regardless of Redis
     #[arg(long)]
     live: bool,
     #[command(flatten)]

@@ -17,33 +17,31 @@ use crate::cli::admin::output::screen::{Screen, escaped};
 use crate::cli::maintenance::Output;
 use crate::cli::stream::connection::CoordinatorArguments;
 
-/// The environment variable that holds a password.
 const PASSWORD_ENV: &str = "RSC_PASSWORD";
-/// Longest input, bytes.
 const MAX_INPUT_BYTES: u64 = 8_192;
-/// How long a coordinator may take to check a password.
+/// Allows for slow password hashing.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Get a token with a name and a password, and keep it for the other commands.
+/// Log in and store a token for other commands.
 ///
-/// Name and password are asked for; where standard input is no terminal, they are read from it: the name on the first line
-/// unless --user gives it, the password on the next. The token is kept in a file that only you can read, below
-/// $XDG_CONFIG_HOME/rsc (~/.config/rsc), for each coordinator that is named.
+/// Prompts for the user name and password. Without a terminal, reads them from standard input, one
+/// per line; omit the name if --user is given. The token is stored for each listed coordinator
+/// under $XDG_CONFIG_HOME/rsc (~/.config/rsc), readable only by you.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LoginArguments {
     #[command(flatten)]
     coordinator: CoordinatorArguments,
-    /// Who you are [default: asked for]
+    /// User name [default: prompt]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Print the token and keep nothing
+    /// Print the token instead of storing it
     #[arg(long)]
     print: bool,
 }
 
-/// Forget the token that `rsc login` kept.
+/// Remove the stored token.
 ///
-/// The token itself is good until it expires: the coordinator keeps no list of tokens.
+/// The token stays valid until it expires; the coordinator cannot revoke it.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LogoutArguments {
     #[command(flatten)]
@@ -72,10 +70,7 @@ pub(crate) async fn log_in(arguments: &LoginArguments) -> Result<(), CommandErro
         let text = http_response.text().await.unwrap_or_default();
         if status.is_success() {
             response = Some(serde_json::from_str(&text).map_err(|error| {
-                CommandError::failed(format!(
-                    "{} answers with something that is no token: {error}",
-                    address(url)
-                ))
+                CommandError::failed(format!("invalid login response from {}: {error}", address(url)))
             })?);
             break;
         }
@@ -104,7 +99,7 @@ pub(crate) async fn log_in(arguments: &LoginArguments) -> Result<(), CommandErro
         let path = session::store(&session)?;
         let (user, roles, at) = (escaped(&session.user), session.roles.join(", "), &session.coordinator);
         screen.print(&format!(
-            "logged in to {at} as {user} ({}); the token expires at {} and is kept in {}",
+            "logged in to {at} as {user} ({}); the token expires at {} and is stored in {}",
             escaped(&roles),
             session.expires_at,
             path.display()
@@ -118,16 +113,16 @@ pub(crate) fn log_out(arguments: &LogoutArguments) -> Result<(), CommandError> {
     for url in parse_urls(&arguments.coordinator.coordinators)? {
         let at = address(&url);
         let text = if session::remove(&at)? {
-            format!("the token for {at} is removed")
+            format!("removed the token for {at}")
         } else {
-            format!("there is no token for {at}")
+            format!("no token is stored for {at}")
         };
         screen.print(&text)?;
     }
     Ok(())
 }
 
-/// The password of `--user`: from the environment, or asked for.
+/// Reads the password for `--user` from the environment or the terminal.
 pub(crate) fn password(user: &str) -> Result<String, CommandError> {
     match std::env::var(PASSWORD_ENV) {
         Ok(password) if !password.is_empty() => Ok(password),
@@ -140,14 +135,14 @@ pub(crate) fn password(user: &str) -> Result<String, CommandError> {
 }
 
 fn prompt_password(user: &str) -> Result<String, CommandError> {
-    let io_error = |error: io::Error| CommandError::failed(format!("the password cannot be read: {error}"));
-    // Whoever types, or pastes, as soon as they are asked is not shown either.
+    let io_error = |error: io::Error| CommandError::failed(format!("failed to read the password: {error}"));
+    // Disable echo before prompting, so that input typed immediately is hidden too.
     let _no_echo = NoEchoGuard::new().map_err(io_error)?;
-    write!(io::stderr(), "password of {}: ", escaped(user)).map_err(io_error)?;
+    write!(io::stderr(), "password for {}: ", escaped(user)).map_err(io_error)?;
     rpassword::read_password().map_err(io_error)
 }
 
-/// A terminal that does not show what is typed, until this is dropped.
+/// Disables terminal echo until dropped.
 struct NoEchoGuard(Termios);
 
 impl NoEchoGuard {
@@ -162,14 +157,14 @@ impl NoEchoGuard {
 
 impl Drop for NoEchoGuard {
     fn drop(&mut self) {
-        // A terminal that has gone away shows nothing.
+        // There is nothing to restore if the terminal has closed.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }
 
 fn read_credentials(user: Option<&str>) -> Result<(String, String), CommandError> {
     let from_env = std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty());
-    let io_error = |error: io::Error| CommandError::failed(format!("standard input cannot be read: {error}"));
+    let io_error = |error: io::Error| CommandError::failed(format!("failed to read standard input: {error}"));
     let (name, password) = if io::stdin().is_terminal() {
         let name = match user {
             Some(user) => user.to_owned(),
@@ -197,7 +192,7 @@ fn read_credentials(user: Option<&str>) -> Result<(String, String), CommandError
     };
     if name.is_empty() || password.is_empty() {
         return Err(CommandError::usage(format!(
-            "name or password is missing: give --user and {PASSWORD_ENV}, or two lines on standard input"
+            "user name or password is missing: pass --user and set {PASSWORD_ENV}, or write two lines to standard input"
         )));
     }
     Ok((name, password))

@@ -1,4 +1,4 @@
-//! `rsc migrations`, and what migrations wait for, which other commands tell, too.
+//! `rsc migrations`, and the migration progress report shared with `scale` and `explain`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,12 +58,12 @@ pub(crate) async fn migrations(
         return screen.json(&json!({"streamPrefix": stream, "groups": rows}).to_string());
     }
     let names =
-        ["GROUP", "MIGRATION", "SHARDS", "STATE", "DRAINING", "RETIRED", "ASKED AT", "ASKED BY", "REASON"];
+        ["GROUP", "MIGRATION", "SHARDS", "STATE", "DRAINING", "RETIRED", "STARTED", "REQUESTER", "REASON"];
     let mut table = screen
         .table(&names)
         .wrappable(&[("DRAINING", 12), ("RETIRED", 12), ("REASON", 20)])
         .abbreviated(&["MIGRATION"])
-        .optional(&["DRAINING", "REASON", "ASKED BY", "RETIRED", "ASKED AT"])
+        .optional(&["DRAINING", "REASON", "REQUESTER", "RETIRED", "STARTED"])
         .required_if_filled(&["DRAINING"]);
     let mut all = Vec::new();
     let mut related = Vec::new();
@@ -88,14 +88,14 @@ pub(crate) async fn migrations(
         all.extend(list.migrations);
     }
     if table.is_empty() {
-        return screen.print("there was no migration");
+        return screen.print("no migrations");
     }
     table.print()?;
     let warnings = warnings(client, all.iter().chain(&related)).await;
     warnings.iter().chain(&describe_blockers(&all, &related)).try_for_each(|note| screen.print(note))
 }
 
-/// Consumers that may hold running migrations up, a line each. Escaped. What cannot be read is left out.
+/// Fetches warnings about consumers that may block a migration, as escaped lines. Best effort.
 pub(crate) async fn warnings(
     client: &Client,
     rows: impl IntoIterator<Item = &MigrationResponse>,
@@ -110,8 +110,9 @@ pub(crate) async fn warnings(
     lines
 }
 
-/// The running ones of one group's migrations, as the other groups record them that they wait for: who reads for those is told
-/// nowhere else. What cannot be read is left out.
+/// Fetches the running migration from the other groups it is waiting for. Best effort.
+///
+/// Only a group's own migration status names the members that read its shards.
 pub(crate) async fn fetch_related(client: &Client, rows: &[MigrationResponse]) -> Vec<MigrationResponse> {
     let mut found = Vec::new();
     for row in rows.iter().filter(|row| !row.state.is_terminal()) {
@@ -128,15 +129,16 @@ pub(crate) async fn fetch_related(client: &Client, rows: &[MigrationResponse]) -
     found
 }
 
-/// What migrations wait for, a line each: what they as a whole wait for, what has to be done about it, also `elsewhere`, in groups
-/// that are not asked about, and for which shard, which consumer group, and why. Escaped. Every group's record tells of all consumer groups on a shard, and of its own reader alone: each
-/// consumer group is told once, below its own group where that is there, and who reads for it is told there.
+/// Describes what running migrations are waiting for and how to unblock them, as escaped lines.
+///
+/// Each row lists the backlog of all consumer groups but only its own group's readers, so a backlog
+/// is reported once, from the owning group's row if present. `related` only contributes advice.
 pub(crate) fn describe_blockers(rows: &[MigrationResponse], related: &[MigrationResponse]) -> Vec<String> {
     let running = || rows.iter().filter(|row| !row.state.is_terminal());
     let mut lines = Vec::new();
     for row in running().filter(|row| !row.waits_for.is_empty()) {
         let (id, group) = (&row.resharding_id, &row.consumer_group);
-        lines.push(format!("{id} of group {group} waits: {}", row.waits_for));
+        lines.push(format!("{id} of group {group} is waiting: {}", row.waits_for));
     }
     lines.extend(Blockers::of(rows.iter().chain(related)).lines());
     let (mut reported, mut held) = (BTreeSet::new(), BTreeMap::<&str, ShardKeys<'_>>::new());
@@ -158,28 +160,27 @@ pub(crate) fn describe_blockers(rows: &[MigrationResponse], related: &[Migration
     }
     lines.extend(held.iter().map(|(owner, keys)| {
         let (are, them) = (keys.verb("is", "are"), keys.verb("it", "them"));
-        format!("  {} {are} empty, and {owner:?} has yet to give {them} back", keys.named())
+        format!("  {} {are} empty, but {owner:?} has not released {them}", keys.named())
     }));
     lines.extend(drains.lines());
     lines.iter().map(|line| escaped(line)).collect()
 }
 
-/// What running migrations wait for that no coordinator brings about.
+/// Obstacles to a migration that the coordinator cannot resolve itself.
 #[derive(Default)]
 pub(crate) struct Blockers<'r> {
-    /// Consumer groups that nobody reads for, each with a migration that waits for it, and the keys on which it has something left.
+    /// Groups that have a backlog but no consumer.
     without_consumers: BTreeMap<&'r str, (&'r MigrationResponse, ShardKeys<'r>)>,
-    /// Members that read nothing of what is left, by consumer group, with their stream, the keys, and since when.
+    /// Members that make no progress, keyed by consumer group and member id.
     stalled: BTreeMap<(&'r str, &'r str), Stalled<'r>>,
-    /// Somebody has to read, and does as far as is known.
+    /// Whether some backlog is being read normally.
     has_active_readers: bool,
-    /// Consumer groups that no coordinator knows, with the keys on which they have something left.
+    /// Redis consumer groups with a backlog that no coordinator manages.
     unmanaged: BTreeMap<&'r str, ShardKeys<'r>>,
-    /// Keys that hold no stream.
+    /// Shard keys that are not streams.
     wrong_type: ShardKeys<'r>,
 }
 
-/// What a member gets no further with.
 struct Stalled<'r> {
     stream: &'r str,
     keys: ShardKeys<'r>,
@@ -196,7 +197,7 @@ impl<'r> Blockers<'r> {
                 if wait.reason == "WRONG_TYPE" {
                     blockers.wrong_type.insert(shard);
                 } else if wait.reason == "GROUP_MISSING" {
-                    // It is created again.
+                    // The coordinator recreates the consumer group.
                 } else if !wait.coordinated {
                     blockers.unmanaged.entry(group).or_default().insert(shard);
                 } else if has_no_consumer && group == row.consumer_group {
@@ -223,96 +224,91 @@ impl<'r> Blockers<'r> {
         blockers
     }
 
-    /// Whether the migrations come to their end, as far as that can be known.
+    /// Predicts whether the migration will complete without intervention.
     pub(crate) fn outlook(&self, has_warnings: bool) -> &'static str {
         if !(self.without_consumers.is_empty() && self.wrong_type.is_empty()) {
-            "it does not go on by itself"
+            "it needs operator action"
         } else if !self.stalled.is_empty() {
-            "nothing has moved for long: look at who has to read what is left"
+            "draining has stalled: check the consumers"
         } else if has_warnings {
-            "it may not go on by itself: a consumer does not do as it is told"
+            "a misbehaving consumer may be blocking it"
         } else if !self.unmanaged.is_empty() {
-            "it goes on if readers that no coordinator knows do"
+            "it depends on unmanaged consumer groups"
         } else if self.has_active_readers {
-            "it goes on as its consumers read what is left"
+            "it will complete once consumers have read the backlog"
         } else {
-            "it goes on by itself"
+            "it continues in the background"
         }
     }
 
-    /// Who has to do what, a line each.
+    /// Returns advice for each obstacle.
     fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (group, (row, keys)) in &self.without_consumers {
             let can_roll_back = row.can_be_rolled_back && !row.state.is_rollback();
-            let rollback = if can_roll_back { ", or take the change back:" } else { "" };
-            lines.push(format!("  nobody reads for consumer group {group:?}: start a consumer{rollback}"));
+            let rollback = if can_roll_back { ", or roll back:" } else { "" };
+            lines.push(format!("  consumer group {group:?} has no consumers: start one{rollback}"));
             if can_roll_back {
                 let names = [row.stream_prefix.as_str(), group, &row.resharding_id];
                 lines.push(format!("  {}", shell_command("rollback", &names, "--reason TEXT")));
             }
             lines.push(format!(
-                "  if nobody needs {group:?} any more, delete it, and then remove it with XGROUP DESTROY from {keys}:"
+                "  if {group:?} is no longer needed, delete it, then run XGROUP DESTROY on {keys}:"
             ));
             let names = [row.stream_prefix.as_str(), group];
             lines.push(format!("  {}", shell_command("delete", &names, "--force --reason TEXT")));
         }
         for ((group, member), Stalled { stream, keys, since }) in &self.stalled {
             lines.push(format!(
-                "  {member:?} has to read {keys} for consumer group {group:?}, and nothing has moved there since {since}: look at that consumer \
-                 first. It may have a long record in hand, which comes again if it is evicted in the middle of it. Only if it is stuck, end its \
-                 process and evict it:"
+                "  {member:?} of consumer group {group:?} has made no progress on {keys} since {since}. Check the consumer first: evicting it during a slow message causes redelivery. If it is stuck, stop its process and evict it:"
             ));
             let names = [*stream, *group, *member];
             lines.push(format!("  {}", shell_command("evict", &names, "--reason TEXT")));
         }
         for (group, keys) in &self.unmanaged {
             lines.push(format!(
-                "  consumer group {group:?} may have readers of its own, which have to go on; if it has none, remove it with \
-                 XGROUP DESTROY from {keys}"
+                "  consumer group {group:?} is unmanaged: let its consumers finish, or run XGROUP DESTROY on {keys} if it has none"
             ));
         }
         if !self.wrong_type.is_empty() {
-            let (keys, hold) = (&self.wrong_type, self.wrong_type.verb("holds", "hold"));
-            lines.push(format!("  {keys} {hold} no stream: move what is there away"));
+            let (keys, hold) = (&self.wrong_type, self.wrong_type.verb("has", "have"));
+            lines.push(format!("  {keys} {hold} the wrong type: move the data to another key"));
         }
         lines
     }
 }
 
-/// Why a change that is only planned would not come to its end, a sentence for each consumer group.
+/// Describes each consumer group that would block a planned migration.
 pub(crate) fn predicted_blockers(rows: &[UnreadGroup]) -> Vec<String> {
     let message = |row: &UnreadGroup| {
         let shards: ShardSet = row.shards.iter().map(|shard| shard.shard_index).collect();
         let at_least = if row.records_is_at_least { "at least " } else { "" };
-        let (group, records) = (&row.consumer_group, pluralize(row.records, "record"));
+        let (group, records) = (&row.consumer_group, pluralize(row.records, "message"));
         let left = format!("{at_least}{records} left in {}", shards.describe());
         match row.coordinated {
             true => format!(
-                "it would not end by itself: nobody reads for consumer group {group:?}, which has {left}: start a consumer, or \
-                 delete the group if nobody needs it, and then remove it from these shards with XGROUP DESTROY"
+                "the migration would stall: consumer group {group:?} has no consumers and {left}; start a consumer, or delete the group and run XGROUP DESTROY on these shards"
             ),
             false => format!(
-                "it would end only after consumer group {group:?}, which no coordinator knows, has read the {left}; if it has no \
-                 readers, remove it from these shards with XGROUP DESTROY"
+                "the migration would wait for unmanaged consumer group {group:?} to read the {left}; if it has no consumers, run XGROUP DESTROY on these shards"
             ),
         }
     };
     rows.iter().map(message).collect()
 }
 
-/// Whether a shard is proven empty and assigned to nobody, and still held.
+/// Returns whether a shard is fully drained but not yet released by its owner.
 pub(crate) fn awaits_release(row: &MigrationResponse, shard: &DrainRow) -> bool {
     shard.owner.is_some() && row.retired_shards.iter().any(|retired| retired.shard_index == shard.shard_index)
 }
 
-/// The member that has to read something for its group and gets no further, and since when.
+/// Returns the shard's owner and the time of its last progress, if it has stalled.
 fn stalled_reader<'r>(
     row: &MigrationResponse,
     shard: &'r DrainRow,
     wait: &DrainWait,
 ) -> Option<(&'r str, Timestamp)> {
-    // Who has to give it back is waited for in another way; and only a group's own record tells who reads for it.
+    // A handoff is not a stall, and `owner` only applies to the row's own group.
     let reader = shard.owner.as_deref().filter(|_| shard.next_owner.is_none())?;
     wait.still_since.filter(|_| wait.consumer_group == row.consumer_group).map(|since| (reader, since))
 }

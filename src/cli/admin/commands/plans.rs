@@ -1,4 +1,6 @@
-//! `--dry-run` of `create`, `delete`, `rollback` and `evict`: what would be done, or why it would be refused, as far as it can be read now.
+//! Client-side `--dry-run` for `create`, `delete`, `rollback` and `evict`.
+//!
+//! These endpoints have no dry-run mode, so the outcome is predicted from the monitoring API.
 
 use std::collections::BTreeSet;
 
@@ -17,26 +19,23 @@ use crate::cli::admin::api::failure::{CommandError, Exit};
 use crate::cli::admin::api::views::{Member, Members};
 use crate::cli::admin::output::screen::{Screen, duration, escaped};
 
-/// How a refusal begins that nobody has got yet.
-pub(crate) const WOULD_BE_REJECTED: &str = "it would be refused";
-/// As many groups as the coordinator creates with one request.
+pub(crate) const WOULD_BE_REJECTED: &str = "the request would be rejected";
+/// The coordinator's limit per create request.
 const MAX_GROUPS: usize = 100;
 
-/// What a change would come to.
+/// The predicted outcome of a request.
 pub(crate) enum Plan {
-    /// What it would do.
+    /// Describes the effect.
     Accepted(String),
-    /// With what it would be refused.
     Rejected(CommandError),
 }
 
 impl Plan {
-    /// A refusal in the words in which the coordinator's own would be shown.
     fn rejected(code: ErrorCode, message: &str) -> Self {
         Plan::Rejected(api_error(code, message))
     }
 
-    /// The end of a dry run.
+    /// Prints the plan and returns the predicted error, if any.
     fn print(self, screen: &Screen) -> Result<(), CommandError> {
         let (text, refusals) = match &self {
             Plan::Accepted(text) => (text.as_str(), Vec::new()),
@@ -60,7 +59,7 @@ fn api_error(code: ErrorCode, message: &str) -> CommandError {
     CommandError::from_response(code.http_status(), Some(&ErrorBody::new(code, message)))
 }
 
-/// Ends a dry run. Where a group has no record that can be used, or nothing can be recorded, every change is refused.
+/// Prints a dry run's result. Unusable metadata or a read-only store counts as a rejection.
 pub(crate) fn show(screen: &Screen, plan: Result<Plan, CommandError>) -> Result<(), CommandError> {
     match plan {
         Err(error) if is_metadata_unusable(error.code) || is_blocked(error.code) => {
@@ -78,11 +77,11 @@ fn is_blocked(code: Option<ErrorCode>) -> bool {
     matches!(code, Some(ErrorCode::RedisUnavailable | ErrorCode::MutexUnavailable))
 }
 
-/// Who wants a change, and why.
+/// The audit fields of a request.
 pub(crate) struct Requester<'a> {
     pub(crate) requested_by: &'a str,
     pub(crate) reason: Option<&'a str>,
-    /// What it is the reason for, where there has to be one.
+    /// Names the action in validation errors. `None` if the reason is optional.
     pub(crate) action: Option<&'a str>,
 }
 
@@ -92,7 +91,7 @@ impl<'a> Requester<'a> {
     }
 }
 
-/// The plan, unless the coordinator would refuse whatever is planned: by the same checks, as far as they can be made from here.
+/// Checks permissions, audit fields and store health as the coordinator would, then awaits `plan`.
 pub(crate) async fn preflight(
     client: &Client,
     requester: &Requester<'_>,
@@ -108,7 +107,7 @@ pub(crate) async fn preflight(
     if let Some(message) = health.store.no_writes {
         return Ok(Plan::rejected(
             ErrorCode::RedisUnavailable,
-            &format!("nothing can be recorded: {message}"),
+            &format!("the store is rejecting writes: {message}"),
         ));
     }
     plan.await
@@ -136,7 +135,7 @@ struct Session {
     roles: Vec<String>,
 }
 
-/// Refuses as the coordinator would refuse the change itself: who may only read can read everything that a plan is made of.
+/// Checks for write permission, since building a plan only requires read permission.
 async fn check_permissions(client: &Client) -> Result<(), CommandError> {
     let session: Session = client.fetch(&["monitoring", "session"]).await?;
     if session.roles.iter().any(|role| role == "ADMIN" || role == "WRITE") {
@@ -157,10 +156,10 @@ struct Limits {
     max_shard_count: Option<u32>,
 }
 
-/// What is to be created.
+/// Arguments of `rsc create`.
 pub(crate) struct Creation<'a> {
     pub(crate) stream: &'a str,
-    /// One group on a stream that may be there.
+    /// A single group to add to a possibly existing stream.
     pub(crate) group: Option<&'a str>,
     /// The groups of a new stream.
     pub(crate) groups: &'a [String],
@@ -178,7 +177,7 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> R
     if names.len() > MAX_GROUPS {
         let count = names.len();
         return Err(invalid(format!(
-            "--group names {count} groups: at most {MAX_GROUPS} are allowed at once"
+            "--group names {count} groups: at most {MAX_GROUPS} are allowed per request"
         )));
     }
     let mut seen = BTreeSet::new();
@@ -210,12 +209,12 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> R
     {
         let (stream, group) = (&other.stream_prefix, &other.consumer_group);
         let message =
-            format!("it would have the redis key of group {group} of stream {stream}: choose another name");
+            format!("the Redis key collides with group {group} of stream {stream}: choose another name");
         return Ok(Plan::rejected(ErrorCode::GroupKeyCollision, &message));
     }
     let mut existing: Vec<GroupResponse> =
         list.groups.into_iter().filter(|group| group.stream_prefix == stream).collect();
-    // Of an entry of the index without a record only the coordinator can say whether the group was deleted.
+    // An index entry without metadata may be a deleted group or lost data; query each one.
     for pair in
         list.missing.iter().flat_map(|entry| group_keys_of(entry)).filter(|it| it.stream_prefix() == stream)
     {
@@ -246,30 +245,32 @@ fn group_keys_of(entry: &str) -> Vec<GroupKey> {
     keys.map(|keys| keys.candidate_groups(entry)).unwrap_or_default()
 }
 
-/// Why the coordinator would refuse, given the groups that the stream has.
+/// Predicts a conflict with the stream's existing groups.
 fn creation_conflict(existing: &[GroupResponse], creation: &Creation<'_>, names: &[&str]) -> Option<Plan> {
     let name = |group: &GroupResponse| format!("{}/{}", group.stream_prefix, group.consumer_group);
-    // First of all every group of a stream has to have a record: they share a shard count.
+    // Groups share the shard count, so all of their metadata must be readable.
     if let Some(group) = existing.iter().find(|group| is_metadata_unusable(group.error_code)) {
         let (code, message) = (group.error_code?, group.message.clone().unwrap_or_else(|| name(group)));
         return Some(Plan::rejected(code, &message));
     }
     for group in existing {
         let (code, message) = if creation.group.is_none() {
-            let message =
-                format!("stream {} exists already: group {} is on it", creation.stream, name(group));
+            let message = format!("stream {} already exists with group {}", creation.stream, name(group));
             (ErrorCode::StreamPrefixAlreadyExists, message)
         } else if names.contains(&group.consumer_group.as_str()) {
-            (ErrorCode::GroupAlreadyExists, format!("group {} exists already", name(group)))
+            (ErrorCode::GroupAlreadyExists, format!("group {} already exists", name(group)))
         } else if let Some(running) = &group.active_migration {
-            (ErrorCode::ActiveMigrationExists, format!("migration {running} is running: wait for its end"))
+            (
+                ErrorCode::ActiveMigrationExists,
+                format!("migration {running} is running: wait for it to complete"),
+            )
         } else if group.metadata_sync_in_progress {
             let message =
                 format!("the metadata of group {} is being corrected: try again later", name(group));
             (ErrorCode::MetadataSyncInProgress, message)
         } else if creation.shards.is_some_and(|count| count != i64::from(group.shard_count)) {
             let count = pluralize(group.shard_count, "shard");
-            (ErrorCode::ShardCountMismatch, format!("the stream has {count}: leave --shards out"))
+            (ErrorCode::ShardCountMismatch, format!("the stream has {count}: omit --shards"))
         } else {
             continue;
         };
@@ -284,7 +285,7 @@ pub(crate) async fn plan_deletion(
     group: &str,
     is_forced: bool,
 ) -> Result<Plan, CommandError> {
-    // Of a record that cannot be read this says so.
+    // This endpoint also succeeds for corrupt metadata and reports it in `error_code`.
     let existing: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
     Ok(delete(&existing, is_forced))
 }
@@ -301,18 +302,16 @@ fn delete(existing: &GroupResponse, is_forced: bool) -> Plan {
         "state, shards and members unknown".to_owned()
     };
     Plan::Accepted(format!(
-        "group {}/{} ({what}) would be deleted; its streams and their records would stay. {CONSUMER_GROUP_KEPT_NOTE}",
+        "group {}/{} ({what}) would be deleted; messages would be kept. {CONSUMER_GROUP_KEPT_NOTE}",
         existing.stream_prefix, existing.consumer_group
     ))
 }
 
-/// What whoever deletes a group has to know.
-pub(crate) const CONSUMER_GROUP_KEPT_NOTE: &str = "Its Redis consumer group stays on every shard, and a scale-in waits for what that has not \
-                                        read: if nobody will, remove it with XGROUP DESTROY";
+pub(crate) const CONSUMER_GROUP_KEPT_NOTE: &str = "The Redis consumer group remains on every shard, and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed";
 
 fn deletion_conflict(existing: &GroupResponse, is_forced: bool) -> Option<Plan> {
     match existing.error_code {
-        // There is nothing that could be lost.
+        // There is no metadata left to lose.
         Some(ErrorCode::GroupMetadataMissing) => return None,
         Some(ErrorCode::GroupMetadataCorrupt) if is_forced => return None,
         _ => {}
@@ -324,32 +323,32 @@ fn deletion_conflict(existing: &GroupResponse, is_forced: bool) -> Option<Plan> 
         return None;
     }
     if let Some(running) = &existing.active_migration {
-        let message = format!("{running} is running: wait for its end, or give --force");
+        let message = format!("migration {running} is running: wait for it to complete");
         return Some(Plan::rejected(ErrorCode::ActiveMigrationExists, &message));
     }
     let live = u64::try_from(existing.live_members).unwrap_or(u64::MAX);
     (live > 0).then(|| {
-        let message = format!("the group has {}: stop them, or give --force", pluralize(live, "live member"));
+        let message = format!("the group has {}: stop its consumers first", pluralize(live, "live member"));
         Plan::rejected(ErrorCode::GroupHasActiveMembers, &message)
     })
 }
 
-/// Why the coordinator would refuse any change of a group that there is.
+/// Predicts errors that apply to any mutation of an existing group.
 fn mutation_conflict(existing: &GroupResponse) -> Option<Plan> {
     match existing.error_code {
         Some(code) => {
-            Some(Plan::rejected(code, existing.message.as_deref().unwrap_or("it takes no changes")))
+            Some(Plan::rejected(code, existing.message.as_deref().unwrap_or("the group is unhealthy")))
         }
         None => existing.metadata_sync_in_progress.then(correction_in_progress),
     }
 }
 
 fn correction_in_progress() -> Plan {
-    let message = "Redis lost writes, members are being brought back: try again later";
+    let message = "a metadata correction is in progress: try again later";
     Plan::rejected(ErrorCode::MetadataSyncInProgress, message)
 }
 
-/// All groups of the stream go back together.
+/// Plans a rollback, which affects all groups of the stream.
 pub(crate) async fn plan_rollback(
     client: &Client,
     path: &[&str],
@@ -368,17 +367,17 @@ pub(crate) async fn plan_rollback(
 fn roll_back(row: &MigrationResponse) -> Plan {
     let (id, state) = (&row.resharding_id, row.state.as_str());
     if row.state.is_rollback() {
-        return Plan::Accepted(format!("migration {id} is {state} already: nothing would be changed"));
+        return Plan::Accepted(format!("migration {id} is already {state}: nothing would be changed"));
     }
     if row.state == MigrationState::Deprecated || !row.can_be_rolled_back {
         let message = format!(
-            "migration {id} is {state}, and it is too late: scale to {} instead",
+            "migration {id} is {state} and can no longer be rolled back: scale to {} instead",
             pluralize(row.from_shard_count, "shard")
         );
         return Plan::rejected(ErrorCode::RollbackNotAllowed, &message);
     }
     let mut sentences = vec![format!(
-        "migration {id} of stream {} ({state}) would go back from {} to {}, in every group of the stream",
+        "migration {id} of stream {} ({state}) would be rolled back from {} to {} in all groups",
         row.stream_prefix,
         row.to_shard_count,
         pluralize(row.from_shard_count, "shard")
@@ -395,30 +394,27 @@ pub(crate) fn describe_eviction(group: &GroupResponse, members: &Members, member
     let id = &member.member_id;
     if !member.is_live() {
         return Plan::Accepted(format!(
-            "member {id:?} is {} already: nothing would be changed",
+            "member {id:?} is already {}: nothing would be changed",
             member.state
         ));
     }
     let holding = member.holding();
     let held = match holding.is_empty() {
-        true => "it holds no shard".to_owned(),
+        true => "it owns no shards".to_owned(),
         false => format!(
             "{} would be held until {} (its lease had {} left at {as_of}), {}",
             holding.describe(),
             member.member_lease_expires_at,
             duration(member.lease_remaining_ms),
             match members.members.iter().any(|other| other.member_id != *id && other.is_assignable()) {
-                true => "then go to others",
-                false => "and nobody would read them then until a consumer joins: no other is live",
+                true => "then reassigned",
+                false => "then unowned until a consumer joins",
             }
         ),
     };
-    Plan::Accepted(format!(
-        "member {id:?} ({}) would be fenced; {held}; it could join again{REJOIN_NOTE}",
-        member.state
-    ))
+    Plan::Accepted(format!("member {id:?} ({}) would be fenced; {held}; {REJOIN_NOTE}", member.state))
 }
 
-/// Behind "it may join again" (protocol 4.3).
+/// See protocol: "Holds".
 pub(crate) const REJOIN_NOTE: &str =
-    ", which can end a hold at once: if it does not stop reading when it is told, end its process";
+    "it can rejoin, which may end the hold early, so stop its process if it ignores fencing";

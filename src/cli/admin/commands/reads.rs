@@ -17,14 +17,12 @@ use crate::cli::admin::output::screen::{
     NONE, Screen, UNKNOWN, duration, escaped, field, or_none, or_unknown, plain, ranges, state,
 };
 
-/// All groups at a glance
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GroupsArguments {
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
 
-/// What is read of one group.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ShowGroupArguments {
     #[command(flatten)]
@@ -48,7 +46,7 @@ pub(crate) fn monitoring_path<'a>(stream: &'a str, group: &'a str, rest: &[&'a s
     path
 }
 
-/// Whether state and counts of a group were read, now or before. If not, their zeros mean nothing.
+/// Returns whether the group's metadata was ever loaded. If not, its counts are placeholders.
 pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
     group.healthy || group.metadata_version > 0
 }
@@ -61,7 +59,7 @@ fn health(group: &GroupResponse) -> &'static str {
     }
 }
 
-/// The state as it stands on the wire.
+/// Returns the name of an enum variant as it appears in JSON.
 pub(crate) fn wire_name(value: impl serde::Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(Value::String(word)) => word,
@@ -75,13 +73,12 @@ pub(crate) async fn groups(client: &Client, screen: &Screen) -> Result<(), Comma
         return screen.json(&response.text);
     }
     let list: Groups = response.parse()?;
-    // Those that are not healthy are named below the table.
+    // HEALTHY is optional because unhealthy groups are also listed below the table.
     let mut table = screen
         .table(&["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "MIGRATION", "HEALTHY"])
         .optional(&["HEALTHY", "MIGRATION"])
         .required_if_filled(&["MIGRATION"]);
     for group in &list.groups {
-        // Of a record that cannot be read nothing else is known.
         let has_metadata = has_metadata(group);
         table.row([
             field(&group.stream_prefix),
@@ -94,19 +91,19 @@ pub(crate) async fn groups(client: &Client, screen: &Screen) -> Result<(), Comma
         ]);
     }
     if table.is_empty() {
-        screen.print("there are no groups: rsc create STREAM makes one")?;
+        screen.print("no groups; create one with rsc create STREAM")?;
     } else {
         table.print()?;
     }
     for group in list.groups.iter().filter(|group| !group.healthy) {
-        let reason = group.message.as_deref().unwrap_or("it takes no heartbeats");
+        let reason = group.message.as_deref().unwrap_or("heartbeats are being rejected");
         screen.print(&escaped(&format!("{}/{}: {reason}", group.stream_prefix, group.consumer_group)))?;
     }
     for GroupResponse { stream_prefix, consumer_group, warnings, .. } in &list.groups {
         print_warnings(screen, warnings.iter().map(|it| format!("{stream_prefix}/{consumer_group}: {it}")))?;
     }
     for key in &list.missing {
-        screen.print(&escaped(&format!("{key} is in the index and has no record: run rsc doctor")))?;
+        screen.print(&escaped(&format!("{key} is indexed but its metadata is missing: run rsc doctor")))?;
     }
     Ok(())
 }
@@ -120,7 +117,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
     let group: GroupResponse = response.parse()?;
     let assignments: Assignments = client.fetch(&monitoring_path(stream, name, &["assignments"])).await?;
     let members: Members = client.fetch(&monitoring_path(stream, name, &["members"])).await?;
-    // Redis may be silent, and may not be there at all.
+    // Offsets are unavailable with the memory store or during a Redis outage.
     let offsets: Option<OffsetsResponse> =
         client.fetch(&monitoring_path(stream, name, &["offsets"])).await.ok();
     let migrations: MigrationsResponse =
@@ -137,7 +134,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
         false => format!("{}, consumers read {total}, {owned} of them owned", assignments.shard_count),
     };
     table.row([plain("shards"), plain(shards)]);
-    table.row([plain("members"), plain(format!("{live} live, {} gone", members.members.len() - live))]);
+    table.row([plain("members"), plain(format!("{live} live, {} terminated", members.members.len() - live))]);
     table.row([plain("group epoch"), plain(group.group_epoch)]);
     table.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
     table.row([plain("metadata version"), plain(group.metadata_version)]);
@@ -154,23 +151,23 @@ pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
     table.row([plain("migration"), or_none(migration)]);
     table.row([plain("last write"), plain(group.updated_at)]);
     table.print()?;
-    // What blocks the group is its trouble, below.
+    // A BLOCKED reason repeats `group.message`, which is printed below.
     let is_distinct = |reason: &&Reason| Some(&reason.message) != group.message.as_ref();
     for reason in assignments.reasons.iter().flatten().filter(is_distinct) {
-        let kind = if reason.is_warning() { "warning" } else { "waits" };
+        let kind = if reason.is_warning() { "warning" } else { "waiting" };
         screen.print(&escaped(&format!("{kind}: {}", reason.message)))?;
     }
     if let Some(message) = &group.message {
-        screen.print(&escaped(&format!("trouble: {message}")))?;
+        screen.print(&escaped(&format!("unhealthy: {message}")))?;
     }
     if let Some(running) = running.filter(|row| !row.waits_for.is_empty()) {
-        screen.print(&escaped(&format!("migration waits: {}", running.waits_for)))?;
+        screen.print(&escaped(&format!("migration is waiting: {}", running.waits_for)))?;
     }
     screen.print("")?;
     member_table(screen, &members)
 }
 
-/// What nobody reads for a group without members; `None`: nothing, as far as is known.
+/// Describes the backlog of a group without members, unless it is empty or unknown.
 pub(crate) async fn describe_backlog(client: &Client, stream: &str, group: &str) -> Option<String> {
     let offsets: Option<OffsetsResponse> =
         client.fetch(&monitoring_path(stream, group, &["offsets"])).await.ok();
@@ -180,7 +177,7 @@ pub(crate) async fn describe_backlog(client: &Client, stream: &str, group: &str)
         .then(|| format!("- nobody reads its records: {undelivered} undelivered, {pending} pending"))
 }
 
-/// Records that were not delivered yet, over all shards that consumers read. One that is not known makes the sum unknown.
+/// Sums undelivered messages over all consumed shards.
 fn undelivered(offsets: Option<&OffsetsResponse>) -> String {
     sum(offsets, |shard| (shard.undelivered, shard.undelivered_is_at_least))
 }
@@ -225,9 +222,8 @@ fn print_warnings(
     warnings.into_iter().try_for_each(|warning| screen.print(&escaped(&format!("warning: {warning}"))))
 }
 
-/// Below times that do not go on.
 fn print_blocked(screen: &Screen, reason: Option<&str>) -> Result<(), CommandError> {
-    reason.map_or(Ok(()), |reason| screen.print(&escaped(&format!("trouble: {reason}"))))
+    reason.map_or(Ok(()), |reason| screen.print(&escaped(&format!("unhealthy: {reason}"))))
 }
 
 fn member_table(screen: &Screen, members: &Members) -> Result<(), CommandError> {
@@ -238,9 +234,9 @@ fn member_table(screen: &Screen, members: &Members) -> Result<(), CommandError> 
         "MEMBER",
         "STATE",
         "EPOCH",
-        "READS",
-        "WAITS FOR",
-        "GIVES BACK",
+        "ASSIGNED",
+        "PENDING",
+        "REVOKING",
         "LEASE LEFT",
         "LAST HEARTBEAT",
         "NAME",
@@ -248,14 +244,14 @@ fn member_table(screen: &Screen, members: &Members) -> Result<(), CommandError> 
     let mut table = screen
         .table(&names)
         .abbreviated(&["MEMBER"])
-        .wrappable(&[("READS", 16), ("WAITS FOR", 16), ("GIVES BACK", 16)])
-        .optional(&["WAITS FOR", "NAME", "LAST HEARTBEAT", "EPOCH"]);
+        .wrappable(&[("ASSIGNED", 16), ("PENDING", 16), ("REVOKING", 16)])
+        .optional(&["PENDING", "NAME", "LAST HEARTBEAT", "EPOCH"]);
     let mut rows: Vec<_> = members.members.iter().collect();
     rows.sort_by_key(|member| !member.is_live());
     for member in rows {
         let mut revoking: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
         revoking.extend(member.holding().iter().filter(|shard| !member.target_shards.contains(*shard)));
-        // Also what it was told to give back, and still reports as its own.
+        // Include revoked shards that the member still reports as owned.
         let mut assigned = member.assigned_shards.minus(&member.unread_shards);
         assigned.extend(member.current_shards.iter());
         let is_live = member.is_live();
@@ -280,7 +276,7 @@ fn member_table(screen: &Screen, members: &Members) -> Result<(), CommandError> 
         );
         screen.print(&escaped(&message))?;
     }
-    // Only where it makes a difference.
+    // Mention the grace period only if it delays an expiry.
     let is_late = |before: &Timestamp| {
         members.members.iter().any(|member| member.is_live() && member.member_lease_expires_at < *before)
     };
@@ -300,7 +296,7 @@ pub(crate) async fn assignments(
     let assignments: Assignments = response.parse()?;
     let (group, epoch) = (assignments.group_epoch, assignments.assignment_epoch);
     screen.print(&escaped(&format!(
-        "{} at {}, group epoch {group}, target of epoch {epoch}",
+        "{} at {}, group epoch {group}, assignment epoch {epoch}",
         assignments.state,
         assignments.now()
     )))?;
@@ -325,7 +321,7 @@ pub(crate) async fn assignments(
         ]);
     }
     table.print()?;
-    // Only where a time depends on it.
+    // Mention the grace period only if it affects a displayed deadline.
     let is_waited_for = |shard: &Shard<'_>| shard.holder.is_some() && shard.until.is_some();
     let note = out_of_service(assignments.expires_nobody_before, assignments.served_elsewhere);
     if let Some(note) = note.filter(|_| assignments.shards().values().any(is_waited_for)) {
@@ -334,7 +330,8 @@ pub(crate) async fn assignments(
     print_blocked(screen, assignments.blocked.as_deref())?;
     print_warnings(screen, assignments.warnings().map(|row| &row.message))?;
     for violation in &assignments.invariant_violations {
-        screen.print(&escaped(&format!("violated: {}: {}", violation.invariant, violation.detail)))?;
+        screen
+            .print(&escaped(&format!("invariant violated: {}: {}", violation.invariant, violation.detail)))?;
     }
     Ok(())
 }
@@ -354,7 +351,7 @@ fn waits_for(shard: &Shard<'_>) -> String {
     text.to_owned()
 }
 
-/// The groups of a stream.
+/// Fetches the names of a stream's groups.
 pub(crate) async fn groups_of(client: &Client, stream: &str) -> Result<Vec<String>, CommandError> {
     let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
     let of_stream = list.groups.into_iter().filter(|group| group.stream_prefix == stream);

@@ -1,4 +1,4 @@
-//! `rsc scale`: another shard count, and waiting until it is reached.
+//! `rsc scale`.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
@@ -22,17 +22,16 @@ use crate::cli::admin::output::screen::{Screen, duration, escaped, field, or_non
 use crate::cli::admin::output::table::wrapped;
 use crate::telemetry::log_writer::print_line;
 
-/// How often it is looked.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Lines below the bar at most.
+/// Maximum number of status lines below the progress bar.
 const MAX_LINES: usize = 8;
-/// How long no coordinator may answer before waiting ends.
+/// `--wait` fails after all coordinators have been unreachable for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Change a stream's shard count.
 ///
-/// Without --wait it returns when producers are told the new count; removed shards are drained afterwards. With --wait it
-/// returns when the migration is over in every group, and says meanwhile what it waits for on standard error.
+/// Returns once the new count is published to producers; removed shards drain in the background.
+/// With --wait, reports progress on standard error until the migration completes in every group.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ScaleArguments {
     /// The stream prefix
@@ -41,19 +40,19 @@ pub(crate) struct ScaleArguments {
     /// The new shard count
     #[arg(value_name = "COUNT", allow_negative_numbers = true)]
     count: i64,
-    /// Why, for the record
+    /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: String,
-    /// What becomes of removed shards' keys once they are proven empty
+    /// Whether to keep or delete the keys of removed shards once they are drained
     #[arg(long, value_enum, value_name = "WHAT")]
     retire: Option<RetireMode>,
-    /// Finish at this instant at the earliest, such as 2026-12-01T12:00:00Z; until then it can be rolled back
+    /// Earliest completion time, such as 2026-12-01T12:00:00Z; rollback is possible until then
     #[arg(long, value_name = "INSTANT", value_parser = parse_timestamp)]
     deprecated_after: Option<Timestamp>,
-    /// Wait until the migration is over
+    /// Wait for the migration to complete
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
-    /// How long to wait at most [default: for ever]
+    /// Maximum time to wait [default: no limit]
     #[arg(long, value_name = "DURATION", requires = "wait", value_parser = humantime::parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
@@ -64,9 +63,9 @@ pub(crate) struct ScaleArguments {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum RetireMode {
-    /// They stay
+    /// Keep the keys
     Keep,
-    /// They are deleted
+    /// Delete the keys
     Delete,
 }
 
@@ -115,7 +114,7 @@ pub(crate) async fn scale(
     }
     if arguments.change.needs_confirmation() {
         let plan: ScalePlan = client.mutate(Method::POST, &path, &request(true)?).await?.parse()?;
-        // What would be refused now may be done a moment later, and may then take away what it does not now.
+        // Also prompt on a conflict: it may clear, and the request could then remove shards.
         if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() {
             confirm(&summary(&plan))?;
         }
@@ -126,54 +125,52 @@ pub(crate) async fn scale(
         screen.json(&response.text)?;
     } else if accepted.resharding_id == NOOP {
         let (stream, count) = (&arguments.stream, pluralize(accepted.target_shard_count, "shard"));
-        screen.print(&escaped(&format!("stream {stream} has {count} already: nothing was changed")))?;
+        screen.print(&escaped(&format!("stream {stream} already has {count}: nothing was changed")))?;
     } else {
         screen.print(&escaped(&format!(
-            "migration {} to {} is under way in the groups {}",
+            "migration {} to {} is in progress for groups: {}",
             accepted.resharding_id,
             pluralize(accepted.target_shard_count, "shard"),
             accepted.affected_consumer_groups.join(", ")
         )))?;
     }
     if accepted.target_shard_count == 0 && accepted.resharding_id != NOOP {
-        print_line("warning: publishing fails from now on: the stream has no shard to write to");
+        print_line("warning: publishing will fail because the stream has no shards");
     }
     if arguments.wait && accepted.resharding_id != NOOP {
         let waiter = MigrationWaiter { client, arguments, accepted: &accepted };
         waiter.wait().await?;
         if !screen.is_json() {
             let (id, count) = (&accepted.resharding_id, pluralize(accepted.target_shard_count, "shard"));
-            screen.print(&escaped(&format!("migration {id} is over: {} has {count}", arguments.stream)))?;
+            screen.print(&escaped(&format!("migration {id} completed: {} has {count}", arguments.stream)))?;
         }
     }
     Ok(())
 }
 
-/// What becomes of producers where no shard is left.
 fn zero_shards_warning(from: u32, to: u32) -> Option<&'static str> {
-    (from > 0 && to == 0)
-        .then_some("publishing fails from then on: the stream would have no shard to write to")
+    (from > 0 && to == 0).then_some("publishing would fail because the stream would have no shards")
 }
 
 fn summary(plan: &ScalePlan) -> String {
     let drained: ShardSet = plan.shards_to_drain.iter().map(|shard| shard.shard_index).collect();
     let retire = match plan.retire {
-        Retire::Keep => "and no key is deleted",
-        Retire::Delete => "and what is empty then is deleted",
+        Retire::Keep => "keeping the Redis keys",
+        Retire::Delete => "deleting the Redis keys",
     };
     let drained = match drained.is_empty() {
-        true => "none is removed".to_owned(),
+        true => "no shards are removed".to_owned(),
         false => format!("{} drained and removed, {retire}", drained.describe_with_verb()),
     };
     let rejected = match plan.refusals.as_slice() {
         [] => String::new(),
-        refusals => format!("{}: {}. Without that ", plans::WOULD_BE_REJECTED, refusals.join("; ")),
+        refusals => format!("{}: {}. Otherwise, ", plans::WOULD_BE_REJECTED, refusals.join("; ")),
     };
     let no_shards = zero_shards_warning(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
     let blockers = no_shards.into_iter().chain(predicted_blockers(&plan.held_up_by));
     let blockers: String = blockers.map(|message| format!("; {message}")).collect();
     format!(
-        "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of all keys change their shard{blockers}",
+        "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of partition keys move to another shard{blockers}",
         plan.stream_prefix,
         plan.from_shard_count,
         pluralize(plan.target_shard_count, "shard"),
@@ -186,7 +183,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
         |shards: &[rsc_protocol::ShardRef]| ranges(&shards.iter().map(|it| it.shard_index).collect());
     screen.print(match plan.refusals.is_empty() {
         true => "dry run, nothing was changed",
-        false => "dry run, nothing was changed, and nothing would be now; without what is in the way it would be this:",
+        false => "dry run, nothing was changed; the request would be rejected now, otherwise the plan is:",
     })?;
     let title = escaped(&plan.stream_prefix);
     let mut table = screen.table(&["STREAM", &title]).wrappable(&[(&title, 0)]);
@@ -196,12 +193,9 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
     table.row([plain("to be drained"), plain(shards(&plan.shards_to_drain))]);
     let retire = if plan.retire == Retire::Delete { "deleted" } else { "kept" };
     table.row([plain("removed keys"), plain(retire)]);
-    table.row([
-        plain("keys that change their shard"),
-        plain(format!("{:.1} %", plan.keys_changing_shard * 100.0)),
-    ]);
+    table.row([plain("partition keys moved"), plain(format!("{:.1} %", plan.keys_changing_shard * 100.0))]);
     let wait = i64::try_from(plan.producer_cache_wait_ms).unwrap_or(i64::MAX);
-    table.row([plain("producers may be late by"), plain(duration(wait))]);
+    table.row([plain("producer cache wait"), plain(duration(wait))]);
     table.print()?;
     let mut moves = screen.table(&["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
     for group in &plan.groups {
@@ -223,7 +217,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
     predicted_blockers(&plan.held_up_by).iter().try_for_each(|message| screen.print(&escaped(message)))
 }
 
-/// A migration that is being waited for.
+/// Implements `--wait`.
 struct MigrationWaiter<'a> {
     client: &'a Client,
     arguments: &'a ScaleArguments,
@@ -292,7 +286,7 @@ impl MigrationWaiter<'_> {
 
     fn timeout_error(&self, rows: &[MigrationResponse], warnings: &[String]) -> CommandError {
         let mut lines = vec![format!(
-            "migration {} is not over after {}; {}",
+            "migration {} did not complete within {}; {}",
             self.accepted.resharding_id,
             humantime::format_duration(self.arguments.timeout.unwrap_or_default()),
             Blockers::of(rows).outlook(!warnings.is_empty())
@@ -303,7 +297,7 @@ impl MigrationWaiter<'_> {
     }
 }
 
-/// How many of how many removed shards are done with: proven empty, and given back by who held them.
+/// Returns `(done, total)` for removed shards. A shard is done once drained and released.
 fn drained(rows: &[MigrationResponse]) -> (u64, u64) {
     let held = |row: &MigrationResponse| row.drain.iter().filter(|shard| awaits_release(row, shard)).count();
     let done = rows.iter().map(|row| row.retired_shards.len().saturating_sub(held(row))).min();
@@ -311,10 +305,10 @@ fn drained(rows: &[MigrationResponse]) -> (u64, u64) {
     (done.unwrap_or(0) as u64, all.unwrap_or(0) as u64)
 }
 
-/// What is shown meanwhile on standard error: a bar on a terminal, else a line whenever something changes.
+/// Reports progress on standard error: as a bar on a terminal, otherwise as a line per change.
 struct Progress {
     bar: Option<ProgressBar>,
-    /// Of the terminal.
+    /// Terminal width in columns.
     width: usize,
     last_printed: Vec<String>,
 }
@@ -332,7 +326,6 @@ impl Progress {
     }
 
     fn show(&mut self, rows: &[MigrationResponse], warnings: &[String]) {
-        // Every group's record tells of the same shards.
         let (done, all) = drained(rows);
         let lines = [warnings, &describe_blockers(rows, &[])].concat();
         let Some(bar) = &self.bar else {
@@ -347,7 +340,7 @@ impl Progress {
             }
             return;
         };
-        // What it waits for stands below, whole: it is longer than a terminal is wide.
+        // The status goes on separate lines because it is often wider than the terminal.
         let template = if all > 0 {
             "{spinner} [{bar:20}] {pos}/{len} shards drained, {elapsed}\n{msg}"
         } else {
@@ -363,7 +356,7 @@ impl Progress {
         let more = lines.len().saturating_sub(MAX_LINES);
         let mut shown: Vec<String> = lines.into_iter().take(MAX_LINES).collect();
         if more > 0 {
-            shown.push(format!("and {more} more: rsc migrations shows them"));
+            shown.push(format!("and {more} more: see rsc migrations"));
         }
         bar.set_message(self.wrapped(&shown));
     }
@@ -380,7 +373,6 @@ impl Progress {
         }
     }
 
-    /// For standard error, as wide as that is.
     fn wrapped(&self, lines: &[String]) -> String {
         let lines: Vec<String> = lines.iter().map(|line| wrapped(line, self.width, "  ")).collect();
         lines.join("\n")
@@ -398,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_that_somebody_still_holds_is_not_done_with() {
+    fn unreleased_shard_does_not_count_as_drained() {
         let at = "2026-12-01T12:00:00.000Z";
         let row = |held: &[u32]| -> MigrationResponse {
             let drain = held.iter().map(|shard| {

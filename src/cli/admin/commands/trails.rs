@@ -1,4 +1,4 @@
-//! `rsc history` and `rsc audit`: what happened, newest first.
+//! `rsc history` and `rsc audit`.
 
 use clap::Args;
 use rsc_protocol::audit::AuditResponse;
@@ -12,7 +12,6 @@ use crate::cli::admin::api::failure::CommandError;
 use crate::cli::admin::arguments::{CommonArguments, GroupArguments, PageArguments};
 use crate::cli::admin::output::screen::{Screen, escaped, field, or_none, or_unknown, plain, state};
 
-/// What happened to a group.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct HistoryArguments {
     #[command(flatten)]
@@ -23,7 +22,6 @@ pub(crate) struct HistoryArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Who changed what.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AuditArguments {
     #[command(flatten)]
@@ -44,11 +42,11 @@ pub(crate) async fn history(
     }
     let page: HistoryResponse = response.parse()?;
     if page.entries.is_empty() {
-        return screen.print("there is nothing");
+        return screen.print("no entries");
     }
     let mut table = screen
-        .table(&["TIME", "VERSION", "STATE", "ID", "WHAT HAPPENED"])
-        .wrappable(&[("WHAT HAPPENED", 60)])
+        .table(&["TIME", "VERSION", "STATE", "ID", "EVENTS"])
+        .wrappable(&[("EVENTS", 60)])
         .optional(&["VERSION", "ID"]);
     for entry in &page.entries {
         let events = describe_entry(&entry.entry).join("; ");
@@ -76,17 +74,17 @@ pub(crate) async fn audit(
     let page: AuditResponse = response.parse()?;
     if page.sink == "log" {
         screen.print(
-            "the newest entries of this instance alone (audit.sink is log); the rest is on the logs",
+            "showing recent entries of this instance only (audit.sink is log); see the logs for the rest",
         )?;
     }
     if page.entries.is_empty() {
-        return screen.print("there is nothing");
+        return screen.print("no entries");
     }
-    let names = ["TIME", "USER", "ACTION", "OUTCOME", "REFUSED WITH", "FOR", "REASON", "ID", "WHAT"];
-    let mut table = screen.table(&names).wrappable(&[("REASON", 20), ("WHAT", 40)]).optional(&[
+    let names = ["TIME", "USER", "ACTION", "OUTCOME", "ERROR", "REQUESTER", "REASON", "ID", "TARGET"];
+    let mut table = screen.table(&names).wrappable(&[("REASON", 20), ("TARGET", 40)]).optional(&[
         "REASON",
-        "REFUSED WITH",
-        "FOR",
+        "ERROR",
+        "REQUESTER",
         "ID",
     ]);
     for row in &page.entries {
@@ -114,7 +112,7 @@ pub(crate) async fn audit(
     print_next_page(screen, page.next)
 }
 
-/// The names in the path, as the commands take them; what they name is told by the action.
+/// Extracts the resource names from an API path: `streams/a/groups/b` becomes `a b`.
 fn subject(path: &str) -> String {
     let path = path.strip_prefix("/coord/v1/").unwrap_or(path);
     let words: Vec<&str> = match path.strip_prefix("streams/") {
@@ -129,12 +127,12 @@ fn print_next_page(
     print_next_page: Option<rsc_protocol::monitoring::EntryId>,
 ) -> Result<(), CommandError> {
     match print_next_page {
-        Some(next) => screen.print(&format!("there is more: --before {next}")),
+        Some(next) => screen.print(&format!("next page: --before {next}")),
         None => Ok(()),
     }
 }
 
-/// The entries of a history as the API has them.
+/// Returns the transitions of a history entry.
 pub(crate) fn transitions(entry: &Value) -> &[Value] {
     entry["transitions"].as_array().map_or(&[], Vec::as_slice)
 }

@@ -1,11 +1,11 @@
-//! The history's entries as sentences. Whoever wrote them may be newer: what is not known is shown as it is.
+//! Formats history entries. Unrecognised entries from newer coordinators are printed as JSON.
 
 use rsc_protocol::pluralize;
 use serde_json::Value;
 
 use crate::cli::admin::output::screen::escaped;
 
-/// What an entry of the history says happened, a sentence each. The text is escaped.
+/// Returns an escaped description of each transition in `entry`.
 pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
     if entry["deleted"] == true {
         return vec!["the group was deleted".to_owned()];
@@ -28,32 +28,32 @@ fn describe_transition(transition: &Value) -> String {
     let member = text("memberId");
     let held = match text("held") {
         "" => String::new(),
-        shards => format!("; it held {}", shards_named(shards)),
+        shards => format!("; it owned {}", shards_named(shards)),
     };
     match text("type") {
         "GROUP_CREATED" => format!("the group was created with {}", counted_in("shardCount", "shard")),
         "MEMBER_JOINED" => format!("{member} joined"),
-        "MEMBER_REJOINED" => format!("{member} came back"),
-        "MEMBER_RESTARTED" => format!("{member} started over"),
-        "MEMBER_SUPERSEDED" => format!("{member} was superseded by another process of that id{held}"),
-        "MEMBER_LEAVING" => format!("{member} began to leave"),
+        "MEMBER_REJOINED" => format!("{member} rejoined"),
+        "MEMBER_RESTARTED" => format!("{member} restarted"),
+        "MEMBER_SUPERSEDED" => format!("{member} was superseded by another process with the same id{held}"),
+        "MEMBER_LEAVING" => format!("{member} started leaving"),
         "MEMBER_GONE" => format!("{member} {}{held}", describe_termination(text("cause"))),
-        "TARGET_CHANGED" if transition["members"] == 0 => "nobody is left to own a shard".to_owned(),
+        "TARGET_CHANGED" if transition["members"] == 0 => "no members are left to own shards".to_owned(),
         "TARGET_CHANGED" => format!(
-            "the target was computed anew: {} changed owner, over {}",
+            "new target assignment: {} moved across {}",
             counted_in("moved", "shard"),
             counted_in("members", "member")
         ),
         "GRANTED" => format!("{member} was granted {}", shards_named(text("shards"))),
-        "RELEASED" => format!("{member} gave back {}", shards_named(text("shards"))),
-        "HELD" => format!(
-            "{} are on hold for {member}, who speaks from writes that Redis lost",
-            shards_named(text("shards"))
-        ),
+        "RELEASED" => format!("{member} released {}", shards_named(text("shards"))),
+        "HELD" => format!("{} put on hold for {member} after metadata loss", shards_named(text("shards"))),
         "CORRECTION_BEGUN" => {
-            format!("Redis lost writes (somebody saw version {})", number("observedMetadataVersion"))
+            format!(
+                "metadata correction started (a client reported version {})",
+                number("observedMetadataVersion")
+            )
         }
-        "CORRECTION_ENDED" => "everybody is back on what Redis has".to_owned(),
+        "CORRECTION_ENDED" => "metadata correction completed".to_owned(),
         "MIGRATION_STEP" => format!(
             "migration {}: {}, {} ({})",
             text("reshardingId"),
@@ -61,21 +61,21 @@ fn describe_transition(transition: &Value) -> String {
             text("state"),
             counted_in("shardCount", "shard")
         ),
-        "GROUP_STABLE" => "the rebalance is over: every member reads exactly its target".to_owned(),
+        "GROUP_STABLE" => "rebalance completed".to_owned(),
         "WARNING" => format!("warning: {}", text("message")),
-        "RESTORED" => "an operator put an older record back".to_owned(),
+        "RESTORED" => "metadata was restored from a backup".to_owned(),
         _ => transition.to_string(),
     }
 }
 
-/// Why a member is gone, as the end of a sentence about it.
+/// Describes a termination cause as a phrase that follows the member's name.
 pub(crate) fn describe_termination(cause: &str) -> &str {
     match cause {
         "LEFT" => "left",
         "LEASE_EXPIRED" => "expired: it sent no heartbeat within its lease",
-        "REBALANCE_TIMEOUT" => "was fenced: it did not give shards back in time",
-        "NOT_SYNCHRONISED" => "was fenced: it did not come back to what Redis has in time",
-        "OWNERSHIP_VIOLATION" => "was fenced: it reported shards that it could not have been given",
+        "REBALANCE_TIMEOUT" => "was fenced: it did not release shards in time",
+        "NOT_SYNCHRONISED" => "was fenced: it did not resynchronise in time",
+        "OWNERSHIP_VIOLATION" => "was fenced: it reported shards that it was not granted",
         "EVICTED" => "was evicted by an operator",
         other => other,
     }
@@ -86,7 +86,7 @@ fn shards_named(ranges: &str) -> String {
     format!("{} {ranges}", if is_one { "shard" } else { "shards" })
 }
 
-/// Whether a transition is about this shard; of the target and of members that hold nothing it is not known.
+/// Returns whether the transition explicitly lists `shard`.
 pub(crate) fn is_about_shard(transition: &Value, shard: u32) -> bool {
     let names = |name: &str| transition[name].as_str().is_some_and(|ranges| contains(ranges, shard));
     names("shards") || names("held")
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_happened_is_a_sentence() {
+    fn describes_transitions() {
         let entry = json!({"transitions": [
             {"type": "GRANTED", "memberId": "m\u{1b}", "shards": "0-3,7"},
             {"type": "MEMBER_GONE", "memberId": "m", "cause": "LEASE_EXPIRED", "held": "4"},
@@ -119,7 +119,7 @@ mod tests {
             describe_entry(&entry),
             [
                 "m\\u{1b} was granted shards 0-3,7",
-                "m expired: it sent no heartbeat within its lease; it held shard 4",
+                "m expired: it sent no heartbeat within its lease; it owned shard 4",
                 "{\"type\":\"NEW_WORD\",\"x\":1}",
             ]
         );
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_name_shards() {
+    fn finds_shard_in_ranges() {
         for (ranges, shard, expected) in
             [("0-3,7", 2, true), ("0-3,7", 7, true), ("0-3,7", 5, false), ("", 0, false), ("x", 0, false)]
         {

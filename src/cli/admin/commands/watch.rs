@@ -1,4 +1,4 @@
-//! `rsc watch`: what happens to groups, as it is recorded. After a cut it goes on where it was, at the next coordinator.
+//! `rsc watch`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,15 +18,15 @@ use crate::cli::admin::arguments::CommonArguments;
 use crate::cli::admin::output::screen::{Screen, escaped};
 use crate::telemetry::log_writer::print_line;
 
-/// The pause before the coordinators are asked once more.
+/// Delay after every coordinator has failed.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-/// The stream is dead when nothing comes for so long: every 15 s a comment is sent at least.
+/// The server sends a keep-alive comment at least every 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// What happens to groups, as it happens; ends with Ctrl-C.
+/// Follow group events as they happen.
 ///
-/// After a cut it goes on where it was, at the next coordinator. With --output json one line for each event: the API's
-/// data with the event's id.
+/// After a disconnect, resumes at the next coordinator without losing events. With --output json,
+/// prints one object per line, including the event id.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WatchArguments {
     /// Only groups of this stream
@@ -35,21 +35,21 @@ pub(crate) struct WatchArguments {
     /// Only this group
     #[arg(value_name = "GROUP")]
     group: Option<String>,
-    /// Begin after this event [default: now]
+    /// Start after this event [default: now]
     #[arg(long, value_name = "ID")]
     after: Option<String>,
-    /// End after so many events
+    /// Exit after this many events
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
 
-/// How far it was heard.
+/// Position in the event stream.
 struct Cursor {
-    /// Sent when it is listened again.
+    /// Sent as `Last-Event-ID` when reconnecting.
     last: Option<String>,
-    /// What is told again is told once.
+    /// Used to skip events that are replayed after a reconnect.
     last_per_group: HashMap<(String, String), EntryId>,
     count: u64,
 }
@@ -72,12 +72,12 @@ pub(crate) async fn watch(
                 let address = connection.address.clone();
                 unavailable.clear();
                 if has_connected {
-                    print_line(&format!("goes on at {address}"));
+                    print_line(&format!("resumed at {address}"));
                 } else if let Some(notice) = missing_group_notice(client, arguments).await {
                     print_line(&escaped(&notice));
                 }
                 has_connected = true;
-                // Whatever happens before the first event is told after a cut all the same.
+                // Set a resume point now, in case the connection drops before the first event.
                 if cursor.last.is_none() {
                     cursor.last = connection.date.map(|date| format!("{}-0", date.as_millis()));
                 }
@@ -85,7 +85,7 @@ pub(crate) async fn watch(
                 if arguments.count.is_some_and(|count| cursor.count >= count) {
                     return Ok(());
                 }
-                print_line(&escaped(&format!("the events of {address} ended: {reason}")));
+                print_line(&escaped(&format!("disconnected from {address}: {reason}")));
             }
             Err(reason) => unavailable.push(reason),
         }
@@ -102,10 +102,9 @@ pub(crate) async fn watch(
     }
 }
 
-/// What to say where nothing of that name exists: it may come, and it may be a typing error.
+/// Returns a notice if no group matches the filter, which may indicate a typo.
 async fn missing_group_notice(client: &Client, arguments: &WatchArguments) -> Option<String> {
     let stream = arguments.stream.as_ref()?;
-    // Whoever cannot be asked leaves it open.
     let list: Groups = client.fetch(&["monitoring", "groups"]).await.ok()?;
     let fits = |group: &GroupResponse| {
         group.stream_prefix == *stream
@@ -116,10 +115,10 @@ async fn missing_group_notice(client: &Client, arguments: &WatchArguments) -> Op
         None => format!("no group exists on stream {stream}"),
     };
     let exists = list.groups.iter().any(fits);
-    (!exists).then(|| format!("{what}: it is waited for; rsc groups shows what there is"))
+    (!exists).then(|| format!("{what}; waiting for it to be created (see rsc groups)"))
 }
 
-/// Tells events until there are no more; returns why.
+/// Prints events until `count` is reached or the stream ends. Returns the disconnect reason.
 async fn print_events(
     connection: EventStream,
     screen: &Screen,
@@ -132,7 +131,7 @@ async fn print_events(
     let mut events = Box::pin(events(chunks, IDLE_TIMEOUT));
     loop {
         match events.next().await {
-            None => return Ok("it was closed".to_owned()),
+            None => return Ok("connection closed".to_owned()),
             Some(Err(reason)) => return Ok(reason),
             Some(Ok(event)) => {
                 if print_event(&event, screen, cursor)? && count.is_some_and(|count| cursor.count >= count) {
@@ -143,7 +142,7 @@ async fn print_events(
     }
 }
 
-/// The events in what comes, until nothing at all has come for as long as `silence`: a comment is no event, and a sign of life.
+/// Parses server-sent events, failing if no bytes arrive within `idle_timeout`.
 fn events<B: AsRef<[u8]>>(
     chunks: impl Stream<Item = reqwest::Result<B>>,
     idle_timeout: Duration,
@@ -151,7 +150,7 @@ fn events<B: AsRef<[u8]>>(
     let timed = stream::unfold(Box::pin(chunks), move |mut chunks| async move {
         let chunk = match tokio::time::timeout(idle_timeout, chunks.next()).await {
             Ok(chunk) => chunk?.map_err(|error| root_cause(&error)),
-            Err(_) => Err("nothing came any more".to_owned()),
+            Err(_) => Err("idle timeout".to_owned()),
         };
         Some((chunk, chunks))
     });
@@ -163,7 +162,7 @@ fn events<B: AsRef<[u8]>>(
     })
 }
 
-/// Prints an event; `false` where it was told before.
+/// Prints an event unless it is a duplicate. Returns whether it was printed.
 fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> Result<bool, CommandError> {
     let mut data: Value =
         serde_json::from_str(&event.data).unwrap_or_else(|_| json!({"unreadable": event.data}));
@@ -191,7 +190,7 @@ fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> Result<bo
     Ok(true)
 }
 
-/// When it was, as its record says, or else its id.
+/// Returns the event's timestamp, falling back to the time in its id.
 fn time(data: &Value, id: &str) -> String {
     if let Some(at) = data["at"].as_str() {
         return at.to_owned();
@@ -205,9 +204,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_comment_is_a_sign_of_life() {
+    async fn comments_reset_idle_timeout() {
         let idle_timeout = Duration::from_millis(90);
-        // Each comes in time; all of them together take longer.
+        // Each chunk arrives within the timeout, but together they exceed it.
         let parts = [": still here\n\n"; 6].into_iter().chain(["data: x\n\n"]);
         let chunks = stream::iter(parts).then(|part| async move {
             tokio::time::sleep(idle_timeout / 3).await;
@@ -215,6 +214,6 @@ mod tests {
         });
         let mut events = Box::pin(events(chunks.chain(stream::pending()), idle_timeout));
         assert_eq!(events.next().await.unwrap().unwrap().data, "x");
-        assert_eq!(events.next().await.unwrap().unwrap_err(), "nothing came any more");
+        assert_eq!(events.next().await.unwrap().unwrap_err(), "idle timeout");
     }
 }

@@ -1,9 +1,10 @@
-//! Commands of `rsc` that people are told to run: they are pasted into a shell.
+//! Formats suggested `rsc` commands so that they are safe to paste into a shell.
 
 use super::screen::escaped;
 
-/// `rsc evict orders billing m1 --reason TEXT`: what is run, the names, and the flags behind them. Names that look like flags come last,
-/// behind `--`.
+/// Formats a command such as `rsc evict orders billing m1 --reason TEXT`.
+///
+/// If a name starts with `-`, the names are placed after `--`.
 pub(crate) fn shell_command(subcommand: &str, names: &[&str], flags: &str) -> String {
     let words: Vec<String> = names.iter().map(|name| shell_quote(name)).collect();
     let flags = if flags.is_empty() { String::new() } else { format!(" {flags}") };
@@ -14,7 +15,7 @@ pub(crate) fn shell_command(subcommand: &str, names: &[&str], flags: &str) -> St
     }
 }
 
-/// One word for bash, of characters that a terminal shows: what it would not is written byte by byte, which is the same in every locale.
+/// Quotes `name` for bash. Unprintable characters become byte escapes, which work in any locale.
 pub(crate) fn shell_quote(name: &str) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "_-./:+@%".contains(character);
     if !name.is_empty() && name.chars().all(is_plain) {
@@ -45,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_takes_each_name_for_one_word() {
+    fn quoted_names_round_trip_through_bash() {
         for name in [
             "m1",
             "-dash",
@@ -64,7 +65,7 @@ mod tests {
             "주문",
         ] {
             let shown = shell_command("evict", &["orders", name], "--reason TEXT");
-            assert_eq!(escaped(&shown), shown, "a terminal would show something else");
+            assert_eq!(escaped(&shown), shown, "contains unprintable characters");
             let script = format!("rsc() {{ printf '%s\\0' \"$@\"; }}\n{shown}");
             for locale in ["C", "C.UTF-8"] {
                 let run = Command::new("bash").args(["-c", &script]).env("LC_ALL", locale).output();

@@ -1,15 +1,15 @@
-//! Names that are too long for a table: they lose what they have in common, and never what tells them apart.
+//! Abbreviates long names for tables while keeping them distinct.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-/// Short forms of names that are wider than what there is room for, no two alike.
+/// Unique abbreviations for names that exceed a given width.
 #[derive(Default)]
 pub(crate) struct ShortNames {
-    /// The longest first: one may be part of another.
+    /// `(name, abbreviation)`, longest name first because one name may contain another.
     short: Vec<(String, String)>,
-    /// Nothing but a number tells them apart: whoever reads them needs a key.
+    /// Whether the abbreviations had to be numbered, in which case the table needs a legend.
     pub(crate) are_numbered: bool,
 }
 
@@ -21,7 +21,7 @@ impl ShortNames {
         }
         let elisions =
             [width / 3, width / 2, 0, width.saturating_sub(1)].map(|head| Elision { head, skipped: 0 });
-        // Where neither beginning nor end tells them apart it is what comes right behind what two of them share.
+        // If prefixes and suffixes are ambiguous, try the part that follows a common prefix.
         let shared: BTreeSet<usize> =
             long.iter().zip(long.iter().skip(1)).map(|(one, next)| common_prefix_len(one, next)).collect();
         let inner = shared.into_iter().map(|shared| Elision { head: width / 4, skipped: shared });
@@ -58,7 +58,7 @@ impl ShortNames {
         self.short.iter()
     }
 
-    /// A text with the short forms of all names in it.
+    /// Abbreviates every name that occurs in `text`.
     pub(crate) fn apply(&self, text: &str) -> String {
         let replace = |text: String, (name, short): &(String, String)| {
             if text.contains(name.as_str()) { text.replace(name.as_str(), short) } else { text }
@@ -67,21 +67,20 @@ impl ShortNames {
     }
 }
 
-/// How a name is shortened.
+/// Selects the parts of a name to keep.
 #[derive(Clone, Copy)]
 struct Elision {
-    /// How much of its beginning is kept.
+    /// Width of the prefix, in columns.
     head: usize,
-    /// With what character it goes on; 0: with its end.
+    /// Character offset of the second part, or 0 to keep the suffix.
     skipped: usize,
 }
 
 impl Elision {
-    /// A name that is wider than that, in so many columns.
     fn shortened(self, name: &str, width: usize) -> String {
         let first = String::from_iter(take_width(name.chars(), self.head));
         if self.skipped <= first.chars().count() {
-            // One column is the sign's own.
+            // The ellipsis takes one column.
             let last = take_width(name.chars().rev(), width.saturating_sub(self.head + 1));
             return format!("{first}…{}", String::from_iter(last.into_iter().rev()));
         }
@@ -94,7 +93,7 @@ fn common_prefix_len(one: &str, other: &str) -> usize {
     one.chars().zip(other.chars()).take_while(|(one, other)| one == other).count()
 }
 
-/// The first of these characters that fit into so many columns.
+/// Takes the leading characters that fit in `width` columns.
 fn take_width(characters: impl Iterator<Item = char>, width: usize) -> Vec<char> {
     let mut used = 0;
     let fits = |character: &char| {
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn names_lose_what_they_share_and_never_what_tells_them_apart() {
+    fn abbreviations_stay_distinct() {
         let application = "application-server-7f9c6d5b8f-xk2lq";
         for (names, width, expected) in [
             (
@@ -136,7 +135,7 @@ mod tests {
         ] {
             assert_eq!(short(&names, width), expected);
         }
-        // Each pair differs somewhere else: a number is left, and a key below the table.
+        // Each pair differs at a different offset, so only numbering works.
         let names = ["a", "b"].map(|at| format!("{0}-{1}-{0}", "x".repeat(20), at.repeat(2)));
         let far = format!("{0}-aa-{1}y{1}", "x".repeat(20), "x".repeat(9));
         let names = [names[0].as_str(), names[1].as_str(), &far];

@@ -1,5 +1,4 @@
-//! What is printed: tables and lines for people, the API's answers for programs. Names are never printed raw: they
-//! come from clients, and a terminal obeys what it is sent.
+//! Writes text and JSON to standard output.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -10,9 +9,9 @@ use super::table::{TableBuilder, wrapped};
 use crate::cli::admin::api::failure::{CommandError, Exit};
 use crate::cli::maintenance::Output;
 
-/// What is shown where something is not known: never 0.
+/// Placeholder for an unknown value, which must never be shown as 0.
 pub(crate) const UNKNOWN: &str = "unknown";
-/// What is shown where there is nothing.
+/// Placeholder for an absent value.
 pub(crate) const NONE: &str = "-";
 
 /// Standard output.
@@ -20,7 +19,7 @@ pub(crate) const NONE: &str = "-";
 pub(crate) struct Screen {
     pub(crate) output: Output,
     pub(crate) has_color: bool,
-    /// Of the terminal; `None`: it is none.
+    /// Terminal width in columns, or `None` if the output is not a terminal.
     pub(crate) width: Option<u16>,
 }
 
@@ -38,8 +37,7 @@ impl Screen {
         self.output == Output::Json
     }
 
-    /// One line, or several; what is not ours in it is escaped already. Lines that are longer than the terminal end with a word, but for
-    /// commands: they are there to be copied, and a line break would end them.
+    /// Prints `text`, wrapped to the terminal. The caller must escape untrusted content.
     pub(crate) fn print(&self, text: &str) -> Result<(), CommandError> {
         match self.width {
             Some(width) => Self::write(&wrap_except_commands(text, usize::from(width))),
@@ -47,18 +45,18 @@ impl Screen {
         }
     }
 
-    /// As it is.
+    /// Prints `text` without wrapping.
     pub(crate) fn write(text: &str) -> Result<(), CommandError> {
         let mut out = io::stdout().lock();
         out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()).map_err(
             |error| match error.kind() {
                 io::ErrorKind::BrokenPipe => CommandError::new(Exit::BrokenPipe, ""),
-                _ => CommandError::failed(format!("standard output cannot be written: {error}")),
+                _ => CommandError::failed(format!("failed to write to standard output: {error}")),
             },
         )
     }
 
-    /// An answer of the API as it came.
+    /// Prints a JSON document without reformatting it.
     pub(crate) fn json(&self, document: &str) -> Result<(), CommandError> {
         Self::write(&json_escaped(document.trim_end()))
     }
@@ -74,7 +72,7 @@ fn wrap_except_commands(text: &str, width: usize) -> String {
     text.split('\n').map(shown).collect::<Vec<_>>().join("\n")
 }
 
-/// How something is to be read at a glance.
+/// Selects a field's colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tone {
     Plain,
@@ -88,27 +86,25 @@ pub(crate) enum Tone {
 #[derive(Clone, Debug)]
 pub(crate) struct Field(pub(crate) String, pub(crate) Tone);
 
-/// A field whose text may come from anywhere.
+/// Creates a field from untrusted text.
 pub(crate) fn field(text: impl AsRef<str>) -> Field {
     Field(escaped(text.as_ref()), Tone::Plain)
 }
 
-/// A number or another word of ours.
+/// Creates a field from a trusted value, without escaping.
 pub(crate) fn plain(value: impl ToString) -> Field {
     Field(value.to_string(), Tone::Plain)
 }
 
-/// `unknown` where it is not known.
 pub(crate) fn or_unknown(value: Option<impl ToString>) -> Field {
     value.map_or(Field(UNKNOWN.to_owned(), Tone::Dim), plain)
 }
 
-/// `-` where there is none.
 pub(crate) fn or_none(value: Option<impl AsRef<str>>) -> Field {
     value.map_or(Field(NONE.to_owned(), Tone::Dim), field)
 }
 
-/// The state of something, in its colour.
+/// Creates a field for a state name, coloured by severity.
 pub(crate) fn state(text: &str) -> Field {
     let tone = match text {
         "STABLE" | "ACTIVE" | "OWNED" | "yes" | "DONE" => Tone::Good,
@@ -119,8 +115,9 @@ pub(crate) fn state(text: &str) -> Field {
     Field(escaped(text), tone)
 }
 
-/// Text that a terminal shows and does not obey: control characters, and what turns the direction of text or is
-/// not seen, are written as `\u{1b}`.
+/// Escapes control, bidirectional and invisible characters as `\u{1b}`.
+///
+/// Names come from clients and could otherwise inject terminal escape sequences.
 pub(crate) fn escaped(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
@@ -133,7 +130,7 @@ pub(crate) fn escaped(text: &str) -> String {
     shown
 }
 
-/// The same document with such characters as JSON writes them; they occur within strings alone.
+/// Like [`escaped`], but uses JSON escapes. In valid JSON these characters occur only in strings.
 fn json_escaped(document: &str) -> String {
     let mut shown = String::with_capacity(document.len());
     for character in document.chars() {
@@ -161,7 +158,7 @@ pub(crate) fn ranges(shards: &ShardSet) -> String {
     if shards.is_empty() { NONE.to_owned() } else { shards.to_string() }
 }
 
-/// Milliseconds as people say them: `800ms`, `12.3s`, `4m 5s`, `2h 3m`.
+/// Formats milliseconds as `800ms`, `12.3s`, `4m 5s` or `2h 3m`.
 pub(crate) fn duration(millis: i64) -> String {
     match millis {
         i64::MIN..1_000 => format!("{millis}ms"),
@@ -177,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_is_told_nothing_by_names() {
+    fn escapes_control_and_invisible_characters() {
         assert_eq!(escaped("m\u{1b}[31m\n\u{9b}2J\u{202e}x주문"), "m\\u{1b}[31m\\n\\u{9b}2J\\u{202e}x주문");
         assert_eq!(json_escaped("{\"a\": \"\u{9b}\u{202e}é\"}\n"), "{\"a\": \"\\u009b\\u202eé\"}\n");
         let same = |text: &str| {
@@ -188,21 +185,21 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_never_broken() {
+    fn does_not_wrap_commands() {
         let command = "  rsc evict orders billing application-server-7f9c6d5b8-xk2lq --reason TEXT";
-        let shown = wrap_except_commands(&format!("who is late can be put out:\n{command}"), 20);
-        assert_eq!(shown, format!("who is late can be\n  put out:\n{command}"));
+        let shown = wrap_except_commands(&format!("to evict the stalled member:\n{command}"), 20);
+        assert_eq!(shown, format!("to evict the stalled\n  member:\n{command}"));
     }
 
     #[test]
-    fn shards_are_ranges() {
+    fn formats_shard_ranges() {
         assert_eq!(ranges(&ShardSet::from([0, 1, 2, 7, 9, 10])), "0-2,7,9-10");
         assert_eq!(ranges(&ShardSet::new()), "-");
         assert_eq!(ranges(&ShardSet::from([u32::MAX])), u32::MAX.to_string());
     }
 
     #[test]
-    fn spans_are_read_at_a_glance() {
+    fn formats_durations() {
         for (millis, text) in
             [(0, "0ms"), (999, "999ms"), (12_345, "12.3s"), (245_000, "4m 5s"), (7_380_000, "2h 3m")]
         {
@@ -211,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_not_zero() {
+    fn distinguishes_unknown_from_zero() {
         assert_eq!(or_unknown(None::<u64>).0, "unknown");
         assert_eq!(or_unknown(Some(0)).0, "0");
     }

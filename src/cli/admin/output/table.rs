@@ -1,7 +1,8 @@
-//! Tables for people. On a terminal they are as wide as it is: texts go on in the next line, at the end of a word; ids, times and
-//! numbers stay whole, so that they can be copied; columns that matter less are left out, and named; names that stand beside others are
-//! shortened before that happens to what matters; and where that is not enough words are broken. Without a terminal everything is
-//! there, one row a line.
+//! Tables that fit the terminal.
+//!
+//! To save space, a table wraps text columns, omits optional columns, abbreviates names and, as a
+//! last resort, splits words. Ids, times and numbers stay intact if possible so that they can be
+//! copied. Piped output has all columns and one line per row.
 
 use std::collections::BTreeSet;
 
@@ -12,16 +13,13 @@ use super::names::ShortNames;
 use super::screen::{Field, NONE, Screen, Tone};
 use crate::cli::admin::api::failure::CommandError;
 
-/// Between two columns.
+/// Spaces between columns.
 const GAP: usize = 2;
-/// Texts are not squeezed into less.
 const MIN_TEXT_WIDTH: usize = 12;
-/// To what names are shortened, the first at which what matters has room.
+/// Name widths to try, in order, until the required columns fit.
 const NAME_WIDTHS: [usize; 9] = [usize::MAX, 40, 32, 26, 22, 18, 15, 12, 10];
-/// Nothing is squeezed into less.
 const MIN_COLUMN_WIDTH: usize = 6;
 
-/// A table that is being filled.
 pub(crate) struct TableBuilder {
     screen: Screen,
     headers: Vec<String>,
@@ -47,25 +45,25 @@ impl TableBuilder {
         }
     }
 
-    /// Columns that may go on in the next line, each with the width that it should have before there is room for extras.
+    /// Sets the columns that may wrap, with the width each gets before optional columns are added.
     pub(crate) fn wrappable(mut self, columns: &[(&str, usize)]) -> Self {
         self.wrappable = columns.iter().map(|&(name, preferred)| (name.to_owned(), preferred)).collect();
         self
     }
 
-    /// Columns that are left out where there is no room, those that matter most first.
+    /// Sets the columns that may be omitted, most important first.
     pub(crate) fn optional(mut self, names: &[&str]) -> Self {
         self.optional = names.iter().map(|&name| name.to_owned()).collect();
         self
     }
 
-    /// Extras that are never left out when they say something.
+    /// Sets the optional columns that may be omitted only if they are blank.
     pub(crate) fn required_if_filled(mut self, names: &[&str]) -> Self {
         self.required_if_filled = names.iter().map(|&name| name.to_owned()).collect();
         self
     }
 
-    /// Columns with names of the same things, which may be shortened: the same way in all of them.
+    /// Sets the columns whose names may be abbreviated. A name is abbreviated alike in all of them.
     pub(crate) fn abbreviated(mut self, names: &[&str]) -> Self {
         self.abbreviated = names.iter().map(|&name| name.to_owned()).collect();
         self
@@ -106,7 +104,7 @@ impl TableBuilder {
         for column in table.column_iter_mut() {
             column.set_padding((0, u16::try_from(GAP).unwrap_or(0)));
         }
-        // Not by `say`, which would count the colours.
+        // Bypass wrapping, which would count colour codes as text.
         let lines: Vec<String> = table.trim_fmt().lines().map(unpadded).collect();
         Screen::write(&lines.join("\n"))?;
         if short.are_numbered {
@@ -116,14 +114,14 @@ impl TableBuilder {
             widths[*at].is_none() && self.rows.iter().any(|row| row.get(*at).is_some_and(|it| it.0 != NONE))
         };
         let omitted = (0..self.headers.len()).filter(is_omitted).map(|at| self.headers[at].as_str());
-        let omitted: Vec<&str> = omitted.chain((!short.is_empty()).then_some("whole names")).collect();
+        let omitted: Vec<&str> = omitted.chain((!short.is_empty()).then_some("full names")).collect();
         match omitted.as_slice() {
             [] => Ok(()),
             omitted => self.screen.print(&format!("(too narrow for {})", omitted.join(", "))),
         }
     }
 
-    /// Shortens names as far as it takes for what matters to have room.
+    /// Abbreviates names just enough for the required columns to fit.
     fn shorten(&mut self, available: usize) -> ShortNames {
         let with_names: Vec<usize> = (0..self.headers.len()).filter(|at| self.has_names(*at)).collect();
         let fields = with_names.iter().flat_map(|at| self.rows.iter().filter_map(|row| row.get(*at)));
@@ -157,14 +155,14 @@ impl TableBuilder {
         let texts = || self.rows.iter().filter_map(|row| row.get(at)).map(|field| field.0.as_str());
         let full = texts().chain([name.as_str()]).map(UnicodeWidthStr::width).max().unwrap_or(0);
         let rank = self.optional.iter().position(|extra| extra == name);
-        // What says nothing comes last.
+        // Blank columns have the lowest priority.
         let is_blank = texts().all(|text| text == NONE);
         let rank =
             rank.filter(|_| is_blank || !self.required_if_filled.contains(name)).map(|rank| (is_blank, rank));
         let Some((_, preferred)) = self.wrappable.iter().find(|(text, _)| text == name) else {
             return Column { full, preferred: full, min: full, rank };
         };
-        // In the last column a long word does not ask for room: it is broken.
+        // Long words in the last column are split instead of widening it.
         let is_last = at + 1 == self.headers.len();
         let words = texts().flat_map(pieces).map(|piece| piece.trim_end().width());
         let word = if is_last { 0 } else { words.max().unwrap_or(0) };
@@ -189,27 +187,26 @@ impl TableBuilder {
     }
 }
 
-/// What a column needs.
+/// Width requirements of a column.
 #[derive(Clone, Copy)]
 struct Column {
-    /// With every row on one line.
+    /// Width without wrapping.
     full: usize,
-    /// Before there is room for extras.
+    /// Width to reserve before adding optional columns.
     preferred: usize,
-    /// In any case.
     min: usize,
-    /// Its place among the extras.
+    /// `(is_blank, priority)` of an optional column; lower ranks are added first.
     rank: Option<(bool, usize)>,
 }
 
-/// How wide a table is at least.
 fn min_table_width(columns: &[Column]) -> usize {
     let shown = columns.iter().filter(|column| column.rank.is_none());
     shown.map(|column| column.min + GAP).sum::<usize>().saturating_sub(GAP)
 }
 
-/// The width of each column; `None`: there is no room for it. What is no extra is always there: where it has no room whole the widest
-/// column is squeezed.
+/// Assigns column widths, with `None` for omitted columns.
+///
+/// If the required columns do not fit, the widest ones are narrowed.
 fn arrange(columns: &[Column], available: usize) -> Vec<Option<usize>> {
     let mut columns = columns.to_vec();
     while min_table_width(&columns) > available {
@@ -232,7 +229,7 @@ fn arrange(columns: &[Column], available: usize) -> Vec<Option<usize>> {
             shown.push(at);
         }
     }
-    // The rest goes to those that would like more; who wants little is served first.
+    // Share the remaining width, smallest demand first.
     let mut widths = vec![None; columns.len()];
     let mut left = (available + GAP).saturating_sub(shown.iter().map(|&at| columns[at].min + GAP).sum());
     let extra_width = |at: usize| columns[at].full - columns[at].min;
@@ -245,7 +242,7 @@ fn arrange(columns: &[Column], available: usize) -> Vec<Option<usize>> {
     widths
 }
 
-/// A line without the spaces at its end, also where they are coloured: they would go on in the next line of a terminal.
+/// Trims trailing spaces, including those inside colour codes, which could make the line wrap.
 fn unpadded(line: &str) -> String {
     let (mut text, mut colors) = (line.trim_end(), String::new());
     while let Some(at) = text.rfind('\u{1b}') {
@@ -259,12 +256,12 @@ fn unpadded(line: &str) -> String {
     format!("{text}{colors}")
 }
 
-/// Where a line may end: behind a space, and within lists of shards.
+/// Splits `text` at possible line breaks: after spaces and commas.
 fn pieces(text: &str) -> impl Iterator<Item = &str> {
     text.split_inclusive([' ', ','])
 }
 
-/// The text in lines that are not wider than that, except where a word is; all but the first begin with `indent`.
+/// Wraps `text` at word boundaries, prefixing continuation lines with `indent`.
 pub(crate) fn wrapped(text: &str, width: usize, indent: &str) -> String {
     let mut lines = String::with_capacity(text.len());
     let (mut used, mut has_word) = (0, false);
@@ -282,7 +279,7 @@ pub(crate) fn wrapped(text: &str, width: usize, indent: &str) -> String {
     lines
 }
 
-/// The same, and words that are wider go on in the next line, too.
+/// Like [`wrapped`], but also splits words that exceed `width`.
 fn hard_wrapped(text: &str, width: usize) -> String {
     let mut lines = Vec::new();
     for line in wrapped(text, width, "").split('\n') {
@@ -306,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_end_where_words_do() {
+    fn wraps_at_word_boundaries() {
         let id = "reshard-78c49f3e-eee5-4b42-853a-c9b7e19cbccf";
         for (text, width, lines) in [
             ("m1 to give it back", 10, "m1 to give\nit back"),
@@ -323,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_has_no_line_for_itself_is_broken() {
+    fn splits_overlong_words() {
         for (text, width, lines) in [
             ("settlement-worker to go", 10, "settlement\n-worker\nto go"),
             ("m1", 6, "m1"),
@@ -335,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_ends_with_its_last_word() {
+    fn trims_padding_inside_colour_codes() {
         for (line, shown) in [
             ("a  b  ", "a  b"),
             ("a  \u{1b}[38;5;8mNAME    \u{1b}[39m  ", "a  \u{1b}[38;5;8mNAME\u{1b}[39m"),
@@ -347,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_matters_less_makes_room_and_texts_share_what_is_left() {
+    fn omits_optional_columns_and_shares_remaining_width() {
         let solid = |width| Column { full: width, preferred: width, min: width, rank: None };
         let text = |full| Column { full, preferred: 24, min: 12, rank: None };
         let extra = |width, rank| Column { rank: Some((false, rank)), ..solid(width) };
@@ -359,7 +356,7 @@ mod tests {
             (26, [Some(8), None, Some(7), None, Some(7)]),
             (5, [Some(6), None, Some(6), None, Some(6)]),
             (50, [Some(10), None, Some(18), None, Some(18)]),
-            // 10, 24, 24 and two gaps are 62; an extra needs a gap of its own.
+            // 10, 24, 24 and two gaps are 62; an optional column needs another gap.
             (71, [Some(10), None, Some(29), None, Some(28)]),
             (72, [Some(10), Some(8), Some(24), None, Some(24)]),
             (94, [Some(10), None, Some(24), Some(30), Some(24)]),

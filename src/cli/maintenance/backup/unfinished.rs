@@ -1,5 +1,7 @@
-//! The file that a backup is while it is written: beside the final one, under another name, and locked. What a backup that was
-//! killed has left is not locked any more, and the next backup to the same file removes it.
+//! The temporary file that a backup is written to.
+//!
+//! It is locked while in use. A killed backup leaves it unlocked, and the next backup to the same
+//! path removes it.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, TryLockError};
@@ -9,24 +11,23 @@ use std::path::Path;
 
 use tempfile::NamedTempFile;
 
-/// What the names end with.
 const SUFFIX: &str = ".rsc-unfinished";
-/// How often it is begun anew, because another backup took the file away before it was locked.
+/// A concurrent backup can remove the file before it is locked, so creation is retried.
 const MAX_ATTEMPTS: u32 = 10;
 
-/// Begins a file that is to become `path`, in its `directory`.
+/// Creates and locks a temporary file for `path` in `directory`.
 pub(super) fn create(directory: &Path, path: &Path) -> io::Result<NamedTempFile> {
     let prefix = prefix_of(path);
     remove_abandoned(directory, &prefix);
     for _ in 0..MAX_ATTEMPTS {
         let file = tempfile::Builder::new().prefix(&prefix).suffix(SUFFIX).tempfile_in(directory)?;
-        // A file system without locks: nothing of it is ever taken for left over.
+        // Without lock support, cleanup cannot lock the file either and leaves it alone.
         let _unsupported = file.as_file().try_lock();
         if file.as_file().metadata()?.nlink() > 0 {
             return Ok(file);
         }
     }
-    Err(io::Error::other("other backups to the same file take it away again and again"))
+    Err(io::Error::other("concurrent backups repeatedly removed the temporary file"))
 }
 
 fn prefix_of(path: &Path) -> OsString {
@@ -36,14 +37,14 @@ fn prefix_of(path: &Path) -> OsString {
     prefix
 }
 
-/// Removes what nobody writes any more. What cannot be removed stays, and is in nobody's way.
+/// Removes unlocked temporary files. Best effort.
 fn remove_abandoned(directory: &Path, prefix: &OsStr) {
     let Ok(entries) = fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name();
         let (name, prefix) = (name.as_encoded_bytes(), prefix.as_encoded_bytes());
         let is_ours = name.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(SUFFIX.as_bytes()));
-        // What is between is random: no part of another file's name.
+        // The random part is alphanumeric. Anything else belongs to a backup with a longer name.
         if !is_ours.is_some_and(|random| random.iter().all(u8::is_ascii_alphanumeric))
             || !entry.file_type().is_ok_and(|kind| kind.is_file())
         {
@@ -53,7 +54,7 @@ fn remove_abandoned(directory: &Path, prefix: &OsStr) {
         match file.try_lock() {
             Ok(()) => {
                 if fs::remove_file(entry.path()).is_ok() {
-                    tracing::info!(file = %entry.path().display(), "removed what a backup that was cut off has left");
+                    tracing::info!(file = %entry.path().display(), "removed temporary file of an interrupted backup");
                 }
             }
             Err(TryLockError::WouldBlock | TryLockError::Error(_)) => {}
@@ -73,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_off_is_removed_and_what_is_written_is_not() {
+    fn removes_only_abandoned_files() {
         let directory = tempfile::tempdir().unwrap();
         let (here, path) = (directory.path(), directory.path().join("groups.jsonl"));
         let others = ["groups.jsonl", ".groups.jsonl.old.Ab1.rsc-unfinished", ".other.Ab1.rsc-unfinished"];

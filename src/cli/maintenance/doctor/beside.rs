@@ -1,4 +1,4 @@
-//! What stands beside the records: histories and tombstones, and whether their keys hold such.
+//! Checks the types of history and tombstone keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::groups::key_type;
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
-/// Looks at the history and the tombstone key of every group, and at those that a scan has found.
+/// Checks the scanned keys, or the keys of `groups` if the scan failed.
 pub(super) async fn check(
     redis: &RedisContext,
     groups: &[Group],
@@ -22,7 +22,6 @@ pub(super) async fn check(
     let group_keys =
         groups.iter().flat_map(|group| [redis.keys.history(&group.key), redis.keys.tombstone(&group.key)]);
     let is_auxiliary = |key: &&String| key.ends_with("}:history") || key.ends_with("}:tombstone");
-    // A scan has found what there is.
     let keys: BTreeSet<String> = match scanned {
         Some(scanned) => scanned.iter().filter(is_auxiliary).cloned().collect(),
         None => group_keys.collect(),
@@ -34,23 +33,23 @@ pub(super) async fn check(
             Err(reason) => failed.entry(reason).or_default().push(key),
             Ok(kind) if kind == "none" || kind == if is_history { "stream" } else { "hash" } => {}
             Ok(kind) if is_history => {
-                let hint =
-                    format!("find out who put it there, and move it away: RENAME {} …", shell_quote(&key));
-                let message = format!(
-                    "holds a {kind}, not a history: nothing of what happens to the group is remembered"
+                let hint = format!(
+                    "find out what wrote the key, then move it: RENAME {} <new-key>",
+                    shell_quote(&key)
                 );
+                let message = format!("holds a {kind}, not a history: group events are not recorded");
                 report.error("history.type", key, message, hint);
             }
             Ok(kind) => {
-                let hint = format!("find out who put it there, then DEL {}", shell_quote(&key));
+                let hint = format!("find out what wrote the key, then DEL {}", shell_quote(&key));
                 let message = format!(
-                    "holds a {kind}, not a tombstone: if the group was deleted, its key in the index passes for a lost record"
+                    "holds a {kind}, not a tombstone: a deletion of the group would look like metadata loss"
                 );
                 report.warning("record.tombstone", key, message, hint);
             }
         }
     }
-    // Why records could not be read has been said.
+    // The metadata check has already reported the cause.
     if has_read_failures {
         return;
     }

@@ -1,5 +1,7 @@
-//! Clocks. Every deadline is computed from Redis `TIME`, so what matters is that a failover does not change it, and that
-//! people and logs mean the same instant.
+//! Checks clock skew.
+//!
+//! Deadlines use Redis `TIME`, so skew between servers matters at a failover. Skew against the
+//! local clock only affects how logs and timestamps compare.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -11,10 +13,10 @@ use super::facts::{Queried, ServerInfo, rejection_reason, text};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 
-/// How far this machine's clock may be from Redis' before it is worth telling, in milliseconds.
+/// Smallest skew against the local clock that is reported.
 const SKEW_THRESHOLD_MS: i64 = 1_000;
 
-/// How far a server's clock is ahead of this machine's, in milliseconds: somewhere from the one to the other.
+/// Bounds on how far a server's clock is ahead of the local one, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Skew {
     min: i64,
@@ -22,13 +24,12 @@ struct Skew {
 }
 
 impl Skew {
-    /// The server said `redis`; this machine's clock showed `before` when it was asked, and the answer came `took`
-    /// later.
+    /// Computes the bounds from the local send time, the round-trip time and the server's time.
     fn measure(before: i64, round_trip: i64, redis: i64) -> Self {
         Skew { min: redis - before - round_trip, max: redis - before }
     }
 
-    /// The least distance that explains what was seen; 0 where the clocks may agree.
+    /// Returns the value closest to zero within the bounds.
     fn lower_bound(self) -> i64 {
         if self.min > 0 {
             self.min
@@ -39,7 +40,7 @@ impl Skew {
         }
     }
 
-    /// The least distance of two servers from each other.
+    /// Returns the smallest possible skew between two servers.
     fn between(self, other: Skew) -> i64 {
         let apart = Skew { min: self.min - other.max, max: self.max - other.min };
         apart.lower_bound().abs()
@@ -63,13 +64,13 @@ pub(super) async fn check(
     let lease = i64::try_from(redis.config.coordination.member_lease_ttl.as_millis()).unwrap_or(i64::MAX);
     report_skews(&skews, lease, report);
     if report.is_clean_since(mark) {
-        report.ok("clock", addresses(servers), "agrees with this machine's");
+        report.ok("clock", addresses(servers), "in sync with the local clock");
     }
     Ok(())
 }
 
 async fn measure_skew(redis: &RedisContext, server: &ServerInfo) -> Result<Queried<Skew>, StoreError> {
-    // The first question may have to connect first.
+    // Use the fastest of three samples, because the first may include connecting.
     let mut best: Option<(i64, Skew)> = None;
     for _ in 0..3 {
         let (before, sent_at) = (now(), Instant::now());
@@ -77,14 +78,14 @@ async fn measure_skew(redis: &RedisContext, server: &ServerInfo) -> Result<Queri
             Ok(reply) => reply,
             Err(error) => return Ok(Err(rejection_reason(error)?)),
         };
-        // Rounded up, and a whole millisecond that Redis' own time is cut to.
+        // Add 1 ms each for the truncation of the elapsed time and of the server's time.
         let round_trip = i64::try_from(sent_at.elapsed().as_millis()).unwrap_or(i64::MAX).saturating_add(2);
-        let Some(time) = parse_time(reply) else { return Ok(Err("is answered with no time".to_owned())) };
+        let Some(time) = parse_time(reply) else { return Ok(Err("invalid reply".to_owned())) };
         if best.is_none_or(|(best, _)| round_trip < best) {
             best = Some((round_trip, Skew::measure(before, round_trip, time)));
         }
     }
-    Ok(best.map(|(_, skew)| skew).ok_or("was not asked for".to_owned()))
+    Ok(best.map(|(_, skew)| skew).ok_or("not measured".to_owned()))
 }
 
 fn now() -> i64 {
@@ -99,7 +100,7 @@ fn parse_time(reply: Value) -> Option<i64> {
 }
 
 fn report_skews(skews: &[(&str, Skew)], lease_ms: i64, report: &mut Report) {
-    let hint = "let NTP set the clocks of all these machines";
+    let hint = "synchronize the clocks with NTP";
     for (address, skew) in skews {
         let ahead = skew.lower_bound();
         if ahead.abs() >= SKEW_THRESHOLD_MS {
@@ -109,7 +110,7 @@ fn report_skews(skews: &[(&str, Skew)], lease_ms: i64, report: &mut Report) {
                 "clock",
                 *address,
                 format!(
-                    "is at least {by} ms {relation} this machine's clock: leases are not touched by that, logs and times that people write are"
+                    "is at least {by} ms {relation} the local clock: leases are unaffected, but log timestamps will not match"
                 ),
                 hint,
             );
@@ -118,13 +119,13 @@ fn report_skews(skews: &[(&str, Skew)], lease_ms: i64, report: &mut Report) {
     for (at, (address, skew)) in skews.iter().enumerate() {
         for (other, other_skew) in &skews[at + 1..] {
             let apart = skew.between(*other_skew);
-            // A jump of more than a tenth of a lease takes instances out of service (protocol 2).
+            // A clock jump of this size starts an expiry grace period.
             if apart > lease_ms / 10 {
                 report.warning(
                     "clock.nodes",
                     format!("{address}, {other}"),
                     format!(
-                        "their clocks are at least {apart} ms apart, more than a tenth of a lease: a failover from one to the other stops grants or expiry for a while"
+                        "clocks differ by at least {apart} ms, more than a tenth of a lease: a failover would temporarily suspend grants or expiry"
                     ),
                     hint,
                 );
@@ -138,8 +139,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_round_trip_is_not_taken_for_a_distance() {
-        // Asked at 1000, answered 50 later.
+    fn round_trip_time_is_not_skew() {
+        // Sent at 1000, with a 50 ms round trip.
         assert_eq!(Skew::measure(1_000, 50, 1_000).lower_bound(), 0);
         assert_eq!(Skew::measure(1_000, 50, 1_050).lower_bound(), 0);
         assert_eq!(Skew::measure(1_000, 50, 1_060).lower_bound(), 10);
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_whose_clocks_differ_by_more_than_a_tenth_of_a_lease_are_named() {
+    fn reports_skew_above_a_tenth_of_a_lease() {
         let findings = |apart: i64| {
             let mut report = Report::default();
             let skews = [("a:1", Skew::measure(0, 2, 1)), ("b:2", Skew::measure(0, 2, apart))];

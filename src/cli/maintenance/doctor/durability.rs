@@ -1,4 +1,4 @@
-//! Whether Redis keeps what it is told: eviction, persistence, replicas.
+//! Checks eviction, persistence and replication.
 
 use rsc_store::NodeRole;
 
@@ -7,13 +7,13 @@ use super::facts::{Info, Queried, ServerInfo};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 
-/// `maxmemory` and what happens there.
+/// Checks `maxmemory` and its eviction policy.
 pub(super) fn eviction(servers: &[ServerInfo], report: &mut Report) {
     let mark = report.mark();
     for server in servers {
         let address = server.address();
         let facts = server.info.as_ref().map_err(|reason| format!("INFO: {reason}")).and_then(|info| {
-            let policy = info.get("maxmemory_policy").ok_or("INFO does not tell maxmemory_policy")?;
+            let policy = info.get("maxmemory_policy").ok_or("INFO has no maxmemory_policy")?;
             Ok((info, policy.to_owned()))
         });
         match facts {
@@ -28,26 +28,26 @@ pub(super) fn eviction(servers: &[ServerInfo], report: &mut Report) {
 
 fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
     let (limit, used) = (info.number("maxmemory").unwrap_or(0), info.number("used_memory").unwrap_or(0));
-    let hint = "CONFIG SET maxmemory-policy noeviction, and in its configuration file; keep caches elsewhere";
+    let hint = "CONFIG SET maxmemory-policy noeviction, and update redis.conf; use another server for caches";
     if policy != "noeviction" {
         let what = format!("maxmemory-policy is {policy}");
         if limit > 0 {
-            let message = format!("{what} and maxmemory is set: groups and records will be evicted");
+            let message = format!("{what} and maxmemory is set: group metadata and messages may be evicted");
             report.error("eviction", address, message, hint);
         } else {
-            let message = format!("{what}: harmless only as long as nobody sets maxmemory");
+            let message = format!("{what}: data may be evicted once maxmemory is set");
             report.warning("eviction", address, message, hint);
         }
     }
     if limit > 0 && used >= limit / 10 * 9 {
         let message = format!(
-            "{used} of {limit} bytes of maxmemory are used: when they are full, every heartbeat that records something is refused"
+            "{used} of {limit} bytes of maxmemory are used: heartbeats fail when the limit is reached"
         );
         report.warning("memory", address, message, "raise maxmemory, or trim streams");
     }
 }
 
-/// What a restart leaves.
+/// Checks that data survives a restart.
 pub(super) fn persistence(servers: &[ServerInfo], report: &mut Report) {
     let mut healthy = Vec::new();
     for server in servers {
@@ -62,20 +62,24 @@ pub(super) fn persistence(servers: &[ServerInfo], report: &mut Report) {
         }
     }
     if !healthy.is_empty() {
-        report.ok("persistence", addresses(&healthy), "append-only file, and its last write succeeded");
+        report.ok(
+            "persistence",
+            addresses(&healthy),
+            "the append-only file is enabled and its last write succeeded",
+        );
     }
 }
 
-/// Whether there is nothing to say.
+/// Returns `true` if there is nothing to report.
 fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, report: &mut Report) -> bool {
     const ID: &str = "persistence";
     let is_failing = |field: &str| info.get(field).is_some_and(|status| status != "ok");
     let mut failing = false;
     for (field, what) in [
-        ("rdb_last_bgsave_status", "the last snapshot (BGSAVE) failed; writes may be refused (MISCONF)"),
+        ("rdb_last_bgsave_status", "the last snapshot (BGSAVE) failed; writes may be rejected (MISCONF)"),
         (
             "aof_last_write_status",
-            "the last write to the append-only file failed; writes are refused (MISCONF)",
+            "the last write to the append-only file failed; writes are rejected (MISCONF)",
         ),
         ("aof_last_bgrewrite_status", "the last rewrite of the append-only file failed"),
     ] {
@@ -85,7 +89,7 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
                 ID,
                 address,
                 what,
-                "look at the server's log and at its disk: space, rights, directory",
+                "check the server's log, disk space and data directory permissions",
             );
         }
     }
@@ -96,33 +100,33 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
         Some("1") => return true,
         Some(_) => {}
         None => {
-            report.unknown(ID, address, "INFO does not tell aof_enabled");
+            report.unknown(ID, address, "INFO has no aof_enabled");
             return false;
         }
     }
     match save {
         Err(reason) => {
-            let reason = format!("no append-only file, and whether there are snapshots could not be asked: {reason}");
+            let reason = format!("the append-only file is disabled and the snapshot settings cannot be read: {reason}");
             report.unknown(ID, address, reason);
         }
         Ok(None | Some("")) => report.warning(
             ID,
             address,
-            "neither append-only file nor snapshots: after a restart every group is GROUP_METADATA_MISSING",
-            "CONFIG SET appendonly yes, and in its configuration file",
+            "neither the append-only file nor snapshots are enabled: a restart loses all groups (GROUP_METADATA_MISSING)",
+            "CONFIG SET appendonly yes, and update redis.conf",
         ),
         Ok(Some(save)) => report.info(
             ID,
             address,
             format!(
-                "snapshots only (save {save}): a restart loses what came after the last one, and begins a correction round"
+                "snapshots only (save {save}): a restart loses recent writes and triggers a metadata correction"
             ),
         ),
     }
     false
 }
 
-/// What a failover leaves: how many replicas there are, and how many a write must have reached.
+/// Compares the connected replicas with `redis.wait-replicas` and `min-replicas-to-write`.
 pub(super) fn replicas(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) {
     let required = u64::from(redis.config.redis.wait_replicas);
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master) {
@@ -140,9 +144,9 @@ pub(super) fn replicas(redis: &RedisContext, servers: &[ServerInfo], report: &mu
                 "replicas",
                 address,
                 format!(
-                    "redis.wait-replicas is {required}, and connected are {replicas}: nobody is handed a shard"
+                    "redis.wait-replicas is {required}, but only {replicas} connected: no shards can be granted"
                 ),
-                "bring the replicas back, or lower redis.wait-replicas",
+                "reconnect the replicas, or lower redis.wait-replicas",
             );
         }
         if replicas == 0 {
@@ -154,8 +158,7 @@ pub(super) fn replicas(redis: &RedisContext, servers: &[ServerInfo], report: &mu
                 "replicas",
                 address,
                 format!(
-                    "{replicas} connected, min-replicas-to-write is 0: a master that is cut off goes on taking writes, \
-                     which are lost when it comes back; 1 closes that"
+                    "{replicas} connected, min-replicas-to-write is 0: an isolated master accepts writes that are later lost; set it to 1 to prevent this"
                 ),
             ),
             Ok(Some(minimum)) => {
@@ -175,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn persistence_is_judged_by_what_fails_then_by_what_is_switched_on() {
+    fn persistence_failures_take_precedence_over_settings() {
         let check = |info: &str, save: Queried<Option<&str>>| {
             let mut report = Report::default();
             let is_fine = check_persistence("a:1", &Info::parse(info), &save, &mut report);
@@ -193,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_is_nearly_full_is_a_warning_of_its_own() {
+    fn warns_at_90_percent_of_maxmemory() {
         let check = |info: &str, policy: &str| {
             let mut report = Report::default();
             check_memory("a:1", &Info::parse(info), policy, &mut report);

@@ -1,5 +1,4 @@
-//! What a server says about itself: `INFO`, `CONFIG GET`, `COMMAND INFO`. Managed servers forbid some of it; what could
-//! not be asked stays unknown, with the reason.
+//! Collects `INFO`, `CONFIG GET` and `COMMAND INFO` data, any of which managed services may deny.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,10 +8,10 @@ use rsc_store::{RedisNode, StoreError};
 
 use crate::cli::maintenance::RedisContext;
 
-/// Something that was asked, or why it could not be.
+/// A value, or the reason to display in its `unknown` finding.
 pub(super) type Queried<T> = Result<T, String>;
 
-/// One server and what it says about itself.
+/// A server's `INFO` output and settings.
 #[derive(Clone, Debug)]
 pub(super) struct ServerInfo {
     pub(super) node: RedisNode,
@@ -20,7 +19,6 @@ pub(super) struct ServerInfo {
     settings: BTreeMap<&'static str, Queried<Option<String>>>,
 }
 
-/// The settings that are asked for.
 const SETTINGS: [&str; 7] = [
     "save",
     "stop-writes-on-bgsave-error",
@@ -32,13 +30,13 @@ const SETTINGS: [&str; 7] = [
 ];
 
 impl ServerInfo {
-    /// Asks a server that answers.
+    /// Queries a server, recording rejected commands as unknown values.
     ///
     /// # Errors
-    /// When it no longer does.
+    /// Fails if the server is unavailable.
     pub(super) async fn fetch(redis: &RedisContext, node: &RedisNode) -> Result<Self, StoreError> {
         let info = match redis.admin.send_to_node(node, &redis::cmd("INFO")).await {
-            Ok(reply) => text(&reply).map(|text| Info::parse(&text)).ok_or("INFO answers no text".to_owned()),
+            Ok(reply) => text(&reply).map(|text| Info::parse(&text)).ok_or("invalid reply".to_owned()),
             Err(error) => Err(rejection_reason(error)?),
         };
         let mut settings = BTreeMap::new();
@@ -53,12 +51,12 @@ impl ServerInfo {
         Ok(ServerInfo { node: node.clone(), info, settings })
     }
 
-    /// A setting; `None` where the server has none of that name.
+    /// Returns a setting, or `None` if the server does not have it.
     pub(super) fn setting(&self, name: &'static str) -> Queried<Option<&str>> {
         match self.settings.get(name) {
             Some(Ok(value)) => Ok(value.as_deref()),
             Some(Err(reason)) => Err(reason.clone()),
-            None => Err(format!("{name} was not asked for")),
+            None => Err(format!("{name} was not queried")),
         }
     }
 
@@ -67,7 +65,7 @@ impl ServerInfo {
     }
 }
 
-/// The words of a server that refused; every other failure is one of the connection.
+/// Returns the message of an error reply. Propagates all other errors.
 pub(super) fn rejection_reason(error: StoreError) -> Result<String, StoreError> {
     match error {
         StoreError::Rejected(text) => Ok(text),
@@ -83,8 +81,7 @@ pub(super) fn words(error: StoreError) -> String {
     }
 }
 
-/// How long the doctor waits in all for questions about keys that are not answered: with one master of a cluster dead, what
-/// lies on the others is still looked at, and the examination ends.
+/// Limits the total time spent on failing queries, so that a dead master cannot stall the run.
 #[derive(Debug)]
 pub(super) struct FailureBudget {
     remaining: Duration,
@@ -95,7 +92,7 @@ impl FailureBudget {
         FailureBudget { remaining: Duration::from_secs(60) }
     }
 
-    /// Asks, unless too much time has gone into questions without an answer.
+    /// Runs `query` unless the budget is exhausted.
     pub(super) async fn run<T>(&mut self, query: impl Future<Output = Result<T, StoreError>>) -> Queried<T> {
         if self.remaining.is_zero() {
             return Err("not asked: too many questions before were not answered".to_owned());
@@ -108,7 +105,7 @@ impl FailureBudget {
     }
 }
 
-/// What `INFO` says, by name.
+/// The fields of an `INFO` reply.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Info(BTreeMap<String, String>);
 
@@ -126,7 +123,8 @@ impl Info {
         self.get(name)?.parse().ok()
     }
 
-    /// The server's kind and version. Valkey says that it is Redis 7.2.4 whatever it is.
+    /// Returns the product and version. Valkey always reports `redis_version:7.2.4`, so that is
+    /// tried last.
     pub(super) fn version(&self) -> Option<String> {
         let named =
             [("valkey_version", "valkey"), ("dragonfly_version", "dragonfly"), ("redis_version", "redis")];
@@ -139,7 +137,7 @@ impl Info {
     }
 }
 
-/// Which of the commands the server does not have.
+/// Returns those of `commands` that the server does not support.
 pub(super) async fn missing_commands<'c>(
     redis: &RedisContext,
     node: &RedisNode,
@@ -152,7 +150,6 @@ pub(super) async fn missing_commands<'c>(
     }
 }
 
-/// Text of an answer.
 pub(super) fn text(reply: &Value) -> Option<String> {
     match reply {
         Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
@@ -163,7 +160,6 @@ pub(super) fn text(reply: &Value) -> Option<String> {
     }
 }
 
-/// The one value of `CONFIG GET name`.
 fn parse_config_value(reply: &Value) -> Option<String> {
     match reply {
         Value::Array(items) => items.get(1).and_then(text),
@@ -177,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valkey_is_not_taken_for_the_redis_it_says_it_is() {
+    fn detects_valkey() {
         let info = Info::parse(
             "# Server\r\nredis_version:7.2.4\r\nvalkey_version:8.1.8\r\nserver_mode:standalone\r\n",
         );

@@ -1,4 +1,4 @@
-//! The index against the keys, and each record against the rules.
+//! Checks the group index and each group's metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,36 +15,35 @@ use crate::cli::maintenance::look_up::{KeyState, StoredGroup, lookup};
 use crate::cli::maintenance::scan::{ScanOptions, scan_group_keys_partial};
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
-/// A group that is being created or deleted is for a moment in the index alone, or not in it: what looks wrong is
-/// looked at again.
+/// The index is briefly inconsistent while a group is created or deleted, so mismatches are
+/// rechecked.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
-/// How far the clock may be behind a record before it is worth telling, in milliseconds.
+/// Metadata dated this far in the future is reported.
 const SKEW_THRESHOLD_MS: i64 = 1_000;
 
-/// What there is.
+/// The groups and keys found, as input for later checks.
 pub(super) struct Inventory {
-    /// Groups whose records can be used.
+    /// Groups with valid metadata.
     pub(super) groups: Vec<Group>,
-    /// How many records could not be looked at: of their groups nothing is known.
+    /// Number of metadata keys that could not be read.
     pub(super) read_failures: usize,
-    /// Why there may be groups of which nothing is known at all.
+    /// Set if both reading the index and scanning failed.
     pub(super) listing_error: Option<String>,
-    /// All keys of groups, where they could be scanned.
+    /// All group keys, if the scan succeeded.
     pub(super) keys: Option<BTreeSet<String>>,
 }
 
 impl Inventory {
-    /// Why what was found well may not be all; `None`: it is.
+    /// Explains why groups may be missing from the inventory.
     pub(super) fn incomplete_reason(&self) -> Option<String> {
         let read_failures = (self.read_failures > 0).then(|| {
-            let records = count(self.read_failures, "record");
-            format!("{records} could not be looked at, see records: what belongs to them is not known")
+            let records = count(self.read_failures, "group");
+            format!("{records} could not be read and were not checked; see the `records` check")
         });
         self.listing_error.clone().or(read_failures)
     }
 }
 
-/// Looks at index and records.
 pub(super) async fn check(
     redis: &RedisContext,
     budget: &mut FailureBudget,
@@ -61,12 +60,10 @@ pub(super) async fn check(
         Some(error) => {
             if let Err(reason) = &indexed {
                 listing_error = Some(format!(
-                    "which groups there are is not known: neither the index could be read ({reason}), nor all keys"
+                    "cannot list groups: both the key scan and reading the index failed ({reason})"
                 ));
             }
-            let reason = format!(
-                "groups that it does not name may not be found, not all keys could be scanned: {error}"
-            );
+            let reason = format!("the key scan failed, so unindexed groups may be missed: {error}");
             report.unknown("index", redis.keys.groups(), reason);
             None
         }
@@ -75,19 +72,20 @@ pub(super) async fn check(
     if let Ok(indexed) = &indexed {
         compare_index(&mut reader, indexed, &metadata, report).await;
         if !reader.failed.is_empty() {
-            let reason =
-                format!("{} could not be looked at, see records", count(reader.failed.len(), "metadata key"));
+            let reason = format!(
+                "{} could not be read; see the `records` check",
+                count(reader.failed.len(), "metadata key")
+            );
             report.unknown("index", redis.keys.groups(), reason);
         }
         if indexed.is_empty() && metadata.is_empty() {
             report.info(
                 "index.empty",
                 redis.keys.groups(),
-                "there is no group at all: right if none was created yet. If there were groups, Redis has lost them: rsc restore a \
-                 backup, or `rsc delete --force` each and create it anew (docs/runbooks/metadata-lost-or-corrupt.md)",
+                "no groups exist. If there were groups, Redis has lost them: rsc restore a backup, or `rsc delete --force` and recreate each group (docs/runbooks/metadata-lost-or-corrupt.md)",
             );
         } else if report.is_clean_since(index_mark) {
-            let message = format!("names every group and nothing else: {}", count(indexed.len(), "group"));
+            let message = format!("matches the stored metadata: {}", count(indexed.len(), "group"));
             report.ok("index", redis.keys.groups(), message);
         }
     }
@@ -104,10 +102,10 @@ pub(super) async fn check(
             KeyState::WrongType { found } => report.error(
                 "record.type",
                 key,
-                format!("holds a {found}, not a record"),
-                "move it away, then rsc restore a backup of the group, or delete the group with force",
+                format!("holds a {found}, not group metadata"),
+                "rename the key, then rsc restore a backup of the group or force its deletion",
             ),
-            // Told by the comparison.
+            // Reported by `compare_index`.
             KeyState::Missing { .. } | KeyState::InvalidKey => {}
         }
     }
@@ -118,17 +116,17 @@ pub(super) async fn check(
     let read_failures = reader.failed.len();
     beside::check(redis, &groups, keys.as_ref(), read_failures > 0, budget, report).await;
     if report.is_clean_since(mark) {
-        let message = format!("{} can be used, and every invariant holds", count(groups.len(), "record"));
+        let message = format!("valid metadata for {}", count(groups.len(), "group"));
         report.ok("records", format!("{}:*", redis.keys.prefix()), message);
     }
     Inventory { groups, read_failures, listing_error, keys }
 }
 
-/// Looks into metadata keys. One that cannot be read is asked once, and hides no other.
+/// Reads metadata keys, collecting failures so that each failing key is tried only once.
 struct KeyReader<'r> {
     redis: &'r RedisContext,
     budget: &'r mut FailureBudget,
-    /// By key, why it could not be read.
+    /// The error message for each key.
     failed: BTreeMap<String, String>,
 }
 
@@ -146,7 +144,7 @@ impl KeyReader<'_> {
         }
     }
 
-    /// A line for each reason.
+    /// Reports one finding per distinct error.
     fn report_to(&self, report: &mut Report) {
         let mut by_reason: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for (key, reason) in &self.failed {
@@ -168,8 +166,8 @@ async fn read_index(
         report.error(
             "index.ttl",
             &key,
-            "has a TTL: it will vanish, and after a restart no group is found",
-            "rsc repair index, and find out who sets it",
+            "has a TTL: once it expires, a restarted coordinator finds no groups",
+            "rsc repair index, and find out what sets the TTL",
         );
     }
     match budget.run(redis.store.index()).await {
@@ -179,8 +177,8 @@ async fn read_index(
                 report.error(
                     "index.type",
                     key,
-                    "holds something else than a set: no group is found at a start",
-                    "move it away, then rsc repair index",
+                    "is not a set: the coordinator finds no groups at startup",
+                    "rename the key, then rsc repair index",
                 );
             } else {
                 report.unknown("index", key, words.clone());
@@ -217,15 +215,14 @@ async fn compare_index(
         match state {
             KeyState::Valid(stored) => {
                 let group = stored.group().clone();
-                let message = format!(
-                    "is the record of group {group} and not in the index: after a restart nobody finds it"
-                );
+                let message =
+                    format!("group {group} is not in the index and will not be discovered after a restart");
                 report.warning("index.unindexed", key, message, "rsc repair index");
             }
             KeyState::Unreadable { owner: Some(_), .. } => report.warning(
                 "index.unindexed",
                 key,
-                "is a group's record and not in the index: after a restart nobody finds it",
+                "the group is not in the index and will not be discovered after a restart",
                 "rsc repair index",
             ),
             _ => {}
@@ -243,27 +240,27 @@ fn report_stale_entry(key: &str, state: KeyState, report: &mut Report) {
         KeyState::Missing { deleted: Some((group, tombstone)) } => {
             let at = tombstone.deleted_at;
             let message = format!(
-                "is in the index, and group {group} was deleted at {at}: harmless, running instances remove it"
+                "is indexed, but group {group} was deleted at {at}: a running coordinator removes the entry"
             );
             report.info("index.deleted", key, message);
         }
         KeyState::Missing { deleted: None } => report.error(
             "index.missing",
             key,
-            "is in the index, its record is gone and nobody deleted the group: GROUP_METADATA_MISSING",
-            "rsc restore a backup of it, or delete the group through the API and create it anew",
+            "is indexed but missing, and the group was not deleted: GROUP_METADATA_MISSING",
+            "rsc restore a backup, or delete and recreate the group",
         ),
         KeyState::InvalidKey => report.warning(
             "index.foreign",
             key,
-            "is in the index and no group's key",
+            "is indexed but is not a valid metadata key",
             "rsc repair index --remove-missing",
         ),
         KeyState::Valid(_) | KeyState::Unreadable { .. } | KeyState::WrongType { .. } => {}
     }
 }
 
-/// A record that no load accepts; the daemon refuses the group and overwrites nothing.
+/// Reports metadata that fails to load. The coordinator neither serves nor overwrites it.
 fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
     let (id, hint) = match error {
         LoadError::Schema { .. } => ("record.schema", "run the newer version of rsc that wrote it"),
@@ -271,11 +268,10 @@ fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
         LoadError::RevisionMismatch { .. } => ("record.revision", "rsc restore --force a backup of it"),
         LoadError::Collision { .. } | LoadError::Foreign { .. } => (
             "record.foreign",
-            "find out who copied it there. If a group of this name exists, rsc restore --force a backup of it; if none ever did, \
-             move the key away (RENAME) and run rsc repair index --remove-missing",
+            "find out what copied the key. If a group of this name should exist, rsc restore --force a backup; otherwise RENAME the key and run rsc repair index --remove-missing",
         ),
         LoadError::Field { .. } | LoadError::Snapshot(_) | LoadError::Delta(_) => {
-            ("record.unreadable", "rsc restore --force a backup of it, or delete the group with force")
+            ("record.unreadable", "rsc restore --force a backup, or force the group's deletion")
         }
     };
     report.error(id, key, format!("{error}: the group is GROUP_METADATA_CORRUPT"), hint);
@@ -293,16 +289,16 @@ async fn check_metadata(
         report.error(
             "record.ttl",
             key,
-            "has a TTL: the group will vanish",
+            "has a TTL: the group is lost when it expires",
             format!(
-                "PERSIST {}, and find out who sets it; a running coordinator removes it with its next write",
+                "PERSIST {}, and find out what sets the TTL; a running coordinator removes it with its next write",
                 shell_quote(key)
             ),
         );
     }
     let layout =
         stored.fields.get("layoutVersion").map(|layout| String::from_utf8_lossy(layout).into_owned());
-    // What lies over the aggregate is in use, and read like it.
+    // The delta format has its own layout version and is also current.
     let is_current = stored.loaded.delta.is_some()
         || layout.as_deref() == Some(SNAPSHOT_LAYOUT_VERSION.to_string().as_str());
     if !is_current {
@@ -323,13 +319,13 @@ async fn check_metadata(
         report.warning(
             "record.clock",
             key,
-            format!("was written {behind} ms after Redis' present time: until then no lease, hold or round of it ends"),
-            "compare the clocks of the Redis servers, see clock",
+            format!("is dated {behind} ms ahead of Redis time: no lease, hold or metadata correction ends until then"),
+            "compare the clocks of the Redis servers; see the `clock` check",
         );
     }
     if let Some(correction) = &group.metadata_correction {
         let message = format!(
-            "group {}: a correction round is on since {}, because Redis lost writes or the record was restored",
+            "group {}: metadata correction in progress since {}, after lost writes or a restore",
             group.key, correction.requested_at
         );
         report.info("record.correction", key, message);
@@ -338,8 +334,14 @@ async fn check_metadata(
         report.warning(
             "record.tombstone",
             key,
-            format!("lives, and a tombstone says that group {} was deleted: a loss of the record would pass for a deletion", group.key),
-            format!("DEL {}; a running coordinator does it with its next write", shell_quote(&redis.keys.tombstone(&group.key))),
+            format!(
+                "group {} exists but has a tombstone: metadata loss would look like a deletion",
+                group.key
+            ),
+            format!(
+                "DEL {}; a running coordinator does it with its next write",
+                shell_quote(&redis.keys.tombstone(&group.key))
+            ),
         );
     }
 }
@@ -352,16 +354,16 @@ async fn has_tombstone(redis: &RedisContext, group: &GroupKey, keys: Option<&BTr
     key_type(redis, &key).await.is_ok_and(|kind| kind == "hash")
 }
 
-/// What `TYPE` says.
+/// Returns the `TYPE` of `key`.
 pub(super) async fn key_type(redis: &RedisContext, key: &str) -> Result<String, StoreError> {
     let reply = redis.admin.send_by_key(key, redis::cmd("TYPE").arg(key)).await?;
-    text(&reply).ok_or_else(|| StoreError::Unexpected("TYPE answers no text".to_owned()))
+    text(&reply).ok_or_else(|| StoreError::Unexpected("expected a string from TYPE".to_owned()))
 }
 
-/// The milliseconds that a key has left; -1: it stays, -2: there is none.
+/// Returns the `PTTL` of `key`: -1 if it has no TTL, -2 if it does not exist.
 pub(super) async fn ttl_ms(redis: &RedisContext, key: &str) -> Result<i64, StoreError> {
     match redis.admin.send_by_key(key, redis::cmd("PTTL").arg(key)).await? {
         Value::Int(left) => Ok(left),
-        _ => Err(StoreError::Unexpected("PTTL answers no number".to_owned())),
+        _ => Err(StoreError::Unexpected("expected an integer from PTTL".to_owned())),
     }
 }

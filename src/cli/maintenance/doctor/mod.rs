@@ -1,5 +1,6 @@
-//! `rsc doctor`: looks at everything that breaks people, and says what to do about it. Each line has an id that stays;
-//! docs/doctor.md lists them. It writes nothing but a key of its own that ends by itself (`rights`).
+//! `rsc doctor`: diagnoses the Redis deployment and the stored groups.
+//!
+//! The only write is a temporary key used to probe ACL permissions.
 
 mod beside;
 mod clock;
@@ -31,15 +32,15 @@ use report::Report;
 pub(crate) struct DoctorArguments {
     #[command(flatten)]
     pub(crate) config: StoreArguments,
-    /// How the findings are printed
+    /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
-/// Looks at everything. The code is 1 when there is an error among the findings.
+/// Runs all checks. Exits with 1 if any finding is an error.
 ///
 /// # Errors
-/// When the findings cannot be printed; whatever is wrong with Redis is one of them.
+/// Fails if the report cannot be printed. Redis failures are reported as findings.
 pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::Result<ExitCode> {
     super::run(loaded, async |redis| {
         let report = run_checks(redis).await;
@@ -55,7 +56,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::
     })
 }
 
-/// As the configuration writes it.
+/// Returns the value of `redis.mode`.
 fn mode_name(mode: RedisMode) -> &'static str {
     match mode {
         RedisMode::Standalone => "standalone",
@@ -64,7 +65,7 @@ fn mode_name(mode: RedisMode) -> &'static str {
     }
 }
 
-/// Every check, in an order in which what comes first explains what comes later.
+/// Runs the checks, ordered so that causes are reported before their symptoms.
 async fn run_checks(redis: &RedisContext) -> Report {
     let mut report = Report::default();
     let nodes = match redis.admin.nodes().await {
@@ -74,15 +75,15 @@ async fn run_checks(redis: &RedisContext) -> Report {
             return report;
         }
     };
-    let quantifier = if redis.config.redis.urls.len() > 1 { "one of them at least " } else { "" };
+    let quantifier = if redis.config.redis.urls.len() > 1 { "at least one " } else { "" };
     report.ok(
         "connection",
         urls(redis),
-        format!("{quantifier}answers; {} known", count(nodes.len(), "server")),
+        format!("{quantifier}reachable; {} known", count(nodes.len(), "server")),
     );
     report.checked_at = redis.store.ping().await.ok();
     check_servers(redis, &nodes, &mut report).await;
-    // Nothing could be asked because the servers are gone by now? Then the connection is what is wrong.
+    // Unknown results may mean that the connection was lost during the run.
     if report.has_unknown()
         && let Err(error) = redis.admin.nodes().await
     {
@@ -91,13 +92,11 @@ async fn run_checks(redis: &RedisContext) -> Report {
     report
 }
 
-/// What could not be looked at is unknown and says why, and the rest is looked at: one server or one right that is missing
-/// hides nothing else.
+/// Reports checks that cannot run as unknown, so that one failure does not hide other findings.
 async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut Report) {
     let servers = reachable_servers(redis, nodes, report).await;
     sentinels::check(redis, report).await;
     if servers.is_empty() {
-        // Nobody is left to ask.
         return;
     }
     let mode_matches = server::mode(redis, &servers, report);
@@ -114,7 +113,7 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
     let clocks = clock::check(redis, &servers, report).await;
     report_if_aborted("clock", clocks, redis, report);
     if !mode_matches {
-        let reason = "not looked at: the server is of another kind than configured, see mode";
+        let reason = "skipped because the server mode is wrong; see the `mode` check";
         for id in ["acl", "index", "records", "mutexes", "shards"] {
             report.unknown(id, urls(redis), reason);
         }
@@ -128,7 +127,6 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
     shards::check(redis, &found, &mut budget, report).await;
 }
 
-/// A check that a server did not answer to its end.
 fn report_if_aborted(
     id: &'static str,
     checked: Result<(), StoreError>,
@@ -136,11 +134,11 @@ fn report_if_aborted(
     report: &mut Report,
 ) {
     if let Err(error) = checked {
-        report.unknown(id, urls(redis), format!("could not be looked at to the end: {}", words(error)));
+        report.unknown(id, urls(redis), format!("check aborted: {}", words(error)));
     }
 }
 
-/// Each server that is announced answers where it is announced. Returns those that do, and what they say.
+/// Reports unreachable nodes and returns information about the others.
 async fn reachable_servers(
     redis: &RedisContext,
     nodes: &[RedisNode],
@@ -150,7 +148,7 @@ async fn reachable_servers(
     let mut servers = Vec::new();
     for node in nodes {
         let info = match redis.admin.send_to_node(node, &redis::cmd("PING")).await {
-            // Who forbids PING answers too.
+            // An error reply also shows that the server is reachable.
             Ok(_) | Err(StoreError::Rejected(_)) => ServerInfo::fetch(redis, node).await,
             Err(error) => Err(error),
         };
@@ -159,9 +157,9 @@ async fn reachable_servers(
             Err(error) => report.error(
                 "nodes",
                 &node.address,
-                format!("is known as a server of this deployment and does not answer there: {error}"),
+                format!("is part of the deployment but unreachable: {error}"),
                 format!(
-                    "start it, or say in redis.node-mappings where the announced address can be reached from here{}",
+                    "start it, or map its announced address in redis.node-mappings{}",
                     removal_hint(redis.config.redis.mode)
                 ),
             ),
@@ -169,21 +167,21 @@ async fn reachable_servers(
     }
     check_seeds(redis, nodes, report).await;
     if report.is_clean_since(mark) {
-        report.ok("nodes", addresses(&servers), "every server answers where it is announced");
+        report.ok("nodes", addresses(&servers), "all servers are reachable");
     }
     servers
 }
 
-/// How a server is forgotten that is gone for good.
+/// Explains how to remove a decommissioned server.
 fn removal_hint(mode: RedisMode) -> &'static str {
     match mode {
         RedisMode::Standalone => "",
-        RedisMode::Cluster => "; if it is gone for good: CLUSTER FORGET on every other node",
-        RedisMode::Sentinel => "; if it is gone for good: SENTINEL RESET on every sentinel",
+        RedisMode::Cluster => "; if it was decommissioned, run CLUSTER FORGET on every other node",
+        RedisMode::Sentinel => "; if it was decommissioned, run SENTINEL RESET on every sentinel",
     }
 }
 
-/// Nodes that a cluster is to be found by and that are none of its nodes any more: nobody misses them until the others are away.
+/// Warns about stale cluster seeds, which otherwise go unnoticed until the other seeds fail.
 async fn check_seeds(redis: &RedisContext, nodes: &[RedisNode], report: &mut Report) {
     if redis.config.redis.mode != RedisMode::Cluster {
         return;
@@ -200,37 +198,35 @@ async fn check_seeds(redis: &RedisContext, nodes: &[RedisNode], report: &mut Rep
             report.warning(
                 "nodes",
                 &node.address,
-                format!("is one of redis.urls and no server of the cluster, and does not answer: {error}"),
-                "let redis.urls name nodes that are there: the cluster is found by them",
+                format!("is in redis.urls but is unreachable and not part of the cluster: {error}"),
+                "list current cluster nodes in redis.urls",
             );
         }
     }
 }
 
-/// No server, or none that lets this user in, or none of the configured kind.
 async fn report_connection_error(redis: &RedisContext, error: &StoreError, report: &mut Report) {
     if matches!(error, StoreError::Misconfigured(_)) && server::check_configured_modes(redis, report).await {
         return;
     }
     let hint = match error {
         StoreError::Rejected(text) => match text.split(' ').next().unwrap_or_default() {
-            "NOPERM" => "give the user the rights that docs/operations.md lists",
+            "NOPERM" => "grant the permissions listed in docs/operations.md",
             "CLUSTERDOWN" => {
-                "let redis.urls name nodes of the right cluster, or give this one its slots: redis-cli --cluster create, or \
-                 --cluster fix"
+                "point redis.urls to the right cluster, or assign slots with redis-cli --cluster create or --cluster fix"
             }
-            "LOADING" => "wait until the server has read its data",
-            _ => "look at the server's log",
+            "LOADING" => "wait until the server has loaded its data",
+            _ => "check the server's log",
         },
         StoreError::Misconfigured(text) if text.contains("redis.password") => {
-            "correct redis.username and redis.password; the server's side is shown by ACL LIST"
+            "correct redis.username and redis.password; ACL LIST shows the server's users"
         }
-        StoreError::Misconfigured(_) => "correct the configuration; what is said names the key",
-        StoreError::WrongType(_) => "move away what the key holds",
+        StoreError::Misconfigured(_) => "correct the setting named in the message",
+        StoreError::WrongType(_) => "rename the key",
         StoreError::Unavailable(_) => {
-            "start the server, or correct redis.urls; a firewall that drops packets looks the same"
+            "start the server, correct redis.urls, or check for a firewall that drops packets"
         }
-        StoreError::Unexpected(_) => "make sure that redis.urls leads to a Redis or Valkey server",
+        StoreError::Unexpected(_) => "check that redis.urls points to a Redis or Valkey server",
     };
     report.error("connection", urls(redis), error.to_string(), hint);
 }
@@ -240,12 +236,11 @@ fn urls(redis: &RedisContext) -> String {
     redis.config.redis.urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The addresses of servers.
 fn addresses(servers: &[ServerInfo]) -> String {
     super::abbreviate_list(&servers.iter().map(|server| server.address().to_owned()).collect::<Vec<_>>())
 }
 
-/// What several servers have in common, and which they are.
+/// Groups servers by value and returns `(addresses, value)` pairs.
 fn grouped<'s>(rows: impl Iterator<Item = (&'s ServerInfo, String)>) -> Vec<(String, String)> {
     let mut groups: std::collections::BTreeMap<String, Vec<ServerInfo>> = std::collections::BTreeMap::new();
     for (server, what) in rows {

@@ -1,4 +1,4 @@
-//! Mutexes that nobody ever gives back.
+//! Checks for stuck group and stream mutexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,6 @@ use super::groups::{Inventory, key_type, ttl_ms};
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
-/// Looks at the mutex of every group and of every stream.
 pub(super) async fn check(
     redis: &RedisContext,
     found: &Inventory,
@@ -37,25 +36,24 @@ pub(super) async fn check(
                 Ok(-1) => report.error(
                     "mutex.ttl",
                     key,
-                    "has no TTL: a coordinator that comes by ends it within coordination.mutex-ttl; who does not know that is blocked for ever",
+                    "has no TTL: it blocks writers until a coordinator tries to lock it and caps the TTL at coordination.mutex-ttl",
                     format!("DEL {}", shell_quote(key)),
                 ),
                 Ok(remaining) if remaining > max_ttl => report.error(
                     "mutex.ttl",
                     key,
                     format!(
-                        "lasts {remaining} ms more, longer than coordination.mutex-ttl ({max_ttl} ms), so no coordinator of this configuration \
-                         set it: one that comes by cuts it to that; who does not is blocked until then"
+                        "expires in {remaining} ms, more than coordination.mutex-ttl ({max_ttl} ms): it blocks writers until it expires or a coordinator caps the TTL"
                     ),
-                    format!("if the coordinators have no longer mutex-ttl than this configuration: DEL {}", shell_quote(key)),
+                    format!("unless a coordinator is configured with a longer mutex-ttl: DEL {}", shell_quote(key)),
                 ),
                 Ok(_) => {}
             },
             Ok(kind) => report.error(
                 "mutex.type",
                 key,
-                format!("holds a {kind}, not a mutex: whoever it belongs to is blocked"),
-                format!("find out who put it there, then DEL {}", shell_quote(key)),
+                format!("holds a {kind}, not a mutex: the lock cannot be acquired"),
+                format!("find out what wrote the key, then DEL {}", shell_quote(key)),
             ),
         }
     }
@@ -66,7 +64,7 @@ pub(super) async fn check(
         report.unknown("mutexes", format!("{}:*", redis.keys.prefix()), gap);
     }
     if report.is_clean_since(mark) {
-        let message = format!("{} looked at, none is stuck", count(mutexes.len(), "mutex key"));
+        let message = format!("{} checked, none is stuck", count(mutexes.len(), "mutex key"));
         report.ok("mutexes", format!("{}:*", redis.keys.prefix()), message);
     }
 }

@@ -1,4 +1,4 @@
-//! What the doctor found, and how it is printed. The ids are stable: docs/doctor.md lists them.
+//! Findings and their text and JSON output.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::cli::maintenance::one_line;
 
-/// Every id there is, in the order of the checks; `invariant.` is followed by one of docs/invariants.md.
+/// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/doctor.md.
 const IDS: [&str; 50] = [
     "connection",
     "nodes",
@@ -62,19 +62,17 @@ const IDS: [&str; 50] = [
     "shard.unread",
 ];
 
-/// How bad it is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Level {
-    /// Looked at, and as it should be.
     Ok,
-    /// Worth knowing.
     Info,
-    /// Could not be looked at: neither good nor bad.
+    /// The check could not run.
     Unknown,
-    /// Will hurt one day.
+    /// Likely to cause a problem later.
     Warning,
-    /// Hurts now, or loses data the next time something fails.
+    /// Broken now, or will lose data at the next failure.
     Error,
 }
 
@@ -92,16 +90,14 @@ impl Level {
     }
 }
 
-/// One line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
     pub(super) id: Cow<'static, str>,
     pub(super) level: Level,
-    /// What it is about: a server's address, a key, a group, a configuration key.
+    /// A server address, Redis key, group or configuration key.
     pub(super) subject: String,
-    /// What was found.
     pub(super) message: String,
-    /// What to do; `null` where there is nothing to do.
+    /// The suggested fix, if any.
     pub(super) remedy: Option<String>,
 }
 
@@ -109,7 +105,7 @@ pub(super) struct Finding {
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) findings: Vec<Finding>,
-    /// Redis time at the beginning, if Redis told it.
+    /// Redis time at the start of the run, if available.
     pub(super) checked_at: Option<Timestamp>,
 }
 
@@ -123,10 +119,7 @@ impl Report {
         hint: Option<String>,
     ) {
         let id = id.into();
-        debug_assert!(
-            IDS.contains(&id.as_ref()) || id.starts_with("invariant."),
-            "{id} is not among the ids"
-        );
+        debug_assert!(IDS.contains(&id.as_ref()) || id.starts_with("invariant."), "unknown finding ID {id}");
         self.findings.push(Finding {
             id,
             level,
@@ -144,7 +137,7 @@ impl Report {
         self.push(Level::Info, id, subject, message, None);
     }
 
-    /// Could not be looked at, and why.
+    /// Records that a check could not run.
     pub(super) fn unknown(
         &mut self,
         id: &'static str,
@@ -174,12 +167,12 @@ impl Report {
         self.push(Level::Error, id, subject, message, Some(hint.into()));
     }
 
-    /// How many findings there are so far; see [`Report::is_clean_since`].
+    /// Returns a position for [`Report::is_clean_since`].
     pub(super) fn mark(&self) -> usize {
         self.findings.len()
     }
 
-    /// Whether nothing but good was found since the mark.
+    /// Returns whether all findings after `mark` are `Ok` or `Info`.
     pub(super) fn is_clean_since(&self, mark: usize) -> bool {
         self.findings[mark..].iter().all(|finding| finding.level <= Level::Info)
     }
@@ -188,7 +181,6 @@ impl Report {
         self.findings.iter().any(|finding| finding.level == Level::Error)
     }
 
-    /// Whether something could not be looked at.
     pub(super) fn has_unknown(&self) -> bool {
         self.count(Level::Unknown) > 0
     }
@@ -197,14 +189,14 @@ impl Report {
         self.findings.iter().filter(|finding| finding.level == level).count()
     }
 
-    /// A line each, and one that counts them.
+    /// Formats one line per finding, followed by a summary.
     pub(super) fn text(&self) -> String {
         let mut text = String::new();
         for finding in &self.findings {
             let level = finding.level.label();
             let mut line = format!("{level:<8} {:<20} {}: {}", finding.id, finding.subject, finding.message);
             if let Some(hint) = &finding.remedy {
-                line.push_str("; do: ");
+                line.push_str("; hint: ");
                 line.push_str(hint);
             }
             text.push_str(&one_line(&line));
@@ -216,7 +208,7 @@ impl Report {
         text
     }
 
-    /// The document of docs/doctor.md.
+    /// Builds the JSON document described in docs/doctor.md.
     pub(super) fn json(&self, mode: &str, key_prefix: &str) -> Value {
         let counts: serde_json::Map<String, Value> =
             Level::ALL.iter().map(|level| (level.label().to_owned(), self.count(*level).into())).collect();
@@ -238,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_id_has_its_row_in_the_documentation() {
+    fn every_id_is_documented() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/doctor.md");
         let page = std::fs::read_to_string(page).unwrap();
         let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
@@ -247,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finding_is_one_line_and_a_summary_counts_them() {
+    fn formats_findings_and_summary() {
         let mut report = Report::default();
         report.ok("version", "a:1", "redis 7");
         let mark = report.mark();
@@ -258,7 +250,7 @@ mod tests {
         let text = report.text();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 4, "{text}");
-        assert_eq!(lines[2], "error    record.ttl           k\\ney: has a TTL; do: PERSIST it");
+        assert_eq!(lines[2], "error    record.ttl           k\\ney: has a TTL; hint: PERSIST it");
         assert_eq!(lines[3], "1 error, 0 warning, 0 unknown, 1 info, 1 ok");
         let document = report.json("standalone", "p");
         assert_eq!(document["level"], "error");

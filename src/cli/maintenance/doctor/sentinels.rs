@@ -1,4 +1,4 @@
-//! Sentinels: they are the only ones that bring another master when one dies, and need a majority for it.
+//! Checks that the sentinels can perform a failover.
 
 use rsc_store::StoreError;
 
@@ -8,7 +8,7 @@ use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
 const ID: &str = "sentinels";
 
-/// Each one of `redis.urls` answers, and those that do could agree on a failover. In other modes there are none.
+/// Checks that each configured sentinel is reachable and has a quorum. Does nothing in other modes.
 pub(super) async fn check(redis: &RedisContext, report: &mut Report) {
     let mark = report.mark();
     let mut healthy = Vec::new();
@@ -18,17 +18,17 @@ pub(super) async fn check(redis: &RedisContext, report: &mut Report) {
             Err(error) => report_quorum_error(&address, error, report),
         }
     }
-    // Their answer is what servers that are away are known by.
+    // Unreachable replicas can only be discovered with this command.
     for (address, reply) in redis.admin.query_sentinels("REPLICAS").await {
         if let Err(StoreError::Rejected(reason)) = reply
             && reason.starts_with("NOPERM")
         {
-            let what = format!("SENTINEL REPLICAS: {reason}: servers that are away may not be known");
+            let what = format!("SENTINEL REPLICAS: {reason}; unreachable servers may be missed");
             report.unknown(ID, address, what);
         }
     }
     if report.is_clean_since(mark) && !healthy.is_empty() {
-        report.ok(ID, abbreviate_list(&healthy), "answer, and are enough for a failover");
+        report.ok(ID, abbreviate_list(&healthy), "reachable, with a quorum for failover");
     }
 }
 
@@ -37,18 +37,17 @@ fn report_quorum_error(address: &str, error: StoreError, report: &mut Report) {
         StoreError::Rejected(reason) if reason.starts_with("NOQUORUM") => report.error(
             ID,
             address,
-            format!("if the master dies, no other takes its place: {reason}"),
-            "start the sentinels that are away; those that are gone for good are forgotten with SENTINEL RESET",
+            format!("failover is not possible: {reason}"),
+            "start the missing sentinels, or remove decommissioned ones with SENTINEL RESET",
         ),
-        // It does not let this user ask.
         StoreError::Rejected(reason) if reason.starts_with("NOPERM") => {
             report.unknown(ID, address, format!("SENTINEL CKQUORUM: {reason}"));
         }
         error => report.error(
             ID,
             address,
-            format!("is one of redis.urls and of no use: {}", words(error)),
-            "start it, or correct redis.urls: a failover needs more than half of the sentinels",
+            format!("is in redis.urls but unusable: {}", words(error)),
+            "start it, or correct redis.urls: a failover needs a majority of the sentinels",
         ),
     }
 }

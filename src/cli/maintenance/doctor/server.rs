@@ -1,4 +1,4 @@
-//! What kind of server it is and what it can do.
+//! Checks each server's mode, role, version and supported commands.
 
 use rsc_store::{NodeRole, REQUIRED_COMMANDS, RedisNode, StoreError};
 
@@ -8,12 +8,12 @@ use super::{addresses, grouped, mode_name};
 use crate::cli::maintenance::RedisContext;
 use crate::config::RedisMode;
 
-/// What consumers need besides.
+/// Required by consumers but not by the coordinator.
 const CONSUMER_COMMANDS: [&str; 2] = ["XREADGROUP", "XAUTOCLAIM"];
-/// What consumers use where it is there (protocol 11).
+/// Used by consumers if available (protocol: "Client requirements").
 const OPTIONAL_CONSUMER_COMMANDS: [&str; 2] = ["XACKDEL", "XNACK"];
 
-/// Whether every server is of the configured kind; what cannot be asked is taken to be.
+/// Returns `false` if any server is known to run in the wrong mode.
 pub(super) fn mode(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) -> bool {
     let configured = redis.config.redis.mode;
     // Servers behind sentinels are standalone ones.
@@ -24,14 +24,14 @@ pub(super) fn mode(redis: &RedisContext, servers: &[ServerInfo], report: &mut Re
         match &server.info {
             Err(reason) => report.unknown("mode", server.address(), format!("INFO: {reason}")),
             Ok(info) => match info.mode() {
-                None => report.unknown("mode", server.address(), "INFO does not tell it"),
+                None => report.unknown("mode", server.address(), "not reported by INFO"),
                 Some(found) if found == wanted => {}
                 Some(found) => {
                     all_match = false;
                     report.error(
                         "mode",
                         server.address(),
-                        format!("redis.mode is {}, and this server runs as {found}", mode_name(configured)),
+                        format!("redis.mode is {}, but this server runs as {found}", mode_name(configured)),
                         format!("set redis.mode to {found}, or correct redis.urls"),
                     );
                 }
@@ -39,13 +39,12 @@ pub(super) fn mode(redis: &RedisContext, servers: &[ServerInfo], report: &mut Re
         }
     }
     if report.is_clean_since(mark) {
-        report.ok("mode", addresses(servers), format!("{wanted}, as redis.mode wants it"));
+        report.ok("mode", addresses(servers), format!("{wanted}, consistent with redis.mode"));
     }
     all_match
 }
 
-/// For when the configured kind of deployment cannot be found at all: which kind the named servers are. Returns whether
-/// that explains it.
+/// Checks the mode of each configured URL after discovery has failed. Returns whether any is wrong.
 pub(super) async fn check_configured_modes(redis: &RedisContext, report: &mut Report) -> bool {
     let wanted = mode_name(redis.config.redis.mode);
     let mut mismatch = false;
@@ -60,7 +59,7 @@ pub(super) async fn check_configured_modes(redis: &RedisContext, report: &mut Re
             report.error(
                 "mode",
                 &node.address,
-                format!("redis.mode is {wanted}, and this server runs as {found}"),
+                format!("redis.mode is {wanted}, but this server runs as {found}"),
                 format!("set redis.mode to {found}, or correct redis.urls"),
             );
         }
@@ -68,7 +67,7 @@ pub(super) async fn check_configured_modes(redis: &RedisContext, report: &mut Re
     mismatch
 }
 
-/// Whoever is written to takes writes.
+/// Checks that writes go to a master.
 pub(super) async fn roles(
     redis: &RedisContext,
     servers: &[ServerInfo],
@@ -76,7 +75,7 @@ pub(super) async fn roles(
 ) -> Result<(), StoreError> {
     let mut masters = Vec::new();
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master) {
-        // Who does not let this user ask is only taken for a master.
+        // If both `ROLE` and `INFO` are denied, the master role was only assumed.
         match redis.admin.send_to_node(&server.node, &redis::cmd("ROLE")).await {
             Ok(_) => masters.push(server.clone()),
             Err(error) if server.info.is_ok() => {
@@ -93,8 +92,8 @@ pub(super) async fn roles(
             report.error(
                 "role",
                 server.address(),
-                "is a replica: it refuses writes, or (replica-read-only no) loses them with its next synchronisation",
-                "let redis.urls name its master, or use redis.mode sentinel",
+                "is a replica: it rejects writes, or loses them at the next sync if replica-read-only is off",
+                "point redis.urls to the master, or use redis.mode sentinel",
             );
         }
     } else if servers.iter().all(|server| server.node.role == NodeRole::Replica) {
@@ -102,22 +101,22 @@ pub(super) async fn roles(
             "role",
             addresses(servers),
             "no server is a master: nothing can be written",
-            "wait for the failover to end, or bring a master back",
+            "wait for the failover to finish, or restart a master",
         );
     }
     if !masters.is_empty() {
-        report.ok("role", addresses(&masters), "takes writes");
+        report.ok("role", addresses(&masters), "master");
     }
     Ok(())
 }
 
-/// Which server it is, for people; nothing is concluded from it.
+/// Reports server versions, for information only.
 pub(super) fn version(servers: &[ServerInfo], report: &mut Report) {
     let mut rows = Vec::new();
     for server in servers {
         match server.info.as_ref().map(Info::version) {
             Err(reason) => report.unknown("version", server.address(), format!("INFO: {reason}")),
-            Ok(None) => report.unknown("version", server.address(), "INFO does not tell it"),
+            Ok(None) => report.unknown("version", server.address(), "not reported by INFO"),
             Ok(Some(version)) => rows.push((server, version)),
         }
     }
@@ -126,7 +125,7 @@ pub(super) fn version(servers: &[ServerInfo], report: &mut Report) {
     }
 }
 
-/// Which commands there are: asked for one by one, because version numbers do not tell (Valkey).
+/// Checks commands by name, because version numbers are not comparable across Redis and Valkey.
 pub(super) async fn commands(
     redis: &RedisContext,
     servers: &[ServerInfo],
@@ -148,13 +147,13 @@ pub(super) async fn commands(
             Ok(missing) => report.error(
                 "commands",
                 server.address(),
-                format!("the coordinator needs what this server does not have: {}", missing.join(", ")),
-                "undo its rename-command, or use Redis 6.2, Valkey 7.2 or newer",
+                format!("missing commands required by the coordinator: {}", missing.join(", ")),
+                "remove the rename-command directive, or upgrade to Redis 6.2 or Valkey 7.2",
             ),
         }
     }
     if report.is_clean_since(mark) {
-        report.ok("commands", addresses(servers), "every command that the coordinator uses is there");
+        report.ok("commands", addresses(servers), "all required commands are available");
     }
     let mut rows = Vec::new();
     for server in servers {
@@ -165,8 +164,8 @@ pub(super) async fn commands(
             report.warning(
                 "commands.consumers",
                 server.address(),
-                format!("consumers need what this server does not have: {}", missing.join(", ")),
-                "undo its rename-command, or use Redis 6.2, Valkey 7.2 or newer",
+                format!("missing commands required by consumers: {}", missing.join(", ")),
+                "remove the rename-command directive, or upgrade to Redis 6.2 or Valkey 7.2",
             );
         }
         if let Ok(missing) = missing_commands(redis, node, &OPTIONAL_CONSUMER_COMMANDS).await? {
@@ -188,9 +187,9 @@ mod tests {
 
     use super::*;
 
-    /// Commands of the table of rights in docs/operations.md, without subcommands.
+    /// Compares with the permission table in docs/operations.md, ignoring subcommands.
     #[test]
-    fn the_needed_commands_are_those_of_the_operations_page() {
+    fn required_commands_match_documentation() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations.md");
         let page = std::fs::read_to_string(page).unwrap();
         let table = page.split("What the Redis user must be allowed:").nth(1).unwrap();
@@ -202,7 +201,7 @@ mod tests {
             .filter(|word| word.chars().all(|it| it.is_ascii_uppercase() || "|\\".contains(it)))
             .map(|word| word.split(['|', '\\']).next().unwrap())
             .filter(|word| {
-                // What is needed by some configurations only, or not at all.
+                // Optional, or required only in some configurations.
                 let others =
                     ["CLIENT", "COMMAND", "INFO", "ROLE", "MEMORY", "DELETE", "CLUSTER", "ASKING", "WAIT"];
                 !others.contains(word)

@@ -1,4 +1,4 @@
-//! The streams of shards: are they there, with every group on them, and does anybody leave records unread?
+//! Checks shard streams, their consumer groups, and messages stranded in removed shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,9 @@ use super::report::Report;
 use super::rights::is_about_rights;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
-/// Above the highest shard on record, so many indexes in a row without a stream end the search for further ones.
+/// The search for unrecorded shards stops after this many consecutive missing streams.
 const SEARCH_WINDOW: u32 = 256;
 
-/// Looks at every stream that a group is coordinated on.
 pub(super) async fn check(
     redis: &RedisContext,
     found: &Inventory,
@@ -34,7 +33,7 @@ pub(super) async fn check(
     for (prefix, groups) in &streams {
         check_shard_counts(prefix, groups, report);
         let mut errors = BTreeSet::new();
-        // Also on servers that no shard on record lies on: one that does not answer must not hide those.
+        // The search may reach a dead server that owns no recorded shard. Continue if it fails.
         let extra = budget.run(find_extra_shards(redis, prefix, groups)).await.unwrap_or_else(|error| {
             errors.insert(error);
             ShardSet::new()
@@ -57,7 +56,7 @@ pub(super) async fn check(
             }
         };
         if !denied.is_empty() {
-            // By name, which is better than the words with which one of them was refused.
+            // The list of denied commands supersedes the individual errors.
             errors.retain(|error| !is_about_rights(error));
             report_denied_commands(redis, prefix, &denied, report);
         }
@@ -75,7 +74,7 @@ pub(super) async fn check(
     }
     if report.is_clean_since(mark) {
         let message = format!(
-            "{}, {}: every one is there with every group on it, nothing is left unread in removed ones",
+            "{}, {}: all streams and consumer groups exist, and removed shards are drained",
             count(streams.len(), "stream"),
             count(shards, "shard")
         );
@@ -83,7 +82,7 @@ pub(super) async fn check(
     }
 }
 
-/// A stream has one shard count.
+/// All groups of a stream must have the same shard count, except during resharding.
 fn check_shard_counts(prefix: &str, groups: &[&Group], report: &mut Report) {
     let counts: BTreeSet<u32> = groups.iter().map(|group| group.shard_count).collect();
     let is_idle = groups.iter().all(|group| group.active_resharding_id.is_none());
@@ -94,22 +93,21 @@ fn check_shard_counts(prefix: &str, groups: &[&Group], report: &mut Report) {
             "stream.count",
             prefix,
             format!(
-                "its groups have different shard counts and no migration runs ({})",
+                "groups have different shard counts and no resharding is in progress ({})",
                 abbreviate_list(&by_group)
             ),
-            "start a coordinator: it brings them together by itself",
+            "start a coordinator, which reconciles them automatically",
         );
     }
 }
 
-/// What else than missing rights kept streams from being looked at: it has its own line (`writes`, `nodes`), and what meets all
-/// streams is told once.
+/// Streams that could not be checked, grouped by cause so that an outage produces one finding.
 #[derive(Default)]
 struct UncheckedStreams(BTreeMap<String, (String, BTreeSet<String>)>);
 
 impl UncheckedStreams {
     fn insert(&mut self, prefix: &str, error: String) {
-        // A code means the same whatever follows it; a failure of the connection is told by its words.
+        // Server errors include the key, so group them by code.
         let first = error.split(' ').next().unwrap_or_default();
         let is_code = !first.is_empty() && first.bytes().all(|byte| byte.is_ascii_uppercase());
         let cause = if is_code { first.to_owned() } else { error.clone() };
@@ -123,7 +121,7 @@ impl UncheckedStreams {
                 [prefix] => prefix.clone(),
                 several => format!("{}: {}", count(several.len(), "stream"), abbreviate_list(several)),
             };
-            report.unknown("shards", subject, format!("could not be looked at or tried: {error}"));
+            report.unknown("shards", subject, format!("could not be checked: {error}"));
         }
     }
 }
@@ -135,33 +133,32 @@ async fn denied_commands(redis: &RedisContext, prefix: &str) -> Result<Vec<Strin
     Ok(denied.into_iter().flat_map(|denied| denied.commands).collect())
 }
 
-/// Tells them. The remedy gives them on the shards and nowhere else.
+/// Suggests an ACL selector that grants the commands on these shards only.
 fn report_denied_commands(redis: &RedisContext, prefix: &str, commands: &[String], report: &mut Report) {
     let grants: Vec<String> = commands.iter().map(|command| format!("+{}", command.to_lowercase())).collect();
     let (keys, grants) = (format!("~{prefix}:*"), grants.join(" "));
     report.error(
         "shard.rights",
         prefix,
-        format!("the user is refused on its shards: {}", commands.join(", ")),
+        format!("commands denied on its shards: {}", commands.join(", ")),
         format!(
-            "ACL SETUSER {} {} (before Redis 7 without the brackets, for all keys of the user); all rights are listed in docs/operations.md",
+            "ACL SETUSER {} {} (omit the parentheses before Redis 7); see docs/operations.md",
             shell_quote(redis.config.redis.user().unwrap_or("default")),
             shell_quote(&format!("({keys} {grants})"))
         ),
     );
 }
 
-/// Why a stream's shards could not be worked with, for want of a right.
 fn report_denied(prefix: &str, error: &str, report: &mut Report) {
     report.error(
         "shard.rights",
         prefix,
-        format!("its shards cannot be worked with: {error}"),
-        format!("give the user ~{prefix}:* and the rights on shards that docs/operations.md lists"),
+        format!("access to its shards is denied: {error}"),
+        format!("grant ~{prefix}:* and the shard permissions listed in docs/operations.md"),
     );
 }
 
-/// Acknowledges nothing: refused where the user may not write. Returns the words.
+/// Sends a no-op `XACK` and returns the error if writes are rejected.
 async fn probe_write(
     redis: &RedisContext,
     prefix: &str,
@@ -175,24 +172,23 @@ async fn probe_write(
     let mut call = redis::cmd("XACK");
     call.arg(&key).arg("").arg("0-0");
     let refused = budget.run(redis.admin.send_by_key(&key, &call)).await.err();
-    // The key may hold something else; that is told by its own id.
+    // Reported as `shard.type`.
     refused.filter(|error| !error.starts_with("WRONGTYPE"))
 }
 
-/// What one stream's shards are like.
 #[derive(Default)]
 struct StreamFindings {
     prefix: String,
     shards: BTreeSet<u32>,
     other_type: BTreeMap<u32, String>,
     missing: BTreeSet<u32>,
-    /// By consumer group, shards on which it does not exist.
+    /// The shards that each consumer group is missing from.
     without_group: BTreeMap<String, BTreeSet<u32>>,
-    /// By shard that a group does not read, who has what left.
+    /// Descriptions of the unconsumed messages in each removed shard.
     backlog: BTreeMap<u32, BTreeSet<String>>,
 }
 
-/// Every shard that the record names: what consumers read, and what its migrations have removed.
+/// Returns the group's readable shards and those that resharding has removed.
 fn recorded_shards(group: &Group) -> ShardSet {
     let mut shards = group.read_set().to_set();
     for migration in group.migrations.values() {
@@ -222,8 +218,8 @@ async fn inspect_stream(
     Ok(findings)
 }
 
-/// Streams beyond what is on record: a record may have lost an activation, or forgotten an old migration (protocol
-/// 5, *What remains*).
+/// Finds shard streams above the shard count. The metadata may not list them after lost writes, or
+/// once an old resharding has been pruned (protocol: "Metadata correction").
 async fn find_extra_shards(
     redis: &RedisContext,
     prefix: &str,
@@ -252,7 +248,7 @@ impl StreamFindings {
             ShardView::OtherType { found } if is_read => {
                 self.other_type.insert(shard, found);
             }
-            // Its streams are still being created.
+            // Streams may be missing while provisioning is pending.
             ShardView::Absent if is_read && !group.provisioning_pending => {
                 self.missing.insert(shard);
             }
@@ -288,8 +284,8 @@ impl StreamFindings {
             report.error(
                 "shard.type",
                 prefix,
-                format!("keys of shards hold something else than streams: {}", abbreviate_list(&keys)),
-                "find out who put it there, and move it away",
+                format!("shard keys are not streams: {}", abbreviate_list(&keys)),
+                "find out what wrote the keys, then rename them",
             );
         }
         if !self.missing.is_empty() {
@@ -297,11 +293,11 @@ impl StreamFindings {
                 "shard.missing",
                 prefix,
                 format!(
-                    "shards have no stream, producers and consumers fail there: {}",
+                    "shard streams are missing, so producers and consumers fail: {}",
                     abbreviate_list(&self.keys(&self.missing))
                 ),
                 format!(
-                    "for each of them and each group: XGROUP CREATE {} <group> 0 MKSTREAM",
+                    "for each shard and group: XGROUP CREATE {} <group> 0 MKSTREAM",
                     shell_quote(&format!("{prefix}:<shard>"))
                 ),
             );
@@ -312,7 +308,7 @@ impl StreamFindings {
                 prefix,
                 format!("consumer group {group} does not exist on {}", abbreviate_list(&self.keys(shards))),
                 format!(
-                    "for each of them: XGROUP CREATE {} {} 0 (from its beginning; a later id if that was read)",
+                    "for each shard: XGROUP CREATE {} {} 0 (use a later ID to skip consumed messages)",
                     shell_quote(&format!("{prefix}:<shard>")),
                     shell_quote(group)
                 ),
@@ -323,14 +319,14 @@ impl StreamFindings {
             report.warning(
                 "shard.unread",
                 shard_key(prefix, *shard),
-                format!("nobody reads this shard any more, and it has unread records: {}", abbreviate_list(&left)),
-                "scale out to read it again, or copy the records into the stream's other shards, then DEL it; find the producer with an old route",
+                format!("the shard is no longer read but has unconsumed messages: {}", abbreviate_list(&left)),
+                "scale out to read it again, or copy the messages to other shards and DEL it; check for a producer with stale routing",
             );
         }
     }
 }
 
-/// A missing group has nothing to read in an empty stream; that is no news about a shard nobody reads.
+/// A group that is missing from an empty removed shard is harmless.
 fn has_backlog(blocker: &DrainBlocker) -> bool {
     blocker.reason != BlockReason::GroupMissing || blocker.undelivered > 0
 }
@@ -338,7 +334,7 @@ fn has_backlog(blocker: &DrainBlocker) -> bool {
 fn describe_blocker(blocker: &DrainBlocker) -> String {
     let at_least = if blocker.undelivered_is_lower_bound { "at least " } else { "" };
     let at_most = if blocker.pending_is_upper_bound { "at most " } else { "" };
-    let oldest = blocker.oldest_id.as_ref().map(|id| format!(", the oldest {id}")).unwrap_or_default();
+    let oldest = blocker.oldest_id.as_ref().map(|id| format!(", oldest {id}")).unwrap_or_default();
     format!(
         "{} for group {}: {at_least}{} undelivered, {at_most}{} pending{oldest}",
         blocker.reason.as_str(),

@@ -1,4 +1,4 @@
-//! Durations that can all be configured and do not go together.
+//! Checks for timeouts that are valid individually but conflict in practice.
 
 use std::time::Duration;
 
@@ -10,10 +10,9 @@ use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 use crate::config::Config;
 
-/// Scripts of the coordinator may take that long, and half of it to be sure.
+/// The run time of the coordinator's slowest script, with a safety margin.
 const MIN_SCRIPT_LIMIT_MS: u64 = 200;
 
-/// Settings of the servers.
 pub(super) fn check_servers(servers: &[ServerInfo], report: &mut Report) {
     let mark = report.mark();
     for server in servers {
@@ -22,11 +21,7 @@ pub(super) fn check_servers(servers: &[ServerInfo], report: &mut Report) {
         }
     }
     if report.is_clean_since(mark) {
-        report.ok(
-            "server-timeouts",
-            addresses(servers),
-            "idle connections stay, scripts may take their time",
-        );
+        report.ok("server-timeouts", addresses(servers), "idle and script timeouts are suitable");
     }
 }
 
@@ -39,20 +34,20 @@ fn check_server(server: &ServerInfo, report: &mut Report) -> Queried<()> {
             ID,
             address,
             format!(
-                "timeout is {seconds}: connections idle for so many seconds are closed, and what is sent at that moment fails"
+                "timeout is {seconds}: idle connections are closed, which can fail a command sent at that moment"
             ),
-            "CONFIG SET timeout 0, and in its configuration file",
+            "CONFIG SET timeout 0, and update redis.conf",
         );
     }
     if number("tcp-keepalive")? == Some(0) {
         report.warning(
             ID,
             address,
-            "tcp-keepalive is 0: connections of hosts that vanished are never closed",
-            "CONFIG SET tcp-keepalive 60, and in its configuration file",
+            "tcp-keepalive is 0: connections from dead hosts are never closed",
+            "CONFIG SET tcp-keepalive 60, and update redis.conf",
         );
     }
-    // Redis before 7 knows only the other name; 0 or less: no limit.
+    // The setting was renamed in Redis 7. A value of 0 or less disables the limit.
     let limit = match number("busy-reply-threshold")? {
         None => number("lua-time-limit")?,
         limit => limit,
@@ -61,21 +56,21 @@ fn check_server(server: &ServerInfo, report: &mut Report) -> Queried<()> {
         report.warning(
             ID,
             address,
-            format!("busy-reply-threshold (lua-time-limit) is {limit} ms: while a script of the coordinator looks at a long shard, others are refused (BUSY)"),
+            format!("busy-reply-threshold (lua-time-limit) is {limit} ms: other clients may get BUSY during the drain check of a large shard"),
             "CONFIG SET busy-reply-threshold 5000, the default (lua-time-limit before Redis 7)",
         );
     }
     Ok(())
 }
 
-/// What would start, and still does not go together. What must not be is refused at the start already.
+/// Warns about risky combinations that configuration validation accepts.
 pub(super) fn check_config(redis: &RedisContext, report: &mut Report) {
     let mark = report.mark();
     for (key, message, hint) in conflicts(&redis.config) {
         report.warning("timeouts", key, message, hint);
     }
     if report.is_clean_since(mark) {
-        report.ok("timeouts", "configuration", "the durations go together");
+        report.ok("timeouts", "configuration", "the configured timeouts are consistent");
     }
 }
 
@@ -88,25 +83,25 @@ fn conflicts(config: &Config) -> Vec<(&'static str, String, String)> {
         found.push((
             "redis.command-timeout",
             format!(
-                "{} is longer than a ninth of coordination.member-lease-ttl ({}): while Redis hangs, answers take longer than a third of a lease",
+                "{} is longer than a ninth of coordination.member-lease-ttl ({}): if Redis hangs, responses take more than a third of a lease",
                 display(redis.command_timeout),
                 display(coordination.member_lease_ttl)
             ),
-            format!("at most {}ms, or a longer lease", ninth.as_millis()),
+            format!("set it to at most {}ms, or use a longer lease", ninth.as_millis()),
         ));
     }
-    // An activation is dated when its turn took the mutex, and the server lets it pass for as long as that lives.
+    // An activation is timestamped when the mutex is acquired, but can commit until the mutex
+    // expires.
     if producer.publish_margin < coordination.mutex_ttl {
         found.push((
             "producer.publish-margin",
             format!(
-                "{} is shorter than coordination.mutex-ttl ({}): a removed shard that is kept (retire KEEP) may get a record after \
-                 nobody reads it any more",
+                "{} is shorter than coordination.mutex-ttl ({}): with retire KEEP, a removed shard may receive a message after consumers stop reading it",
                 display(producer.publish_margin),
                 display(coordination.mutex_ttl),
             ),
             format!(
-                "at least {} and what a publish takes, or scale in with retire DELETE",
+                "set it to at least {} plus the publish latency, or scale in with retire DELETE",
                 display(coordination.mutex_ttl)
             ),
         ));
@@ -119,12 +114,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_starts_and_does_not_go_together_is_named() {
+    fn reports_conflicting_timeouts() {
         let keys = |toml: &str| {
             let config: Config = toml::from_str(toml).unwrap();
             conflicts(&config).into_iter().map(|(key, ..)| key).collect::<Vec<_>>()
         };
-        assert_eq!(keys(""), [""; 0], "the defaults go together");
+        assert_eq!(keys(""), [""; 0], "the defaults are consistent");
         assert_eq!(keys("[producer]\npublish-margin = '4999ms'"), ["producer.publish-margin"]);
         assert_eq!(keys("[coordination]\nmutex-ttl = '6s'"), ["producer.publish-margin"]);
         let both = "[producer]\npublish-margin = '5s'\n[redis]\ncommand-timeout = '1667ms'";

@@ -1,4 +1,4 @@
-//! Putting one record back: under the group's mutex, once, and never a second time on the strength of a guess.
+//! Writes one group under its mutex, at most once even if replies are lost.
 
 use std::time::{Duration, Instant};
 
@@ -13,18 +13,15 @@ use super::{
 use crate::cli::maintenance::{INSTANCE, RedisContext};
 
 const RESTORE: &str = include_str!("../scripts/restore.lua");
-/// Between two attempts to take a mutex, and to reach a Redis that has not answered.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// How often a restore is tried whose answer was lost, or under which the record moved.
+/// Limits retries after a lost reply or a concurrent change.
 const MAX_ATTEMPTS: u32 = 5;
-/// The field of the hash that tells a restore from every other: drawn for each, it is written with the record and stays as long
-/// as it does, because coordinators leave fields alone that they do not know. So a restore whose answer was lost is found again
-/// when coordinators have long built upon it.
+/// A hash field with a random ID for each restore. Coordinators preserve unknown fields, so it
+/// shows that a restore was applied even after later writes.
 const RESTORE_ID: &str = "restoreId";
-/// What tells two states of a record apart.
 const VERSION_FIELDS: [&str; 3] = ["revision", "liveRevision", "writeId"];
 
-/// What the mutex protects: what is stored, and how the script recognises it.
+/// The state that was read when the mutex was acquired.
 struct LockedState {
     now: Timestamp,
     kind: String,
@@ -33,7 +30,6 @@ struct LockedState {
 }
 
 impl LockedState {
-    /// Whether nobody has written since.
     fn is_unchanged_since(&self, before: &LockedState) -> bool {
         let stamp = |locked: &LockedState| VERSION_FIELDS.map(|field| locked.fields.get(field).cloned());
         let deletion = |locked: &LockedState| match &locked.current {
@@ -44,20 +40,18 @@ impl LockedState {
     }
 }
 
-/// A restore that was sent and not answered.
+/// A write that was sent but got no reply.
 struct InDoubtWrite {
     token: MutexToken,
-    /// What it would have been put over.
     before: LockedState,
     error: StoreError,
 }
 
 impl InDoubtWrite {
-    /// What is said when nobody can tell whether it was done.
+    /// Reports that the outcome could not be determined.
     fn unresolved(&self, group: &GroupKey, reason: &str) -> GroupResult {
         let message = format!(
-            "its answer was lost ({}), and {reason}: it may have been restored. Look at metadataVersion and history of the group \
-             (a RESTORED entry) and at rsc doctor before you restore it again",
+            "the group may have been restored: the reply was lost ({}) and {reason}. Before retrying, run rsc doctor and check the group's history for a RESTORED entry",
             self.error
         );
         GroupResult::new(group, Outcome::Failed, message)
@@ -79,7 +73,7 @@ pub(super) async fn restore_group(
             (Ok(Ok(locked)), _) => locked,
             (Ok(Err(holder)), None) => {
                 let message = format!(
-                    "the group's mutex is held by {holder}: try again, or look for a mutex without TTL with rsc doctor"
+                    "the group mutex is held by {holder}: retry, or run rsc doctor to check for a stuck mutex"
                 );
                 return GroupResult::new(group, Outcome::Failed, message);
             }
@@ -94,14 +88,19 @@ pub(super) async fn restore_group(
             (Err(error), None) => return GroupResult::new(group, Outcome::Failed, error.to_string()),
         };
         if let Some(lost) = in_doubt.take() {
-            // From here on it can no longer come late: its token does not hold the mutex.
+            // The earlier write is fenced now, because its token no longer holds the mutex.
             if locked.fields.get(RESTORE_ID).is_some_and(|stored| *stored == restore_id.as_bytes()) {
                 unlock(redis, group, &token).await;
-                return finish_restored(redis, group, "its answer was lost, and it stands".to_owned()).await;
+                return finish_restored(
+                    redis,
+                    group,
+                    "the reply was lost, but the write was applied".to_owned(),
+                )
+                .await;
             }
             if !locked.is_unchanged_since(&lost.before) {
                 unlock(redis, group, &token).await;
-                return lost.unresolved(group, "what is stored now is neither it nor what was there before");
+                return lost.unresolved(group, "the stored metadata has changed since");
             }
         }
         if let Some(reason) = sound::rejection_reason(redis, arguments, &backup.loaded.group, locked.now) {
@@ -126,13 +125,13 @@ pub(super) async fn restore_group(
                 let result = finish_restored(redis, group, reason).await;
                 return with_history_error(redis, result, group, reply.get(1).map_or("", String::as_str));
             }
-            // Somebody without the mutex has changed it, or the mutex ran out: look again.
+            // The mutex expired or the key was changed without it. Retry.
             Ok(_) => {}
             Err(error @ (StoreError::Unavailable(_) | StoreError::Unexpected(_))) => {
                 in_doubt = Some(InDoubtWrite { token: token.clone(), before: locked, error });
             }
             Err(error) => {
-                // Certainly nothing was written.
+                // Nothing was written.
                 unlock(redis, group, &token).await;
                 return GroupResult::new(group, Outcome::Failed, error.to_string());
             }
@@ -140,41 +139,41 @@ pub(super) async fn restore_group(
         token = MutexToken::generate(INSTANCE);
     }
     match in_doubt {
-        Some(lost) => lost.unresolved(group, "so were those of all attempts to look again"),
-        None => GroupResult::new(group, Outcome::Failed, "the record moved again and again: try again"),
+        Some(lost) => lost.unresolved(group, "all retries failed"),
+        None => GroupResult::new(group, Outcome::Failed, "the metadata kept changing: try again"),
     }
 }
 
-/// A mutex that cannot be given back expires by itself.
+/// If unlocking fails, the mutex expires by its TTL.
 async fn unlock(redis: &RedisContext, group: &GroupKey, token: &MutexToken) {
     let _best_effort = redis.store.unlock(group, token).await;
 }
 
-/// The end of a restore that had nothing to do: the index names the group at least.
+/// Makes sure that an unchanged group is indexed.
 async fn finish_unchanged(redis: &RedisContext, group: &GroupKey) -> GroupResult {
     match redis.store.index_add(group).await {
         Ok(()) => unchanged(group),
         Err(error) => {
             let message = format!(
-                "what is stored is what the file has; but the index could not be written, run rsc repair index: {error}"
+                "the stored metadata matches the backup, but indexing failed; run rsc repair index: {error}"
             );
             GroupResult::new(group, Outcome::Failed, message)
         }
     }
 }
 
-/// The end of a successful restore: the index names the group again.
+/// Indexes a restored group.
 async fn finish_restored(redis: &RedisContext, group: &GroupKey, reason: String) -> GroupResult {
     match redis.store.index_add(group).await {
         Ok(()) => GroupResult::new(group, Outcome::Restored, reason),
         Err(error) => {
-            let message = format!("{reason}; but the index does not name it, run rsc repair index: {error}");
+            let message = format!("{reason}; indexing failed, run rsc repair index: {error}");
             GroupResult::new(group, Outcome::RestoredNotIndexed, message)
         }
     }
 }
 
-/// A restore that could not write the history is told as that.
+/// Downgrades a successful result if the history could not be written.
 fn with_history_error(
     redis: &RedisContext,
     result: GroupResult,
@@ -186,14 +185,14 @@ fn with_history_error(
     }
     let key = redis.keys.history(group);
     let message = format!(
-        "{}; but its history was not written ({key}: {error}): if the key holds something else, move it away (RENAME {} …)",
+        "{}; the history was not written ({key}: {error}): if the key has the wrong type, RENAME {} <new-key>",
         result.message,
         shell_quote(&key)
     );
     GroupResult::new(group, Outcome::RestoredWithoutHistory, message)
 }
 
-/// Takes the group's mutex; `Err` with its holder when it is not to be had.
+/// Acquires the group mutex. The inner error is the holder if the wait times out.
 async fn lock_and_load(
     redis: &RedisContext,
     backup: &Backup<'_>,
@@ -202,7 +201,7 @@ async fn lock_and_load(
 ) -> Result<Result<LockedState, String>, StoreError> {
     let group = &backup.group;
     let coordination = &redis.config.coordination;
-    // A coordinator that was killed in its section leaves the mutex for its TTL.
+    // A crashed coordinator's mutex lasts for a full TTL.
     let deadline = Instant::now() + coordination.mutex_ttl + coordination.mutex_acquire_timeout;
     loop {
         let (now, kind, fields, current) =
@@ -226,7 +225,7 @@ async fn lock_and_load(
                 }
                 LockResult::Unchanged { .. } | LockResult::Changed { .. } => {
                     return Err(StoreError::Unexpected(
-                        "a record was left out that nobody remembers".to_owned(),
+                        "incremental load without a cached version".to_owned(),
                     ));
                 }
             };
@@ -234,7 +233,7 @@ async fn lock_and_load(
     }
 }
 
-/// Every field that the hash is to have: what the backup has, and on top of it the write that begins the correction round.
+/// Applies the write that starts the metadata correction to the backed-up fields.
 fn restored_fields(backup: &Backup<'_>, write: &rsc_core::Write, restore_id: &str) -> RawFields {
     let mut fields = backup.fields.clone();
     write.apply(&mut fields, &backup.loaded.store_version, &uuid::Uuid::new_v4().simple().to_string());
@@ -242,7 +241,7 @@ fn restored_fields(backup: &Backup<'_>, write: &rsc_core::Write, restore_id: &st
     fields
 }
 
-/// Runs the script; the words of its answer.
+/// Runs `restore.lua`.
 async fn write(
     redis: &RedisContext,
     backup: &Backup<'_>,
@@ -262,7 +261,7 @@ async fn write(
     }
     let entries = &backup.saved.history;
     call.arg(fields.len() * 2).arg(entries.len() * 2).arg(history);
-    // The stamp is part of the first of several calls.
+    // Keep the version fields in the first `HSET`.
     let (first, rest): (Vec<_>, Vec<_>) =
         fields.iter().partition(|(name, _)| !name.starts_with(record::LEASE_FIELD_PREFIX));
     for (name, value) in first.into_iter().chain(rest) {

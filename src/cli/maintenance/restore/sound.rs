@@ -1,4 +1,4 @@
-//! Whether a record of a backup is one that a coordinator could have written: files are edited, and machines break them.
+//! Validates backed-up metadata, which may have been edited or corrupted.
 
 use rsc_core::Group;
 use rsc_protocol::{Timestamp, pluralize};
@@ -6,12 +6,11 @@ use rsc_protocol::{Timestamp, pluralize};
 use super::RestoreArguments;
 use crate::cli::maintenance::RedisContext;
 
-/// How far ahead of Redis a record may be, in milliseconds. A coordinator takes the record's time where Redis' own is behind it: no
-/// lease, hold or round ends before Redis has caught up.
+/// How far timestamps may be ahead of Redis time. A group's clock never goes back, so no lease,
+/// hold or metadata correction would end until Redis caught up.
 const MAX_FUTURE_MS: i64 = 24 * 60 * 60 * 1000;
 
-/// Why this record is not put back; `None`: nothing speaks against it. One with a time that is far ahead never is, the rest if
-/// forced.
+/// Returns why the group must not be restored. `--force` overrides all but future timestamps.
 pub(super) fn rejection_reason(
     redis: &RedisContext,
     arguments: &RestoreArguments,
@@ -20,11 +19,10 @@ pub(super) fn rejection_reason(
 ) -> Option<String> {
     find_future_timestamp(group, now).or_else(|| {
         let violation = find_violation(group, redis.config.streams.max_shard_count)?;
-        (!arguments.force).then(|| format!("{violation}; --force puts it back as it is"))
+        (!arguments.force).then(|| format!("{violation}; use --force to restore it anyway"))
     })
 }
 
-/// The first time in the record that Redis is far from having reached.
 fn find_future_timestamp(group: &Group, now: Timestamp) -> Option<String> {
     let of_members = group.members.iter().flat_map(|(id, member)| {
         let live = &member.lease;
@@ -41,17 +39,15 @@ fn find_future_timestamp(group: &Group, now: Timestamp) -> Option<String> {
         .find(|(_, at)| at.since(now) > MAX_FUTURE_MS)
         .map(|(what, at)| {
             format!(
-                "the file's record cannot be used: {what} is {at}, and Redis' time is {now}: until then nothing of the group would end; \
-                 correct the clock if it is wrong, or take another backup"
+                "invalid metadata in the backup: {what} is {at}, but Redis time is {now}, so leases would not expire; correct the clock or use another backup"
             )
         })
 }
 
-/// What no coordinator would have recorded.
 fn find_violation(group: &Group, max_shard_count: u32) -> Option<String> {
     if group.shard_count > max_shard_count {
         return Some(format!(
-            "the file's record has {}, and streams.max-shard-count is {max_shard_count}",
+            "the backup has {}, but streams.max-shard-count is {max_shard_count}",
             pluralize(group.shard_count, "shard")
         ));
     }
@@ -61,7 +57,7 @@ fn find_violation(group: &Group, max_shard_count: u32) -> Option<String> {
         1 => String::new(),
         count => format!(", and {} more", count - 1),
     };
-    Some(format!("the file's record breaks an invariant ({first}{others}): has somebody edited the file?"))
+    Some(format!("the backup breaks an invariant ({first}{others}) and may have been edited"))
 }
 
 #[cfg(test)]
@@ -78,12 +74,12 @@ mod tests {
     }
 
     #[test]
-    fn what_no_coordinator_writes_is_named() {
+    fn detects_invalid_metadata() {
         let (now, limit) = (Timestamp::from_millis(2_000), 10);
         assert_eq!((find_future_timestamp(&group(4), now), find_violation(&group(4), limit)), (None, None));
         assert!(find_violation(&group(11), limit).unwrap().contains("streams.max-shard-count is 10"));
         let mut absent = group(4);
-        absent.targets.insert("nobody".to_owned(), [0].into());
+        absent.targets.insert("unknown".to_owned(), [0].into());
         assert!(find_violation(&absent, limit).unwrap().contains("breaks an invariant"));
         let mut ahead = group(4);
         ahead.updated_at = Timestamp::from_millis(2_001 + MAX_FUTURE_MS);

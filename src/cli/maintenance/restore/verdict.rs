@@ -1,41 +1,38 @@
-//! Whether a record of a backup may be put back over what is stored now. Pure.
+//! Decides whether a backup may overwrite the stored state.
 
 use rsc_core::{Loaded, Tombstone};
 
-/// What is stored under the group's key.
+/// The current content of the metadata key.
 #[derive(Debug)]
 pub(super) enum Current {
-    /// Nothing, and perhaps the tombstone of this very group.
+    /// No metadata, with the group's tombstone if there is one.
     Missing(Option<Tombstone>),
-    /// The very record of the file, field by field.
+    /// Identical to the backup.
     Same,
-    /// Another record that can be used.
+    /// Valid metadata that differs from the backup.
     Valid(Box<Loaded>),
-    /// A hash that cannot.
+    /// A hash that fails to load, with the error message.
     Unreadable(String),
-    /// Something else than a hash.
+    /// Not a hash, with the actual type.
     WrongType(String),
-    /// The healthy record of the pair whose names give the same key.
+    /// Metadata of the named group, which maps to the same key.
     KeyCollision(String),
 }
 
-/// What is to be done.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// Put it back.
     Restore {
-        /// The highest version that is known to have been reached.
+        /// The highest metadata version known to have existed.
         observed: u64,
-        /// What it is put over, for people.
+        /// Describes the state that is replaced.
         reason: String,
     },
-    /// It stands.
     Unchanged,
-    /// Leave everything as it is.
     Reject(String),
 }
 
-/// Never over another group's record. Over what is newer or cannot be compared, and over a deletion, only if forced.
+/// Overwriting newer, corrupt or deleted state requires `force`. Another group is never
+/// overwritten.
 pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decision {
     let version = backup.group.metadata_version;
     let restore = |reached: u64, what: &str| Decision::Restore {
@@ -44,31 +41,30 @@ pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decisio
     };
     match current {
         Current::KeyCollision(owner) => {
-            Decision::Reject(format!("the key belongs to the group {owner}, whose names give the same one"))
+            Decision::Reject(format!("the key belongs to group {owner}, whose name maps to the same key"))
         }
-        Current::Missing(None) => restore(0, "the record was missing"),
+        Current::Missing(None) => restore(0, "the metadata was missing"),
         Current::Missing(Some(tombstone)) if force => {
             restore(tombstone.metadata_version, "the group had been deleted")
         }
         Current::Missing(Some(tombstone)) => Decision::Reject(format!(
-            "the group was deleted at {}: --force brings it back",
+            "the group was deleted at {}: use --force to restore it",
             tombstone.deleted_at
         )),
         Current::Unreadable(error) if force => {
-            restore(0, &format!("over a record that cannot be used: {error}"))
+            restore(0, &format!("replacing corrupt metadata: {error}"))
         }
         Current::Unreadable(error) => Decision::Reject(format!(
-            "what is stored cannot be compared ({error}): --force puts the backup over it"
+            "the stored metadata is corrupt ({error}): use --force to overwrite it"
         )),
-        Current::WrongType(found) if force => restore(0, &format!("in place of a {found}")),
+        Current::WrongType(found) if force => restore(0, &format!("replacing a {found}")),
         Current::WrongType(found) => {
-            Decision::Reject(format!("the key holds a {found}, not a record: --force removes it"))
+            Decision::Reject(format!("the key holds a {found}, not group metadata: use --force to overwrite it"))
         }
         Current::Same => Decision::Unchanged,
-        // A stamp is drawn for each write.
+        // Versions are unique per write, so equal versions should have equal content.
         Current::Valid(stored) if stored.store_version == backup.store_version && !force => Decision::Reject(
-            "what is stored was written with the same write as the file's and is another: somebody has edited one of the two; \
-             --force puts the backup over it"
+            "the stored metadata and the backup have the same version but differ, so one of them was edited: use --force to overwrite it"
                 .to_owned(),
         ),
         Current::Valid(stored) => decide_overwrite(backup, stored, force, restore),
@@ -85,19 +81,17 @@ fn decide_overwrite(
     let (created, saved) = (stored.group.created_at, backup.group.created_at);
     if created > saved && !force {
         return Decision::Reject(format!(
-            "what is stored is another group of the same names, created at {created}, the backup's at {saved}: \
-             --force puts the backup over it"
+            "the group was recreated at {created}, and the backup is of the one created at {saved}: use --force to overwrite it"
         ));
     }
     let is_newer = revision > backup.store_version.revision || version >= backup.group.metadata_version;
     if is_newer && !force {
         return Decision::Reject(format!(
-            "the stored record is not older: revision {revision} and metadataVersion {version}, the backup has {} and {}; \
-             --force puts the backup over it",
+            "the stored metadata is not older: revision {revision} and metadataVersion {version}, the backup has {} and {}; use --force to overwrite it",
             backup.store_version.revision, backup.group.metadata_version
         ));
     }
-    restore(version, &format!("over revision {revision}, metadataVersion {version}"))
+    restore(version, &format!("replacing revision {revision}, metadataVersion {version}"))
 }
 
 #[cfg(test)]
@@ -121,19 +115,19 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_was_created_anew_is_another_one() {
+    fn recreated_group_requires_force() {
         let backup = loaded(10, 20, "w");
         let mut recreated = loaded(1, 1, "other");
         recreated.group.created_at = Timestamp::from_millis(1_001);
         let recreated = Current::Valid(Box::new(recreated));
         assert!(
-            matches!(decide(&backup, &recreated, false), Decision::Reject(reason) if reason.contains("another group"))
+            matches!(decide(&backup, &recreated, false), Decision::Reject(reason) if reason.contains("was recreated"))
         );
         assert!(matches!(decide(&backup, &recreated, true), Decision::Restore { .. }));
     }
 
     #[test]
-    fn only_what_is_older_in_every_respect_is_written_over_without_force() {
+    fn overwrites_only_older_metadata_without_force() {
         let backup = loaded(10, 20, "w");
         for (current, allowed) in [
             (Current::Missing(None), true),
@@ -154,7 +148,7 @@ mod tests {
         assert_eq!(decide(&backup, &Current::Same, true), Decision::Unchanged);
         let edited = Current::Valid(Box::new(loaded(10, 20, "w")));
         assert!(
-            matches!(decide(&backup, &edited, false), Decision::Reject(reason) if reason.contains("edited one of the two"))
+            matches!(decide(&backup, &edited, false), Decision::Reject(reason) if reason.contains("one of them was edited"))
         );
         assert!(matches!(decide(&backup, &edited, true), Decision::Restore { .. }));
         let other = Current::KeyCollision("a:b".to_owned());
@@ -162,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_round_knows_the_highest_version_that_was_reached() {
+    fn reports_highest_observed_version() {
         let backup = loaded(10, 20, "w");
         let observed = |current: &Current| match decide(&backup, current, true) {
             Decision::Restore { observed, .. } => observed,

@@ -1,16 +1,14 @@
--- Puts a group's record back, all of it or nothing, and releases the mutex.
+-- Atomically restores a group's metadata and unlocks it.
 -- KEYS: 1 metadata, 2 mutex, 3 tombstone, 4 history
--- ARGV: 1 token, 2 the type that the key had when the mutex was taken, 3 to 5 revision, liveRevision and writeId that it
---       had, each '' if absent, 6 number of items that follow as field and value to set, 7 number of items after these
---       as id and text of history entries, which are put back where there is no history; 8 one more history entry or
---       '', then these items; the rest are fields to remove
+-- ARGV: 1 token, 2 expected key type, 3-5 expected version ('' for absent fields), 6 count N, 7
+-- count M, 8 new history entry or '', then N items of field-value pairs, then M items of ID-entry
+-- pairs (used only if there is no history), then fields to remove
 --
--- As in the daemon's scripts: whatever can be refused is refused by the first write, and what comes after is called with
--- pcall, so that an error reply always means that nothing was written.
+-- Commands after the metadata write use pcall, so an error reply means that it was not restored.
 local CHUNK = 1000
 local FIRST = 9
 
--- Why the history could not be written: the first error, for the answer.
+-- The first error from writing the history.
 local unwritten = ''
 local function remember(reply)
   if type(reply) == 'table' and reply.err and unwritten == '' then
@@ -22,7 +20,7 @@ if redis.call('TYPE', KEYS[2]).ok ~= 'string' or redis.call('GET', KEYS[2]) ~= A
   return { 'mutex_lost' }
 end
 local kind = redis.call('TYPE', KEYS[1]).ok
--- Asked before anything is written.
+-- Must run before the first write, because it can fail.
 local history = redis.call('TYPE', KEYS[4]).ok
 if kind ~= ARGV[2] then
   redis.pcall('DEL', KEYS[2])
@@ -37,7 +35,7 @@ if kind == 'hash' then
     end
   end
 elseif kind ~= 'none' then
-  -- A script that began with DEL is not refused for want of memory.
+  -- Starting with DEL exempts the script from OOM rejection.
   redis.call('DEL', KEYS[1])
 end
 
@@ -50,7 +48,7 @@ for from = last_entry + 1, #ARGV, CHUNK do
   redis.pcall('HDEL', KEYS[1], unpack(ARGV, from, math.min(from + CHUNK - 1, #ARGV)))
 end
 redis.pcall('PERSIST', KEYS[1])
--- The record lives: a tombstone beside it would make its loss pass for a deletion.
+-- A stale tombstone would make a later metadata loss look like a deletion.
 redis.pcall('DEL', KEYS[3])
 if last_entry > last_set and history == 'none' then
   for at = last_set + 1, last_entry, 2 do

@@ -1,6 +1,6 @@
--- Puts the tombstone of a deleted group back, unless there is a record or a tombstone.
+-- Restores a tombstone unless the group has metadata or a tombstone.
 -- KEYS: 1 metadata, 2 tombstone
--- ARGV: 1 how long it is to stay, in ms, then field and value
+-- ARGV: 1 TTL in ms, then field-value pairs
 if redis.call('EXISTS', KEYS[1], KEYS[2]) > 0 then
   return 'exists'
 end

@@ -1,59 +1,57 @@
-//! Compares what was published with what the logs tell.
+//! Checks the consumers' logs against the published messages.
 //!
-//! What must hold, whatever was killed:
+//! These invariants must hold under any injected fault:
 //!
-//! 1. Every record that Redis has taken was handled. (That it was also acknowledged is asked of Redis: nothing is pending in the end.)
-//! 2. Within each shard the first deliveries of the records come in the order of their ids. There is no exception: what a dead process had
-//!    read ahead is taken over before anything new is read, and what failed was delivered in its turn before.
-//! 3. A record that is delivered again has a reason. Its delivery before
-//!    - failed and said so, or
-//!    - was in a process that was killed, and Redis had the record pending under that process's names when it was dead, or
-//!    - was in a shard that the log calls lost. Such records are the last ones of that shard's time there, for acknowledgements
-//!      are sent in order, and all in all no more than the process says it could not acknowledge, and one in a handler for each loss.
-//! 4. The n-th delivery has a delivery count of n at least.
-//! 5. The times of a shard at its members follow each other: a later one has a higher fencing token from its first moment, and begins
-//!    after the one before was revoked, or killed; one that was lost has had its last record before, but for one that was on its way into the
-//!    handler when the process was stopped. A shard that is given back may return to the very member at once, under the same token: the
-//!    coordinator had changed its mind before it heard that it was given back.
+//! 1. Every message that Redis accepted was handled.
+//! 2. Within a shard, first deliveries are in ID order.
+//! 3. Every redelivery has a cause. The previous delivery either:
+//!    - failed, or
+//!    - was still pending when its process was killed, or
+//!    - was in a shard that was lost. Acknowledgements are ordered, so such messages are the last
+//!      of their session. Their number is at most the unacknowledged count that the process logged,
+//!      plus one running handler per lost shard.
+//! 4. The nth delivery has a delivery count of at least n.
+//! 5. A shard's sessions do not overlap and have increasing fencing tokens. A paused process may
+//!    log one more delivery after losing the shard. A shard may return to the same member with the
+//!    same token if the coordinator cancelled the revocation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::lives::{HandlerCall, Id, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd};
 use super::publisher::Published;
 
-/// So many of a kind are shown.
+/// The maximum number of violations printed.
 const MAX_SHOWN: usize = 20;
 
-/// Figures, and what must not be.
+/// Statistics and invariant violations.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Findings {
     pub(crate) messages: usize,
     pub(crate) late: usize,
     pub(crate) deliveries: u64,
-    /// Deliveries beyond the first of a record, by reason.
+    /// Redeliveries, by cause.
     pub(crate) after_failure: u64,
     pub(crate) after_kill: u64,
     pub(crate) after_loss: u64,
-    /// Records that were handled to the end more than once.
+    /// Messages that were handled successfully more than once.
     pub(crate) handled_again: usize,
     pub(crate) kills: usize,
-    /// What was pending under their names when they were dead.
+    /// Messages pending for processes at the time they were killed.
     pub(crate) in_flight_at_kills: usize,
     pub(crate) losses: usize,
     pub(crate) refused_acks: u64,
     pub(crate) sessions: usize,
-    /// Deliveries that say that they are not the first.
+    /// Deliveries with a delivery count above 1.
     pub(crate) counted_again: u64,
     pub(crate) violations: Vec<String>,
 }
 
 impl Findings {
-    /// Deliveries beyond the first of a record.
+    /// Returns the total number of redeliveries.
     pub(crate) fn duplicates(&self) -> u64 {
         self.after_failure + self.after_kill + self.after_loss
     }
 
-    /// Fails when something was found.
     pub(crate) fn assert_no_violations(&self) {
         let shown = &self.violations[..self.violations.len().min(MAX_SHOWN)];
         assert!(shown.is_empty(), "{} violations, such as {shown:#?}", self.violations.len());
@@ -66,10 +64,10 @@ struct Count {
     handled: u8,
 }
 
-/// The time of a shard at a member of a process.
+/// A shard session and the process that ran it.
 #[derive(Clone, Copy)]
 struct Ownership<'l> {
-    /// Where the process stands among the lives.
+    /// The index into the process histories.
     process: usize,
     history: &'l ProcessHistory,
     session: &'l Session,
@@ -81,27 +79,27 @@ impl Ownership<'_> {
         format!("shard {shard} at {member} (process {}, tokens {tokens:?})", self.process)
     }
 
-    /// Until when the shard was in use here.
+    /// Returns the last time the shard was known to be in use.
     fn until_us(&self) -> u64 {
         match (self.session.end, &self.history.end) {
             (Some((SessionEnd::Revoked, at_us)), _) => at_us,
             (None, ProcessExit::Killed { at_us, .. }) => *at_us,
-            // A process may stand still between the look at its lease and the line about one record.
+            // Ignore the last delivery: the process may have paused between checking its lease and
+            // logging it.
             _ => self.session.delivered_us.1,
         }
     }
 }
 
-/// What was delivered again, and what had become of it before.
 #[derive(Default)]
 struct Redeliveries {
-    /// The delivery before, of those that come again.
+    /// The ownership index and outcome of each message's previous delivery.
     before: HashMap<u32, (usize, Outcome)>,
-    /// By visit: those whose shard was lost there.
+    /// Messages redelivered after a shard was lost, by ownership index.
     lost: BTreeMap<usize, BTreeSet<Id>>,
 }
 
-/// Compares.
+/// Checks all invariants.
 pub(crate) fn check(histories: &[ProcessHistory], published: &Published) -> Findings {
     let mut findings = Findings {
         messages: published.accepted.iter().filter(|accepted| **accepted).count(),
@@ -131,7 +129,7 @@ pub(crate) fn check(histories: &[ProcessHistory], published: &Published) -> Find
     findings
 }
 
-/// How often each record was delivered and handled; finds what nobody handled.
+/// Counts each message's deliveries and checks invariant 1.
 fn count(histories: &[ProcessHistory], published: &Published, findings: &mut Findings) -> Vec<Count> {
     let mut counts = vec![Count::default(); published.accepted.len()];
     for call in histories.iter().flat_map(|history| &history.sessions).flat_map(|session| &session.calls) {
@@ -158,7 +156,7 @@ fn at(sequence: u32) -> usize {
     usize::try_from(sequence).unwrap()
 }
 
-/// Point 5.
+/// Checks invariant 5.
 fn check_exclusive_ownership(ownerships: &[Ownership<'_>], findings: &mut Findings) {
     for ownership in ownerships {
         findings.losses += usize::from(ownership.session.end.is_some_and(|(end, _)| end == SessionEnd::Lost));
@@ -168,8 +166,9 @@ fn check_exclusive_ownership(ownerships: &[Ownership<'_>], findings: &mut Findin
     }
     for pair in ownerships.windows(2).filter(|pair| pair[0].session.shard == pair[1].session.shard) {
         let (before, after) = (&pair[0], &pair[1]);
-        // The same grant once more: it was given back before the coordinator heard of it, or lost and joined again before anything
-        // was reported as owned (protocol 4.1 rule 6, the same join again). Nobody had it in between, or its token would be higher.
+        // The member keeps its token if it got the shard back before the coordinator saw the
+        // release, or repeated its join before reporting ownership (protocol: "Heartbeat
+        // processing"). Any owner in between would have raised the token.
         let returns = before.process == after.process
             && before.session.member == after.session.member
             && before.session.end.is_some();
@@ -183,7 +182,7 @@ fn check_exclusive_ownership(ownerships: &[Ownership<'_>], findings: &mut Findin
     }
 }
 
-/// Points 2 to 4.
+/// Checks invariants 2 to 4.
 fn check_deliveries(ownerships: &[Ownership<'_>], counts: &[Count], findings: &mut Findings) {
     let mut redeliveries = Redeliveries::default();
     let mut seen: HashMap<u32, u8> = HashMap::new();
@@ -215,7 +214,7 @@ fn check_deliveries(ownerships: &[Ownership<'_>], counts: &[Count], findings: &m
     check_losses(ownerships, &redeliveries, findings);
 }
 
-/// Point 3, one delivery.
+/// Checks invariant 3 for one redelivery.
 fn check_redelivery(
     ownerships: &[Ownership<'_>],
     redeliveries: &mut Redeliveries,
@@ -244,7 +243,7 @@ fn check_redelivery(
     }
 }
 
-/// Point 3, what was lost.
+/// Checks the limits that invariant 3 sets for lost shards.
 fn check_losses(ownerships: &[Ownership<'_>], redeliveries: &Redeliveries, findings: &mut Findings) {
     let mut by_process = BTreeMap::<usize, u64>::new();
     for (index, ids) in &redeliveries.lost {

@@ -1,14 +1,13 @@
-//! Coordinators that are killed or replaced, and come back under the same address.
+//! Coordinators that keep their address when they are killed or replaced.
 
 use tokio::task::spawn_blocking;
 
 use super::crowd::peak_rss_kb;
 use crate::support::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 
-/// What no coordinator may ever log.
 const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];
 
-/// Some coordinators on one Redis.
+/// Coordinators that share one Redis, each behind its own proxy.
 pub(crate) struct Coordinators {
     configure: fn(DaemonBuilder) -> DaemonBuilder,
     redis_url: String,
@@ -40,17 +39,15 @@ impl Coordinators {
         self.instances.len()
     }
 
-    /// Where they are, also after a restart.
     pub(crate) fn urls(&self) -> Vec<String> {
         self.instances.iter().map(|(proxy, _)| format!("http://127.0.0.1:{}", proxy.port())).collect()
     }
 
-    /// A client of the coordinator at this place, also after a restart.
     pub(crate) fn api(&self, index: usize) -> Api {
         Api::new(&format!("127.0.0.1:{}", self.instances[index].0.port()))
     }
 
-    /// `kill -9`.
+    /// Sends SIGKILL.
     pub(crate) fn kill(&mut self, index: usize) {
         self.inspect(index);
         let (proxy, daemon) = &mut self.instances[index];
@@ -58,7 +55,7 @@ impl Coordinators {
         proxy.set_upstream(None);
     }
 
-    /// Starts the successor of one that was killed.
+    /// Restarts a killed coordinator.
     pub(crate) async fn start_again(&mut self, index: usize) {
         let daemon = start(self.configure, &self.redis_url).await;
         let (proxy, killed) = &mut self.instances[index];
@@ -66,7 +63,7 @@ impl Coordinators {
         *killed = daemon;
     }
 
-    /// As in a rolling update: the successor serves before this one is told to end, and has its address when it has ended.
+    /// Starts a successor, stops the old coordinator gracefully, then switches the address over.
     pub(crate) async fn replace(&mut self, index: usize) {
         let successor = start(self.configure, &self.redis_url).await;
         let (proxy, leaving) = &mut self.instances[index];
@@ -78,7 +75,6 @@ impl Coordinators {
         self.instances[index].1 = successor;
     }
 
-    /// Demands that none has logged what none may.
     pub(crate) fn assert_clean_logs(&mut self) {
         for index in 0..self.instances.len() {
             self.inspect(index);

@@ -1,4 +1,4 @@
-//! `rsc consume` processes that come, leave and are killed.
+//! Starts, stops and kills `rsc consume` processes.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -16,19 +16,18 @@ use super::lives::{self, ParsedLog, ProcessExit, ProcessHistory};
 use super::shards::Shards;
 use crate::support::wait_until;
 
-/// What the client says when it does not acknowledge.
+/// Identifies the warning for acknowledgements skipped after lease expiry.
 const UNACKNOWLEDGED_WARNING: &str = "handled records are not acknowledged: the lease is over";
 
-/// How consumers are started.
 #[derive(Clone, Debug)]
 pub(crate) struct ConsumerConfig {
     pub(crate) coordinators: Vec<String>,
     pub(crate) redis_url: String,
-    /// More arguments of `rsc consume`.
+    /// Extra arguments for `rsc consume`.
     pub(crate) arguments: Vec<String>,
 }
 
-/// Consumers of group `g` of `orders`. Clones of what they have come to are taken with [`Crowd::end`].
+/// The consumer processes of group `g` on stream `orders`.
 pub(crate) struct Consumers {
     config: ConsumerConfig,
     shards: Shards,
@@ -59,22 +58,21 @@ impl Consumers {
         }
     }
 
-    /// How many run.
     pub(crate) fn len(&self) -> usize {
         self.running.len()
     }
 
-    /// How often a record was handled, as far as logs are read.
+    /// Returns a live count of the `handled` log lines.
     pub(crate) fn handled(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.handled)
     }
 
-    /// Starts one under a name that nobody had.
+    /// Starts a consumer with a new member ID.
     pub(crate) fn start(&mut self) {
         self.start_as(&format!("c{}", self.started));
     }
 
-    /// Starts one under this name.
+    /// Starts a consumer with the given member ID.
     pub(crate) fn start_as(&mut self, name: &str) {
         self.started += 1;
         let stderr = self.directory.path().join(format!("{}-{name}", self.started));
@@ -85,7 +83,7 @@ impl Consumers {
             command.args(["--coordinator", url]);
         }
         command.args(&self.config.arguments).stdin(Stdio::null());
-        // The log is read as it is written; what was written before a kill stays in the pipe.
+        // Lines written before a kill remain readable in the pipe.
         command.stdout(Stdio::piped()).stderr(File::create(&stderr).unwrap());
         let mut child = command.spawn().unwrap();
         let (log, handled) = (child.stdout.take().unwrap(), self.handled());
@@ -93,7 +91,7 @@ impl Consumers {
         self.running.push(Process { name: name.to_owned(), child, reading, stderr });
     }
 
-    /// `kill -9`; returns its name.
+    /// Sends SIGKILL and returns the member ID.
     pub(crate) async fn kill(&mut self, index: usize) -> String {
         let mut process = self.running.remove(index);
         let peak_rss_kb = peak_rss_kb(process.child.id());
@@ -104,7 +102,7 @@ impl Consumers {
         self.record_exit(process, ProcessExit::Killed { at_us, in_flight }, peak_rss_kb).await
     }
 
-    /// SIGTERM, and waits until it has ended with code 0; returns its name.
+    /// Sends SIGTERM, waits for a successful exit and returns the member ID.
     pub(crate) async fn stop(&mut self, index: usize) -> String {
         let mut process = self.running.remove(index);
         let peak_rss_kb = peak_rss_kb(process.child.id());
@@ -124,12 +122,12 @@ impl Consumers {
         self.record_exit(process, ProcessExit::Stopped, peak_rss_kb).await
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP.
     pub(crate) fn pause(&self, index: usize) {
         kill_process(Pid::from_child(&self.running[index].child), Signal::STOP).unwrap();
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub(crate) fn resume(&self, index: usize) {
         kill_process(Pid::from_child(&self.running[index].child), Signal::CONT).unwrap();
     }
@@ -146,7 +144,6 @@ impl Consumers {
         name
     }
 
-    /// Demands that nobody has ended by itself.
     pub(crate) fn assert_all_running(&mut self) {
         for process in &mut self.running {
             let ended = process.child.try_wait().unwrap();
@@ -154,7 +151,7 @@ impl Consumers {
         }
     }
 
-    /// Stops everybody, and returns all that ever lived.
+    /// Stops all consumers and returns the history of every process.
     pub(crate) async fn end(mut self) -> Vec<ProcessHistory> {
         while !self.running.is_empty() {
             self.stop(0).await;
@@ -164,7 +161,6 @@ impl Consumers {
 }
 
 impl Process {
-    /// Its standard error.
     fn read_stderr(&self) -> String {
         fs::read_to_string(&self.stderr).unwrap_or_default()
     }
@@ -178,12 +174,12 @@ impl Drop for Process {
             let stderr = self.read_stderr();
             let last: Vec<&str> = stderr.lines().rev().take(30).collect();
             let last: Vec<&str> = last.into_iter().rev().collect();
-            eprintln!("the last that {} said:\n{}", self.name, last.join("\n"));
+            eprintln!("last log lines of {}:\n{}", self.name, last.join("\n"));
         }
     }
 }
 
-/// Adds up `records=N` of the warnings.
+/// Sums the message counts in the warnings about skipped acknowledgements.
 fn refused_acks(stderr: &str) -> u64 {
     let messages = |line: &str| -> u64 {
         let number = line.split_once(" records=").unwrap().1.split(' ').next().unwrap();
@@ -192,19 +188,18 @@ fn refused_acks(stderr: &str) -> u64 {
     stderr.lines().filter(|line| line.contains(UNACKNOWLEDGED_WARNING)).map(messages).sum()
 }
 
-/// Microseconds since 1970, as logs tell time.
+/// Returns the time in the format of `--log`: microseconds since the Unix epoch.
 pub(crate) fn now_us() -> u64 {
     u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros()).unwrap()
 }
 
-/// The most memory that a running process ever had, in kB; 0 where the system does not tell.
+/// Returns a process's peak resident memory in kB, or 0 if unavailable.
 pub(crate) fn peak_rss_kb(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
-/// How many records were handled so far.
 pub(crate) fn count(handled: &Arc<AtomicU64>) -> u64 {
     handled.load(Ordering::Relaxed)
 }

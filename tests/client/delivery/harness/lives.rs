@@ -1,4 +1,4 @@
-//! What one `rsc consume` process did, from the lines of its log.
+//! Reconstructs the history of an `rsc consume` process from its `--log` output.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::{BufRead, BufReader, Read};
@@ -7,10 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Deserialize;
 
-/// A record's id: milliseconds and number.
+/// A stream entry ID: milliseconds and sequence number.
 pub(crate) type Id = (u64, u64);
 
-/// Reads `milliseconds-number`.
 pub(crate) fn id(text: &str) -> Id {
     let (ms, number) = text.split_once('-').unwrap();
     (ms.parse().unwrap(), number.parse().unwrap())
@@ -40,16 +39,16 @@ struct Line<'a> {
     sequence: Option<u64>,
 }
 
-/// How a handler ended.
+/// The outcome of a handler call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Nobody knows: the process was killed, or the shard lost.
+    /// No outcome was logged, because the process was killed or lost the shard.
     Open,
     Handled,
     Failed,
 }
 
-/// A record in the hands of a handler. Small: there are as many as records.
+/// One handler call. Kept compact because a long run stores millions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HandlerCall {
     ms: u64,
@@ -65,59 +64,56 @@ impl HandlerCall {
     }
 }
 
-/// How a shard's time at a member ended. Who is killed says nothing.
+/// The event that ended a session. A killed process logs neither.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SessionEnd {
     Revoked,
     Lost,
 }
 
-/// A shard in the hands of a member, from `assigned` to `revoked` or `lost`. Times are of the wall clock, in microseconds.
+/// A member's ownership of a shard, from `assigned` to `revoked` or `lost`.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
     pub(crate) member: String,
     pub(crate) shard: u32,
-    /// The first and the last fencing token: a shard that comes back while it is drained is not assigned anew.
+    /// The first and last fencing token. They differ if the shard was regranted while draining.
     pub(crate) tokens: (u64, u64),
     pub(crate) assigned_us: u64,
-    /// When a record was given to the handler last, and before that.
+    /// The times of the last and second-to-last delivery.
     pub(crate) delivered_us: (u64, u64),
     pub(crate) end: Option<(SessionEnd, u64)>,
     pub(crate) calls: Vec<HandlerCall>,
 }
 
-/// How a process ended.
 #[derive(Clone, Debug)]
 pub(crate) enum ProcessExit {
-    /// `kill -9`: it was dead at this instant, and this was pending under its names then.
+    /// Killed by `at_us`, leaving `in_flight` pending in Redis.
     Killed { at_us: u64, in_flight: HashSet<(u32, Id)> },
-    /// SIGTERM, and code 0.
+    /// Exited successfully after SIGTERM.
     Stopped,
 }
 
-/// One process.
 #[derive(Clone, Debug)]
 pub(crate) struct ProcessHistory {
     pub(crate) name: String,
     pub(crate) end: ProcessExit,
     pub(crate) sessions: Vec<Session>,
-    /// Handled records of which it says itself that it did not acknowledge them, because the lease was over.
+    /// Handled messages that the process reported as unacknowledged because of lease expiry.
     pub(crate) refused_acks: u64,
     pub(crate) peak_rss_kb: u64,
-    /// What cannot be in a log.
+    /// Malformed or out-of-sequence log lines.
     pub(crate) log_errors: Vec<String>,
 }
 
-/// What is read from one log.
 #[derive(Default)]
 pub(crate) struct ParsedLog {
     pub(crate) sessions: Vec<Session>,
     pub(crate) log_errors: Vec<String>,
-    /// By member and shard.
+    /// Indexes of the open sessions, by member and shard.
     open: BTreeMap<(String, u32), usize>,
 }
 
-/// Reads a log to its end and counts what was handled.
+/// Parses a log until EOF, incrementing `handled` along the way.
 pub(crate) fn read(log: impl Read, handled: &Arc<AtomicU64>) -> ParsedLog {
     let mut parsed = ParsedLog::default();
     let mut log = BufReader::new(log);
@@ -162,7 +158,7 @@ impl ParsedLog {
         let index = *self.open.get(&holder).ok_or("not assigned")?;
         let session = &mut self.sessions[index];
         if token < session.tokens.1 {
-            return Err("the fencing token went back");
+            return Err("the fencing token decreased");
         }
         session.tokens.1 = token;
         match line.event {
@@ -174,7 +170,7 @@ impl ParsedLog {
             }
             Event::Delivered | Event::Handled | Event::Failed => {
                 let (ms, number) = id(line.id.ok_or("no id")?);
-                let number = u32::try_from(number).map_err(|_| "an id that no server makes")?;
+                let number = u32::try_from(number).map_err(|_| "ID out of range")?;
                 let sequence = line.sequence.and_then(|it| u32::try_from(it).ok()).ok_or("no sequence")?;
                 if line.event == Event::Delivered {
                     session.delivered_us = (line.at_us, session.delivered_us.0);
@@ -185,7 +181,7 @@ impl ParsedLog {
                 }
                 let last = session.calls.last_mut().ok_or("handled and never delivered")?;
                 if last.sequence != sequence || last.outcome != Outcome::Open {
-                    return Err("not what was delivered last");
+                    return Err("outcome does not match the last delivery");
                 }
                 last.outcome = if line.event == Event::Failed { Outcome::Failed } else { Outcome::Handled };
             }

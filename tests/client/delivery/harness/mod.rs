@@ -1,5 +1,7 @@
-//! Counting records: real `rsc consume` processes, whose logs are read as they are written, real coordinators, a real Redis, a publisher
-//! that remembers what Redis has taken, somebody who makes trouble, and a checker that compares.
+//! A harness for end-to-end delivery tests.
+//!
+//! It publishes numbered messages to real `rsc consume` processes, injects faults, and checks the
+//! consumers' logs against the invariants in [`check`](mod@check).
 #![allow(dead_code, reason = "each test binary uses its part of this module")]
 #![allow(unused_imports, reason = "each test binary uses its part of this module")]
 #![allow(

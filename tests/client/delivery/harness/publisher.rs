@@ -1,4 +1,4 @@
-//! Publishes numbered records in batches, by routing that it reads from the coordinators and believes for as long as it may.
+//! A producer, independent of the client library, that tracks which messages Redis accepted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,38 +16,33 @@ use tokio::time::{sleep, timeout};
 use super::crowd::count;
 use crate::support::{Api, RedisServer, group_path};
 
-/// How long routing is waited for.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Coordinators are killed; without any for so long something else is wrong.
+/// Longer than any injected coordinator outage.
 const MAX_ROUTING_OUTAGE: Duration = Duration::from_secs(60);
 
-/// How much, and how fast.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
-    /// It ends by itself after so many.
     pub(crate) max_messages: u32,
-    /// Records in one pipeline.
+    /// Messages per pipeline.
     pub(crate) batch: u32,
-    /// Records that wait for a handler at most; that is what decides how fast it is.
+    /// The maximum number of unhandled messages, which paces the publisher.
     pub(crate) backlog: u64,
-    /// What the coordinators' `publish-margin` is.
+    /// The coordinators' `publish-margin`.
     pub(crate) margin: Duration,
 }
 
-/// What came of it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Published {
-    /// Of each number, whether Redis has taken the record.
+    /// Whether Redis accepted each message, by sequence number.
     pub(crate) accepted: Vec<bool>,
-    /// Numbers that are promised nothing: this process stood still while it sent them, so that the routing was over.
+    /// Messages written after the routing TTL and margin had passed. They may be lost.
     pub(crate) late: Vec<u32>,
-    /// `XADD` that `NOMKSTREAM` refused; they were published elsewhere then.
+    /// The number of writes rejected by `NOMKSTREAM` and then rerouted.
     pub(crate) refused: u64,
-    /// How often the shard count has changed under it.
     pub(crate) shard_count_changes: u64,
 }
 
-/// A publisher that runs.
+/// A handle to the publishing task.
 pub(crate) struct Publisher {
     stop: Arc<AtomicBool>,
     accepted: Arc<AtomicU64>,
@@ -74,7 +69,7 @@ struct Cached {
 }
 
 impl Publisher {
-    /// Begins; `handled` counts what consumers have handled.
+    /// Starts publishing. `handled` is the consumers' progress counter.
     pub(crate) async fn start(
         redis: &RedisServer,
         group: &GroupKey,
@@ -98,12 +93,11 @@ impl Publisher {
         Publisher { stop, accepted, task: tokio::spawn(publishing.run()) }
     }
 
-    /// How many Redis has taken so far.
+    /// Returns how many messages Redis has accepted so far.
     pub(crate) fn accepted(&self) -> u64 {
         count(&self.accepted)
     }
 
-    /// Publishes nothing more.
     pub(crate) async fn end(self) -> Published {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.unwrap()
@@ -131,7 +125,7 @@ impl Publishing {
         self.published
     }
 
-    /// Publishes these, and returns those that are to be published elsewhere.
+    /// Publishes a batch and returns the messages that need rerouting.
     async fn publish(&mut self, numbers: Vec<u32>) -> Vec<u32> {
         self.route().await;
         let Some(cached) = &self.cached else { return numbers };
@@ -167,7 +161,7 @@ impl Publishing {
         refused
     }
 
-    /// Has routing that is valid for a while still.
+    /// Refreshes the routing if due, and waits until it is valid.
     async fn route(&mut self) {
         let started = Instant::now();
         while self.cached.as_ref().is_none_or(|cached| Instant::now() >= cached.refresh_at) {
@@ -185,7 +179,7 @@ impl Publishing {
         self.requests += 1;
         let api = &self.apis[self.requests % self.apis.len()];
         let path = format!("{}/producer-routing", group_path(&self.group));
-        // The lease counts from here.
+        // The TTL starts before the request is sent.
         let sent = Instant::now();
         let response = timeout(REQUEST_TIMEOUT, api.try_send(api.request(Method::GET, &path))).await;
         let response =

@@ -1,4 +1,4 @@
-//! The figures of a run.
+//! Formats the statistics of a test run.
 
 use std::time::Duration;
 
@@ -7,7 +7,6 @@ use super::lives::ProcessHistory;
 use super::publisher::Published;
 use super::trouble::FaultCounts;
 
-/// Everything that the report is made of.
 pub(crate) struct Report<'r> {
     pub(crate) seed: u64,
     pub(crate) elapsed: Duration,
@@ -16,22 +15,22 @@ pub(crate) struct Report<'r> {
     pub(crate) faults: FaultCounts,
     pub(crate) histories: &'r [ProcessHistory],
     pub(crate) coordinators_rss_kb: u64,
-    /// What Redis has received and sent over the network.
+    /// Network bytes received and sent by Redis.
     pub(crate) redis_bytes: (u64, u64),
     pub(crate) redis_peak_bytes: u64,
 }
 
 impl Report<'_> {
-    /// As Markdown.
+    /// Renders the report as Markdown.
     pub(crate) fn text(&self) -> String {
         let Report { seed, elapsed, findings, published, faults, histories, .. } = self;
         let seconds = elapsed.as_secs_f64();
-        #[expect(clippy::cast_precision_loss, reason = "only shown")]
+        #[expect(clippy::cast_precision_loss, reason = "for display only")]
         let per_second = findings.messages as f64 / seconds;
         let rss = histories.iter().map(|history| history.peak_rss_kb).max().unwrap_or(0);
         let mb = |bytes: u64| bytes / 1_000_000;
         let verdict = match findings.violations.len() {
-            0 => "nothing that must not be".to_owned(),
+            0 => "no violations".to_owned(),
             count => format!("**{count} violations**"),
         };
         let rows = [
@@ -44,27 +43,21 @@ impl Report<'_> {
                 "joined, left, paused for longer than a lease",
                 format!("{}, {}, {}", faults.joins, faults.leaves, faults.pauses),
             ),
-            (
-                "coordinators killed, without any for a lease",
-                format!("{}, {}", faults.coordinator_kills, faults.outages),
-            ),
+            ("coordinator kills, full outages", format!("{}, {}", faults.coordinator_kills, faults.outages)),
             ("scaled out, in", format!("{}, {}", faults.scale_outs, faults.scale_ins)),
+            ("shard sessions, lost sessions", format!("{}, {}", findings.sessions, findings.losses)),
             (
-                "times of a shard at a member, of them lost",
-                format!("{}, {}", findings.sessions, findings.losses),
-            ),
-            (
-                "delivered again after a kill, of so many in flight",
+                "redelivered after a kill, in flight at kills",
                 format!("{}, {}", findings.after_kill, findings.in_flight_at_kills),
             ),
             (
-                "after a lost lease, of so many not acknowledged",
+                "redelivered after lease expiry, unacknowledged",
                 format!("{}, {}", findings.after_loss, findings.refused_acks),
             ),
-            ("after a failure", findings.after_failure.to_string()),
+            ("redelivered after a handler failure", findings.after_failure.to_string()),
             ("handled twice", findings.handled_again.to_string()),
             (
-                "XADD refused by NOMKSTREAM, sent too late",
+                "XADD rejected by NOMKSTREAM, sent too late",
                 format!("{}, {}", published.refused, findings.late),
             ),
             (
@@ -78,6 +71,6 @@ impl Report<'_> {
             ),
         ];
         let rows: String = rows.iter().map(|(text, figure)| format!("| {text} | {figure} |\n")).collect();
-        format!("# Records, TEST_SEED={seed}\n\nFound: {verdict}.\n\n| | |\n| --- | --- |\n{rows}")
+        format!("# Delivery test, TEST_SEED={seed}\n\nResult: {verdict}.\n\n| | |\n| --- | --- |\n{rows}")
     }
 }

@@ -1,4 +1,4 @@
-//! A stream's shards as Redis shows them.
+//! Inspects a stream's shards directly in Redis.
 
 use std::collections::HashSet;
 
@@ -11,10 +11,10 @@ use redis::streams::{
 use super::lives::{Id, id};
 use crate::support::RedisServer;
 
-/// More than ever is pending.
+/// An `XPENDING` count that returns all entries.
 const MANY: usize = 1_000_000;
 
-/// The shards of one stream, also of those counts that were, read by one group. Clones look at the same.
+/// One group's view of all shard keys, including those removed by a scale-in.
 #[derive(Clone)]
 pub(crate) struct Shards {
     connection: MultiplexedConnection,
@@ -22,12 +22,12 @@ pub(crate) struct Shards {
     group: String,
 }
 
-/// What is left in a shard.
+/// The unfinished work in one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Backlog {
     pub(crate) key: String,
     pub(crate) pending: usize,
-    /// Everything was delivered: what Redis calls a lag of 0, known also where records were trimmed.
+    /// Whether every message was delivered. Unlike Redis's `lag`, this is known after trimming.
     pub(crate) is_read: bool,
 }
 
@@ -36,7 +36,6 @@ impl Shards {
         Shards { connection: redis.connection().await, prefix: prefix.to_owned(), group: group.to_owned() }
     }
 
-    /// Every shard that there is, with its key.
     async fn keys(&self) -> Vec<(u32, String)> {
         let pattern = format!("{}:*", self.prefix);
         let mut connection = self.connection.clone();
@@ -45,7 +44,7 @@ impl Shards {
         keys.into_iter().filter_map(|key| Some((index(&key)?, key))).collect()
     }
 
-    /// What is pending under the names of a process's members.
+    /// Returns the messages pending for all members of one process.
     pub(crate) async fn pending_of(&self, member_id: &str) -> HashSet<(u32, Id)> {
         let mut connection = self.connection.clone();
         let mut findings = HashSet::new();
@@ -73,7 +72,6 @@ impl Shards {
         (id(&group.last_delivered_id), group.pending)
     }
 
-    /// What is left of each shard.
     pub(crate) async fn backlog(&self) -> Vec<Backlog> {
         let mut backlog = Vec::new();
         for (_, key) in self.keys().await {
@@ -88,11 +86,11 @@ impl Shards {
         backlog
     }
 
-    /// Removes what the group has acknowledged from the shards' beginnings.
+    /// Trims the messages that the group has acknowledged.
     pub(crate) async fn trim(&self) {
         let mut connection = self.connection.clone();
         for (_, key) in self.keys().await {
-            // In this order: what is delivered in between is later than both.
+            // Query this first: anything delivered between the two queries has a higher ID.
             let (delivered, _) = self.delivered_until(&key).await;
             let mut query = redis::cmd("XPENDING");
             query.arg(&key).arg(&self.group);

@@ -1,4 +1,4 @@
-//! Trouble at random: consumers come, leave and are killed, coordinators are killed, the shard count changes.
+//! Injects random membership changes, crashes and resharding.
 
 use std::time::Duration;
 
@@ -11,25 +11,24 @@ use tokio::time::sleep;
 use super::world::Deployment;
 use crate::support::scale_body;
 
-/// What can be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Join,
     Leave,
-    /// `kill -9`, and the same again.
+    /// Kills a consumer and restarts it with the same member ID.
     KillAndRestart,
-    /// `kill -9`, and another one comes.
+    /// Kills a consumer and starts one with a new member ID.
     KillAndReplace,
     KillCoordinator,
-    /// SIGSTOP for longer than a lease: others have its shards when it goes on.
+    /// Pauses a consumer for longer than its lease.
     Pause,
-    /// No coordinator for longer than a lease: every shard is lost.
+    /// Stops all coordinators for longer than a lease, so every shard is lost.
     Outage,
     ScaleOut,
     ScaleIn,
 }
 
-/// Each of them once a round, in another order each time.
+/// Each round injects every fault once, in random order.
 const ROUND: [Fault; 9] = [
     Fault::Join,
     Fault::Leave,
@@ -42,13 +41,12 @@ const ROUND: [Fault; 9] = [
     Fault::ScaleIn,
 ];
 
-/// Consumers at the least and at the most.
+/// The minimum and maximum number of consumers.
 const CONSUMERS: (usize, usize) = (2, 5);
-/// Shard counts.
+/// Target shard counts for scaling in (`FEW`) and out (`MANY`).
 const FEW: [i64; 4] = [2, 3, 4, 5];
 const MANY: [i64; 4] = [6, 7, 8, 10];
 
-/// How often.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FaultCounts {
     pub(crate) joins: usize,
@@ -62,7 +60,7 @@ pub(crate) struct FaultCounts {
 }
 
 impl FaultCounts {
-    /// Something of everything.
+    /// Returns whether every kind of fault has been injected.
     pub(crate) fn is_complete(&self) -> bool {
         let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, scale_outs, scale_ins } =
             *self;
@@ -72,7 +70,6 @@ impl FaultCounts {
     }
 }
 
-/// Who makes it.
 pub(crate) struct FaultInjector {
     rng: StdRng,
     lease: Duration,
@@ -90,12 +87,12 @@ impl FaultInjector {
         }
     }
 
-    /// A moment between so many milliseconds.
+    /// Sleeps for a random time in the given range.
     pub(crate) async fn pause(&mut self, between_ms: (u64, u64)) {
         sleep(Duration::from_millis(self.rng.random_range(between_ms.0..=between_ms.1))).await;
     }
 
-    /// Does one thing; what cannot be done now is left out.
+    /// Injects the next fault, or skips it if it does not currently apply.
     pub(crate) async fn inject(&mut self, world: &mut Deployment) {
         if self.round.is_empty() {
             self.round = ROUND.to_vec();
@@ -151,7 +148,7 @@ impl FaultInjector {
         }
     }
 
-    /// Changes the count, unless a change is under way.
+    /// Changes the shard count, unless resharding is already in progress.
     async fn scale(&mut self, world: &Deployment, fault: Fault) {
         let targets = if fault == Fault::ScaleOut { MANY } else { FEW };
         let target = *targets.choose(&mut self.rng).unwrap();

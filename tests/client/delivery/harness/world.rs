@@ -1,4 +1,4 @@
-//! Everything that a test of records needs.
+//! The system under test.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,9 @@ use super::publisher::{Load, Publisher};
 use super::shards::Shards;
 use crate::support::{DaemonBuilder, RedisServer, Stream};
 
-/// How long what is left may take to be handled when nothing is published any more.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
-/// Redis, coordinators, the stream `orders` with the group `g`, and nobody who consumes yet.
+/// Redis, coordinators, and the consumers of group `g` on stream `orders`.
 pub(crate) struct Deployment {
     pub(crate) redis: RedisServer,
     pub(crate) coordinators: Coordinators,
@@ -21,7 +20,7 @@ pub(crate) struct Deployment {
 }
 
 impl Deployment {
-    /// `arguments`: more of them for every `rsc consume`.
+    /// Starts `count` coordinators and no consumers. `arguments` go to every `rsc consume`.
     pub(crate) async fn start(
         count: usize,
         shards: u32,
@@ -41,13 +40,12 @@ impl Deployment {
         Deployment { redis, coordinators, stream, shards, consumers }
     }
 
-    /// Starts to publish.
     pub(crate) async fn publish(&self, load: Load) -> Publisher {
         let apis = (0..self.coordinators.len()).map(|index| self.coordinators.api(index)).collect();
         Publisher::start(&self.redis, self.stream.group(), apis, load, self.consumers.handled()).await
     }
 
-    /// Waits until every record was delivered and acknowledged, as Redis sees it.
+    /// Waits until Redis shows every message as delivered and acknowledged.
     pub(crate) async fn wait_until_caught_up(&mut self) {
         let started = Instant::now();
         loop {
