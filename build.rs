@@ -1,23 +1,24 @@
-//! Finds out which commit a release build is made from, for `rsc --version`: what `RSC_COMMIT` says, else git, else the file that
-//! `git archive` has filled in; nothing where none of them knows. Other builds do not say: each commit would compile them anew.
-#![allow(clippy::print_stdout, reason = "this is how a build script speaks to cargo")]
+//! Embeds the commit for `rsc --version`, from `RSC_COMMIT`, Git or the `.commit` archive file.
+//!
+//! Debug builds use only `RSC_COMMIT`, so that a new commit does not trigger a rebuild.
+#![allow(clippy::print_stdout, reason = "build scripts send instructions to Cargo on stdout")]
 
 use std::path::Path;
 use std::process::Command;
 
-/// Enough to be unique.
+/// Length of the abbreviated commit hash.
 const LENGTH: usize = 12;
-/// What the program is made of: a change makes the commit not the whole truth.
+/// Paths whose modification can make the build dirty.
 const SOURCES: [&str; 5] = ["src", "actors", "crates", "Cargo.toml", "Cargo.lock"];
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=RSC_COMMIT");
-    let said = std::env::var("RSC_COMMIT").ok().filter(|commit| !commit.trim().is_empty());
+    let explicit = std::env::var("RSC_COMMIT").ok().filter(|commit| !commit.trim().is_empty());
     let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    let commit = said.or_else(|| if is_release { of_git().or_else(of_archive) } else { None });
-    let shown = commit.map(|commit| format!(" ({})", commit.trim())).unwrap_or_default();
-    println!("cargo::rustc-env=RSC_BUILT_FROM={shown}");
+    let commit = explicit.or_else(|| if is_release { from_git().or_else(from_archive) } else { None });
+    let suffix = commit.map(|commit| format!(" ({})", commit.trim())).unwrap_or_default();
+    println!("cargo::rustc-env=RSC_BUILT_FROM={suffix}");
 }
 
 fn git(arguments: &[&str]) -> Option<String> {
@@ -26,21 +27,21 @@ fn git(arguments: &[&str]) -> Option<String> {
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }
 
-fn of_git() -> Option<String> {
-    // An archive that was unpacked inside another repository is not of its commit.
+fn from_git() -> Option<String> {
+    // Ignore an enclosing repository, such as one that an archive was unpacked into.
     let top = Path::new(&git(&["rev-parse", "--show-toplevel"])?).canonicalize().ok()?;
     if top != Path::new(".").canonicalize().ok()? {
         return None;
     }
-    // Each commit and checkout adds a line to it.
-    let moves = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|path| Path::new(path).exists());
-    for path in SOURCES.iter().copied().chain(moves.as_deref()) {
+    // The reflog changes with every commit and checkout.
+    let reflog = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|path| Path::new(path).exists());
+    for path in SOURCES.iter().copied().chain(reflog.as_deref()) {
         println!("cargo::rerun-if-changed={path}");
     }
     git(&["describe", "--always", "--dirty", "--exclude=*", &format!("--abbrev={LENGTH}")])
 }
 
-fn of_archive() -> Option<String> {
+fn from_archive() -> Option<String> {
     let commit = std::fs::read_to_string(".commit").ok()?;
     commit
         .get(..LENGTH)

@@ -1,19 +1,19 @@
-# The coordinator: one static binary, no shell, nobody's rights. deploy/README.md says how to build and run it.
+# Builds an unprivileged image with one static binary. See deploy/README.md.
 
-# Rust (Cargo.toml, rust-version), a C compiler, and the authorities that the binary is to trust.
+# Must provide Rust, a C compiler and the CA certificates to ship.
 ARG BUILD_IMAGE=docker.io/library/rust:1.95-slim-bookworm
-# What lies under the binary, which needs nothing.
+# The binary needs nothing from the base image.
 ARG BASE_IMAGE=scratch
 
 FROM ${BUILD_IMAGE} AS build
-# "dev" builds in a fraction of the time, for tests of the image.
+# Use "dev" for a faster test build.
 ARG PROFILE=release
-# What `rsc --version` says; the history is no part of what is copied.
+# Shown by `rsc --version`. The build context has no Git history.
 ARG COMMIT=
 SHELL ["/bin/bash", "-euo", "pipefail", "-c"]
 WORKDIR /src
 COPY . .
-# The target is named, so that build scripts and macros are not linked like the binary.
+# An explicit target keeps build scripts and procedural macros dynamically linked.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     host=$(rustc -vV | sed -n 's/^host: //p'); \
@@ -39,7 +39,7 @@ COPY --from=build /image/ /
 USER 65532:65532
 ENV RSC_SERVER__LISTEN=0.0.0.0:8080
 EXPOSE 8080
-# Another port or HTTPS: tell it with RSC_COORDINATOR.
+# Set RSC_COORDINATOR when using another port or HTTPS.
 HEALTHCHECK --interval=10s --timeout=6s --start-period=10s --retries=3 CMD ["/usr/local/bin/rsc", "health"]
 ENTRYPOINT ["/usr/local/bin/rsc"]
 CMD ["serve"]

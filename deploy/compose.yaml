@@ -1,9 +1,9 @@
-# The whole of it on one machine, to look at: docker compose -f deploy/compose.yaml up --build
+# Single-machine demo: docker compose -f deploy/compose.yaml up --build
 #
-#   http://127.0.0.1:8080/console   the console, through the proxy; user ops, password change-me
-#   http://127.0.0.1:9090/alerts    Prometheus with the alerts
+#   http://127.0.0.1:8080/console   console (user ops, password change-me)
+#   http://127.0.0.1:9090/alerts    Prometheus alerts
 #
-# Every image can be another one: RSC_IMAGE, REDIS_IMAGE, PROXY_IMAGE, PROMETHEUS_IMAGE.
+# Override images with RSC_IMAGE, REDIS_IMAGE, PROXY_IMAGE and PROMETHEUS_IMAGE.
 name: rsc
 
 x-rsc: &rsc
@@ -21,7 +21,7 @@ x-coordinator: &coordinator
     RSC_REDIS__URLS: redis://redis:6379
     RSC_SERVER__SHUTDOWN_DRAIN_DELAY: 2s
     RSC_SECURITY__USERS: '[{ username = "ops", password = "change-me", roles = ["WRITE"] }]'
-    # One token is good at both.
+    # A shared secret makes tokens valid on both coordinators.
     RSC_SECURITY__TOKEN_SECRET: ${RSC_TOKEN_SECRET:-a secret of the demonstration, not yours}
     RSC_AUDIT__SINK: redis
   stop_grace_period: 30s
@@ -47,7 +47,7 @@ services:
     build: { context: .., dockerfile: deploy/Dockerfile }
   coordinator-b: *coordinator
 
-  # What a Service is on Kubernetes: one address, and whoever /readyz says 200.
+  # Balances requests across the ready coordinators.
   proxy:
     image: ${PROXY_IMAGE:-docker.io/library/haproxy:3.2}
     command: [haproxy, -W, -db, -f, /etc/rsc/haproxy.cfg]
@@ -55,7 +55,7 @@ services:
     ports: ["127.0.0.1:8080:8080"]
     depends_on: [coordinator-a, coordinator-b]
 
-  # Once; says STREAM_PREFIX_ALREADY_EXISTS at the next start, and nobody minds.
+  # On later starts this fails harmlessly with STREAM_PREFIX_ALREADY_EXISTS.
   stream:
     <<: *client
     command: [create, orders, --group, billing, --shards, "12", --user, ops]
@@ -69,7 +69,7 @@ services:
     # Longer than --drain-timeout.
     stop_grace_period: 45s
 
-  # Ends with code 2 until the stream is there, and is started again.
+  # Exits and restarts until the stream exists.
   producer:
     <<: *client
     command: [produce, orders, billing, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s, --max-len, "10000"]

@@ -1,4 +1,4 @@
-"""Checks built manifests; the last part of scripts/check-kubernetes. usage: check-kubernetes.py FILE…"""
+"""Validates rendered manifests. Usage: check-kubernetes.py FILE…"""
 
 import json
 import pathlib
@@ -8,88 +8,88 @@ import jsonschema
 import kubernetes_validate
 import yaml
 
-# The oldest one that has everything used here, and the newest that there are schemas for.
+# The oldest supported version and the newest with available schemas.
 VERSIONS = ["1.25", kubernetes_validate.latest_version()]
-OWN = {"ServiceMonitor": "service-monitor.json", "PrometheusRule": "prometheus-rule.json"}
+CRD_SCHEMAS = {"ServiceMonitor": "service-monitor.json", "PrometheusRule": "prometheus-rule.json"}
 SCHEMAS = pathlib.Path("deploy/kubernetes/schemas")
 
 problems = []
 
 
-def check_schema(where, thing):
-    own = OWN.get(thing["kind"])
+def check_schema(where, resource):
+    crd_schema = CRD_SCHEMAS.get(resource["kind"])
     try:
-        if own:
-            jsonschema.validate(thing, json.loads((SCHEMAS / own).read_text()))
+        if crd_schema:
+            jsonschema.validate(resource, json.loads((SCHEMAS / crd_schema).read_text()))
         else:
             for version in VERSIONS:
-                kubernetes_validate.validate(thing, version, strict=True)
+                kubernetes_validate.validate(resource, version, strict=True)
     except jsonschema.ValidationError as error:
         path = ".".join(map(str, error.absolute_path))
         problems.append(f"{where}: {path}: {error.message}")
 
 
 def selects(selector, labels):
-    """An empty selector is no mistake to Kubernetes, and always one here."""
+    """Returns whether a non-empty selector matches the labels."""
     return bool(selector) and selector.items() <= labels.items()
 
 
-def check_together(file, things):
-    """What no schema sees: names and labels by which the objects find each other."""
+def check_references(file, resources):
+    """Checks the names, labels and ports that link the resources."""
 
-    def demand(condition, problem):
+    def require(condition, problem):
         if not condition:
             problems.append(f"{file}: {problem}")
 
-    by_kind = {thing["kind"]: thing for thing in things}
+    by_kind = {resource["kind"]: resource for resource in resources}
     deployment = by_kind["Deployment"]["spec"]
     pod, labels = deployment["template"]["spec"], deployment["template"]["metadata"]["labels"]
     container = pod["containers"][0]
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    demand(selects(deployment["selector"]["matchLabels"], labels), "the Deployment does not select its pods")
+    require(selects(deployment["selector"]["matchLabels"], labels), "the Deployment does not select its pods")
     for spread in pod.get("topologySpreadConstraints", []):
-        demand(selects(spread["labelSelector"]["matchLabels"], labels), "pods are not spread by their labels")
+        require(selects(spread["labelSelector"]["matchLabels"], labels), "pods are not spread by their labels")
 
     service = by_kind["Service"]
-    demand(selects(service["spec"].get("selector"), labels), "the Service does not select the pods")
+    require(selects(service["spec"].get("selector"), labels), "the Service does not select the pods")
     for port in service["spec"]["ports"]:
-        demand(port["targetPort"] in ports, f"the Service leads to the port {port['targetPort']}, which no pod has")
+        require(port["targetPort"] in ports, f"the Service targets port {port['targetPort']}, which no pod has")
     budget = by_kind["PodDisruptionBudget"]["spec"]
-    demand(selects(budget.get("selector", {}).get("matchLabels"), labels), "the PodDisruptionBudget selects no pods")
+    require(selects(budget.get("selector", {}).get("matchLabels"), labels), "the PodDisruptionBudget selects no pods")
     policy = by_kind["NetworkPolicy"]["spec"]
-    demand(selects(policy.get("podSelector", {}).get("matchLabels"), labels), "the NetworkPolicy selects no pods")
+    require(selects(policy.get("podSelector", {}).get("matchLabels"), labels), "the NetworkPolicy selects no pods")
     for rule in policy["ingress"]:
-        demand(all(port["port"] in ports for port in rule["ports"]), "the NetworkPolicy lets nobody in")
+        require(all(port["port"] in ports for port in rule["ports"]), "the NetworkPolicy allows an unknown port")
 
-    maps = {thing["metadata"]["name"] for thing in things if thing["kind"] == "ConfigMap"}
+    maps = {resource["metadata"]["name"] for resource in resources if resource["kind"] == "ConfigMap"}
     for source in container["envFrom"]:
-        demand(source["configMapRef"]["name"] in maps, f"there is no ConfigMap {source['configMapRef']['name']}")
+        require(source["configMapRef"]["name"] in maps, f"there is no ConfigMap {source['configMapRef']['name']}")
     for probe in ("livenessProbe", "readinessProbe"):
-        demand(container[probe]["httpGet"]["port"] in ports, f"{probe} asks at a port that no pod has")
+        require(container[probe]["httpGet"]["port"] in ports, f"{probe} uses an unknown port")
     update = deployment["strategy"]["rollingUpdate"]
-    demand((update["maxSurge"], update["maxUnavailable"]) == (1, 0), "an update takes a coordinator before it has another")
+    require((update["maxSurge"], update["maxUnavailable"]) == (1, 0), "a rollout must start the new pod first")
     return service
 
 
 def main():
     count, service, monitor = 0, None, None
     for file in sys.argv[1:]:
-        things = [thing for thing in yaml.safe_load_all(open(file)) if thing]
+        resources = [resource for resource in yaml.safe_load_all(open(file)) if resource]
         name = pathlib.Path(file).stem
-        for thing in things:
-            check_schema(f"{name}: {thing['kind']} {thing['metadata']['name']}", thing)
-        if any(thing["kind"] == "Deployment" for thing in things):
-            service = check_together(name, things)
-        monitor = next((thing for thing in things if thing["kind"] == "ServiceMonitor"), monitor)
-        count += len(things)
-    # The two are applied apart.
+        for resource in resources:
+            check_schema(f"{name}: {resource['kind']} {resource['metadata']['name']}", resource)
+        if any(resource["kind"] == "Deployment" for resource in resources):
+            service = check_references(name, resources)
+        monitor = next((resource for resource in resources if resource["kind"] == "ServiceMonitor"), monitor)
+        count += len(resources)
+    # The Service and ServiceMonitor come from separate builds.
     if not selects(monitor["spec"]["selector"]["matchLabels"], service["metadata"]["labels"]):
         problems.append("the ServiceMonitor does not select the Service")
     if monitor["spec"]["endpoints"][0]["port"] not in [port["name"] for port in service["spec"]["ports"]]:
         problems.append("the ServiceMonitor names a port that the Service does not have")
     if problems:
         sys.exit("\n".join(problems))
-    print(f"kubernetes: {count} objects fit the schemas of {' and '.join(VERSIONS)}, and each other")
+    print(f"kubernetes: {count} resources are valid for {' and '.join(VERSIONS)}")
 
 
 main()

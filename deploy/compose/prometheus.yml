@@ -1,4 +1,4 @@
-# Prometheus of compose.yaml: ../prometheus/prometheus.yml with its addresses.
+# ../prometheus/prometheus.yml, adapted to the addresses in compose.yaml.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

@@ -3,20 +3,20 @@ kind: Deployment
 metadata:
   name: rsc
 spec:
-  # Always one more before one goes: consumers and producers never find nobody. Several at a time work on one Redis without quarrel.
+  # Start the replacement first, so that a coordinator is always available.
   strategy:
     type: RollingUpdate
     rollingUpdate:
       maxSurge: 1
       maxUnavailable: 0
-  # Ready for so long before the next one is replaced; every node has heard of it by then.
+  # Gives the new endpoint time to reach every node.
   minReadySeconds: 5
   template:
     metadata:
       labels:
         app.kubernetes.io/component: coordinator
     spec:
-      # Longer than server.shutdown-timeout (rsc.env), so that nothing is cut off that could still be recorded.
+      # Longer than server.shutdown-timeout (rsc.env), so that running commits finish.
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -36,7 +36,7 @@ spec:
           envFrom:
             - configMapRef:
                 name: rsc
-          # Of the Secret "rsc", which you create: README.md says how.
+          # See README.md for how to create the Secret.
           env:
             - name: RSC_SECURITY__USERS
               valueFrom:
@@ -48,7 +48,7 @@ spec:
                 secretKeyRef:
                   name: rsc
                   key: token-secret
-            # A Redis without users has neither of these two.
+            # Optional if Redis requires no authentication.
             - name: RSC_REDIS__USERNAME
               valueFrom:
                 secretKeyRef:
@@ -61,7 +61,7 @@ spec:
                   name: rsc
                   key: redis-password
                   optional: true
-          # Asks nobody: a Redis that is away is no reason to start again.
+          # Does not check Redis, because a restart would not fix an outage.
           livenessProbe:
             httpGet:
               path: /livez
@@ -77,7 +77,7 @@ spec:
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 2
-          # No limit of the CPU: a coordinator that is made to stand still judges no member for a lease.
+          # No CPU limit: a process pause suspends member expiry for one lease.
           resources:
             requests:
               cpu: 100m

@@ -1,5 +1,5 @@
-# Whoever empties nodes takes one at a time. Never holds up a node, where there is only one either: members live on by their leases
-# until it has started elsewhere.
+# Evict one pod at a time. A single replica does not block a node drain, because consumers keep
+# reading under their leases while it restarts.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,4 +1,4 @@
-# What all overlays share. Apply an overlay, not this.
+# Shared base. Apply an overlay instead of this directory.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 labels:
@@ -10,7 +10,7 @@ resources:
   - service.yaml
   - disruption-budget.yaml
   - network-policy.yaml
-# The name of the map gets a hash of its content, so that a change of the configuration is rolled out like one of the image.
+# The generated name includes a content hash, so a configuration change triggers a rollout.
 configMapGenerator:
   - name: rsc
     envs: [rsc.env]

@@ -1,4 +1,4 @@
-# Who reaches a coordinator, and whom it reaches. Probes of the node always pass.
+# Restricts traffic to and from the coordinators. Kubelet probes are always allowed.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -12,19 +12,19 @@ spec:
     - ports:
         - port: http
       from:
-        # Everybody in this namespace, and in those that carry this label (kubectl label namespace monitoring rsc-access=true).
+        # Pods in this namespace and in namespaces labelled rsc-access=true.
         - podSelector: {}
         - namespaceSelector:
             matchLabels:
               rsc-access: "true"
   egress:
-    # Names.
+    # DNS.
     - ports:
         - port: 53
           protocol: UDP
         - port: 53
           protocol: TCP
-    # Redis, in the cluster or not; sentinels; a collector of traces.
+    # Redis, Sentinel and the trace collector.
     - ports:
         - port: 6379
         - port: 26379

@@ -1,4 +1,4 @@
-# Where consumers, producers and people find a coordinator: http://rsc:8080
+# Clients connect to http://rsc:8080.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,5 +1,5 @@
-# For clusters with the Prometheus Operator; apply it beside an overlay, in the same namespace. Choose the labels that your Prometheus
-# looks for (its serviceMonitorSelector and ruleSelector).
+# Requires the Prometheus Operator. Apply it in the coordinator's namespace, with labels that match
+# your serviceMonitorSelector and ruleSelector.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -12,7 +12,7 @@ spec:
       interval: 15s
       # /metrics waits up to 3 s for Redis.
       scrapeTimeout: 10s
-      # The name that the alerts and the board know.
+      # The alerts and dashboard expect this job name.
       relabelings:
         - targetLabel: job
           replacement: rsc

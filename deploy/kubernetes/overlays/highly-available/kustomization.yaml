@@ -1,4 +1,4 @@
-# Two coordinators on different nodes: either may die. More would decide nothing faster: one at a time works on a group.
+# Two coordinators on different nodes, so that either can fail.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base]

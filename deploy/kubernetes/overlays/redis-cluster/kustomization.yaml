@@ -1,4 +1,4 @@
-# Two coordinators on a Redis Cluster. Some of its nodes are enough; the others are learnt from them.
+# Two coordinators for Redis Cluster. List a few seed nodes; the rest are discovered.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../highly-available]

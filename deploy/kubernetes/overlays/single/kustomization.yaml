@@ -1,5 +1,5 @@
-# One coordinator, on one Redis server, or on an address that always leads to the master. Two for a moment at each update. When its node
-# dies, nothing is decided until it has started elsewhere; consumers go on for their lease (15 s), producers for their routing (30 s).
+# One coordinator for a standalone Redis. If its node fails, consumers stop within 15 s and
+# producers within 30 s, until the pod is rescheduled.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base]
