@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use reqwest::{Method, StatusCode};
-use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};

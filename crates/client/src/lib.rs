@@ -14,17 +14,15 @@ struct Consuming;
 #[doc = include_str!("../../../docs/producing.md")]
 struct Producing;
 
+mod transport;
+#[doc(hidden)]
+pub mod state;
 mod clock;
 pub mod consumer;
-mod coordinator;
-#[cfg(feature = "https")]
-mod crypto;
-pub mod decision;
 mod error;
 pub mod producer;
-mod redis;
 
 #[cfg(feature = "https")]
-pub use crypto::install_crypto_provider;
+pub use transport::crypto::{install_crypto_provider};
 pub use error::StartError;
 pub use rsc_redis::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{
     AssignedShard, Assignment, CapacityReport, HeartbeatRequest, HeartbeatResponse, RevokingState, Status,
 };

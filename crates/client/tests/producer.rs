@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use rsc_client::decision::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
+use rsc_client::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
 use rsc_protocol::GroupKey;
 use rsc_protocol::routing::ProducerRouting;
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings};
+use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings};
 use rsc_protocol::heartbeat::ShardRef;
 use rsc_protocol::{AssignedShard, Assignment, CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
 
@@ -212,7 +212,7 @@ fn unconfirmed_member_leaves_after_first_failure() {
     let leave = sent(&consumer.handle(at(0.2), Event::Leave)).expect("leaves");
     assert_eq!(leave.member_epoch, -1);
     let actions = consumer.handle(at(0.3), Event::Failed { request_id: leave.request_id, retry_after: None });
-    assert_eq!(actions, [Action::Terminated(rsc_client::decision::Termination::Left)]);
+    assert_eq!(actions, [Action::Terminated(rsc_client::state::Termination::Left)]);
 }
 
 #[test]

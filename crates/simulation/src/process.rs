@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
 
 use crate::old_client::LegacyClient;

@@ -5,7 +5,7 @@
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-use rsc_client::decision::{
+use rsc_client::state::{
     Action as Wish, ConsumerState, Event, Identity, Settings as ClientSettings, ShardState,
 };
 use rsc_core::validate::validate_transition;

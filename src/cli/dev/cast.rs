@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use rsc_client::decision::Settings;
+use rsc_client::state::Settings;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::bail;
-use rsc_client::decision::{self, Action, Event, Identity, Settings, ShardState, Termination};
+use rsc_client::state::{self, Action, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::heartbeat::EPOCH_JOIN;
 use rsc_protocol::{CapacityReport, ErrorBody, HeartbeatRequest, HeartbeatResponse, Status};
 use tokio::sync::{mpsc, watch};
@@ -72,7 +72,7 @@ pub(crate) struct Consumer {
 /// Protocol state of a running consumer.
 struct Session {
     started_at: Instant,
-    state: decision::ConsumerState,
+    state: state::ConsumerState,
     /// Completion time of each simulated drain, relative to `started_at`.
     drains: BTreeMap<u32, Duration>,
     /// The in-flight heartbeat, if any.
@@ -153,7 +153,7 @@ impl Session {
         let capacity = CapacityReport { runtime_max_concurrency: WORKERS, available_concurrency: WORKERS };
         Session {
             started_at: Instant::now(),
-            state: decision::ConsumerState::new(identity, settings, capacity),
+            state: state::ConsumerState::new(identity, settings, capacity),
             drains: BTreeMap::new(),
             request: JoinSet::new(),
             sent_epoch: EPOCH_JOIN,

@@ -19,7 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Args;
 use reqwest::StatusCode;
-use rsc_client::decision::Settings;
+use rsc_client::state::Settings;
 use rsc_protocol::admin::CreateStreamRequest;
 use tokio::time::{Instant, sleep};
 

@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use rsc_client::decision::Settings;
+use rsc_client::state::Settings;
 use rsc_protocol::admin::GroupResponse;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

@@ -1,10 +1,10 @@
 //! `rsc consume` and `rsc produce`, which expose the client library for demos and tests.
 
+mod message_source;
 pub(crate) mod connection;
 pub(crate) mod consume;
 pub(crate) mod delivery_log;
 pub(crate) mod produce;
-mod record_source;
 
 use rsc_client::StartError;
 

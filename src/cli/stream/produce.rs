@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::connection::ConnectionArguments;
 use super::delivery_log::{DeliveryLog, Key, now_us};
-use super::record_source::{Input, MessageSource, Next};
+use super::message_source::{Input, MessageSource, Next};
 use super::start_error;
 use crate::config::TelemetryConfig;
 use crate::signals::Signals;

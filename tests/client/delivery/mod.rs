@@ -1,6 +1,6 @@
 //! End-to-end delivery guarantees under load and failures.
 
-pub(crate) mod coordinators_replaced;
-pub(crate) mod crashes;
-pub(crate) mod harness;
-pub(crate) mod rolling_restart;
+mod coordinator_update;
+mod crashes;
+mod harness;
+mod rolling_restart;

@@ -1,5 +1,5 @@
 //! Tests of the library producer.
 
-pub(crate) mod publishing;
-pub(crate) mod redis;
-pub(crate) mod topologies;
+mod redis_failures;
+mod publishing;
+mod topologies;

@@ -11,16 +11,17 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
 use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
 
-use super::acks;
-use super::core::{Context, Inner};
-use super::member::Member;
+use super::shard::{acks};
+use super::runtime::shared::{Context, Inner};
+use super::runtime::member::{Member};
 use super::message::Message;
 use super::options::{self, AckMode, BoxError, Callbacks, FailureMode, Handler, Options, Shard};
-use super::{Consumer, worker};
+use super::{Consumer};
+use super::runtime::{worker};
 use crate::clock::Clock;
-use crate::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
+use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
 use crate::error::StartError;
-use crate::redis::{Capabilities, Redis};
+use crate::transport::redis::{Capabilities, Redis};
 
 const MAX_MEMBERS: u32 = 1_000;
 const MAX_BATCH: usize = 10_000;

@@ -7,10 +7,11 @@ use ::redis::Value;
 use rsc_protocol::pluralize;
 use rsc_redis::{RedisClientError, text};
 
-use super::entries::{self, MessageId};
-use super::member::Member;
-use super::run::{Phase, ShardSession};
-use crate::redis::told;
+use super::shard::{entries};
+use super::shard::entries::{MessageId};
+use super::runtime::member::{Member};
+use super::shard::session::{Phase, ShardSession};
+use crate::transport::redis::{told};
 
 /// The health of a consumer's members and shards.
 #[derive(Clone, Debug)]

@@ -51,20 +51,13 @@
 //! | `rsc_client_dead_letters_total` | | dead records put away |
 //! | `rsc_client_records_vanished_total` | | pending records that were deleted before anybody handled them |
 
-mod acks;
+pub(crate) mod runtime;
+pub(crate) mod shard;
+mod metrics;
 mod builder;
-mod callbacks;
-mod claims;
-mod core;
-mod entries;
 mod health;
-mod member;
 mod message;
 mod options;
-mod reader;
-mod run;
-mod signals;
-mod worker;
 
 use std::fmt;
 use std::sync::Arc;
@@ -77,14 +70,14 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 pub use self::builder::ConsumerBuilder;
-use self::core::{Context, Inner};
+use runtime::shared::{Context, Inner};
 pub use self::health::{Health, MemberHealth, ShardHealth};
-use self::member::Command;
+use runtime::member::{Command};
 pub use self::message::{Declined, DecodeError, Fields, Message};
 pub use self::options::{AckMode, BoxError, FailureMode, Shard};
-use self::reader::Outcome;
-use self::run::{Phase, ShardSession};
-use crate::decision::Termination;
+use shard::reader::{Outcome};
+use shard::session::{Phase, ShardSession};
+use crate::state::{Termination};
 
 /// How long, once no shard is read or drained any more, the coordinator's word is waited for that the members have left.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -171,7 +164,7 @@ impl Consumer {
     /// a handler that very one is not waited for: it goes on by itself, and a handler's record stays pending. (A task that is started there and
     /// waited for is.)
     pub async fn stop(&self) -> StopReport {
-        callbacks::detach();
+        runtime::callbacks::detach();
         self.begin_stop();
         let consumer = self.clone();
         // On the consumer's own runtime: the application's may have no thread left that looks at the time.

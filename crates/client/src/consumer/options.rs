@@ -40,11 +40,11 @@ pub enum FailureMode {
 /// A shard that a callback is told about.
 #[derive(Clone, Debug)]
 pub struct Shard {
-    pub(super) index: u32,
-    pub(super) stream_key: String,
-    pub(super) fencing_token: Option<u64>,
-    pub(super) member_id: String,
-    pub(super) consumer: Option<Consumer>,
+    pub(crate) index: u32,
+    pub(crate) stream_key: String,
+    pub(crate) fencing_token: Option<u64>,
+    pub(crate) member_id: String,
+    pub(crate) consumer: Option<Consumer>,
 }
 
 impl Shard {
@@ -79,20 +79,20 @@ impl Shard {
     }
 }
 
-pub(super) type Handler = Arc<dyn Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
-pub(super) type Callback = Arc<dyn Fn(Shard) -> BoxFuture<'static, ()> + Send + Sync>;
-pub(super) type DeadLetterHook = Handler;
+pub(crate) type Handler = Arc<dyn Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
+pub(crate) type Callback = Arc<dyn Fn(Shard) -> BoxFuture<'static, ()> + Send + Sync>;
+pub(crate) type DeadLetterHook = Handler;
 
 /// What the application wants to know.
 #[derive(Clone, Default)]
-pub(super) struct Callbacks {
-    pub(super) assigned: Option<Callback>,
-    pub(super) revoked: Option<Callback>,
-    pub(super) lost: Option<Callback>,
-    pub(super) dead_letter: Option<DeadLetterHook>,
+pub(crate) struct Callbacks {
+    pub(crate) assigned: Option<Callback>,
+    pub(crate) revoked: Option<Callback>,
+    pub(crate) lost: Option<Callback>,
+    pub(crate) dead_letter: Option<DeadLetterHook>,
 }
 
-pub(super) fn boxed<F, R>(callback: F) -> Callback
+pub(crate) fn boxed<F, R>(callback: F) -> Callback
 where
     F: Fn(Shard) -> R + Send + Sync + 'static,
     R: Future<Output = ()> + Send + 'static,
@@ -100,7 +100,7 @@ where
     Arc::new(move |shard| Box::pin(callback(shard)))
 }
 
-pub(super) fn handler<F, R, E>(handler: F) -> Handler
+pub(crate) fn handler<F, R, E>(handler: F) -> Handler
 where
     F: Fn(Message) -> R + Send + Sync + 'static,
     R: Future<Output = Result<(), E>> + Send + 'static,
@@ -114,29 +114,29 @@ where
 
 /// Each field is documented on its [`ConsumerBuilder`](super::ConsumerBuilder) method.
 #[derive(Clone, Debug)]
-pub(super) struct Options {
-    pub(super) member_id: String,
-    pub(super) member_name: Option<String>,
-    pub(super) concurrency: u32,
-    pub(super) batch: usize,
-    pub(super) block: Duration,
-    pub(super) drain_timeout: Duration,
-    pub(super) redeliver_after: Duration,
-    pub(super) max_deliveries: Option<u64>,
-    pub(super) dead_letter_stream: Option<String>,
-    pub(super) ack_mode: AckMode,
-    pub(super) failure_mode: FailureMode,
-    pub(super) remove_idle_consumers_after: Duration,
-    pub(super) stalled_after: Duration,
-    pub(super) command_timeout: Duration,
-    pub(super) request_timeout: Duration,
-    pub(super) retry_backoff: Duration,
-    pub(super) max_wait: Duration,
+pub(crate) struct Options {
+    pub(crate) member_id: String,
+    pub(crate) member_name: Option<String>,
+    pub(crate) concurrency: u32,
+    pub(crate) batch: usize,
+    pub(crate) block: Duration,
+    pub(crate) drain_timeout: Duration,
+    pub(crate) redeliver_after: Duration,
+    pub(crate) max_deliveries: Option<u64>,
+    pub(crate) dead_letter_stream: Option<String>,
+    pub(crate) ack_mode: AckMode,
+    pub(crate) failure_mode: FailureMode,
+    pub(crate) remove_idle_consumers_after: Duration,
+    pub(crate) stalled_after: Duration,
+    pub(crate) command_timeout: Duration,
+    pub(crate) request_timeout: Duration,
+    pub(crate) retry_backoff: Duration,
+    pub(crate) max_wait: Duration,
 }
 
 impl Options {
     /// Caps values such as `Duration::MAX` to keep deadline arithmetic from overflowing.
-    pub(super) fn clamp_durations(&mut self) {
+    pub(crate) fn clamp_durations(&mut self) {
         for duration in [
             &mut self.block,
             &mut self.drain_timeout,
@@ -153,7 +153,7 @@ impl Options {
 }
 
 /// The text of an error with everything behind it.
-pub(super) fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
+pub(crate) fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(behind) = source {

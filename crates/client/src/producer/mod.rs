@@ -24,7 +24,7 @@
 //! [`publish_timeout`](ProducerBuilder::publish_timeout) for a Redis that is away, loading, or has no master. A record whose answer did
 //! not come is never sent again: [`PublishError::may_be_published`] says so, and the application decides.
 //!
-//! What is decided, and when, is in [`decision::Producer`](crate::decision::Producer); this is the shell around it. A publisher
+//! What is decided, and when, is in [`decision::Producer`](crate::state::Producer); this is the shell around it. A publisher
 //! whose routing is valid takes a lock for the decision and sends its record itself; only the refresh has a thread of its own.
 //!
 //! # Metrics
@@ -40,13 +40,13 @@
 //! | `rsc_client_producer_routing_age_seconds` | | since the request was sent whose answer is used; told once a second |
 //! | `rsc_client_producer_routing_valid_seconds` | | how long that may be used still; 0: publishing fails |
 
+mod message;
+mod metrics;
 mod builder;
 mod command;
 mod error;
 mod health;
-mod meter;
 mod publish;
-mod record;
 mod refresh;
 mod shared;
 
@@ -56,7 +56,7 @@ pub use builder::ProducerBuilder;
 pub use command::Trim;
 pub use error::PublishError;
 pub use health::Health;
-pub use record::{Message, Published};
+pub use message::{Message, Published};
 
 use shared::Shared;
 

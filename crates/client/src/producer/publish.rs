@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use super::command::{XaddReply, rejected};
 use super::error::{PublishError, is_transient};
-use super::record::{Message, Published};
+use super::message::{Message, Published};
 use super::shared::{InFlightGuard, Route, Shared};
-use crate::redis::Redis;
+use crate::transport::redis::{Redis};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);

@@ -9,8 +9,8 @@ use rsc_protocol::pluralize;
 use rsc_protocol::routing::{ProducerRouting, SHARD_HASH};
 
 use super::shared::{Fetch, RefreshAction, Shared};
-use crate::coordinator::{CoordinatorClient, RequestError, RoutingResponse};
-use crate::decision::ProducerEvent;
+use crate::transport::coordinator::{CoordinatorClient, RequestError, RoutingResponse};
+use crate::state::{ProducerEvent};
 use crate::error::StartError;
 
 /// Timers stop while the machine is suspended but the routing TTL does not, so wake up regularly.

@@ -11,11 +11,12 @@ use tokio::time::{Instant, timeout_at};
 use super::command::XaddOptions;
 use super::error::PublishError;
 use super::health::Health;
-use super::meter::Metrics;
+use super::metrics::{Metrics};
 use crate::clock::Clock;
-use crate::coordinator::RequestError;
-use crate::decision::{self, ProducerAction, ProducerEvent, ProducerSettings};
-use crate::redis::Redis;
+use crate::transport::coordinator::{RequestError};
+use crate::{state};
+use crate::state::{ProducerAction, ProducerEvent, ProducerSettings};
+use crate::transport::redis::{Redis};
 
 pub(super) struct Shared {
     pub(super) clock: Clock,
@@ -31,7 +32,7 @@ pub(super) struct Shared {
 }
 
 struct State {
-    machine: decision::ProducerState,
+    machine: state::ProducerState,
     last_publish_id: u64,
     /// Messages waiting for a route, by publish ID.
     waiting: HashMap<u64, oneshot::Sender<Route>>,
@@ -62,7 +63,7 @@ pub(super) enum RefreshAction {
 #[derive(Debug)]
 pub(super) enum Route {
     Shard { shard: u32, stream_key: String, valid_until: Duration },
-    Failed(decision::RouteError),
+    Failed(state::RouteError),
 }
 
 /// A route that may have to wait for a refresh.
@@ -133,7 +134,7 @@ impl Shared {
             xadd,
             publish_timeout,
             state: Mutex::new(State {
-                machine: decision::ProducerState::new(settings),
+                machine: state::ProducerState::new(settings),
                 last_publish_id: 0,
                 waiting: HashMap::new(),
                 fetch: None,
@@ -172,7 +173,7 @@ impl Shared {
     /// Builds the error for an unroutable message. `stream_key` is the last shard tried.
     pub(super) fn routing_error(
         &self,
-        reason: Option<decision::RouteError>,
+        reason: Option<state::RouteError>,
         stream_key: Option<String>,
     ) -> PublishError {
         let stream = self.group.stream_prefix().to_owned();
@@ -180,8 +181,8 @@ impl Shared {
         let is_permanent = failure.as_ref().is_some_and(|failure| failure.is_permanent);
         let receiver = failure.map(|failure| failure.what);
         match (reason, stream_key) {
-            (Some(decision::RouteError::NoShards), _) => PublishError::NoShards { stream },
-            (Some(decision::RouteError::StreamMissing), Some(stream_key)) => {
+            (Some(state::RouteError::NoShards), _) => PublishError::NoShards { stream },
+            (Some(state::RouteError::StreamMissing), Some(stream_key)) => {
                 let reason =
                     receiver.unwrap_or_else(|| "routing asked for afterwards still leads to it".to_owned());
                 PublishError::StaleRoute { stream_key, reason }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_client::decision::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState};
+use rsc_client::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState};
 use rsc_protocol::routing::ProducerRouting;
 
 use super::plan::StreamModelMutant;

@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::lives::{HandlerCall, Id, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd};
+use super::history::{HandlerCall, Id, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd};
 use super::publisher::Published;
 
 /// The maximum number of violations printed.

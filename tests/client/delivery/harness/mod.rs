@@ -11,22 +11,22 @@
     reason = "the helpers of a test fail like the test"
 )]
 
+mod deployment;
+mod faults;
+mod history;
+mod consumers;
 mod check;
 mod coordinators;
-mod crowd;
-mod lives;
 mod publisher;
 mod report;
 mod shards;
-mod trouble;
-mod world;
 
 pub(crate) use check::check;
 
-pub(crate) use crowd::{count, now_us};
-pub(crate) use lives::{ProcessExit, ProcessHistory};
+pub(crate) use consumers::{count, now_us};
+pub(crate) use history::{ProcessExit, ProcessHistory};
 pub(crate) use publisher::{Load, Published};
 pub(crate) use report::Report;
 
-pub(crate) use trouble::FaultInjector;
-pub(crate) use world::Deployment;
+pub(crate) use faults::{FaultInjector};
+pub(crate) use deployment::{Deployment};

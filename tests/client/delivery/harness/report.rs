@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::check::Findings;
-use super::lives::ProcessHistory;
+use super::history::{ProcessHistory};
 use super::publisher::Published;
-use super::trouble::FaultCounts;
+use super::faults::{FaultCounts};
 
 pub(crate) struct Report<'r> {
     pub(crate) seed: u64,

@@ -8,7 +8,7 @@ use redis::streams::{
     StreamPendingReply,
 };
 
-use super::lives::{Id, id};
+use super::history::{Id, id};
 use crate::support::RedisServer;
 
 /// An `XPENDING` count that returns all entries.

@@ -7,14 +7,14 @@ use std::time::Duration;
 use rsc_protocol::AssignedShard;
 use tokio::sync::{Notify, watch};
 
-use super::callbacks::RebalanceEvent;
-use super::member::Member;
-use super::message::Fields;
+use crate::consumer::runtime::callbacks::{RebalanceEvent};
+use crate::consumer::runtime::member::{Member};
+use crate::consumer::message::{Fields};
 
 /// Where a run is. It goes from `Reading` to `Draining` and back as often as the coordinator says, and ends through
 /// `Revoked` or `Lost`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     /// Records are read.
     Reading,
     /// No new reads; what the handler has is finished.
@@ -27,18 +27,18 @@ pub(super) enum Phase {
 
 /// A message queued for the handler.
 #[derive(Clone, Debug)]
-pub(super) struct Delivery {
-    pub(super) id: String,
-    pub(super) fields: Fields,
+pub(crate) struct Delivery {
+    pub(crate) id: String,
+    pub(crate) fields: Fields,
     /// The number of deliveries, including this one.
-    pub(super) count: u64,
+    pub(crate) count: u64,
     /// Whether this delivery must still be recorded in Redis before the handler starts.
-    pub(super) is_uncounted: bool,
+    pub(crate) is_uncounted: bool,
 }
 
 /// The next step for a handled message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Disposition {
+pub(crate) enum Disposition {
     Ack,
     /// Leave it pending for redelivery.
     Retry,
@@ -73,23 +73,23 @@ const MAX_TRACKED_FAILURES: usize = 10_000;
 
 /// One member's ownership of one shard, from the grant until it is released or lost.
 pub(crate) struct ShardSession {
-    pub(super) member: Arc<Member>,
-    pub(super) key: String,
+    pub(crate) member: Arc<Member>,
+    pub(crate) key: String,
     index: u32,
     /// Distinguishes successive sessions of the same shard.
-    pub(super) number: u64,
+    pub(crate) number: u64,
     phase: watch::Sender<Phase>,
     state: Mutex<State>,
     /// Signals free queue capacity, a completed acknowledgement or a phase change.
-    pub(super) wake_reader: Notify,
-    pub(super) wake_acks: Notify,
+    pub(crate) wake_reader: Notify,
+    pub(crate) wake_acks: Notify,
     is_finished: watch::Sender<bool>,
     /// The handler is to be given up.
     is_cancelled: watch::Sender<bool>,
 }
 
 impl ShardSession {
-    pub(super) fn new(member: Arc<Member>, key: String, shard: AssignedShard, number: u64) -> Arc<Self> {
+    pub(crate) fn new(member: Arc<Member>, key: String, shard: AssignedShard, number: u64) -> Arc<Self> {
         let now = member.core.clock.now();
         let state = State {
             read_at: now,
@@ -112,16 +112,16 @@ impl ShardSession {
         })
     }
 
-    pub(super) fn index(&self) -> u32 {
+    pub(crate) fn index(&self) -> u32 {
         self.index
     }
 
-    pub(super) fn fencing_token(&self) -> Option<u64> {
+    pub(crate) fn fencing_token(&self) -> Option<u64> {
         self.state().fencing_token
     }
 
     /// Resumes reading under a new grant. Returns `false` if the session is no longer draining.
-    pub(super) fn resume(&self, shard: AssignedShard) -> bool {
+    pub(crate) fn resume(&self, shard: AssignedShard) -> bool {
         let resumed = self.transition(&[Phase::Draining], Phase::Reading);
         if resumed {
             self.state().fencing_token = shard.fencing_token;
@@ -133,12 +133,12 @@ impl ShardSession {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
     /// Moves to `next` if the current phase is in `from`, and returns whether it did.
-    pub(super) fn transition(&self, from: &[Phase], next: Phase) -> bool {
+    pub(crate) fn transition(&self, from: &[Phase], next: Phase) -> bool {
         let changed = self.phase.send_if_modified(|phase| {
             let allowed = from.contains(phase);
             if allowed {
@@ -161,25 +161,25 @@ impl ShardSession {
     }
 
     /// Ends when the phase is another than `phase`.
-    pub(super) async fn left_phase(&self, phase: Phase) {
+    pub(crate) async fn left_phase(&self, phase: Phase) {
         let mut receiver = self.phase.subscribe();
         let _ = receiver.wait_for(|now| *now != phase).await;
     }
 
     /// Whether records may be acknowledged and claimed.
-    pub(super) fn holds_lease(&self) -> bool {
+    pub(crate) fn holds_lease(&self) -> bool {
         !self.lease_left().is_zero()
     }
 
     /// Whether the application may still work on records of it.
-    pub(super) fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         matches!(self.phase(), Phase::Reading | Phase::Draining)
             && !*self.is_cancelled.borrow()
             && self.holds_lease()
     }
 
     /// Ends when the application may not work on records of it any more.
-    pub(super) async fn invalidated(&self) {
+    pub(crate) async fn invalidated(&self) {
         let mut receiver = self.phase.subscribe();
         tokio::select! {
             _ = receiver.wait_for(|phase| matches!(phase, Phase::Revoked | Phase::Lost)) => {}
@@ -189,31 +189,31 @@ impl ShardSession {
     }
 
     /// Marks a callback as running until the guard is dropped.
-    pub(super) fn enter_callback(self: &Arc<Self>, event: RebalanceEvent) -> CallbackGuard {
+    pub(crate) fn enter_callback(self: &Arc<Self>, event: RebalanceEvent) -> CallbackGuard {
         self.state().active_callback = Some(event);
         CallbackGuard(Arc::clone(self))
     }
 
-    pub(super) fn active_callback(&self) -> Option<RebalanceEvent> {
+    pub(crate) fn active_callback(&self) -> Option<RebalanceEvent> {
         self.state().active_callback
     }
 
-    pub(super) fn draining_since(&self) -> Duration {
+    pub(crate) fn draining_since(&self) -> Duration {
         self.state().draining_since
     }
 
-    pub(super) fn lease_left(&self) -> Duration {
+    pub(crate) fn lease_left(&self) -> Duration {
         if self.phase() == Phase::Lost { Duration::ZERO } else { self.member.lease_left() }
     }
 
     /// Ends when the run is lost.
-    pub(super) async fn lost(&self) {
+    pub(crate) async fn lost(&self) {
         let mut receiver = self.phase.subscribe();
         let _ = receiver.wait_for(|now| *now == Phase::Lost).await;
     }
 
     /// Ends when the handler is to be given up: the shard is lost, or its drain took too long.
-    pub(super) async fn cancelled(&self) {
+    pub(crate) async fn cancelled(&self) {
         let mut cancelled = self.is_cancelled.subscribe();
         tokio::select! {
             () = self.lost() => {}
@@ -222,37 +222,37 @@ impl ShardSession {
     }
 
     /// The drain took too long.
-    pub(super) fn cancel(&self) {
+    pub(crate) fn cancel(&self) {
         self.is_cancelled.send_replace(true);
     }
 
     /// Everything of this run is over.
-    pub(super) fn finish(&self) {
+    pub(crate) fn finish(&self) {
         self.is_finished.send_replace(true);
     }
 
-    pub(super) async fn finished(&self) {
+    pub(crate) async fn finished(&self) {
         let mut receiver = self.is_finished.subscribe();
         let _ = receiver.wait_for(|ended| *ended).await;
     }
 
-    pub(super) fn reads_ended(&self) -> bool {
+    pub(crate) fn reads_ended(&self) -> bool {
         self.state().reads_ended
     }
 
-    pub(super) fn set_reads_ended(&self, ended: bool) {
+    pub(crate) fn set_reads_ended(&self, ended: bool) {
         self.state().reads_ended = ended;
     }
 
     /// Returns how many messages to read. Zero until half the buffer is free, to keep reads large.
-    pub(super) fn free_capacity(&self, batch: usize) -> usize {
+    pub(crate) fn free_capacity(&self, batch: usize) -> usize {
         let state = self.state();
         let buffered = state.queue.len() + state.handled.len() + state.acknowledging.len();
         if buffered > batch / 2 { 0 } else { batch - buffered }
     }
 
     /// Queues messages that are not already in flight, and returns how many were queued.
-    pub(super) fn push(&self, deliveries: Vec<Delivery>) -> usize {
+    pub(crate) fn push(&self, deliveries: Vec<Delivery>) -> usize {
         let mut state = self.state();
         state.read_at = self.member.core.clock.now();
         let before = state.queue.len();
@@ -270,16 +270,16 @@ impl ShardSession {
         pushed
     }
 
-    pub(super) fn record_empty_read(&self) {
+    pub(crate) fn record_empty_read(&self) {
         self.state().read_at = self.member.core.clock.now();
     }
 
-    pub(super) fn is_in_flight(&self, id: &str) -> bool {
+    pub(crate) fn is_in_flight(&self, id: &str) -> bool {
         self.state().in_flight.contains(id)
     }
 
     /// Returns whether a failed message is still waiting for `redeliver_after`.
-    pub(super) fn is_backing_off(&self, id: &str) -> bool {
+    pub(crate) fn is_backing_off(&self, id: &str) -> bool {
         let now = self.member.core.clock.now();
         self.state().retry_at.get(id).is_some_and(|until| now < *until)
     }
@@ -288,7 +288,7 @@ impl ShardSession {
     ///
     /// Checks the lease as well as the phase: after a process pause, the worker may run before the
     /// heartbeat loop notices that the lease has expired.
-    pub(super) fn take(&self) -> Option<Delivery> {
+    pub(crate) fn take(&self) -> Option<Delivery> {
         if self.phase() != Phase::Reading || self.lease_left().is_zero() {
             return None;
         }
@@ -303,7 +303,7 @@ impl ShardSession {
     }
 
     /// Removes and returns the queued messages.
-    pub(super) fn clear_queue(&self) -> Vec<Delivery> {
+    pub(crate) fn clear_queue(&self) -> Vec<Delivery> {
         let mut state = self.state();
         let unhandled: Vec<Delivery> = state.queue.drain(..).collect();
         for delivery in &unhandled {
@@ -313,7 +313,7 @@ impl ShardSession {
     }
 
     /// Passes the message in the handler on to the ack task.
-    pub(super) fn complete(&self, disposition: Disposition) {
+    pub(crate) fn complete(&self, disposition: Disposition) {
         let mut state = self.state();
         state.handled_at = self.member.core.clock.now();
         if let Some(id) = state.handling.take() {
@@ -327,7 +327,7 @@ impl ShardSession {
     }
 
     /// Takes up to `max` handled message IDs, as `(succeeded, failed)`.
-    pub(super) fn take_handled(&self, max: usize) -> (Vec<String>, Vec<String>) {
+    pub(crate) fn take_handled(&self, max: usize) -> (Vec<String>, Vec<String>) {
         let mut state = self.state();
         let count = state.handled.len().min(max);
         let (mut succeeded, mut failed) = (Vec::new(), Vec::new());
@@ -342,7 +342,7 @@ impl ShardSession {
     }
 
     /// Completes the batch from [`Self::take_handled`]. `last` is the last ID acknowledged, if any.
-    pub(super) fn acknowledged(&self, last: Option<String>) {
+    pub(crate) fn acknowledged(&self, last: Option<String>) {
         let mut state = self.state();
         for id in std::mem::take(&mut state.acknowledging) {
             state.in_flight.remove(&id);
@@ -355,13 +355,13 @@ impl ShardSession {
     }
 
     /// Returns the number of messages that are queued, in the handler or being acknowledged.
-    pub(super) fn in_flight(&self) -> u64 {
+    pub(crate) fn in_flight(&self) -> u64 {
         let state = self.state();
         let handled = usize::from(state.handling.is_some()) + state.handled.len() + state.acknowledging.len();
         u64::try_from(state.queue.len() + handled).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> Progress {
         let state = self.state();
         Progress {
             last_delivered: state.last_delivered.clone(),
@@ -374,7 +374,7 @@ impl ShardSession {
 }
 
 /// Clears the session's active callback when dropped.
-pub(super) struct CallbackGuard(Arc<ShardSession>);
+pub(crate) struct CallbackGuard(Arc<ShardSession>);
 
 impl Drop for CallbackGuard {
     fn drop(&mut self) {
@@ -397,42 +397,42 @@ impl State {
 
 /// A snapshot of a session's progress.
 #[derive(Clone, Debug)]
-pub(super) struct Progress {
-    pub(super) last_delivered: Option<String>,
-    pub(super) last_acknowledged: Option<String>,
-    pub(super) read_at: Duration,
-    pub(super) handled_at: Duration,
-    pub(super) is_handling: bool,
+pub(crate) struct Progress {
+    pub(crate) last_delivered: Option<String>,
+    pub(crate) last_acknowledged: Option<String>,
+    pub(crate) read_at: Duration,
+    pub(crate) handled_at: Duration,
+    pub(crate) is_handling: bool,
 }
 
 /// A member's sessions, by shard index.
 #[derive(Default)]
-pub(super) struct Sessions {
+pub(crate) struct Sessions {
     by_shard: BTreeMap<u32, Arc<ShardSession>>,
     last_served: u32,
 }
 
 impl Sessions {
-    pub(super) fn insert(&mut self, session: &Arc<ShardSession>) -> Option<Arc<ShardSession>> {
+    pub(crate) fn insert(&mut self, session: &Arc<ShardSession>) -> Option<Arc<ShardSession>> {
         self.by_shard.insert(session.index(), Arc::clone(session))
     }
 
-    pub(super) fn get(&self, shard: u32) -> Option<&Arc<ShardSession>> {
+    pub(crate) fn get(&self, shard: u32) -> Option<&Arc<ShardSession>> {
         self.by_shard.get(&shard)
     }
 
-    pub(super) fn remove(&mut self, session: &ShardSession) {
+    pub(crate) fn remove(&mut self, session: &ShardSession) {
         if self.by_shard.get(&session.index()).is_some_and(|current| current.number == session.number) {
             self.by_shard.remove(&session.index());
         }
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<ShardSession>> {
+    pub(crate) fn all(&self) -> Vec<Arc<ShardSession>> {
         self.by_shard.values().cloned().collect()
     }
 
     /// Takes the next message, visiting shards round-robin so that none starves.
-    pub(super) fn take(&mut self) -> Option<(Arc<ShardSession>, Delivery)> {
+    pub(crate) fn take(&mut self) -> Option<(Arc<ShardSession>, Delivery)> {
         let after = self.by_shard.range(self.last_served.saturating_add(1)..);
         let before = self.by_shard.range(..=self.last_served);
         let found =

@@ -5,14 +5,17 @@
 //!   earlier ones are ignored.
 //! - Each routed message has a deadline for being sent. Without valid routing, publishing fails.
 
+mod cache;
+mod backoff;
+
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::routing::{ProducerRouting, RoutedShard};
 
-use super::pauses::Backoff;
-use super::routes::{CachedRouting, Refresh};
+use self::backoff::{Backoff};
+use self::cache::{CachedRouting, Refresh};
 
 /// Timing settings of a producer.
 #[derive(Clone, Copy, Debug)]

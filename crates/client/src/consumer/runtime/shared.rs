@@ -7,53 +7,53 @@ use std::time::Duration;
 use rsc_protocol::GroupKey;
 use tokio::runtime::{Handle, Runtime};
 
-use super::Consumer;
+use crate::consumer::{Consumer};
 use super::member::Member;
-use super::options::{AckMode, Callbacks, Handler, Options};
-use super::reader::Outcome;
+use crate::consumer::options::{AckMode, Callbacks, Handler, Options};
+use crate::consumer::shard::reader::{Outcome};
 use crate::clock::Clock;
-use crate::coordinator::CoordinatorClient;
-use crate::redis::Redis;
+use crate::transport::coordinator::{CoordinatorClient};
+use crate::transport::redis::{Redis};
 
 /// How long the application's callbacks have after it has dropped the consumer.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// What all members of one consumer share.
 pub(crate) struct Context {
-    pub(super) clock: Clock,
-    pub(super) redis: Redis,
-    pub(super) coordinator: CoordinatorClient,
-    pub(super) group: GroupKey,
-    pub(super) options: Options,
-    pub(super) callbacks: Callbacks,
-    pub(super) handler: Handler,
+    pub(crate) clock: Clock,
+    pub(crate) redis: Redis,
+    pub(crate) coordinator: CoordinatorClient,
+    pub(crate) group: GroupKey,
+    pub(crate) options: Options,
+    pub(crate) callbacks: Callbacks,
+    pub(crate) handler: Handler,
     /// Where heartbeats, reads and acknowledgements run.
-    pub(super) runtime: Handle,
+    pub(crate) runtime: Handle,
     /// Where the application's own code runs.
-    pub(super) application: Handle,
+    pub(crate) application: Handle,
     /// Records are acknowledged with `XACKDEL`.
-    pub(super) xackdel: AtomicBool,
+    pub(crate) xackdel: AtomicBool,
     /// What the application's handles hold.
-    pub(super) alive: OnceLock<Weak<Inner>>,
+    pub(crate) alive: OnceLock<Weak<Inner>>,
     /// The application wants to stop.
-    pub(super) is_stopping: AtomicBool,
+    pub(crate) is_stopping: AtomicBool,
     /// How shards have ended since it stops.
-    pub(super) outcomes: Mutex<Vec<(u32, Outcome)>>,
+    pub(crate) outcomes: Mutex<Vec<(u32, Outcome)>>,
 }
 
 impl Context {
     /// The consumer, as long as the application holds it.
-    pub(super) fn consumer(self: &Arc<Self>) -> Option<Consumer> {
+    pub(crate) fn consumer(self: &Arc<Self>) -> Option<Consumer> {
         let alive = self.alive.get()?.upgrade()?;
         Some(Consumer { core: Arc::clone(self), alive })
     }
 
-    pub(super) fn acks_with_xackdel(&self) -> bool {
+    pub(crate) fn acks_with_xackdel(&self) -> bool {
         self.xackdel.load(Ordering::Relaxed)
     }
 
     /// The server refused `XACKDEL`: whether it is tried with `XACK` from now on, which only [`AckMode::Auto`] allows.
-    pub(super) fn fall_back_to_xack(&self, message: &str) -> bool {
+    pub(crate) fn fall_back_to_xack(&self, message: &str) -> bool {
         let falls_back =
             self.options.ack_mode == AckMode::Auto && self.xackdel.swap(false, Ordering::Relaxed);
         if falls_back {
@@ -66,22 +66,22 @@ impl Context {
     }
 
     /// A shard's time here has ended. Only what ends while the consumer stops is asked for.
-    pub(super) fn record_outcome(&self, shard: u32, outcome: Outcome) {
+    pub(crate) fn record_outcome(&self, shard: u32, outcome: Outcome) {
         let mut outcomes = self.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
         if self.is_stopping.load(Ordering::Relaxed) {
             outcomes.push((shard, outcome));
         }
     }
 
-    pub(super) fn outcomes(&self) -> Vec<(u32, Outcome)> {
+    pub(crate) fn outcomes(&self) -> Vec<(u32, Outcome)> {
         self.outcomes.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 /// Ends everything when the application has dropped the last handle.
 pub(crate) struct Inner {
-    pub(super) members: Vec<Arc<Member>>,
-    pub(super) runtime: Option<Runtime>,
+    pub(crate) members: Vec<Arc<Member>>,
+    pub(crate) runtime: Option<Runtime>,
 }
 
 impl Drop for Inner {

@@ -5,11 +5,11 @@ use std::time::Duration;
 use metrics::{counter, gauge, histogram};
 use rsc_protocol::GroupKey;
 
-use super::member::Member;
-use super::run::Phase;
+use super::runtime::member::{Member};
+use super::shard::session::{Phase};
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum HandlerOutcome {
+pub(crate) enum HandlerOutcome {
     Done,
     Failed,
     Panicked,
@@ -28,7 +28,7 @@ fn labels_with(group: &GroupKey, name: &'static str, value: &str) -> [(&'static 
 }
 
 /// Updates a member's gauges.
-pub(super) fn member(member: &Member, now: Duration) {
+pub(crate) fn member(member: &Member, now: Duration) {
     let labels = labels_with(&member.core.group, "member", &member.id);
     gauge!("rsc_client_lease_remaining_seconds", &labels).set(member.lease_left().as_secs_f64());
     if let Some(at) = member.status().last_success_at {
@@ -45,45 +45,45 @@ pub(super) fn member(member: &Member, now: Duration) {
     }
 }
 
-pub(super) fn heartbeat_failed(group: &GroupKey, member: &str) {
+pub(crate) fn heartbeat_failed(group: &GroupKey, member: &str) {
     counter!("rsc_client_heartbeat_failures_total", &labels_with(group, "member", member)).increment(1);
 }
 
-pub(super) fn read(group: &GroupKey, messages: usize) {
+pub(crate) fn read(group: &GroupKey, messages: usize) {
     counter!("rsc_client_records_read_total", &group_labels(group)).increment(count(messages));
 }
 
-pub(super) fn read_failed(group: &GroupKey) {
+pub(crate) fn read_failed(group: &GroupKey) {
     counter!("rsc_client_read_failures_total", &group_labels(group)).increment(1);
 }
 
-pub(super) fn late_read(group: &GroupKey) {
+pub(crate) fn late_read(group: &GroupKey) {
     counter!("rsc_client_late_reads_total", &group_labels(group)).increment(1);
 }
 
-pub(super) fn claimed(group: &GroupKey, foreign: usize, all: usize) {
+pub(crate) fn claimed(group: &GroupKey, foreign: usize, all: usize) {
     let from = |from| counter!("rsc_client_records_claimed_total", &labels_with(group, "from", from));
     from("others").increment(count(foreign.min(all)));
     from("self").increment(count(all.saturating_sub(foreign)));
 }
 
-pub(super) fn redelivered(group: &GroupKey, messages: usize) {
+pub(crate) fn redelivered(group: &GroupKey, messages: usize) {
     counter!("rsc_client_redeliveries_total", &group_labels(group)).increment(count(messages));
 }
 
-pub(super) fn vanished(group: &GroupKey) {
+pub(crate) fn vanished(group: &GroupKey) {
     counter!("rsc_client_records_vanished_total", &group_labels(group)).increment(1);
 }
 
-pub(super) fn acks_refused(group: &GroupKey, messages: usize) {
+pub(crate) fn acks_refused(group: &GroupKey, messages: usize) {
     counter!("rsc_client_acks_refused_total", &group_labels(group)).increment(count(messages));
 }
 
-pub(super) fn dead_letter(group: &GroupKey) {
+pub(crate) fn dead_letter(group: &GroupKey) {
     counter!("rsc_client_dead_letters_total", &group_labels(group)).increment(1);
 }
 
-pub(super) fn handled(group: &GroupKey, result: HandlerOutcome, elapsed: Duration) {
+pub(crate) fn handled(group: &GroupKey, result: HandlerOutcome, elapsed: Duration) {
     let outcome = match result {
         HandlerOutcome::Done => "done",
         HandlerOutcome::Failed => "failed",

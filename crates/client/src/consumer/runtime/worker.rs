@@ -7,15 +7,16 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use super::callbacks::{AssertUnwind, Completion, run_detachable};
-use super::claims;
+use crate::consumer::shard::{claims};
 use super::member::Member;
-use super::message::{Declined, DecodeError, Message};
-use super::options::{BoxError, error_chain};
-use super::run::{Delivery, Disposition, ShardSession};
-use super::signals::{self, HandlerOutcome};
+use crate::consumer::message::{Declined, DecodeError, Message};
+use crate::consumer::options::{BoxError, error_chain};
+use crate::consumer::shard::session::{Delivery, Disposition, ShardSession};
+use crate::consumer::{metrics};
+use crate::consumer::metrics::{HandlerOutcome};
 
 /// Handles records until the member has ended.
-pub(super) async fn run(member: Arc<Member>) {
+pub(crate) async fn run(member: Arc<Member>) {
     loop {
         let taken = member.sessions().take();
         match taken {
@@ -54,7 +55,7 @@ async fn handle(session: &Arc<ShardSession>, delivery: Delivery) -> Disposition 
     if exhausted {
         return match dead_letter(session, message).await {
             Ok(()) => {
-                signals::dead_letter(&core.group);
+                metrics::dead_letter(&core.group);
                 tracing::warn!(stream, id, deliveries, "a record is dead: its handler failed too often");
                 Disposition::Ack
             }
@@ -98,7 +99,7 @@ async fn handle(session: &Arc<ShardSession>, delivery: Delivery) -> Disposition 
         }
         None => (HandlerOutcome::Cancelled, Disposition::Retry),
     };
-    signals::handled(&core.group, handled, elapsed);
+    metrics::handled(&core.group, handled, elapsed);
     disposition
 }
 

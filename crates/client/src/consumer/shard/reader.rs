@@ -7,12 +7,13 @@ use rand::RngExt;
 use rsc_redis::CommandError;
 
 use super::acks;
-use super::callbacks::{self, AssertUnwind, RebalanceEvent};
+use crate::consumer::runtime::{callbacks};
+use crate::consumer::runtime::callbacks::{AssertUnwind, RebalanceEvent};
 use super::claims::{self, PendingScan};
 use super::entries::{self, Entry, MessageId};
-use super::member::Command;
-use super::run::{Delivery, Phase, ShardSession};
-use super::signals;
+use crate::consumer::runtime::member::{Command};
+use super::session::{Delivery, Phase, ShardSession};
+use crate::consumer::{metrics};
 
 /// A blocking read must end this long before the lease does. A later delivery could be missed by
 /// the next owner's initial scan of pending messages.
@@ -32,7 +33,7 @@ const CALLBACK_GRACE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// As [`live`]. Should it ever panic, the member ends as if the process had died: nobody would read the shard any more.
-pub(super) async fn live_watched(session: Arc<ShardSession>, previous: Option<Arc<ShardSession>>) {
+pub(crate) async fn live_watched(session: Arc<ShardSession>, previous: Option<Arc<ShardSession>>) {
     if AssertUnwind::new(live(Arc::clone(&session), previous)).await.is_err() {
         tracing::error!(stream = session.key, "a fault of the client library: the member ends");
         session.member.abort();
@@ -114,7 +115,7 @@ async fn nobody_waits(session: &ShardSession) {
 
 /// How a shard's time at a member ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     /// Nothing was in flight any more.
     Drained,
     /// It was taken away, or its handler did not end in time.
@@ -210,7 +211,7 @@ impl<'a> Reader<'a> {
         if let Some(scan) = self.scan.clone() {
             let claimed = claims::claim(self.session, &scan, capacity).await?;
             self.grow_batch(claimed.deliveries.len());
-            signals::redelivered(&self.session.member.core.group, self.session.push(claimed.deliveries));
+            metrics::redelivered(&self.session.member.core.group, self.session.push(claimed.deliveries));
             if scan.is_full() {
                 self.known_up_to = self.known_up_to.max(claimed.seen_up_to);
             }
@@ -304,7 +305,7 @@ impl<'a> Reader<'a> {
                 stream = self.session.key,
                 "late read detected; claiming its messages first"
             );
-            signals::late_read(&self.session.member.core.group);
+            metrics::late_read(&self.session.member.core.group);
             self.scan = Some(PendingScan::full());
             claims::reset_counts(
                 self.session,
@@ -319,7 +320,7 @@ impl<'a> Reader<'a> {
         };
         self.known_up_to = position(&last.id);
         self.grow_batch(entries.len());
-        signals::read(&core.group, entries.len());
+        metrics::read(&core.group, entries.len());
         let is_uncounted = claims::counts_deliveries(self.session);
         let first = |entry: Entry| Delivery { id: entry.id, fields: entry.fields, count: 1, is_uncounted };
         self.session.push(entries.into_iter().map(first).collect());
@@ -374,7 +375,7 @@ impl<'a> Reader<'a> {
         if self.session.phase() != Phase::Reading {
             return;
         }
-        signals::read_failed(&self.session.member.core.group);
+        metrics::read_failed(&self.session.member.core.group);
         let kind = match &failure {
             // When the stream or group is deleted, a blocked read gets `UNBLOCKED` and later reads
             // get `NOGROUP`.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::jitter::Jitter;
-use super::producer::ProducerSettings;
+use crate::state::jitter::{Jitter};
+use super::{ProducerSettings};
 
 /// Exponential backoff with jitter.
 #[derive(Clone, Debug)]

@@ -12,7 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
-use super::lives::{self, ParsedLog, ProcessExit, ProcessHistory};
+use super::{history};
+use super::history::{ParsedLog, ProcessExit, ProcessHistory};
 use super::shards::Shards;
 use crate::support::wait_until;
 
@@ -87,7 +88,7 @@ impl Consumers {
         command.stdout(Stdio::piped()).stderr(File::create(&stderr).unwrap());
         let mut child = command.spawn().unwrap();
         let (log, handled) = (child.stdout.take().unwrap(), self.handled());
-        let reading = Some(thread::spawn(move || lives::read(log, &handled)));
+        let reading = Some(thread::spawn(move || history::read(log, &handled)));
         self.running.push(Process { name: name.to_owned(), child, reading, stderr });
     }
 

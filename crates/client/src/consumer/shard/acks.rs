@@ -7,17 +7,17 @@ use ::redis::Cmd;
 use rsc_redis::CommandError;
 
 use super::claims::{describe_failure, send};
-use super::options::{AckMode, FailureMode};
-use super::run::ShardSession;
-use super::signals;
-use crate::redis::is_unknown_command;
+use crate::consumer::options::{AckMode, FailureMode};
+use super::session::{ShardSession};
+use crate::consumer::{metrics};
+use crate::transport::redis::{is_unknown_command};
 
 const MAX_ACK_BATCH: usize = 512;
 /// Initial and maximum retry delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// Acknowledges messages until the session finishes.
-pub(super) async fn run(session: Arc<ShardSession>) {
+pub(crate) async fn run(session: Arc<ShardSession>) {
     loop {
         let notified = session.wake_acks.notified();
         let (succeeded, failed) = session.take_handled(MAX_ACK_BATCH);
@@ -102,7 +102,7 @@ async fn send_with_retry(session: &ShardSession, kind: Kind, ids: &[String]) -> 
 
 /// Logs and counts messages that were not acknowledged in time. Always returns `false`.
 fn report_unacknowledged(session: &ShardSession, ids: &[String], reason: &str) -> bool {
-    signals::acks_refused(&session.member.core.group, ids.len());
+    metrics::acks_refused(&session.member.core.group, ids.len());
     tracing::warn!(
         stream = session.key,
         records = ids.len(),
@@ -131,6 +131,6 @@ fn command(session: &ShardSession, kind: Kind, ids: &[String]) -> Option<Cmd> {
 }
 
 /// Whether this mode needs a command that not every server has.
-pub(super) fn needs(ack_mode: AckMode, failure_mode: FailureMode) -> (bool, bool) {
+pub(crate) fn needs(ack_mode: AckMode, failure_mode: FailureMode) -> (bool, bool) {
     (ack_mode == AckMode::XackDel, failure_mode == FailureMode::Xnack)
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::coordinators::Coordinators;
-use super::crowd::{ConsumerConfig, Consumers};
+use super::consumers::{ConsumerConfig, Consumers};
 use super::publisher::{Load, Publisher};
 use super::shards::Shards;
 use crate::support::{DaemonBuilder, RedisServer, Stream};

@@ -3,22 +3,22 @@
 use ::redis::Value;
 use rsc_redis::{RedisClientError, text, unexpected};
 
-use super::message::Fields;
+use crate::consumer::message::{Fields};
 
 /// A stream entry.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
-    pub(super) id: String,
-    pub(super) fields: Fields,
+pub(crate) struct Entry {
+    pub(crate) id: String,
+    pub(crate) fields: Fields,
 }
 
 /// A stream entry ID, ordered numerically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct MessageId(u64, u64);
+pub(crate) struct MessageId(u64, u64);
 
 impl MessageId {
     /// Parses an ID. Invalid parts are read as 0.
-    pub(super) fn parse(id: &str) -> Self {
+    pub(crate) fn parse(id: &str) -> Self {
         let (millis, number) = id.split_once('-').unwrap_or((id, "0"));
         MessageId(millis.parse().unwrap_or_default(), number.parse().unwrap_or_default())
     }
@@ -32,26 +32,26 @@ impl std::fmt::Display for MessageId {
 
 /// One row of `XPENDING`.
 #[derive(Clone, Debug)]
-pub(super) struct PendingEntry {
-    pub(super) id: String,
+pub(crate) struct PendingEntry {
+    pub(crate) id: String,
     /// Empty after `XNACK`.
-    pub(super) consumer: String,
+    pub(crate) consumer: String,
     /// Milliseconds since the last delivery; negative after `XNACK`.
-    pub(super) idle: i64,
-    pub(super) count: u64,
+    pub(crate) idle: i64,
+    pub(crate) count: u64,
 }
 
 /// One row of `XINFO CONSUMERS`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ConsumerInfo {
-    pub(super) name: String,
-    pub(super) pending: u64,
+pub(crate) struct ConsumerInfo {
+    pub(crate) name: String,
+    pub(crate) pending: u64,
     /// Milliseconds.
-    pub(super) idle: u64,
+    pub(crate) idle: u64,
 }
 
 /// Parses an `XREADGROUP` reply for one stream. A timed-out read yields no entries.
-pub(super) fn parse_read(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
+pub(crate) fn parse_read(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
     if reply == Value::Nil {
         return Ok(Vec::new());
     }
@@ -63,7 +63,7 @@ pub(super) fn parse_read(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
 }
 
 /// Parses an `XCLAIM` or `XRANGE` reply, skipping deleted entries.
-pub(super) fn parse_entries(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
+pub(crate) fn parse_entries(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
     let entries = sequence(reply)?.into_iter().filter(|entry| *entry != Value::Nil);
     let entries = entries.map(entry).collect::<Result<Vec<_>, _>>()?;
     Ok(entries.into_iter().flatten().collect())
@@ -84,7 +84,7 @@ fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
 }
 
 /// Parses the extended form of an `XPENDING` reply.
-pub(super) fn parse_pending(reply: Value) -> Result<Vec<PendingEntry>, RedisClientError> {
+pub(crate) fn parse_pending(reply: Value) -> Result<Vec<PendingEntry>, RedisClientError> {
     let row = |row: Value| {
         let [id, consumer, idle, count]: [Value; 4] =
             sequence(row)?.try_into().map_err(|_| unexpected("expected four elements in an XPENDING row"))?;
@@ -99,7 +99,7 @@ pub(super) fn parse_pending(reply: Value) -> Result<Vec<PendingEntry>, RedisClie
 }
 
 /// Parses an `XINFO CONSUMERS` reply.
-pub(super) fn parse_consumers(reply: Value) -> Result<Vec<ConsumerInfo>, RedisClientError> {
+pub(crate) fn parse_consumers(reply: Value) -> Result<Vec<ConsumerInfo>, RedisClientError> {
     sequence(reply)?
         .into_iter()
         .map(|row| {
@@ -118,7 +118,7 @@ pub(super) fn parse_consumers(reply: Value) -> Result<Vec<ConsumerInfo>, RedisCl
 }
 
 /// Parses an array of alternating names and values.
-pub(super) fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientError> {
+pub(crate) fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientError> {
     let mut values = sequence(value)?.into_iter();
     let mut pairs = Vec::with_capacity(values.len() / 2);
     while let (Some(name), Some(value)) = (values.next(), values.next()) {
@@ -127,11 +127,11 @@ pub(super) fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientErr
     Ok(pairs)
 }
 
-pub(super) fn sequence(value: Value) -> Result<Vec<Value>, RedisClientError> {
+pub(crate) fn sequence(value: Value) -> Result<Vec<Value>, RedisClientError> {
     value.into_sequence().map_err(|_| unexpected("expected an array"))
 }
 
-pub(super) fn integer(value: &Value) -> Result<i64, RedisClientError> {
+pub(crate) fn integer(value: &Value) -> Result<i64, RedisClientError> {
     match value {
         Value::Int(number) => Ok(*number),
         _ => Err(unexpected("expected an integer")),

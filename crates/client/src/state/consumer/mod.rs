@@ -6,6 +6,11 @@
 //! - `requests`: one heartbeat is in flight, and responses to earlier ones are ignored.
 //! - `shards`: a draining shard is read again only after a later `OK` assigns it.
 
+mod long_poll;
+mod shards;
+mod lease;
+mod requests;
+
 use std::time::Duration;
 
 use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
@@ -13,11 +18,12 @@ use rsc_protocol::{
     AssignedShard, CapacityReport, HeartbeatRequest, HeartbeatResponse, PROTOCOL_VERSION, Status,
 };
 
-use super::exchange::{InFlight, RequestTracker};
+use self::requests::{InFlight, RequestTracker};
 use super::jitter::Jitter;
-use super::lease::Lease;
-use super::shards::{Changes, ShardState, Shards};
-use super::waits::LongPoll;
+use self::lease::{Lease};
+pub use self::shards::ShardState;
+use self::shards::{Changes, Shards};
+use self::long_poll::{LongPoll};
 
 /// The identity that a member sends in its heartbeats.
 #[derive(Clone, Debug)]

@@ -7,15 +7,8 @@
 //! This module is public for the simulation and is not a stable API.
 
 mod consumer;
-mod exchange;
 mod jitter;
-mod lease;
-mod pauses;
 mod producer;
-mod routes;
-mod shards;
-mod waits;
 
-pub use consumer::{Action, ConsumerState, Event, Identity, Settings, Termination};
+pub use consumer::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 pub use producer::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
-pub use shards::ShardState;

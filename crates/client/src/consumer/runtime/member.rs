@@ -15,19 +15,17 @@ use rsc_protocol::{
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::callbacks::AssertUnwind;
-use super::core::Context;
-use super::reader;
-use super::run::{Phase, Sessions, ShardSession};
-use super::signals;
+use super::shared::{Context};
+use crate::consumer::shard::{reader};
+use crate::consumer::shard::session::{Phase, Sessions, ShardSession};
+use crate::consumer::{metrics};
 use crate::clock::wall_millis;
-use crate::coordinator::RequestError;
-use crate::decision::{
-    Action, ConsumerState as Decisions, Event, Identity, Settings, ShardState, Termination,
-};
+use crate::transport::coordinator::{RequestError};
+use crate::state::{Action, ConsumerState as Decisions, Event, Identity, Settings, ShardState, Termination};
 
 /// What the member's loop is told.
 #[derive(Debug)]
-pub(super) enum Command {
+pub(crate) enum Command {
     /// The application wants to stop.
     Leave,
     /// A run's shard is drained.
@@ -36,20 +34,20 @@ pub(super) enum Command {
 
 /// One logical consumer (protocol 1).
 pub(crate) struct Member {
-    pub(super) core: Arc<Context>,
+    pub(crate) core: Arc<Context>,
     /// `memberId`.
-    pub(super) id: String,
+    pub(crate) id: String,
     /// What Redis calls it: another name for each start, so that what a former process left pending is told from what this
     /// one has in flight.
-    pub(super) consumer_name: String,
+    pub(crate) consumer_name: String,
     instance_id: String,
     /// Until when it may read, in microseconds of the core's clock; 0: it may not.
     lease_until: AtomicU64,
     sessions: Mutex<Sessions>,
     /// Something for the worker.
-    pub(super) work: Notify,
+    pub(crate) work: Notify,
     /// The handler runs.
-    pub(super) is_busy: AtomicBool,
+    pub(crate) is_busy: AtomicBool,
     told: mpsc::UnboundedSender<Command>,
     status: Mutex<MemberStatus>,
     ended: watch::Sender<Option<Termination>>,
@@ -57,17 +55,17 @@ pub(crate) struct Member {
 
 /// What people may want to know of a member.
 #[derive(Clone, Debug, Default)]
-pub(super) struct MemberStatus {
+pub(crate) struct MemberStatus {
     /// When the last heartbeat that was recorded had been sent, by the core's clock.
-    pub(super) last_success_at: Option<Duration>,
+    pub(crate) last_success_at: Option<Duration>,
     /// Why the last one failed; `None` when it did not.
-    pub(super) last_error: Option<String>,
+    pub(crate) last_error: Option<String>,
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<HeartbeatResponse, RequestError>> + Send>>;
 
 impl Member {
-    pub(super) fn new(core: &Arc<Context>, id: String) -> (Arc<Self>, mpsc::UnboundedReceiver<Command>) {
+    pub(crate) fn new(core: &Arc<Context>, id: String) -> (Arc<Self>, mpsc::UnboundedReceiver<Command>) {
         let (told, commands) = mpsc::unbounded_channel();
         let instance_id = uuid::Uuid::new_v4().simple().to_string();
         let member = Member {
@@ -86,39 +84,39 @@ impl Member {
         (Arc::new(member), commands)
     }
 
-    pub(super) fn send(&self, what: Command) {
+    pub(crate) fn send(&self, what: Command) {
         // A loop that has ended needs to know nothing.
         let _ = self.told.send(what);
     }
 
     /// How long the lease runs; zero when it does not.
-    pub(super) fn lease_left(&self) -> Duration {
+    pub(crate) fn lease_left(&self) -> Duration {
         let until = Duration::from_micros(self.lease_until.load(Ordering::Acquire));
         until.saturating_sub(self.core.clock.now())
     }
 
-    pub(super) fn sessions(&self) -> MutexGuard<'_, Sessions> {
+    pub(crate) fn sessions(&self) -> MutexGuard<'_, Sessions> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn status(&self) -> MutexGuard<'_, MemberStatus> {
+    pub(crate) fn status(&self) -> MutexGuard<'_, MemberStatus> {
         self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for the end.
-    pub(super) async fn terminated(&self) -> Termination {
+    pub(crate) async fn terminated(&self) -> Termination {
         let mut receiver = self.ended.subscribe();
         let ended = receiver.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
         ended.unwrap_or(Termination::Left)
     }
 
     /// Whether it has ended.
-    pub(super) fn is_terminated(&self) -> bool {
+    pub(crate) fn is_terminated(&self) -> bool {
         self.ended.borrow().is_some()
     }
 
     /// The conversation, to its end. Should it ever panic, the member ends as if the process had died.
-    pub(super) async fn converse(self: Arc<Self>, commands: mpsc::UnboundedReceiver<Command>) {
+    pub(crate) async fn converse(self: Arc<Self>, commands: mpsc::UnboundedReceiver<Command>) {
         let conversing = AssertUnwind::new(Arc::clone(&self).talk(commands));
         if conversing.await.is_err() {
             tracing::error!(member = self.id, "a fault of the client library: the member ends");
@@ -267,7 +265,7 @@ impl<'a> HeartbeatLoop<'a> {
                 Event::Response(Box::new(response))
             }
             Err(error) => {
-                signals::heartbeat_failed(&self.member.core.group, member);
+                metrics::heartbeat_failed(&self.member.core.group, member);
                 // The same again is no news; nor is it that whom the coordinator refuses has to wait now and then.
                 let logged_failure = if error.is_permanent {
                     LoggedFailure::Rejected(error.code.clone())
@@ -399,7 +397,7 @@ impl<'a> HeartbeatLoop<'a> {
                 }
             }
         }
-        signals::member(self.member, self.now());
+        metrics::member(self.member, self.now());
     }
 
     fn send(&mut self, mut request: HeartbeatRequest) {
@@ -439,7 +437,7 @@ impl<'a> HeartbeatLoop<'a> {
 
 impl Member {
     /// The application is gone: stops everything, says nothing.
-    pub(super) fn abort(&self) {
+    pub(crate) fn abort(&self) {
         self.lease_until.store(0, Ordering::Release);
         for session in self.sessions().all() {
             session.transition(&[Phase::Reading, Phase::Draining], Phase::Lost);

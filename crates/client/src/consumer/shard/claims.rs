@@ -11,9 +11,9 @@ use ::redis::{Cmd, Value};
 use rsc_redis::CommandError;
 
 use super::entries::{self, Entry, MessageId, PendingEntry};
-use super::options::FailureMode;
-use super::run::{Delivery, ShardSession};
-use super::signals;
+use crate::consumer::options::{FailureMode};
+use super::session::{Delivery, ShardSession};
+use crate::consumer::{metrics};
 
 /// Initial and maximum delay between attempts to count a delivery.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -29,7 +29,7 @@ return 1";
 
 /// A cursor over the shard's pending entries list.
 #[derive(Clone, Debug)]
-pub(super) struct PendingScan {
+pub(crate) struct PendingScan {
     /// The start of the next page: `-`, or `(` followed by an ID.
     from: String,
     min_idle: Duration,
@@ -37,32 +37,32 @@ pub(super) struct PendingScan {
 
 impl PendingScan {
     /// Scans all pending messages.
-    pub(super) fn full() -> Self {
+    pub(crate) fn full() -> Self {
         PendingScan { from: "-".to_owned(), min_idle: Duration::ZERO }
     }
 
     /// A full scan must complete before new messages are read, to preserve shard order.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.min_idle.is_zero()
     }
 
     /// Scans messages that have been idle for at least `min_idle`.
-    pub(super) fn idle(min_idle: Duration) -> Self {
+    pub(crate) fn idle(min_idle: Duration) -> Self {
         PendingScan { from: "-".to_owned(), min_idle }
     }
 }
 
 /// The result of claiming one page of a scan.
-pub(super) struct Claimed {
-    pub(super) deliveries: Vec<Delivery>,
+pub(crate) struct Claimed {
+    pub(crate) deliveries: Vec<Delivery>,
     /// The next page, or `None` if the scan is complete.
-    pub(super) next: Option<PendingScan>,
+    pub(crate) next: Option<PendingScan>,
     /// The last ID on this page, whether or not it was claimed.
-    pub(super) seen_up_to: MessageId,
+    pub(crate) seen_up_to: MessageId,
 }
 
 /// Claims up to `capacity` messages.
-pub(super) async fn claim(
+pub(crate) async fn claim(
     session: &ShardSession,
     scan: &PendingScan,
     capacity: usize,
@@ -116,7 +116,7 @@ pub(super) async fn claim(
     }
     let foreign = |row: &&PendingEntry| row.consumer != session.member.consumer_name;
     let foreign = candidates.iter().copied().filter(foreign).count();
-    signals::claimed(&session.member.core.group, foreign, claimed.len());
+    metrics::claimed(&session.member.core.group, foreign, claimed.len());
     let deliveries = claimed.into_iter().map(|Entry { id, fields }| {
         let count = counts.get(id.as_str()).map_or(0, |row| handler_deliveries(session, row.count)) + 1;
         Delivery { id, fields, count, is_uncounted: true }
@@ -138,7 +138,7 @@ async fn ack_deleted(
         if !entries::parse_entries(send(session, &query).await?).map_err(CommandError::Unknown)?.is_empty() {
             continue;
         }
-        signals::vanished(&session.member.core.group);
+        metrics::vanished(&session.member.core.group);
         tracing::warn!(
             stream = session.key,
             record = row.id,
@@ -156,7 +156,7 @@ async fn ack_deleted(
 /// The count is set rather than incremented, so a retry after a lost reply cannot inflate it.
 /// Transient errors are retried for as long as we own the shard, because skipping to the next
 /// message would break shard order.
-pub(super) async fn count_delivery(session: &ShardSession, delivery: &Delivery) -> Result<(), CommandError> {
+pub(crate) async fn count_delivery(session: &ShardSession, delivery: &Delivery) -> Result<(), CommandError> {
     let mut backoff = BACKOFF.0;
     loop {
         let failure = match set_count(session, stored_count(session, delivery.count), &[&delivery.id]).await {
@@ -215,25 +215,25 @@ fn count_offset(session: &ShardSession) -> u64 {
 }
 
 /// Returns whether deliveries are counted exactly, which a delivery limit requires.
-pub(super) fn counts_deliveries(session: &ShardSession) -> bool {
+pub(crate) fn counts_deliveries(session: &ShardSession) -> bool {
     session.member.core.options.max_deliveries.is_some()
 }
 
 /// Reverts the delivery count of a message that the handler declined.
-pub(super) async fn undo_delivery(session: &ShardSession, id: &str, count: u64) {
+pub(crate) async fn undo_delivery(session: &ShardSession, id: &str, count: u64) {
     if let Err(failure) = set_count(session, stored_count(session, count.saturating_sub(1)), &[id]).await {
         tracing::debug!(stream = session.key, record = id, error = %failure.into_error(), "failed to revert delivery count");
     }
 }
 
 /// Leaves prefetched messages for the next owner without counting them as delivered.
-pub(super) async fn release(session: &ShardSession, unhandled: &[Delivery]) {
+pub(crate) async fn release(session: &ShardSession, unhandled: &[Delivery]) {
     let read = unhandled.iter().filter(|delivery| !delivery.is_uncounted);
     reset_counts(session, &read.map(|delivery| delivery.id.as_str()).collect::<Vec<_>>()).await;
 }
 
 /// Resets the delivery count of newly read messages that did not reach a handler.
-pub(super) async fn reset_counts(session: &ShardSession, read: &[&str]) {
+pub(crate) async fn reset_counts(session: &ShardSession, read: &[&str]) {
     if read.is_empty() || counts_deliveries(session) {
         return;
     }
@@ -253,7 +253,7 @@ async fn set_count(session: &ShardSession, count: u64, ids: &[&str]) -> Result<(
 }
 
 /// Deletes other consumer names that are idle and have no pending messages.
-pub(super) async fn remove_idle_consumers(
+pub(crate) async fn remove_idle_consumers(
     session: &ShardSession,
     min_idle: Duration,
 ) -> Result<usize, CommandError> {
@@ -282,14 +282,14 @@ pub(super) async fn remove_idle_consumers(
 }
 
 /// Starts a command of the form `NAME key group`.
-pub(super) fn command(name: &str, session: &ShardSession) -> Cmd {
+pub(crate) fn command(name: &str, session: &ShardSession) -> Cmd {
     let mut command = ::redis::cmd(name);
     command.arg(&session.key).arg(session.member.core.group.consumer_group());
     command
 }
 
 /// Describes a failure, without blaming Redis for a command that an expired lease blocked.
-pub(super) fn describe_failure(session: &ShardSession, failure: CommandError) -> String {
+pub(crate) fn describe_failure(session: &ShardSession, failure: CommandError) -> String {
     match failure {
         CommandError::NotSent(_) if !session.holds_lease() => "lease expired".to_owned(),
         failure => failure.into_error().to_string(),
@@ -297,6 +297,6 @@ pub(super) fn describe_failure(session: &ShardSession, failure: CommandError) ->
 }
 
 /// Sends a command only if the lease is still valid at the time of sending.
-pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<Value, CommandError> {
+pub(crate) async fn send(session: &ShardSession, command: &Cmd) -> Result<Value, CommandError> {
     session.member.core.redis.command_gated(&session.key, command, &|| session.lease_left()).await
 }

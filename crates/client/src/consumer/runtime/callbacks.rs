@@ -7,8 +7,8 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use tokio::sync::Notify;
 
-use super::options::Shard;
-use super::run::ShardSession;
+use crate::consumer::options::{Shard};
+use crate::consumer::shard::session::{ShardSession};
 
 tokio::task_local! {
     /// Set while a callback or a handler runs: who waits there for the consumer's end must not be waited for.
@@ -17,14 +17,14 @@ tokio::task_local! {
 
 /// What a callback is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RebalanceEvent {
+pub(crate) enum RebalanceEvent {
     Assigned,
     Revoked,
     Lost,
 }
 
 /// Calls back and waits for the callback's end, or until `given_up` ends.
-pub(super) async fn invoke(
+pub(crate) async fn invoke(
     session: &Arc<ShardSession>,
     event: RebalanceEvent,
     cancelled: impl Future<Output = ()>,
@@ -66,7 +66,7 @@ pub(super) async fn invoke(
 }
 
 /// How something of the application's ended.
-pub(super) enum Completion<T> {
+pub(crate) enum Completion<T> {
     /// With this.
     Finished(T),
     /// It waits for the consumer's end, and goes on by itself.
@@ -74,7 +74,7 @@ pub(super) enum Completion<T> {
 }
 
 /// Runs something of the application's; leaves it to itself as soon as it waits for the consumer's end.
-pub(super) async fn run_detachable<T, F>(future: F) -> Completion<T>
+pub(crate) async fn run_detachable<T, F>(future: F) -> Completion<T>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
@@ -92,16 +92,16 @@ where
 }
 
 /// Whoever calls this inside of a callback or a handler is not waited for any more.
-pub(super) fn detach() {
+pub(crate) fn detach() {
     let _ = DETACH.try_with(|detached| detached.notify_one());
 }
 
 /// A future that turns a panic into an error.
-pub(super) struct AssertUnwind;
+pub(crate) struct AssertUnwind;
 
 impl AssertUnwind {
     #[expect(clippy::new_ret_no_self, reason = "only a name for the future")]
-    pub(super) fn new<F: Future + Send>(
+    pub(crate) fn new<F: Future + Send>(
         future: F,
     ) -> impl Future<Output = Result<F::Output, Box<dyn std::any::Any + Send>>> + Send {
         std::panic::AssertUnwindSafe(future).catch_unwind()
