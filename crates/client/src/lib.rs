@@ -14,15 +14,15 @@ struct Consuming;
 #[doc = include_str!("../../../docs/producing.md")]
 struct Producing;
 
-mod transport;
-#[doc(hidden)]
-pub mod state;
 mod clock;
 pub mod consumer;
 mod error;
 pub mod producer;
+#[doc(hidden)]
+pub mod state;
+mod transport;
 
-#[cfg(feature = "https")]
-pub use transport::crypto::{install_crypto_provider};
 pub use error::StartError;
 pub use rsc_redis::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};
+#[cfg(feature = "https")]
+pub use transport::crypto::install_crypto_provider;

@@ -1,9 +1,9 @@
 //! `rsc consume` and `rsc produce`, which expose the client library for demos and tests.
 
-mod message_source;
 pub(crate) mod connection;
 pub(crate) mod consume;
 pub(crate) mod delivery_log;
+mod message_source;
 pub(crate) mod produce;
 
 use rsc_client::StartError;

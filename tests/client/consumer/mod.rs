@@ -1,12 +1,12 @@
 //! Tests of the library consumer.
 
-mod redis_failures;
-mod network;
-mod lifecycle;
-mod races;
 mod lease;
+mod lifecycle;
 mod long_poll;
+mod network;
+mod races;
 mod reading;
+mod redis_failures;
 mod regrant;
 mod stop;
 mod topologies;

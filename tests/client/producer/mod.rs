@@ -1,5 +1,5 @@
 //! Tests of the library producer.
 
-mod redis_failures;
 mod publishing;
+mod redis_failures;
 mod topologies;

@@ -11,16 +11,16 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
 use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
 
-use super::shard::{acks};
-use super::runtime::shared::{Context, Inner};
-use super::runtime::member::{Member};
+use super::Consumer;
 use super::message::Message;
 use super::options::{self, AckMode, BoxError, Callbacks, FailureMode, Handler, Options, Shard};
-use super::{Consumer};
-use super::runtime::{worker};
+use super::runtime::member::Member;
+use super::runtime::shared::{Context, Inner};
+use super::runtime::worker;
+use super::shard::acks;
 use crate::clock::Clock;
-use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
 use crate::error::StartError;
+use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
 use crate::transport::redis::{Capabilities, Redis};
 
 const MAX_MEMBERS: u32 = 1_000;

@@ -7,11 +7,11 @@ use ::redis::Value;
 use rsc_protocol::pluralize;
 use rsc_redis::{RedisClientError, text};
 
-use super::shard::{entries};
-use super::shard::entries::{MessageId};
-use super::runtime::member::{Member};
+use super::runtime::member::Member;
+use super::shard::entries;
+use super::shard::entries::MessageId;
 use super::shard::session::{Phase, ShardSession};
-use crate::transport::redis::{told};
+use crate::transport::redis::told;
 
 /// The health of a consumer's members and shards.
 #[derive(Clone, Debug)]

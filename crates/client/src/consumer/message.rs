@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::shard::session::{ShardSession};
+use super::shard::session::ShardSession;
 
 /// A handler error that leaves the message pending without counting a delivery.
 ///

@@ -5,8 +5,8 @@ use std::time::Duration;
 use metrics::{counter, gauge, histogram};
 use rsc_protocol::GroupKey;
 
-use super::runtime::member::{Member};
-use super::shard::session::{Phase};
+use super::runtime::member::Member;
+use super::shard::session::Phase;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum HandlerOutcome {

@@ -51,13 +51,13 @@
 //! | `rsc_client_dead_letters_total` | | dead records put away |
 //! | `rsc_client_records_vanished_total` | | pending records that were deleted before anybody handled them |
 
-pub(crate) mod runtime;
-pub(crate) mod shard;
-mod metrics;
 mod builder;
 mod health;
 mod message;
+mod metrics;
 mod options;
+pub(crate) mod runtime;
+pub(crate) mod shard;
 
 use std::fmt;
 use std::sync::Arc;
@@ -70,14 +70,14 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 pub use self::builder::ConsumerBuilder;
-use runtime::shared::{Context, Inner};
 pub use self::health::{Health, MemberHealth, ShardHealth};
-use runtime::member::{Command};
 pub use self::message::{Declined, DecodeError, Fields, Message};
 pub use self::options::{AckMode, BoxError, FailureMode, Shard};
-use shard::reader::{Outcome};
+use crate::state::Termination;
+use runtime::member::Command;
+use runtime::shared::{Context, Inner};
+use shard::reader::Outcome;
 use shard::session::{Phase, ShardSession};
-use crate::state::{Termination};
 
 /// How long, once no shard is read or drained any more, the coordinator's word is waited for that the members have left.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);

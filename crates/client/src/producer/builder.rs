@@ -12,10 +12,10 @@ use super::command::{Trim, XaddOptions};
 use super::shared::Shared;
 use super::{Handle, Producer, refresh};
 use crate::clock::MAX_DURATION;
-use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
-use crate::state::{ProducerSettings};
 use crate::error::StartError;
-use crate::transport::redis::{Redis};
+use crate::state::ProducerSettings;
+use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
+use crate::transport::redis::Redis;
 
 /// The default `proto-max-bulk-len` of Redis.
 const MAX_MESSAGE_SIZE: usize = 512 * 1024 * 1024;

@@ -6,7 +6,7 @@ use ::redis::{Cmd, Value, cmd};
 use rsc_redis::{ServerError, text};
 
 use super::error::PublishError;
-use super::message::{Message};
+use super::message::Message;
 use crate::clock::wall_millis;
 
 /// Atomically checks the stream length and adds an entry. Returns the new ID, the length if the

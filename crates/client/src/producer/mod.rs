@@ -40,12 +40,12 @@
 //! | `rsc_client_producer_routing_age_seconds` | | since the request was sent whose answer is used; told once a second |
 //! | `rsc_client_producer_routing_valid_seconds` | | how long that may be used still; 0: publishing fails |
 
-mod message;
-mod metrics;
 mod builder;
 mod command;
 mod error;
 mod health;
+mod message;
+mod metrics;
 mod publish;
 mod refresh;
 mod shared;

@@ -14,7 +14,7 @@ use super::command::{XaddReply, rejected};
 use super::error::{PublishError, is_transient};
 use super::message::{Message, Published};
 use super::shared::{InFlightGuard, Route, Shared};
-use crate::transport::redis::{Redis};
+use crate::transport::redis::Redis;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);

@@ -9,9 +9,9 @@ use rsc_protocol::pluralize;
 use rsc_protocol::routing::{ProducerRouting, SHARD_HASH};
 
 use super::shared::{Fetch, RefreshAction, Shared};
-use crate::transport::coordinator::{CoordinatorClient, RequestError, RoutingResponse};
-use crate::state::{ProducerEvent};
 use crate::error::StartError;
+use crate::state::ProducerEvent;
+use crate::transport::coordinator::{CoordinatorClient, RequestError, RoutingResponse};
 
 /// Timers stop while the machine is suspended but the routing TTL does not, so wake up regularly.
 const MAX_SLEEP: Duration = Duration::from_secs(1);

@@ -11,12 +11,12 @@ use tokio::time::{Instant, timeout_at};
 use super::command::XaddOptions;
 use super::error::PublishError;
 use super::health::Health;
-use super::metrics::{Metrics};
+use super::metrics::Metrics;
 use crate::clock::Clock;
-use crate::transport::coordinator::{RequestError};
-use crate::{state};
+use crate::state;
 use crate::state::{ProducerAction, ProducerEvent, ProducerSettings};
-use crate::transport::redis::{Redis};
+use crate::transport::coordinator::RequestError;
+use crate::transport::redis::Redis;
 
 pub(super) struct Shared {
     pub(super) clock: Clock,

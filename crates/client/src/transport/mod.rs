@@ -1,6 +1,6 @@
 //! Connections to the coordinator and Redis.
 
-pub(crate) mod redis;
+pub(crate) mod coordinator;
 #[cfg(feature = "https")]
 pub(crate) mod crypto;
-pub(crate) mod coordinator;
+pub(crate) mod redis;

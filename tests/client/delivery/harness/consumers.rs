@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
-use super::{history};
+use super::history;
 use super::history::{ParsedLog, ProcessExit, ProcessHistory};
 use super::shards::Shards;
 use crate::support::wait_until;

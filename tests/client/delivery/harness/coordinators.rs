@@ -2,7 +2,7 @@
 
 use tokio::task::spawn_blocking;
 
-use super::consumers::{peak_rss_kb};
+use super::consumers::peak_rss_kb;
 use crate::support::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 
 const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];

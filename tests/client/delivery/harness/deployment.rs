@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::coordinators::Coordinators;
 use super::consumers::{ConsumerConfig, Consumers};
+use super::coordinators::Coordinators;
 use super::publisher::{Load, Publisher};
 use super::shards::Shards;
 use crate::support::{DaemonBuilder, RedisServer, Stream};

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use reqwest::StatusCode;
 use tokio::time::sleep;
 
-use super::deployment::{Deployment};
+use super::deployment::Deployment;
 use crate::support::scale_body;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,12 +11,12 @@
     reason = "the helpers of a test fail like the test"
 )]
 
+mod check;
+mod consumers;
+mod coordinators;
 mod deployment;
 mod faults;
 mod history;
-mod consumers;
-mod check;
-mod coordinators;
 mod publisher;
 mod report;
 mod shards;
@@ -28,5 +28,5 @@ pub(crate) use history::{ProcessExit, ProcessHistory};
 pub(crate) use publisher::{Load, Published};
 pub(crate) use report::Report;
 
-pub(crate) use faults::{FaultInjector};
-pub(crate) use deployment::{Deployment};
+pub(crate) use deployment::Deployment;
+pub(crate) use faults::FaultInjector;

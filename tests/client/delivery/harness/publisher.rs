@@ -13,7 +13,7 @@ use rsc_protocol::routing::ProducerRouting;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::consumers::{count};
+use super::consumers::count;
 use crate::support::{Api, RedisServer, group_path};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::check::Findings;
-use super::history::{ProcessHistory};
+use super::faults::FaultCounts;
+use super::history::ProcessHistory;
 use super::publisher::Published;
-use super::faults::{FaultCounts};
 
 pub(crate) struct Report<'r> {
     pub(crate) seed: u64,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use tokio::sync::Notify;
 
-use crate::consumer::options::{Shard};
-use crate::consumer::shard::session::{ShardSession};
+use crate::consumer::options::Shard;
+use crate::consumer::shard::session::ShardSession;
 
 tokio::task_local! {
     /// Set while a callback or a handler runs: who waits there for the consumer's end must not be waited for.

@@ -15,13 +15,13 @@ use rsc_protocol::{
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::callbacks::AssertUnwind;
-use super::shared::{Context};
-use crate::consumer::shard::{reader};
-use crate::consumer::shard::session::{Phase, Sessions, ShardSession};
-use crate::consumer::{metrics};
+use super::shared::Context;
 use crate::clock::wall_millis;
-use crate::transport::coordinator::{RequestError};
+use crate::consumer::metrics;
+use crate::consumer::shard::reader;
+use crate::consumer::shard::session::{Phase, Sessions, ShardSession};
 use crate::state::{Action, ConsumerState as Decisions, Event, Identity, Settings, ShardState, Termination};
+use crate::transport::coordinator::RequestError;
 
 /// What the member's loop is told.
 #[derive(Debug)]

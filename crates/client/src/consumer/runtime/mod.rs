@@ -4,7 +4,7 @@
 //! on a dedicated thread. Handlers and callbacks run on the application runtime, so they cannot
 //! delay a heartbeat.
 
-pub(crate) mod worker;
+pub(crate) mod callbacks;
 pub(crate) mod member;
 pub(crate) mod shared;
-pub(crate) mod callbacks;
+pub(crate) mod worker;

@@ -7,13 +7,13 @@ use std::time::Duration;
 use rsc_protocol::GroupKey;
 use tokio::runtime::{Handle, Runtime};
 
-use crate::consumer::{Consumer};
 use super::member::Member;
-use crate::consumer::options::{AckMode, Callbacks, Handler, Options};
-use crate::consumer::shard::reader::{Outcome};
 use crate::clock::Clock;
-use crate::transport::coordinator::{CoordinatorClient};
-use crate::transport::redis::{Redis};
+use crate::consumer::Consumer;
+use crate::consumer::options::{AckMode, Callbacks, Handler, Options};
+use crate::consumer::shard::reader::Outcome;
+use crate::transport::coordinator::CoordinatorClient;
+use crate::transport::redis::Redis;
 
 /// How long the application's callbacks have after it has dropped the consumer.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);

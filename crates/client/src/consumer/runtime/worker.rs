@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use super::callbacks::{AssertUnwind, Completion, run_detachable};
-use crate::consumer::shard::{claims};
 use super::member::Member;
 use crate::consumer::message::{Declined, DecodeError, Message};
+use crate::consumer::metrics;
+use crate::consumer::metrics::HandlerOutcome;
 use crate::consumer::options::{BoxError, error_chain};
+use crate::consumer::shard::claims;
 use crate::consumer::shard::session::{Delivery, Disposition, ShardSession};
-use crate::consumer::{metrics};
-use crate::consumer::metrics::{HandlerOutcome};
 
 /// Handles records until the member has ended.
 pub(crate) async fn run(member: Arc<Member>) {

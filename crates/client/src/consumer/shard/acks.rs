@@ -7,10 +7,10 @@ use ::redis::Cmd;
 use rsc_redis::CommandError;
 
 use super::claims::{describe_failure, send};
+use super::session::ShardSession;
+use crate::consumer::metrics;
 use crate::consumer::options::{AckMode, FailureMode};
-use super::session::{ShardSession};
-use crate::consumer::{metrics};
-use crate::transport::redis::{is_unknown_command};
+use crate::transport::redis::is_unknown_command;
 
 const MAX_ACK_BATCH: usize = 512;
 /// Initial and maximum retry delay.

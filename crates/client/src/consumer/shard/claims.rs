@@ -11,9 +11,9 @@ use ::redis::{Cmd, Value};
 use rsc_redis::CommandError;
 
 use super::entries::{self, Entry, MessageId, PendingEntry};
-use crate::consumer::options::{FailureMode};
 use super::session::{Delivery, ShardSession};
-use crate::consumer::{metrics};
+use crate::consumer::metrics;
+use crate::consumer::options::FailureMode;
 
 /// Initial and maximum delay between attempts to count a delivery.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));

@@ -3,7 +3,7 @@
 use ::redis::Value;
 use rsc_redis::{RedisClientError, text, unexpected};
 
-use crate::consumer::message::{Fields};
+use crate::consumer::message::Fields;
 
 /// A stream entry.
 #[derive(Clone, Debug)]

@@ -7,13 +7,13 @@ use rand::RngExt;
 use rsc_redis::CommandError;
 
 use super::acks;
-use crate::consumer::runtime::{callbacks};
-use crate::consumer::runtime::callbacks::{AssertUnwind, RebalanceEvent};
 use super::claims::{self, PendingScan};
 use super::entries::{self, Entry, MessageId};
-use crate::consumer::runtime::member::{Command};
 use super::session::{Delivery, Phase, ShardSession};
-use crate::consumer::{metrics};
+use crate::consumer::metrics;
+use crate::consumer::runtime::callbacks;
+use crate::consumer::runtime::callbacks::{AssertUnwind, RebalanceEvent};
+use crate::consumer::runtime::member::Command;
 
 /// A blocking read must end this long before the lease does. A later delivery could be missed by
 /// the next owner's initial scan of pending messages.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use rsc_protocol::AssignedShard;
 use tokio::sync::{Notify, watch};
 
-use crate::consumer::runtime::callbacks::{RebalanceEvent};
-use crate::consumer::runtime::member::{Member};
-use crate::consumer::message::{Fields};
+use crate::consumer::message::Fields;
+use crate::consumer::runtime::callbacks::RebalanceEvent;
+use crate::consumer::runtime::member::Member;
 
 /// Where a run is. It goes from `Reading` to `Draining` and back as often as the coordinator says, and ends through
 /// `Revoked` or `Lost`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rsc_protocol::heartbeat::{Assignment, ShardRef};
 
-use super::requests::{InFlight};
+use super::requests::InFlight;
 
 /// One failure does not indicate a proxy timeout: the coordinator may simply have crashed.
 const MAX_UNANSWERED: u32 = 2;

@@ -6,10 +6,10 @@
 //! - `requests`: one heartbeat is in flight, and responses to earlier ones are ignored.
 //! - `shards`: a draining shard is read again only after a later `OK` assigns it.
 
-mod long_poll;
-mod shards;
 mod lease;
+mod long_poll;
 mod requests;
+mod shards;
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use rsc_protocol::{
     AssignedShard, CapacityReport, HeartbeatRequest, HeartbeatResponse, PROTOCOL_VERSION, Status,
 };
 
+use self::lease::Lease;
+use self::long_poll::LongPoll;
 use self::requests::{InFlight, RequestTracker};
-use super::jitter::Jitter;
-use self::lease::{Lease};
 pub use self::shards::ShardState;
 use self::shards::{Changes, Shards};
-use self::long_poll::{LongPoll};
+use super::jitter::Jitter;
 
 /// The identity that a member sends in its heartbeats.
 #[derive(Clone, Debug)]

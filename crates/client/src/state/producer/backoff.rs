@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::state::jitter::{Jitter};
-use super::{ProducerSettings};
+use super::ProducerSettings;
+use crate::state::jitter::Jitter;
 
 /// Exponential backoff with jitter.
 #[derive(Clone, Debug)]

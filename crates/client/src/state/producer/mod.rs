@@ -5,8 +5,8 @@
 //!   earlier ones are ignored.
 //! - Each routed message has a deadline for being sent. Without valid routing, publishing fails.
 
-mod cache;
 mod backoff;
+mod cache;
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::routing::{ProducerRouting, RoutedShard};
 
-use self::backoff::{Backoff};
+use self::backoff::Backoff;
 use self::cache::{CachedRouting, Refresh};
 
 /// Timing settings of a producer.
