@@ -6,48 +6,27 @@
 //! `lost_claims` (5), `maintenance` (4.1.1), [`waiting`] (4.5), [`migration`] (6), `view` (what a member is answered), [`succession`] (5, the actor's
 //! own evidence), [`lifecycle`] (3), [`record`], [`aggregate`], [`partial`] and [`recent`] (2), [`validate`] (the invariants), [`warnings`] (for people).
 
-#[macro_use]
-pub mod fault;
-pub mod aggregate;
-pub mod assignment;
-mod correction;
-pub mod decide;
-pub mod eviction;
-pub mod group;
-mod handover;
-mod holds;
-pub mod lifecycle;
-mod lost_claims;
-mod maintenance;
-pub mod member;
-mod member_record;
-pub mod members;
-mod membership;
-pub mod migration;
-mod ownership;
-pub mod partial;
-pub mod recent;
-pub mod record;
-pub mod settings;
-pub mod shards;
-pub mod succession;
-pub mod turn;
-pub mod validate;
-pub mod view;
-pub mod waiting;
-pub mod warnings;
-pub mod write;
 
-pub use decide::{Command, Decision, Reply, decide, decide_with_long_polls};
-pub use eviction::Evicted;
-pub use group::{Correction, Group, Hold, HoldCause};
-pub use member::Member;
-pub use migration::{Migration, MigrationSpec, MigrationStep, ReadSet};
-pub use record::{LoadError, Loaded, load};
-pub use settings::Settings;
-pub use shards::ShardSet;
-pub use succession::is_successor;
-pub use turn::{Context, DecisionStats, Transition};
-pub use validate::Violation;
-pub use waiting::{LongPolls, ParkedHeartbeat};
-pub use write::{RawFields, StoreVersion, Tombstone, Write, WriteKind};
+mod resharding;
+pub mod model;
+pub mod codec;
+pub mod invariants;
+pub mod config;
+pub mod engine;
+pub mod assignor;
+#[macro_use]
+pub mod mutants;
+
+pub use engine::{Command, Decision, Reply, decide, decide_with_long_polls};
+pub use engine::eviction::{Evicted};
+pub use model::group::{Correction, Group, Hold, HoldCause};
+pub use model::member::{Member};
+pub use model::migration::{Migration, MigrationSpec, MigrationStep, ReadSet};
+pub use codec::load::{LoadError, Loaded, load};
+pub use config::{Settings};
+pub use model::shard_set::{ShardSet};
+pub use codec::version::{is_successor};
+pub use engine::txn::{Context, DecisionStats, Transition};
+pub use invariants::{Violation};
+pub use engine::long_poll::{LongPolls, ParkedHeartbeat};
+pub use codec::write::{RawFields, StoreVersion, Tombstone, Write, WriteKind};

@@ -1,0 +1,161 @@
+//! A ring of a large group's recent writes, which lets other instances fetch only changed fields.
+//!
+//! Each write sets `write:<liveRevision % 32>`. Its lines are the write's id, the previous write's
+//! id, and the names of the changed fields. A full write or a missing entry breaks the chain and
+//! forces a full load.
+
+use std::collections::BTreeSet;
+
+use rsc_protocol::heartbeat::MAX_COUNTER;
+use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION};
+
+use crate::codec::{delta};
+use crate::codec::delta::{GROUP_FIELD, MEMBER_FIELD_PREFIX};
+use crate::codec::{load};
+use crate::codec::load::{LEASE_FIELD_PREFIX, Loaded};
+use crate::config::{Settings};
+use crate::codec::write::{RawFields, StoreVersion, Write, WriteKind};
+
+/// The number of writes in the changelog.
+pub const CHANGELOG_LEN: u64 = 32;
+/// Fields that are fetched with every change. The store's lock script has the same list.
+const ALWAYS_FETCHED: [&str; 6] =
+    ["revision", "liveRevision", "writeId", "schemaVersion", "layoutVersion", "updatedAt"];
+
+/// The hash fields that changed since a cached version.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// The current values of changed fields.
+    pub fields: RawFields,
+    /// The names of deleted fields.
+    pub removed: Vec<String>,
+}
+
+fn slot(live_revision: u64) -> String {
+    format!("write:{}", live_revision % CHANGELOG_LEN)
+}
+
+/// Returns whether `fields` contains a changelog entry.
+#[must_use]
+pub fn has_changelog(fields: &RawFields) -> bool {
+    fields.keys().any(|name| name.starts_with("write:"))
+}
+
+/// Returns the names of all changelog fields.
+pub fn changelog_fields() -> impl Iterator<Item = String> {
+    (0..CHANGELOG_LEN).map(slot)
+}
+
+/// Encodes the changelog entry for a write from version `before` to `after`.
+pub(crate) fn entry(write: &Write, before: &StoreVersion, after: &StoreVersion) -> (String, String) {
+    let mut text = after.write_id.clone();
+    let members: &[(String, String)] = match &write.kind {
+        WriteKind::Full { .. } => return (slot(after.live_revision), text),
+        WriteKind::Partial { members, .. } => members,
+        WriteKind::LeaseOnly => &[],
+    };
+    text.push('\n');
+    text.push_str(&before.write_id);
+    let mut add = |prefix: &str, name: &str| {
+        text.push('\n');
+        text.push_str(prefix);
+        text.push_str(name);
+    };
+    if write.revision().is_some() {
+        add(GROUP_FIELD, "");
+    }
+    for (id, _) in members {
+        add(MEMBER_FIELD_PREFIX, id);
+        add(LEASE_FIELD_PREFIX, id);
+    }
+    for id in write.leases.iter().map(|(id, _)| id).chain(&write.removed_leases) {
+        add(LEASE_FIELD_PREFIX, id);
+    }
+    let names = members.len() * 2 + write.leases.len() + write.removed_leases.len();
+    let lines = 2 + usize::from(write.revision().is_some()) + names;
+    if text.split('\n').count() != lines {
+        // A member id from another implementation contains a newline. Break the chain.
+        text.clone_from(&after.write_id);
+    }
+    (slot(after.live_revision), text)
+}
+
+/// Returns the changes since `cached`, or `None` if the changelog does not cover them.
+///
+/// This mirrors the store's lock script.
+#[must_use]
+pub fn changes_since(fields: &RawFields, cached: &StoreVersion) -> Option<Changes> {
+    let now = load::read_version(fields).ok()?;
+    let writes = now.live_revision.checked_sub(cached.live_revision)?;
+    if writes == 0 || writes > CHANGELOG_LEN {
+        return None;
+    }
+    let mut names: BTreeSet<&str> = ALWAYS_FETCHED.into();
+    let mut write_id = cached.write_id.as_str();
+    for live_revision in cached.live_revision + 1..=now.live_revision {
+        let mut lines = std::str::from_utf8(fields.get(&slot(live_revision))?).ok()?.split('\n');
+        let own = lines.next()?;
+        if lines.next()? != write_id {
+            return None;
+        }
+        names.extend(lines);
+        write_id = own;
+    }
+    if write_id != now.write_id {
+        return None;
+    }
+    let mut changes = Changes::default();
+    for name in names {
+        match fields.get(name) {
+            Some(value) => drop(changes.fields.insert(name.to_owned(), value.clone())),
+            None => changes.removed.push(name.to_owned()),
+        }
+    }
+    Some(changes)
+}
+
+impl Loaded {
+    /// Applies other instances' writes, with the same result as a full load.
+    ///
+    /// Returns the affected member ids. On `None`, `self` may be partly updated and must be
+    /// discarded.
+    pub fn apply_changes(&mut self, changes: &Changes, settings: &Settings) -> Option<Vec<String>> {
+        let Changes { fields, removed } = changes;
+        let number_up_to = |name: &str, max: u64| {
+            let text = std::str::from_utf8(fields.get(name)?).ok()?;
+            text.parse::<u64>().ok().filter(|number| *number <= max)
+        };
+        let store_version = load::read_version(fields).ok()?;
+        number_up_to("schemaVersion", SCHEMA_VERSION)?;
+        number_up_to("layoutVersion", LAYOUT_VERSION)?;
+        number_up_to("liveRevision", MAX_COUNTER)?;
+        // Correction acknowledgements also depend on fields outside the changed members.
+        if self.group.metadata_correction.is_some() {
+            return None;
+        }
+        if fields.contains_key(GROUP_FIELD) {
+            let delta = self.delta.take();
+            self.delta = Some(delta::apply_delta(&mut self.group, delta, fields, settings).ok()?);
+        }
+        if self.group.store_revision != store_version.revision || self.group.metadata_correction.is_some() {
+            return None;
+        }
+        load::merge_updated_at(&mut self.group, fields).ok()?;
+        let lease_member_id = |name: &String| name.strip_prefix(LEASE_FIELD_PREFIX).map(str::to_owned);
+        let ids: Vec<String> = fields.keys().chain(removed).filter_map(lease_member_id).collect();
+        let is_member_lease = |name: &String| {
+            lease_member_id(name).is_some_and(|id| {
+                self.group.members.contains_key(&id)
+                    && !fields.contains_key(&format!("{MEMBER_FIELD_PREFIX}{id}"))
+            })
+        };
+        if removed.iter().any(is_member_lease) {
+            return None;
+        }
+        self.orphaned_leases.retain(|id| !ids.contains(id));
+        self.orphaned_leases.extend(load::merge_leases(&mut self.group, fields));
+        self.orphaned_leases.sort_unstable();
+        self.store_version = store_version;
+        Some(ids)
+    }
+}

@@ -1,0 +1,353 @@
+//! Partial writes for large groups (layout version 3, ADR 0029).
+//!
+//! Instead of rewriting the snapshot, a partial write stores the group-level fields in `group` and
+//! each changed member in `member:<memberId>`. These fields form the *delta*, which a load applies
+//! on top of the snapshot. A full write replaces the delta when it grows too large.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{snapshot};
+use crate::codec::snapshot::{StoredGroup};
+use crate::model::group::{Group};
+use crate::engine::{reconcile};
+use crate::model::member::{LeaseState, Member};
+use crate::codec::member::{StoredMember};
+use crate::codec::load::{LoadError, Loaded};
+use crate::config::{PartialWrites, Settings};
+use crate::model::shard_set::{ShardSet};
+use crate::engine::txn::{GroupTxn};
+use crate::codec::write::{RawFields, WriteKind};
+
+/// The delta field that contains everything except members and targets.
+pub(crate) const GROUP_FIELD: &str = "group";
+/// The prefix of the delta's per-member fields.
+pub(crate) const MEMBER_FIELD_PREFIX: &str = "member:";
+
+/// An index of the changes since the last snapshot, or of one partial write.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Delta {
+    checksum: Checksum,
+    /// The revision at which each `member:<memberId>` was written.
+    members: BTreeMap<String, u64>,
+    /// The shards with new fencing tokens.
+    tokens: BTreeSet<u32>,
+}
+
+impl Delta {
+    fn new(aggregate_revision: u64) -> Self {
+        Delta { checksum: Checksum { aggregate_revision, member_revisions: 0 }, ..Delta::default() }
+    }
+
+    pub(crate) fn add(&mut self, written: &Delta) {
+        self.checksum = written.checksum;
+        self.members.extend(written.members.clone());
+        self.tokens.extend(&written.tokens);
+    }
+
+    /// Returns the names of the delta's hash fields.
+    pub(crate) fn fields(&self) -> impl Iterator<Item = String> + '_ {
+        let members = self.members.keys().map(|id| format!("{MEMBER_FIELD_PREFIX}{id}"));
+        std::iter::once(GROUP_FIELD.to_owned()).chain(members)
+    }
+}
+
+/// Stored in the `group` field to detect a delta whose fields do not belong together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Checksum {
+    /// The store revision of the underlying snapshot.
+    aggregate_revision: u64,
+    /// The sum of all member fields' revisions. Detects missing, stale and extra fields.
+    member_revisions: u64,
+}
+
+impl Checksum {
+    fn replace(&mut self, former: Option<u64>, revision: u64) {
+        self.member_revisions =
+            self.member_revisions.wrapping_sub(former.unwrap_or(0)).wrapping_add(revision);
+    }
+}
+
+/// The value of `member:<memberId>`. An absent `member` marks a removal.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct MemberField {
+    store_revision: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    member: Option<StoredMember>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    target_assignment: Option<ShardSet>,
+}
+
+/// Encodes a metadata change as a partial write if possible, otherwise as a full write.
+pub(crate) fn encode_change(before: &Loaded, txn: &GroupTxn<'_>) -> WriteKind {
+    encode_delta(before, txn).unwrap_or_else(|| snapshot::full_write(&txn.group))
+}
+
+/// Returns whether a group of this size uses partial writes.
+pub(crate) fn is_large(members: usize, settings: PartialWrites) -> bool {
+    settings.from_members > 0 && members >= settings.from_members
+}
+
+fn encode_delta(before: &Loaded, txn: &GroupTxn<'_>) -> Option<WriteKind> {
+    let (group, settings) = (&txn.group, txn.context.settings.partial_writes);
+    if !is_large(group.members.len(), settings) {
+        return None;
+    }
+    let empty = Delta::new(before.store_version.revision);
+    let (former, existing) = (&before.group, before.delta.as_ref().unwrap_or(&empty));
+    let changed = changed_members(former, txn);
+    let mut delta = Delta { checksum: existing.checksum, ..Delta::default() };
+    let mut fields = existing.members.len();
+    for id in &changed {
+        let revision = existing.members.get(*id).copied();
+        fields += usize::from(revision.is_none());
+        delta.checksum.replace(revision, group.store_revision);
+        delta.members.insert((*id).clone(), group.store_revision);
+    }
+    // Tokens only change with grants and are never removed.
+    if txn.stats.grants > 0 {
+        let granted = changed.iter().filter_map(|id| group.members.get(*id)).flat_map(|it| it.granted.keys());
+        let is_new = |shard: &&u32| former.fencing_tokens.get(*shard) != group.fencing_tokens.get(*shard);
+        delta.tokens.extend(granted.filter(is_new));
+    }
+    let tokens: Vec<u32> = existing.tokens.union(&delta.tokens).copied().collect();
+    let exceeds_threshold = |changed: usize, total: usize| changed.saturating_mul(settings.one_in) > total;
+    if exceeds_threshold(fields, group.members.len())
+        || exceeds_threshold(tokens.len(), group.fencing_tokens.len())
+    {
+        return None;
+    }
+    let members = changed.into_iter().map(|id| {
+        let field = MemberField {
+            store_revision: group.store_revision,
+            member: group.members.get(id).map(|member| StoredMember::new(id, member)),
+            target_assignment: group.targets.get(id).cloned(),
+        };
+        Some((id.clone(), serde_json::to_string(&field).ok()?))
+    });
+    Some(WriteKind::Partial {
+        members: members.collect::<Option<_>>()?,
+        group: snapshot::encode_group_field(group, &tokens, delta.checksum).ok()?,
+        revision: group.store_revision,
+        delta,
+    })
+}
+
+/// Returns the members whose change is not covered by writing their lease field.
+fn changed_members<'g>(former: &'g Group, txn: &'g GroupTxn<'_>) -> BTreeSet<&'g String> {
+    let GroupTxn { group, touched, .. } = txn;
+    if txn.only_touched_members_changed() {
+        let both = |id| former.members.get(id).zip(group.members.get(id));
+        return touched
+            .iter()
+            .filter(|id| !both(*id).is_some_and(|(one, other)| differs_only_in_lease(one, other)))
+            .collect();
+    }
+    let members = differing(&former.members, &group.members, |id, one, other| {
+        if touched.contains(id) { differs_only_in_lease(one, other) } else { one == other }
+    });
+    let targets = differing(&former.targets, &group.targets, |_, one, other| one == other);
+    members.into_iter().chain(targets).collect()
+}
+
+/// Returns the keys that were added, removed or changed. Both maps must be sorted.
+fn differing<'m, K: Ord + 'm, V: 'm, Map: IntoIterator<Item = (&'m K, &'m V)>>(
+    before: Map,
+    current: Map,
+    is_same: impl Fn(&K, &V, &V) -> bool,
+) -> Vec<&'m K> {
+    let (mut before, mut current) = (before.into_iter().peekable(), current.into_iter().peekable());
+    let mut found = Vec::new();
+    loop {
+        let order = match (before.peek(), current.peek()) {
+            (None, None) => return found,
+            (Some(_), None) => Ordering::Less,
+            (None, Some(_)) => Ordering::Greater,
+            (Some((one, _)), Some((other, _))) => one.cmp(other),
+        };
+        let one = if order.is_le() { before.next() } else { None };
+        let other = if order.is_ge() { current.next() } else { None };
+        match (one, other) {
+            (Some((key, one)), Some((_, other))) if is_same(key, one, other) => {}
+            (one, other) => found.extend(one.or(other).map(|(key, _)| key)),
+        }
+    }
+}
+
+/// Returns whether writing the lease field is enough to turn `before` into `current`.
+///
+/// Loading merges lease fields by maximum, so they cannot express a decrease.
+fn differs_only_in_lease(before: &Member, now: &Member) -> bool {
+    let Member {
+        member_name,
+        state,
+        instance_id,
+        superseded,
+        join_request_id,
+        join_metadata_version,
+        has_heartbeat: heard,
+        reported_ownership,
+        current,
+        granted,
+        revoking,
+        rebalance_timeout_ms,
+        rebalance_deadline_at,
+        unconfirmed: unread,
+        terminated_at,
+        termination,
+        former_target,
+        lease,
+        unknown,
+    } = before;
+    let order = |lease: &LeaseState| {
+        [
+            lease.member_epoch,
+            lease.confirmed_member_epoch,
+            lease.sequence.unwrap_or(0),
+            u64::try_from(lease.last_heartbeat_at.as_millis()).unwrap_or(0),
+            u64::try_from(lease.member_lease_expires_at.as_millis()).unwrap_or(0),
+        ]
+    };
+    let grows = order(lease).iter().zip(order(&now.lease)).all(|(before, now)| *before <= now);
+    grows
+        && *join_metadata_version == now.join_metadata_version
+        && *state == now.state
+        && *current == now.current
+        && *granted == now.granted
+        && *revoking == now.revoking
+        && *rebalance_deadline_at == now.rebalance_deadline_at
+        && *unread == now.unconfirmed
+        && *instance_id == now.instance_id
+        && *heard == now.has_heartbeat
+        && *reported_ownership == now.reported_ownership
+        && *rebalance_timeout_ms == now.rebalance_timeout_ms
+        && *terminated_at == now.terminated_at
+        && *termination == now.termination
+        && *former_target == now.former_target
+        && *member_name == now.member_name
+        && *join_request_id == now.join_request_id
+        && *superseded == now.superseded
+        && *unknown == now.unknown
+}
+
+/// Applies the delta in `fields` to `group`. `before` is the part already applied, if any.
+pub(crate) fn apply_delta(
+    group: &mut Group,
+    before: Option<Delta>,
+    fields: &RawFields,
+    settings: &Settings,
+) -> Result<Delta, LoadError> {
+    let refuse = |what: String| Err(LoadError::Delta(what));
+    let absent = || LoadError::Field { field: GROUP_FIELD, problem: "absent".to_owned() };
+    let text = fields.get(GROUP_FIELD).ok_or_else(absent)?;
+    let mut stored: StoredGroup<'_> = match serde_json::from_slice(text) {
+        Ok(stored) => stored,
+        Err(error) => return refuse(format!("field {GROUP_FIELD}: {error}")),
+    };
+    stored.check_bounds()?;
+    if !stored.belongs_to(&group.key) {
+        return refuse(format!("field {GROUP_FIELD} is another group's"));
+    }
+    let checksum = stored.overlay.take();
+    let mut delta = before.unwrap_or_else(|| Delta::new(group.store_revision));
+    delta.tokens = stored.token_shards();
+    let current = stored.into_group(group.key.clone(), settings)?;
+    let mut former = std::mem::replace(group, current);
+    (group.members, group.targets) = (former.members, former.targets);
+    former.fencing_tokens.extend(group.fencing_tokens.drain());
+    group.fencing_tokens = former.fencing_tokens;
+    let (mut changes, mut targets) = (Vec::new(), Vec::new());
+    for (field, value) in fields.range(MEMBER_FIELD_PREFIX.to_owned()..) {
+        let Some(id) = field.strip_prefix(MEMBER_FIELD_PREFIX) else { break };
+        let found: MemberField = match serde_json::from_slice(value) {
+            Ok(found) => found,
+            Err(error) => return refuse(format!("field {field}: {error}")),
+        };
+        // The snapshot is newer than this field.
+        if found.store_revision <= delta.checksum.aggregate_revision {
+            continue;
+        }
+        let revision = delta.members.insert(id.to_owned(), found.store_revision);
+        delta.checksum.replace(revision, found.store_revision);
+        if planted!(DeltaIgnored) && group.members.contains_key(id) {
+            continue;
+        }
+        targets.push((id.to_owned(), found.target_assignment));
+        if let Some(member) = &found.member {
+            member.check(id)?;
+        }
+        changes.push((id.to_owned(), found.member.map(|member| member.into_member(group, settings))));
+    }
+    group.members.apply(changes);
+    group.targets.apply(targets);
+    if checksum != Some(delta.checksum) {
+        return refuse(format!(
+            "fields {GROUP_FIELD}, {MEMBER_FIELD_PREFIX}* and aggregate were not written one after the other: {GROUP_FIELD} says {checksum:?}, found are {:?}",
+            delta.checksum
+        ));
+    }
+    snapshot::check_targets(group.targets.values())?;
+    reconcile::clear_confirmed_grants(group);
+    group.state = group.derived_state();
+    Ok(delta)
+}
+
+/// Updates `former`, an older copy of `cached.group`, without cloning every member.
+///
+/// `renewed` lists the members whose lease fields were written in between. Returns `None` if there
+/// was a full write.
+#[must_use]
+pub fn catch_up<'w>(
+    mut former: Group,
+    cached: &'w Loaded,
+    renewed: impl Iterator<Item = &'w String>,
+) -> Option<Group> {
+    let current = &cached.group;
+    for id in renewed {
+        if let (Some(total), Some(current)) = (former.members.get_mut(id), current.members.get(id)) {
+            total.lease.clone_from(&current.lease);
+        }
+    }
+    if former.store_revision == current.store_revision {
+        former.updated_at = current.updated_at;
+        return Some(former);
+    }
+    let delta = cached.delta.as_ref().filter(|it| it.checksum.aggregate_revision <= former.store_revision)?;
+    let Group { mut members, mut targets, mut fencing_tokens, store_revision, .. } = former;
+    let written = delta.members.iter().filter(|(_, revision)| **revision > store_revision);
+    members.apply(written.clone().map(|(id, _)| (id.clone(), current.members.get(id).cloned())));
+    targets.apply(written.map(|(id, _)| (id.clone(), current.targets.get(id).cloned())));
+    fencing_tokens
+        .extend(delta.tokens.iter().filter_map(|shard| current.fencing_tokens.get_key_value(shard)));
+    Some(Group {
+        members,
+        targets,
+        fencing_tokens,
+        key: current.key.clone(),
+        store_revision: current.store_revision,
+        group_epoch: current.group_epoch,
+        assignment_epoch: current.assignment_epoch,
+        metadata_version: current.metadata_version,
+        metadata_token: current.metadata_token.clone(),
+        state: current.state,
+        shard_count: current.shard_count,
+        holds: current.holds.clone(),
+        grants_from: current.grants_from,
+        provisioning_pending: current.provisioning_pending,
+        max_routing_cache_ttl_ms: current.max_routing_cache_ttl_ms,
+        routing_cap: current.routing_cap,
+        migrations: current.migrations.clone(),
+        foreign_migrations: current.foreign_migrations.clone(),
+        active_resharding_id: current.active_resharding_id.clone(),
+        metadata_correction: current.metadata_correction.clone(),
+        correction_starters: current.correction_starters.clone(),
+        warnings: current.warnings.clone(),
+        created_at: current.created_at,
+        updated_at: current.updated_at,
+        unknown: current.unknown.clone(),
+    })
+}

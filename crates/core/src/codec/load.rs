@@ -1,0 +1,286 @@
+//! Validates and decodes a group's Redis hash.
+
+use rsc_protocol::heartbeat::MAX_COUNTER;
+use rsc_protocol::keys::Keys;
+use rsc_protocol::{GroupKey, LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, Timestamp};
+use serde::Deserialize;
+use serde_json::Value;
+use thiserror::Error;
+
+use crate::codec::snapshot::{StoredGroup};
+pub use crate::codec::snapshot::{encode_snapshot};
+use crate::model::group::{Group};
+use crate::model::member::{LeaseState};
+use crate::codec::{delta};
+use crate::codec::delta::{Delta};
+use crate::config::{Settings};
+use crate::codec::write::{RawFields, StoreVersion, Write, WriteKind};
+
+/// The prefix of the per-member lease fields.
+pub const LEASE_FIELD_PREFIX: &str = "live:";
+
+/// Why a stored record is not used. Nothing that fails here is ever overwritten (protocol 2).
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum LoadError {
+    /// The record is the healthy one of the pair that gives the same key name.
+    #[error(
+        "the redis key belongs to the group ({stream_prefix}, {consumer_group}), whose names give the same key"
+    )]
+    Collision {
+        /// That group's stream prefix.
+        stream_prefix: String,
+        /// That group's consumer group.
+        consumer_group: String,
+    },
+    /// The record names a pair that does not belong under this key at all.
+    #[error(
+        "the record names the group ({stream_prefix}, {consumer_group}), which does not belong under this key"
+    )]
+    Foreign {
+        /// The stream prefix found.
+        stream_prefix: String,
+        /// The consumer group found.
+        consumer_group: String,
+    },
+    /// Schema newer than this version reads.
+    #[error(
+        "schemaVersion {found} is not supported, this version reads {SCHEMA_VERSION}: upgrade the coordinator"
+    )]
+    Schema {
+        /// What the record says.
+        found: String,
+    },
+    /// Layout newer than this version reads.
+    #[error(
+        "layoutVersion {found} is not supported, this version reads up to {LAYOUT_VERSION}: upgrade the coordinator"
+    )]
+    Layout {
+        /// What the record says.
+        found: String,
+    },
+    /// Field `revision` and the group's `storeRevision` differ.
+    #[error("field revision is {revision} but the aggregate's storeRevision is {store_revision}")]
+    RevisionMismatch {
+        /// The hash field.
+        revision: u64,
+        /// The aggregate's.
+        store_revision: u64,
+    },
+    /// A hash field is absent or no number.
+    #[error("field {field} is {problem}")]
+    Field {
+        /// The hash field.
+        field: &'static str,
+        /// What is wrong with it.
+        problem: String,
+    },
+    /// The aggregate is not the JSON it should be.
+    #[error("the aggregate cannot be read: {0}")]
+    Snapshot(String),
+    /// What was written since the aggregate is not what it should be.
+    #[error("what was written since the aggregate cannot be used: {0}")]
+    Delta(String),
+}
+
+/// A decoded group, with the storage details needed to write its next change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loaded {
+    /// The group, including its delta and leases.
+    pub group: Group,
+    /// The version to compare against in the next commit.
+    pub store_version: StoreVersion,
+    /// Ids of lease fields that are invalid or have no member. The next metadata change deletes
+    /// them.
+    pub orphaned_leases: Vec<String>,
+    /// The changes stored on top of the snapshot, if any.
+    pub delta: Option<Delta>,
+}
+
+impl Loaded {
+    /// Wraps a group that is stored without a delta.
+    #[must_use]
+    pub fn from_snapshot(group: Group, store_version: StoreVersion) -> Self {
+        Loaded { group, store_version, orphaned_leases: Vec::new(), delta: None }
+    }
+
+    /// Updates this value after committing `write`, and returns the previous group.
+    pub fn apply_commit(
+        &mut self,
+        group: Group,
+        store_version: StoreVersion,
+        write: Option<&Write>,
+    ) -> Group {
+        match write.map(|write| &write.kind) {
+            None | Some(WriteKind::LeaseOnly) => {}
+            Some(WriteKind::Full { .. }) => (self.orphaned_leases, self.delta) = (Vec::new(), None),
+            Some(WriteKind::Partial { delta, .. }) => {
+                self.orphaned_leases = Vec::new();
+                self.delta.get_or_insert_default().add(delta);
+            }
+        }
+        self.store_version = store_version;
+        std::mem::replace(&mut self.group, group)
+    }
+}
+
+fn text<'a>(fields: &'a RawFields, field: &'static str) -> Result<Option<&'a str>, LoadError> {
+    let Some(bytes) = fields.get(field) else {
+        return Ok(None);
+    };
+    let text = std::str::from_utf8(bytes)
+        .map_err(|_| LoadError::Field { field, problem: "not UTF-8".to_owned() })?;
+    Ok(Some(text))
+}
+
+fn number(fields: &RawFields, field: &'static str) -> Result<Option<u64>, LoadError> {
+    let Some(text) = text(fields, field)? else {
+        return Ok(None);
+    };
+    let problem = || LoadError::Field { field, problem: "not a whole number".to_owned() };
+    let number: u64 = text.parse().map_err(|_| problem())?;
+    // The Lua scripts compare strings, so a non-canonical number would fail every commit.
+    if number.to_string() == text { Ok(Some(number)) } else { Err(problem()) }
+}
+
+/// Reads the store version from a group's hash.
+///
+/// # Errors
+/// Fails if `revision` is missing or a version field is malformed.
+pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
+    Ok(StoreVersion {
+        revision: number(fields, "revision")?
+            .ok_or(LoadError::Field { field: "revision", problem: "absent".to_owned() })?,
+        live_revision: number(fields, "liveRevision")?.unwrap_or(0),
+        write_id: text(fields, "writeId")?.unwrap_or_default().to_owned(),
+    })
+}
+
+/// Decodes the hash stored for `group` (protocol: "Redis layout").
+///
+/// # Errors
+/// Returns the first failed check. The caller must not overwrite the hash in that case.
+pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result<Loaded, LoadError> {
+    if let Some(schema) = text(fields, "schemaVersion")?
+        && schema.trim() != SCHEMA_VERSION.to_string()
+    {
+        return Err(LoadError::Schema { found: schema.to_owned() });
+    }
+    let layout = number(fields, "layoutVersion")?.unwrap_or_default();
+    if layout > LAYOUT_VERSION {
+        return Err(LoadError::Layout { found: layout.to_string() });
+    }
+    let snapshot = text(fields, "aggregate")?
+        .ok_or(LoadError::Field { field: "aggregate", problem: "absent".to_owned() })?;
+    // Check the schema first, because a newer one may not parse.
+    let header: Header =
+        serde_json::from_str(snapshot).map_err(|error| LoadError::Snapshot(error.to_string()))?;
+    if header.schema_version != SCHEMA_VERSION {
+        return Err(LoadError::Schema { found: header.schema_version.to_string() });
+    }
+    check_group_key(group, &header)?;
+    let store_version = read_version(fields)?;
+    let stored: StoredGroup<'_> =
+        serde_json::from_str(snapshot).map_err(|error| LoadError::Snapshot(error.to_string()))?;
+    stored.check_bounds()?;
+    if store_version.live_revision > MAX_COUNTER {
+        let problem = format!("{} is out of range", store_version.live_revision);
+        return Err(LoadError::Field { field: "liveRevision", problem });
+    }
+    let mut group = stored.into_group(group.clone(), settings)?;
+    let mut delta = None;
+    if layout > SNAPSHOT_LAYOUT_VERSION {
+        delta = Some(delta::apply_delta(&mut group, None, fields, settings)?);
+    }
+    if group.store_revision != store_version.revision {
+        let (revision, store_revision) = (store_version.revision, group.store_revision);
+        return Err(LoadError::RevisionMismatch { revision, store_revision });
+    }
+    merge_updated_at(&mut group, fields)?;
+    let orphaned_leases = merge_leases(&mut group, fields);
+    merge_acknowledgements(&mut group);
+    Ok(Loaded { group, store_version, orphaned_leases, delta })
+}
+
+/// Applies the hash's `updatedAt`, which lease-only writes advance without touching the snapshot.
+pub(crate) fn merge_updated_at(group: &mut Group, fields: &RawFields) -> Result<(), LoadError> {
+    if let Some(updated_at) = text(fields, "updatedAt")?
+        && let Ok(updated_at) = serde_json::from_value::<Timestamp>(Value::String(updated_at.to_owned()))
+    {
+        group.updated_at = group.updated_at.max(updated_at);
+    }
+    Ok(())
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Header {
+    stream_prefix: String,
+    consumer_group: String,
+    schema_version: u64,
+}
+
+fn check_group_key(group: &GroupKey, header: &Header) -> Result<(), LoadError> {
+    let (stream_prefix, consumer_group) = (header.stream_prefix.clone(), header.consumer_group.clone());
+    if stream_prefix == group.stream_prefix() && consumer_group == group.consumer_group() {
+        return Ok(());
+    }
+    let keys = Keys::default();
+    match GroupKey::new(stream_prefix.as_str(), consumer_group.as_str()) {
+        Ok(other) if keys.metadata(&other) == keys.metadata(group) => {
+            Err(LoadError::Collision { stream_prefix, consumer_group })
+        }
+        _ => Err(LoadError::Foreign { stream_prefix, consumer_group }),
+    }
+}
+
+/// Merges lease fields into their members and returns the ids of unusable fields.
+///
+/// The later expiry and higher epochs win. A field from an earlier incarnation contributes only its
+/// expiry.
+pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields) -> Vec<String> {
+    let mut orphaned = Vec::new();
+    for (field, value) in fields {
+        let Some(member_id) = field.strip_prefix(LEASE_FIELD_PREFIX) else {
+            continue;
+        };
+        // Invalid epochs would make the next snapshot unreadable, or mask later lease writes.
+        let is_bounded = |lease: &LeaseState| {
+            lease.confirmed_member_epoch <= lease.member_epoch && lease.member_epoch <= MAX_COUNTER
+        };
+        let lease = serde_json::from_slice::<LeaseState>(value).ok().filter(is_bounded);
+        match (group.members.get_mut(member_id), lease) {
+            (Some(member), Some(lease)) => merge_lease(&mut member.lease, lease),
+            _ => orphaned.push(member_id.to_owned()),
+        }
+    }
+    orphaned
+}
+
+/// Applies the correction's acknowledgement list, since other implementations write no lease
+/// fields.
+fn merge_acknowledgements(group: &mut Group) {
+    let Some(correction) = &group.metadata_correction else { return };
+    for id in &correction.acknowledged_members {
+        if let Some(member) = group.members.get_mut(id) {
+            member.lease.synchronised_at_round = Some(correction.requested_at);
+        }
+    }
+}
+
+fn merge_lease(stored: &mut LeaseState, found: LeaseState) {
+    let lease = stored.member_lease_expires_at.max(found.member_lease_expires_at);
+    if found.member_epoch < stored.confirmed_member_epoch {
+        stored.member_lease_expires_at = lease;
+        return;
+    }
+    let member_epoch = stored.member_epoch.max(found.member_epoch);
+    let confirmed = stored.confirmed_member_epoch.max(found.confirmed_member_epoch);
+    let sequence = stored.sequence.max(found.sequence);
+    if found.last_heartbeat_at >= stored.last_heartbeat_at {
+        *stored = found;
+    }
+    stored.member_lease_expires_at = lease;
+    stored.member_epoch = member_epoch;
+    stored.confirmed_member_epoch = confirmed;
+    stored.sequence = sequence;
+}

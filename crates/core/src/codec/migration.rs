@@ -1,0 +1,171 @@
+//! The JSON form of migrations, and normalisation of those written by other implementations.
+
+use rsc_protocol::Timestamp;
+use rsc_protocol::resharding::MigrationState;
+use serde_json::{Map, Value};
+
+use crate::model::migration::{Migration, MigrationSpec};
+use crate::model::group::{Group};
+use crate::codec::load::{LoadError};
+use crate::model::shard_set::{ShardSet};
+
+/// The field in which a placeholder preserves the entry it replaces.
+const RECORDED_AS: &str = "recordedAs";
+
+/// Decodes stored migrations into `group`.
+///
+/// Undecodable entries are preserved. If the running migration is undecodable, a placeholder keeps
+/// all assigned shards in the read set.
+///
+/// # Errors
+/// Fails if a shard index or count exceeds `bound`.
+pub(crate) fn decode_migrations(
+    group: &mut Group,
+    stored: Map<String, Value>,
+    bound: u32,
+) -> Result<(), LoadError> {
+    for (id, value) in stored {
+        match serde_json::from_value::<Migration>(value.clone()) {
+            Ok(mut migration) => {
+                check_bounds(&id, &migration, bound)?;
+                migration.resharding_id.clone_from(&id);
+                group.migrations.insert(id, migration);
+            }
+            Err(_) => {
+                group.foreign_migrations.insert(id, value);
+            }
+        }
+    }
+    let assigned: ShardSet = group.targets.values().flat_map(ShardSet::iter).collect();
+    let beyond = assigned.minus(&(0..group.shard_count).into());
+    if group.active_resharding_id.is_none() && !beyond.is_empty() {
+        group.active_resharding_id = newest_unfinished(group);
+    }
+    if let Some(id) = group.active_resharding_id.clone()
+        && !group.migrations.contains_key(&id)
+    {
+        let stored = group.foreign_migrations.remove(&id);
+        let migration = placeholder(group, &id, stored);
+        group.migrations.insert(id, migration);
+    }
+    let active = group.active_resharding_id.clone();
+    let others = group
+        .migrations
+        .values()
+        .filter(|other| active.as_ref() != Some(&other.resharding_id) && !other.never_started());
+    let newest = others.map(|other| (other.created_at, other.resharding_id.clone())).max();
+    let (count, updated_at, lease) = (group.shard_count, group.updated_at, group.max_routing_cache_ttl_ms);
+    for (id, migration) in &mut group.migrations {
+        let is_running = active.as_ref() == Some(id);
+        if migration.draining.is_none() {
+            fill_defaults(migration, updated_at, lease);
+            if is_running {
+                // The newest migration wins, so the running one must be the newest.
+                if let Some((created_at, other)) = &newest
+                    && (*created_at, other) > (migration.created_at, id)
+                {
+                    migration.created_at = created_at.plus(1);
+                }
+                align_state_with_count(migration, count);
+                migration.draining = Some(undrained_shards(migration, count, &beyond));
+            }
+        }
+        if is_running {
+            // Marked finished but still active: keep the count and check its shards again.
+            if migration.state == MigrationState::Deprecated {
+                migration.state = MigrationState::Draining;
+            } else if migration.state == MigrationState::RolledBack {
+                (migration.state, migration.count_restored) = (MigrationState::RollingBack, true);
+            }
+            let routed = ShardSet::from(0..count);
+            migration.draining = Some(migration.draining().minus(&routed));
+            migration.retired = migration.retired.minus(migration.draining()).minus(&routed);
+        } else {
+            // Another implementation may have abandoned it.
+            if !migration.state.is_terminal() {
+                migration.state = MigrationState::Deprecated;
+            }
+            // Its shards are no longer read, but the final drain check must still cover them.
+            let removed = migration.removed();
+            migration.retired = removed;
+            migration.draining = Some(ShardSet::new());
+        }
+    }
+    Ok(())
+}
+
+fn check_bounds(id: &str, migration: &Migration, bound: u32) -> Result<(), LoadError> {
+    let count = migration.from_shard_count.max(migration.to_shard_count);
+    let removed = migration.removed();
+    let found = if count > bound { Some(count) } else { removed.last().filter(|shard| *shard >= bound) };
+    found.map_or(Ok(()), |found| {
+        Err(LoadError::Snapshot(format!("migration {id}: shard or count {found} is out of range")))
+    })
+}
+
+fn newest_unfinished(group: &Group) -> Option<String> {
+    let unfinished = group.migrations.values().filter(|migration| !migration.state.is_terminal());
+    let newest = unfinished.max_by_key(|migration| (migration.created_at, &migration.resharding_id));
+    newest.map(|migration| migration.resharding_id.clone())
+}
+
+/// Fills in missing fields conservatively, with the latest time and longest lease possible.
+fn fill_defaults(migration: &mut Migration, updated_at: Timestamp, lease_ms: u64) {
+    if migration.updated_at == Timestamp::default() {
+        migration.updated_at = migration.created_at.max(updated_at);
+    }
+    if migration.state != MigrationState::Preparing && migration.activated_at.is_none() {
+        migration.activated_at = Some(migration.updated_at.max(migration.created_at));
+        migration.cache_lease_ms = migration.cache_lease_ms.max(lease_ms);
+    }
+}
+
+/// Resets the state to `PREPARING` if the count has not changed yet. Other implementations may
+/// change it in a later state.
+fn align_state_with_count(migration: &mut Migration, count: u32) {
+    let is_activated = matches!(migration.state, MigrationState::Active | MigrationState::Draining);
+    if is_activated && migration.to_shard_count != count {
+        migration.state = MigrationState::Preparing;
+    }
+}
+
+/// Returns the shards above `count` that are assigned or may have received messages.
+fn undrained_shards(migration: &Migration, count: u32, assigned_beyond: &ShardSet) -> ShardSet {
+    let mut undrained_shards = assigned_beyond.clone();
+    if migration.activated_at.is_some() {
+        undrained_shards.extend(count..migration.from_shard_count.max(migration.to_shard_count).max(count));
+    }
+    undrained_shards
+}
+
+/// Builds a migration that keeps the current count and drains assigned shards above it.
+fn placeholder(group: &Group, id: &str, stored: Option<Value>) -> Migration {
+    let spec = MigrationSpec {
+        resharding_id: id.to_owned(),
+        from_shard_count: group.shard_count,
+        to_shard_count: group.shard_count,
+        created_at: group.created_at,
+        requested_by: String::new(),
+        reason: "recorded by another implementation".to_owned(),
+        deprecated_after: None,
+        retire: rsc_protocol::resharding::Retire::Keep,
+        repairs: true,
+    };
+    let mut migration = Migration::new(&spec, group.updated_at);
+    migration.state = MigrationState::Active;
+    migration.draining = None;
+    if let Some(stored) = stored {
+        migration.unknown.insert(RECORDED_AS.to_owned(), stored);
+    }
+    migration
+}
+
+pub(crate) fn encode_migrations(group: &Group) -> Map<String, Value> {
+    let mut stored = group.foreign_migrations.clone();
+    for (id, migration) in &group.migrations {
+        if let Ok(value) = serde_json::to_value(migration) {
+            stored.insert(id.clone(), value);
+        }
+    }
+    stored
+}

@@ -1,0 +1,43 @@
+//! Store versions, used for compare-and-set and to detect lost writes.
+
+use crate::codec::write::{StoreVersion};
+
+/// Returns whether `found` equals `previous` or can have followed it. If not, Redis lost writes.
+///
+/// A higher live revision at the same revision is another instance's lease renewal, not a loss.
+#[must_use]
+pub fn is_successor(found: &StoreVersion, previous: &StoreVersion) -> bool {
+    let numbers = |store_version: &StoreVersion| (store_version.revision, store_version.live_revision);
+    if planted!(PeerWriteTakenForLoss)
+        && found.revision == previous.revision
+        && found.write_id != previous.write_id
+    {
+        return false;
+    }
+    numbers(found) > numbers(previous)
+        || (numbers(found) == numbers(previous) && found.write_id == previous.write_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn store_version(revision: u64, live_revision: u64, write_id: &str) -> StoreVersion {
+        StoreVersion { revision, live_revision, write_id: write_id.to_owned() }
+    }
+
+    #[test]
+    fn distinguishes_loss_from_peer_write() {
+        let previous = store_version(5, 20, "mine");
+        for (found, follows) in [
+            (store_version(5, 20, "mine"), true),
+            (store_version(6, 21, "other"), true),
+            (store_version(5, 21, "other"), true),
+            (store_version(5, 20, "other"), false),
+            (store_version(5, 19, "other"), false),
+            (store_version(4, 30, "other"), false),
+        ] {
+            assert_eq!(is_successor(&found, &previous), follows, "{found:?}");
+        }
+    }
+}

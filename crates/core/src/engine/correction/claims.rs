@@ -1,0 +1,160 @@
+//! Holds on shards that clients claim on the basis of lost writes.
+
+use rsc_protocol::heartbeat::EPOCH_JOIN;
+use rsc_protocol::{HeartbeatRequest, Timestamp};
+
+use crate::engine::correction::{has_implausible_version, is_active};
+use crate::model::group::{CorrectionParty, Hold, HoldCause};
+use crate::model::member::{Member};
+use crate::engine::{ownership};
+use crate::config::{millis};
+use crate::model::shard_set::{ShardSet};
+use crate::engine::txn::{GroupTxn, Transition};
+
+/// Limits correction holds to this many plus four per shard, so that bogus claims cannot grow the
+/// metadata indefinitely. No shard is granted during the grace period in any case.
+const MAX_EXTRA_HOLDS: usize = 4_096;
+
+/// Holds the claims of a divergent unknown, terminated or superseded sender for one lease.
+pub(crate) fn hold_non_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    let is_ahead = request.metadata_version > txn.stored_version && !has_implausible_version(txn, request);
+    if !is_active(txn) || !is_ahead || request.member_epoch == EPOCH_JOIN {
+        return;
+    }
+    let claims = ownership::claims(request);
+    let until = txn.now.plus(millis(txn.context.settings.member_lease_ttl_ms));
+    set_holds(txn, request, &claims, until, false);
+}
+
+/// Sets the sender's holds, at most once per correction. See [`Hold::moves`].
+fn set_holds(
+    txn: &mut GroupTxn<'_>,
+    request: &HeartbeatRequest,
+    shards: &ShardSet,
+    until: Timestamp,
+    moves: bool,
+) {
+    let party =
+        CorrectionParty { member_id: request.member_id.clone(), instance_id: request.instance_id.clone() };
+    let now = txn.now;
+    let Some(correction) = &mut txn.group.metadata_correction else {
+        return;
+    };
+    if shards.is_empty() || correction.hold_setters.contains(&party) {
+        return;
+    }
+    correction.hold_setters.push(party);
+    correction.updated_at = now;
+    let sequence = request.instance_id.as_ref().and(request.sequence);
+    // After a restart of the correction, extend existing holds instead of duplicating them.
+    let mut found = ShardSet::new();
+    for hold in &mut txn.group.holds {
+        if hold.cause == HoldCause::LostFuture
+            && hold.moves == moves
+            && hold.member_id == request.member_id
+            && hold.instance_id == request.instance_id
+            && shards.contains(hold.shard_index)
+        {
+            hold.until = hold.until.max(until);
+            hold.sequence = hold.sequence.max(sequence);
+            found.insert(hold.shard_index);
+        }
+    }
+    let existing = txn.group.holds.iter().filter(|hold| hold.cause == HoldCause::LostFuture).count();
+    let capacity = (4 * txn.group.read_set().len() + MAX_EXTRA_HOLDS).saturating_sub(existing);
+    for shard_index in shards.minus(&found).iter().take(capacity) {
+        txn.group.holds.push(Hold {
+            shard_index,
+            member_id: request.member_id.clone(),
+            instance_id: request.instance_id.clone(),
+            sequence,
+            cause: HoldCause::LostFuture,
+            until,
+            since: now,
+            moves,
+        });
+    }
+    txn.metadata_changed = true;
+    txn.emit(Transition::Held { member_id: request.member_id.clone(), shards: shards.to_string() });
+}
+
+/// Returns whether `shard` is in the member's target and neither owned by nor on hold for another.
+pub(crate) fn is_free_target(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
+    let is_on_hold_for_another = || {
+        txn.group.holds.iter().any(|hold| {
+            hold.shard_index == shard
+                && txn.group.is_hold_active(hold, txn.now)
+                && !is_own_correction_hold(txn, hold, id)
+        })
+    };
+    txn.group.targets.get(id).is_some_and(|target| target.contains(shard))
+        && !txn.is_owned_by_another(id, shard)
+        && !is_on_hold_for_another()
+}
+
+pub(crate) fn is_own_correction_hold(txn: &GroupTxn<'_>, hold: &Hold, id: &str) -> bool {
+    hold.moves && hold.member_id == id && txn.member(id).is_some_and(Member::is_live)
+}
+
+/// Returns the shards on which the member's accepted incarnation has correction holds.
+pub(crate) fn own_holds(txn: &GroupTxn<'_>, id: &str) -> ShardSet {
+    let own = txn.group.holds.iter().filter(|hold| is_own_correction_hold(txn, hold, id));
+    own.map(|hold| hold.shard_index).collect()
+}
+
+/// Holds shards that a live member claims but does not own. The holds follow its lease.
+pub(crate) fn hold_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, claims: &ShardSet) {
+    let id = &request.member_id;
+    let Some(member) = txn.member(id) else { return };
+    let lost = claims.minus(&member.ownership());
+    let until = member.lease.member_lease_expires_at;
+    let changed = member.lease.lost_claims != lost;
+    set_holds(txn, request, &lost, until, true);
+    if changed && let Some(member) = txn.touch(id) {
+        member.lease.lost_claims = lost;
+    }
+}
+
+/// Lifts the member's correction holds on `shards`.
+pub(crate) fn lift_own_holds_on(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) {
+    let held: ShardSet = txn.group.holds.iter().map(|hold| hold.shard_index).collect();
+    lift_own_holds(txn, id, &held.minus(shards));
+}
+
+/// Lifts the member's correction holds, except those on `still_claimed`.
+pub(crate) fn lift_own_holds(txn: &mut GroupTxn<'_>, id: &str, still_claimed: &ShardSet) {
+    let keep: Vec<bool> = txn
+        .group
+        .holds
+        .iter()
+        .map(|hold| !is_own_correction_hold(txn, hold, id) || still_claimed.contains(hold.shard_index))
+        .collect();
+    if keep.iter().all(|keep| *keep) {
+        return;
+    }
+    let mut keep = keep.into_iter();
+    txn.group.holds.retain(|_| keep.next().unwrap_or(true));
+    txn.metadata_changed = true;
+}
+
+/// Detaches holds from the member's lease, so that a later incarnation cannot extend or lift them.
+pub(crate) fn freeze_holds(txn: &mut GroupTxn<'_>, id: &str) {
+    pin_hold_ends(txn, |hold| hold.member_id == id);
+    for hold in &mut txn.group.holds {
+        if hold.member_id == id && hold.moves {
+            hold.moves = false;
+            txn.metadata_changed = true;
+        }
+    }
+}
+
+/// Stores the current end of each matching hold in its `until` field.
+pub(crate) fn pin_hold_ends(txn: &mut GroupTxn<'_>, filter: impl Fn(&Hold) -> bool) {
+    let ends: Vec<Timestamp> = txn.group.holds.iter().map(|hold| txn.group.hold_end(hold)).collect();
+    for (hold, end) in txn.group.holds.iter_mut().zip(ends) {
+        if filter(hold) && hold.until != end {
+            hold.until = end;
+            txn.metadata_changed = true;
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Enforces deadlines at the start of each transaction (protocol: "Heartbeat processing").
+
+use std::collections::BTreeSet;
+
+use rsc_protocol::Timestamp;
+use rsc_protocol::admin::MemberState;
+use rsc_protocol::resharding::MigrationState;
+
+use crate::model::group::{Group, HoldCause, RoutingCap};
+use crate::model::member::{Member, Termination};
+use crate::config::{millis};
+use crate::engine::txn::{GroupTxn, Transition};
+use crate::engine::{correction, holds, membership, anomalies};
+
+/// The most terminated members a group retains, regardless of the retention period.
+const MAX_TERMINATED_MEMBERS: usize = 1_000;
+
+/// The step name stored in the history when a clock jump restarts a migration's wait.
+const RESTART_WAIT_STEP: &str = "wait-anew";
+
+/// Expires, fences and prunes members unless expiry is suspended, then runs the other timers.
+///
+/// `correction_pending` means that this transaction will start a metadata correction.
+pub(crate) fn run(txn: &mut GroupTxn<'_>, correction_pending: bool) {
+    // Lease renewals may be among the lost writes.
+    let in_grace_period = correction::in_grace_period(txn) && !planted!(ExpiryDuringGracePeriod);
+    // After a backward clock jump, `txn.now` is the time of the last write, which may be hours
+    // ahead of every lease.
+    let runs_backwards = txn.context.now < txn.now;
+    let enforce_timeouts =
+        txn.context.may_expire && !in_grace_period && !correction_pending && !runs_backwards;
+    debug_assert!(!txn.is_idle() || no_deadline_passed(txn), "a deadline passed before `idle_until`");
+    if enforce_timeouts && !txn.is_idle() {
+        expire(txn);
+        fence_stuck_drainers(txn);
+        correction::fence_stuck(txn);
+        prune(txn);
+    }
+    holds::remove_expired(txn);
+    anomalies::remove_expired(txn);
+    if txn.group.grants_from.is_some_and(|from| txn.now >= from) {
+        txn.group.grants_from = None;
+        txn.metadata_changed = true;
+    }
+    correction::prune_starters(txn);
+    correction::finish_if_complete(txn);
+    if !txn.context.may_grant {
+        restart_routing_lease_waits(txn);
+    }
+    update_routing_lease(txn);
+}
+
+fn no_deadline_passed(txn: &GroupTxn<'_>) -> bool {
+    let deadline = txn.group.next_deadline(&txn.context.settings);
+    deadline.is_none_or(|deadline| txn.now < deadline) && !has_excess_terminated_members(&txn.group)
+}
+
+/// Returns whether the next transaction must prune terminated members.
+pub(crate) fn has_excess_terminated_members(group: &Group) -> bool {
+    group.members.values().filter(|member| !member.is_live()).count() > MAX_TERMINATED_MEMBERS
+}
+
+fn members_where(txn: &GroupTxn<'_>, due: impl Fn(&Member) -> bool) -> Vec<String> {
+    txn.group.members.iter().filter(|(_, member)| due(member)).map(|(id, _)| id.clone()).collect()
+}
+
+/// Expires members, including leaving ones, whose lease has ended.
+fn expire(txn: &mut GroupTxn<'_>) {
+    let now = txn.now;
+    for id in members_where(txn, |member| member.is_live() && member.lease.member_lease_expires_at <= now) {
+        membership::terminate(txn, &id, MemberState::Expired, Termination::LeaseExpired);
+        txn.stats.leases_expired += 1;
+    }
+}
+
+/// Fences members that missed their rebalance deadline.
+///
+/// All of their shards go on hold, not just the revoked ones: they are still reading the rest.
+fn fence_stuck_drainers(txn: &mut GroupTxn<'_>) {
+    let now = txn.now;
+    let stuck = members_where(txn, |member| {
+        member.is_live() && member.rebalance_deadline_at.is_some_and(|at| at <= now)
+    });
+    for id in stuck {
+        let mut held = txn.member(&id).map(Member::ownership).unwrap_or_default();
+        if planted!(HoldOnlyRevokedShards) {
+            held = held.minus(&txn.group.target(&id));
+        }
+        holds::set(txn, &id, &held, HoldCause::RebalanceTimeout, None);
+        membership::terminate(txn, &id, MemberState::Fenced, Termination::RebalanceTimeout);
+        txn.stats.rebalance_timeouts += 1;
+        anomalies::report_rebalance_timeout(txn, &id);
+    }
+}
+
+fn prune(txn: &mut GroupTxn<'_>) {
+    let retention = millis(txn.context.settings.stale_member_retention_ms);
+    let now = txn.now;
+    let stale = members_where(txn, |member| {
+        !member.is_live() && member.terminated_at.is_none_or(|at| now.since(at) >= retention)
+    });
+    let stale = stale.into_iter().chain(excess_terminated_members(txn)).collect::<BTreeSet<_>>();
+    txn.group.members.retain(|id, _| !stale.contains(id));
+    for id in stale {
+        txn.group.correction_starters.retain(|starter| starter.member_id != id);
+        txn.touched.shift_remove(&id);
+        txn.removed.push(id);
+        txn.metadata_changed = true;
+    }
+}
+
+/// Returns the oldest terminated members beyond [`MAX_TERMINATED_MEMBERS`].
+fn excess_terminated_members(txn: &GroupTxn<'_>) -> Vec<String> {
+    let mut terminal: Vec<_> = txn
+        .group
+        .members
+        .iter()
+        .filter(|(_, member)| !member.is_live())
+        .map(|(id, member)| (member.terminated_at, id))
+        .collect();
+    let excess = terminal.len().saturating_sub(MAX_TERMINATED_MEMBERS);
+    terminal.sort_unstable();
+    terminal.into_iter().take(excess).map(|(_, id)| id.clone()).collect()
+}
+
+/// Restarts timers that wait for routing leases, after a Redis clock jump.
+///
+/// Their start times are now meaningless, so producers may use old routing for another full lease.
+fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
+    let now = txn.now;
+    // This runs in every transaction for one lease after the jump. Avoid writing each time.
+    let tolerated = millis(txn.context.settings.member_lease_ttl_ms / 4);
+    let is_before_the_jump = |since: Timestamp| now.since(since) > tolerated;
+    if let Some(cap) = txn.group.routing_cap.as_mut().filter(|cap| is_before_the_jump(cap.since)) {
+        cap.since = now;
+        txn.metadata_changed = true;
+    }
+    let shard_count = txn.group.shard_count;
+    let running = txn.group.active_resharding_id.as_ref().and_then(|id| txn.group.migrations.get_mut(id));
+    // In `DRAINING`, the wait has already completed.
+    let waiting = running
+        .filter(|it| matches!(it.state, MigrationState::Active | MigrationState::RollingBack))
+        .filter(|it| it.activated_at.is_some_and(is_before_the_jump));
+    let Some(migration) = waiting else { return };
+    migration.activated_at = Some(now);
+    let (resharding_id, state) = (migration.resharding_id.clone(), migration.state);
+    txn.emit(Transition::MigrationStep { resharding_id, step: RESTART_WAIT_STEP, state, shard_count });
+    txn.bump_version();
+}
+
+/// Moves the stored routing lease towards the configured one (protocol: "Producer routing").
+///
+/// Raising takes effect immediately. Lowering takes two steps, because another instance may be
+/// issuing longer leases: first lower the cap, which all instances obey, then lower the maximum
+/// once those leases have expired.
+fn update_routing_lease(txn: &mut GroupTxn<'_>) {
+    let (configured, now) = (txn.context.settings.routing_cache_ttl_ms, txn.now);
+    let (cap, longest) = (txn.group.routing_cap_ms(), txn.group.max_routing_cache_ttl_ms);
+    // The instance that raised the cap may still be running and would raise it again.
+    let cap_age = txn.group.routing_cap.map(|cap| now.since(cap.since));
+    let may_lower =
+        txn.context.routing_ttl_age_ms > longest && cap_age.is_none_or(|age| age > millis(longest));
+    if configured > cap {
+        txn.group.max_routing_cache_ttl_ms = longest.max(configured);
+        txn.group.routing_cap = Some(RoutingCap { cache_ttl_ms: configured, since: now });
+    } else if txn.group.longer_routing_leases_end().is_some_and(|end| end <= now) {
+        txn.group.max_routing_cache_ttl_ms = cap;
+    } else if configured < cap && may_lower {
+        txn.group.routing_cap = Some(RoutingCap { cache_ttl_ms: configured, since: now });
+    } else {
+        return;
+    }
+    txn.metadata_changed = true;
+}

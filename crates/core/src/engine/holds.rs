@@ -1,0 +1,101 @@
+//! Sets, lifts and expires [`Hold`]s (protocol: "Holds").
+
+use std::collections::BTreeMap;
+
+use rsc_protocol::HeartbeatRequest;
+use rsc_protocol::heartbeat::EPOCH_JOIN;
+
+use crate::model::group::{Hold, HoldCause};
+use crate::config::{millis};
+use crate::model::shard_set::{ShardSet};
+use crate::engine::txn::{GroupTxn};
+
+/// Puts `shards` on hold until the lease of the member's accepted incarnation expires.
+///
+/// `sequence` is that of the request being applied, if it has not been stored yet.
+pub(crate) fn set(
+    txn: &mut GroupTxn<'_>,
+    id: &str,
+    shards: &ShardSet,
+    cause: HoldCause,
+    sequence: Option<u64>,
+) {
+    let Some(member) = txn.member(id) else { return };
+    let mut until = member.lease.member_lease_expires_at;
+    let (instance_id, sequence) = (member.instance_id.clone(), member.lease.sequence.max(sequence));
+    if until <= txn.now && !txn.context.may_expire {
+        // Expiry is suspended, so the stored lease may be missing its latest renewals.
+        until = txn.now.plus(millis(txn.context.settings.member_lease_ttl_ms));
+    }
+    let is_skipped = match cause {
+        HoldCause::Superseded => planted!(SupersededNotHeld),
+        HoldCause::OwnershipViolation => planted!(ViolatorNotHeld),
+        _ => false,
+    };
+    if until <= txn.now || shards.is_empty() || is_skipped {
+        return;
+    }
+    // Keep one hold per incarnation and shard, so that repeated fencing cannot grow the metadata.
+    let mut held_before = BTreeMap::new();
+    txn.group.holds.retain(|hold| {
+        let same_incarnation = hold.member_id == id && hold.instance_id == instance_id;
+        // Correction holds are separate, because they keep the correction open.
+        let replaced =
+            same_incarnation && hold.cause != HoldCause::LostFuture && shards.contains(hold.shard_index);
+        if replaced {
+            held_before.insert(hold.shard_index, (hold.sequence, hold.until));
+        }
+        !replaced
+    });
+    for shard_index in shards.iter() {
+        // If either hold has no sequence, the merged hold cannot be lifted early.
+        let (before, held_until) = held_before.get(&shard_index).copied().unwrap_or((sequence, until));
+        txn.group.holds.push(Hold {
+            shard_index,
+            member_id: id.to_owned(),
+            instance_id: instance_id.clone(),
+            sequence: before.zip(sequence).map(|(before, now)| before.max(now)),
+            cause,
+            until: until.max(held_until),
+            since: txn.now,
+            moves: false,
+        });
+    }
+    txn.metadata_changed = true;
+}
+
+/// Lifts the sender's holds if a newer request proves that it stopped reading.
+///
+/// A join proves this for all shards, and `REVOKED` with nothing in flight for one shard.
+pub(crate) fn lift_if_stopped(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    let (Some(instance), Some(sequence)) = (&request.instance_id, request.sequence) else {
+        return;
+    };
+    let stopped_all = request.member_epoch == EPOCH_JOIN;
+    let revoked: ShardSet = request
+        .revoking_shards
+        .iter()
+        .filter(|report| report.is_finished())
+        .map(|report| report.shard.shard_index)
+        .collect();
+    let before = txn.group.holds.len();
+    txn.group.holds.retain(|hold| {
+        let same_incarnation =
+            hold.member_id == request.member_id && hold.instance_id.as_ref() == Some(instance);
+        let is_newer = planted!(OldJoinLiftsHold) || hold.sequence.is_some_and(|applied| sequence > applied);
+        !(same_incarnation && is_newer && (stopped_all || revoked.contains(hold.shard_index)))
+    });
+    let lifted = before - txn.group.holds.len();
+    if lifted > 0 {
+        txn.metadata_changed = true;
+        txn.stats.holds_lifted += u64::try_from(lifted).unwrap_or(u64::MAX);
+    }
+}
+
+pub(crate) fn remove_expired(txn: &mut GroupTxn<'_>) {
+    let ended: Vec<bool> =
+        txn.group.holds.iter().map(|hold| !txn.group.is_hold_active(hold, txn.now)).collect();
+    txn.metadata_changed |= ended.contains(&true);
+    let mut ended = ended.into_iter();
+    txn.group.holds.retain(|_| !ended.next().unwrap_or(false));
+}

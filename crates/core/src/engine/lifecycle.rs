@@ -1,0 +1,182 @@
+//! Creating, deleting and restoring groups (protocol: "Group lifecycle").
+
+use std::collections::BTreeMap;
+
+use rsc_protocol::admin::GroupState;
+use rsc_protocol::heartbeat::MAX_COUNTER;
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
+
+use crate::codec::snapshot::{full_write};
+use crate::engine::{correction};
+use crate::engine::{finish, history_entry};
+use crate::model::group::{Group};
+use crate::model::member_map::{Members};
+use crate::model::migration::{Migration};
+use crate::codec::load::{Loaded};
+use crate::config::{Settings, millis};
+use crate::engine::txn::{Context, GroupTxn, Transition};
+use crate::codec::write::{StoreVersion, Tombstone, Write};
+
+/// Tombstone times further in the future than this are treated as corrupt and clamped.
+const MAX_TOMBSTONE_LEAD_MS: u64 = 3_600_000;
+
+/// A created or restored group, and the write that stores it.
+#[derive(Clone, Debug)]
+pub struct Creation {
+    /// The resulting state.
+    pub group: Group,
+    /// The change to persist.
+    pub write: Write,
+}
+
+/// Creates an empty group, which rejects members until [`crate::Command::Provisioned`].
+///
+/// Its counters start above those in `tombstone`, so that clients of a deleted group with the same
+/// name do not appear to be ahead.
+#[must_use]
+pub fn create(
+    key: &GroupKey,
+    shard_count: u32,
+    now: Timestamp,
+    metadata_token: &str,
+    tombstone: Option<&Tombstone>,
+    settings: &Settings,
+) -> Creation {
+    let mut previous = tombstone.cloned().unwrap_or_default();
+    // A corrupt tombstone must not produce a group that fails to load.
+    for number in [
+        &mut previous.group_epoch,
+        &mut previous.metadata_version,
+        &mut previous.store_revision,
+        &mut previous.live_revision,
+    ] {
+        if *number > MAX_COUNTER / 2 {
+            *number = 0;
+        }
+    }
+    let latest = now.plus(millis(settings.member_lease_ttl_ms.max(MAX_TOMBSTONE_LEAD_MS)));
+    let (deleted_at, reading_until) = (previous.deleted_at.min(latest), previous.reading_until.min(latest));
+    let group = Group {
+        key: key.clone(),
+        store_revision: previous.store_revision + 1,
+        group_epoch: previous.group_epoch + 1,
+        assignment_epoch: previous.group_epoch + 1,
+        metadata_version: previous.metadata_version + 1,
+        metadata_token: metadata_token.to_owned(),
+        state: GroupState::Empty,
+        shard_count,
+        members: Members::default(),
+        targets: Default::default(),
+        holds: Vec::new(),
+        fencing_tokens: Default::default(),
+        grants_from: (reading_until > now).then_some(reading_until),
+        provisioning_pending: true,
+        max_routing_cache_ttl_ms: settings.routing_cache_ttl_ms,
+        routing_cap: None,
+        migrations: BTreeMap::new(),
+        foreign_migrations: serde_json::Map::new(),
+        active_resharding_id: None,
+        metadata_correction: None,
+        correction_starters: Vec::new(),
+        warnings: Vec::new(),
+        created_at: now.max(deleted_at),
+        updated_at: now.max(deleted_at),
+        unknown: serde_json::Map::new(),
+    };
+    let created = Transition::GroupCreated { shard_count };
+    let write = Write {
+        history: Some(history_entry(&group, &[created])),
+        ..Write::new(full_write(&group), None, group.updated_at)
+    };
+    Creation { group, write }
+}
+
+/// Returns the last time at which any consumer may still read a shard of `group`.
+fn reading_until(group: &Group) -> Timestamp {
+    let leases = group.live_members().map(|(_, member)| member.lease.member_lease_expires_at);
+    let holds = group.holds.iter().map(|hold| group.hold_end(hold));
+    leases.chain(holds).chain(group.grants_from).max().unwrap_or_default()
+}
+
+/// Checks that a group can be deleted and returns its tombstone.
+///
+/// # Errors
+/// Fails during a metadata correction, because the tombstone would be older than what members have
+/// seen. Unless `force` is set, also fails if the group has live members or a running migration.
+pub fn delete(
+    group: &Group,
+    store_version: &StoreVersion,
+    now: Timestamp,
+    force: bool,
+) -> Result<Tombstone, (ErrorCode, String)> {
+    if group.metadata_correction.is_some() {
+        let message = format!(
+            "redis has lost writes of group {}, its members are being brought back: try again later",
+            group.key
+        );
+        return Err((ErrorCode::MetadataSyncInProgress, message));
+    }
+    if let Some(migration) = group.active_resharding_id.as_deref().filter(|_| !force) {
+        let has_way_back = group.active_migration().is_some_and(Migration::can_roll_back);
+        let way_back = if has_way_back { ", roll it back," } else { "" };
+        let message = format!(
+            "migration {migration} of stream {} is running, and group {} is part of it: wait for its end{way_back} or delete with \"force\": true",
+            group.key.stream_prefix(),
+            group.key
+        );
+        return Err((ErrorCode::ActiveMigrationExists, message));
+    }
+    let live = group.live_members().count();
+    if live > 0 && !force {
+        let message = format!(
+            "group {} has {}: stop {} first, or delete with \"force\": true",
+            group.key,
+            pluralize(u64::try_from(live).unwrap_or(u64::MAX), "live member"),
+            if live == 1 { "it" } else { "them" }
+        );
+        return Err((ErrorCode::GroupHasActiveMembers, message));
+    }
+    Ok(Tombstone {
+        stream_prefix: group.key.stream_prefix().to_owned(),
+        consumer_group: group.key.consumer_group().to_owned(),
+        group_epoch: group.group_epoch,
+        metadata_version: group.metadata_version,
+        store_revision: group.store_revision,
+        live_revision: store_version.live_revision,
+        deleted_at: now.max(group.updated_at),
+        reading_until: reading_until(group),
+    })
+}
+
+/// Builds the write that restores a backup.
+///
+/// `observed_metadata_version` is the highest version known to have existed since the backup.
+///
+/// Restoring discards later writes, so the same write starts a metadata correction. Grants and
+/// expiry are then suspended on every instance before any client reports. Members, targets, leases
+/// and the metadata version stay as in the backup.
+#[must_use]
+pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: u64) -> Creation {
+    let context = Context {
+        now,
+        // Unused: restoring runs no expiry, grants nothing and keeps the version.
+        settings: Settings::default(),
+        may_expire: false,
+        may_grant: false,
+        replicas_in_sync: false,
+        metadata_token: String::new(),
+        routing_ttl_age_ms: 0,
+        idle_until: None,
+    };
+    let mut txn = GroupTxn::new(loaded.group.clone(), &context);
+    txn.emit(Transition::Restored {});
+    correction::start(&mut txn, observed_metadata_version);
+    let decision = finish(txn, &loaded, Vec::new(), Vec::new());
+    let history = history_entry(&decision.group, &decision.transitions);
+    let write = Write {
+        removed_leases: loaded.orphaned_leases.clone(),
+        history: Some(history),
+        ..Write::new(full_write(&decision.group), Some(&loaded), decision.group.updated_at)
+    };
+    Creation { group: decision.group, write }
+}

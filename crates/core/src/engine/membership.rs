@@ -1,0 +1,411 @@
+//! Identity checks, joins and leaves (protocol: "Heartbeat processing").
+//!
+//! The `check_*` functions return `Some` to end the processing of a heartbeat with that outcome.
+
+use rsc_protocol::admin::MemberState;
+use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
+use rsc_protocol::{ErrorCode, HeartbeatRequest, Status, pluralize};
+
+use crate::engine::{Outcome};
+use crate::model::group::{HoldCause};
+use crate::model::member::{LeaseState, Member, Superseded, Termination};
+use crate::config::{millis};
+use crate::model::shard_set::{ShardSet};
+use crate::engine::txn::{GroupTxn, Transition};
+use crate::engine::{anomalies};
+use crate::engine::anomalies::{WarningKind};
+use crate::engine::{correction, holds, ownership};
+
+/// Superseded incarnations beyond this count are kept for one lease, up to the maximum below.
+const MIN_SUPERSEDED_KEPT: usize = 8;
+const MAX_SUPERSEDED_KEPT: usize = 64;
+
+/// Rejects out-of-order requests, and responds to duplicates without applying them again.
+pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
+    let member = txn.member(&request.member_id)?;
+    let sequence = request.sequence?;
+    if request.instance_id.is_none() || request.instance_id != member.instance_id {
+        return None;
+    }
+    let applied = member.lease.sequence?;
+    if sequence < applied && !planted!(LateMessageApplied) {
+        return Some(Outcome::retry(format!("sequence {sequence} is stale: {applied} was already applied")));
+    }
+    if sequence > applied || planted!(LateMessageApplied) {
+        return None;
+    }
+    if member.is_live() {
+        // The response extends the client's lease, so the stored lease must be extended too.
+        renew_lease(txn, &request.member_id);
+        return Some(Outcome::Assignment);
+    }
+    if request.member_epoch == EPOCH_LEAVE && member.has_left() {
+        return Some(Outcome::Assignment);
+    }
+    Some(Outcome::fenced("the membership has ended: rejoin with epoch 0"))
+}
+
+/// Fences non-join requests from any incarnation but the accepted one.
+///
+/// A member stored without an instance id adopts the first one sent with its current epoch.
+pub(crate) fn check_incarnation(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
+    let member = txn.member(&request.member_id)?;
+    if request.member_epoch == EPOCH_JOIN || member.instance_id == request.instance_id {
+        return None;
+    }
+    if (planted!(AnyIncarnationLeaves) && request.member_epoch == EPOCH_LEAVE)
+        || (planted!(ZombieSynchronised) && correction::is_active(txn))
+    {
+        return None;
+    }
+    let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
+    // Epochs repeat after lost writes, so a superseded incarnation may match by chance.
+    let was_superseded =
+        member.superseded.iter().any(|former| Some(&former.instance_id) == request.instance_id.as_ref());
+    let adopts = member.is_live()
+        && member.instance_id.is_none()
+        && epoch == member.lease.member_epoch
+        && epoch > 0
+        && !was_superseded;
+    if !adopts {
+        return Some(Outcome::fenced(
+            "another incarnation of this member has been accepted: rejoin with epoch 0",
+        ));
+    }
+    if let Some(member) = txn.change(&request.member_id) {
+        member.instance_id.clone_from(&request.instance_id);
+    }
+    None
+}
+
+/// Admits an unknown member if it is joining. Shards reported in a join are ignored.
+pub(crate) fn handle_unknown(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
+    if request.member_epoch != EPOCH_JOIN {
+        return Outcome::Status(Status::UnknownMemberId, "unknown member: join with epoch 0".to_owned());
+    }
+    if let Some(rejection) = check_member_limit(txn) {
+        return rejection;
+    }
+    admit(txn, request);
+    txn.emit(Transition::MemberJoined { member_id: request.member_id.clone() });
+    Outcome::Assignment
+}
+
+/// Handles a request from an expired or fenced member.
+pub(crate) fn handle_terminated(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
+    let left = txn.member(&request.member_id).is_some_and(Member::has_left);
+    match request.member_epoch {
+        EPOCH_JOIN => {
+            if let Some(rejection) = check_member_limit(txn) {
+                return rejection;
+            }
+            admit(txn, request);
+            txn.emit(Transition::MemberRejoined { member_id: request.member_id.clone() });
+            Outcome::Assignment
+        }
+        EPOCH_LEAVE if left => Outcome::Assignment,
+        _ => {
+            let cause = txn.member(&request.member_id).and_then(|member| member.termination);
+            Outcome::fenced(format!("{}: stop reading; rejoin with epoch 0", termination_reason(cause)))
+        }
+    }
+}
+
+fn termination_reason(cause: Option<Termination>) -> &'static str {
+    match cause {
+        Some(Termination::Left) => "the member has left",
+        Some(Termination::LeaseExpired) => "the member's lease expired",
+        Some(Termination::RebalanceTimeout) => "the member was fenced for not releasing its shards in time",
+        Some(Termination::NotSynchronised) => {
+            "the member was fenced for not synchronising its metadata in time"
+        }
+        Some(Termination::OwnershipViolation) => "the member was fenced for reporting shards it does not own",
+        Some(Termination::Evicted) => "an operator evicted the member",
+        None => "the member is no longer live",
+    }
+}
+
+/// Classifies a join for a live member as a duplicate, a restart or a new incarnation.
+pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
+    let id = &request.member_id;
+    let Some(member) = txn.member(id) else {
+        return Outcome::retry("the member was just removed");
+    };
+    if let Some(instance) = &request.instance_id
+        && member.superseded.iter().any(|former| former.instance_id == *instance)
+        && !planted!(SupersededJoinWins)
+    {
+        if (!member.has_heartbeat || correction::is_active(txn))
+            && !planted!(RejectedBeforeSuccessorHeartbeat)
+        {
+            return Outcome::retry(
+                "this incarnation was superseded; waiting for its successor's first heartbeat",
+            );
+        }
+        let reason = format!("memberId {id} is used by two running processes: give each its own");
+        anomalies::report(txn, WarningKind::DuplicateId, request);
+        return Outcome::Status(Status::InvalidRequest, reason);
+    }
+    let same_instance = request.instance_id.is_some() && request.instance_id == member.instance_id;
+    let same_request = request.instance_id.is_none()
+        && member.instance_id.is_none()
+        && (request.request_id == member.join_request_id || planted!(AnyJoinIsDuplicate));
+    let leaving = member.state == MemberState::Leaving;
+    if !leaving && !member.reported_ownership && (same_instance || same_request) {
+        return handle_duplicate_join(txn, request);
+    }
+    // Ordering requires a sequence on both requests.
+    let newer = match (request.sequence, member.lease.sequence) {
+        (Some(sequence), Some(applied)) => sequence > applied,
+        _ => false,
+    };
+    if same_instance && newer {
+        admit(txn, request);
+        txn.emit(Transition::MemberRestarted { member_id: id.clone() });
+        return Outcome::Assignment;
+    }
+    let late_copy_of_instance =
+        same_instance && member.has_heartbeat && request.metadata_version < member.join_metadata_version;
+    if late_copy_of_instance || same_request {
+        return Outcome::retry("delayed duplicate of an earlier join");
+    }
+    supersede(txn, request);
+    Outcome::Assignment
+}
+
+/// Responds to a repeated join without changing epochs or grants.
+///
+/// The response extends the client's lease, so the stored lease is renewed too.
+fn handle_duplicate_join(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
+    if !planted!(DuplicateJoinSkipsRenewal) {
+        renew_lease(txn, &request.member_id);
+    }
+    if let Some(member) = txn.touch(&request.member_id) {
+        member.lease.sequence = member.lease.sequence.max(effective_sequence(request));
+    }
+    correction::acknowledge(txn, &request.member_id);
+    Outcome::Assignment
+}
+
+/// Replaces the accepted incarnation. It may still be running, so its shards go on hold.
+fn supersede(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    let held = txn.member(&request.member_id).map(Member::ownership).unwrap_or_default();
+    holds::set(txn, &request.member_id, &held, HoldCause::Superseded, None);
+    txn.stats.superseded += 1;
+    // Not an anomaly: a client without `instanceId` supersedes itself when join responses are lost.
+    if request.instance_id.is_some()
+        || txn.member(&request.member_id).is_some_and(|former| former.has_heartbeat)
+    {
+        anomalies::report(txn, WarningKind::DuplicateId, request);
+    }
+    admit(txn, request);
+    txn.emit(Transition::MemberSuperseded { member_id: request.member_id.clone(), held: held.to_string() });
+}
+
+fn check_member_limit(txn: &GroupTxn<'_>) -> Option<Outcome> {
+    let limit = txn.context.settings.max_members_per_group;
+    (txn.group.live_members().count() >= limit).then(|| {
+        let message = format!(
+            "group {} has {}, the most that coordination.max-members-per-group allows",
+            txn.group.key,
+            pluralize(u64::try_from(limit).unwrap_or(u64::MAX), "live member")
+        );
+        Outcome::Rejected(ErrorCode::GroupMaxSizeReached, message)
+    })
+}
+
+fn effective_sequence(request: &HeartbeatRequest) -> Option<u64> {
+    request.instance_id.as_ref().and(request.sequence)
+}
+
+/// Makes the sender the accepted incarnation, with a new epoch and no shards.
+fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    correction::freeze_holds(txn, &request.member_id);
+    anomalies::clear_zombie_warning(txn, request);
+    let epoch = txn.change_membership();
+    let (now, settings) = (txn.now, &txn.context.settings);
+    let (ttl, join_metadata_version) = (settings.member_lease_ttl_ms, txn.group.metadata_version);
+    let mut former = txn.member(&request.member_id).cloned();
+    if let Some(former) = &mut former {
+        txn.returning.insert(request.member_id.clone(), std::mem::take(&mut former.former_target));
+    }
+    let mut superseded = former.as_ref().map(|member| member.superseded.clone()).unwrap_or_default();
+    if let Some(instance_id) = former.as_ref().and_then(|member| member.instance_id.clone()) {
+        superseded.push(Superseded { instance_id, superseded_at: now });
+    }
+    superseded.retain(|one| Some(&one.instance_id) != request.instance_id.as_ref());
+    prune_superseded(&mut superseded, txn);
+    let same_instance = request.instance_id.is_some()
+        && former.as_ref().is_some_and(|member| member.instance_id == request.instance_id);
+    let sequence_before = former.as_ref().filter(|_| same_instance).and_then(|member| member.lease.sequence);
+    let lease_before = former.as_ref().map(|member| member.lease.member_lease_expires_at).unwrap_or_default();
+    let member = Member {
+        member_name: request.member_name.clone(),
+        state: MemberState::Starting,
+        instance_id: request.instance_id.clone(),
+        superseded,
+        join_request_id: request.request_id.clone(),
+        join_metadata_version,
+        has_heartbeat: false,
+        reported_ownership: false,
+        current: ShardSet::new(),
+        granted: std::collections::BTreeMap::new(),
+        revoking: std::collections::BTreeMap::new(),
+        rebalance_timeout_ms: settings.rebalance_timeout_ms.max(ttl),
+        rebalance_deadline_at: None,
+        unconfirmed: None,
+        terminated_at: None,
+        termination: None,
+        former_target: ShardSet::new(),
+        lease: LeaseState {
+            last_heartbeat_at: now,
+            member_lease_expires_at: now.plus(millis(ttl)).max(lease_before),
+            member_lease_ttl_ms: ttl,
+            sequence: sequence_before.max(effective_sequence(request)),
+            metadata_version: request.metadata_version,
+            runtime_max_concurrency: request.runtime_consumer_capacity.runtime_max_concurrency,
+            active_consumer_workers: busy_workers(request),
+            shard_progress: Vec::new(),
+            member_epoch: epoch,
+            confirmed_member_epoch: epoch,
+            ..LeaseState::default()
+        },
+        unknown: former.map(|member| member.unknown).unwrap_or_default(),
+    };
+    txn.group.members.insert(request.member_id.clone(), member);
+    txn.touched.insert(request.member_id.clone());
+    // A member without shards is trivially synchronised.
+    correction::acknowledge(txn, &request.member_id);
+}
+
+fn prune_superseded(superseded: &mut Vec<Superseded>, txn: &GroupTxn<'_>) {
+    let lease = millis(txn.context.settings.member_lease_ttl_ms);
+    while superseded.len() > MIN_SUPERSEDED_KEPT {
+        let oldest_is_recent = superseded.first().is_some_and(|one| txn.now.since(one.superseded_at) < lease);
+        if oldest_is_recent && superseded.len() <= MAX_SUPERSEDED_KEPT {
+            break;
+        }
+        superseded.remove(0);
+    }
+}
+
+pub(crate) fn busy_workers(request: &HeartbeatRequest) -> u32 {
+    let capacity = request.runtime_consumer_capacity;
+    capacity.runtime_max_concurrency.saturating_sub(capacity.available_concurrency)
+}
+
+/// Renews the member's lease, never shortening it.
+pub(crate) fn renew_lease(txn: &mut GroupTxn<'_>, id: &str) {
+    let (now, ttl) = (txn.now, txn.context.settings.member_lease_ttl_ms);
+    if let Some(member) = txn.touch(id) {
+        member.lease.last_heartbeat_at = now;
+        member.lease.member_lease_ttl_ms = ttl;
+        let end = now.plus(millis(ttl));
+        member.lease.member_lease_expires_at = member.lease.member_lease_expires_at.max(end);
+    }
+}
+
+/// Renews the lease and stores the request's sequence, version and capacity.
+pub(crate) fn record_heartbeat(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    renew_lease(txn, &request.member_id);
+    let had_heartbeat = txn.member(&request.member_id).is_some_and(|member| member.has_heartbeat);
+    if let Some(member) = txn.touch(&request.member_id) {
+        member.has_heartbeat = true;
+        let lease = &mut member.lease;
+        lease.sequence = lease.sequence.max(effective_sequence(request));
+        lease.metadata_version = request.metadata_version;
+        lease.runtime_max_concurrency = request.runtime_consumer_capacity.runtime_max_concurrency;
+        lease.active_consumer_workers = busy_workers(request);
+    }
+    txn.metadata_changed |= !had_heartbeat;
+}
+
+/// Starts or continues a leave. The member owns its shards until it reports them released.
+pub(crate) fn leave(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
+    let id = &request.member_id;
+    let Some(member) = txn.member(id) else {
+        return Outcome::retry("the member was just removed");
+    };
+    // Without a sequence, only the version identifies a delayed leave from an earlier incarnation.
+    if effective_sequence(request).is_none() && request.metadata_version < member.join_metadata_version {
+        return Outcome::fenced("this leave is older than the member's last join");
+    }
+    if member.state != MemberState::Leaving {
+        txn.change_membership();
+        let target = txn.group.target(id);
+        if let Some(member) = txn.change(id) {
+            member.state = MemberState::Leaving;
+            member.former_target = target;
+        }
+        txn.emit(Transition::MemberLeaving { member_id: id.clone() });
+    }
+    ownership::accept_leave_report(txn, request);
+    if correction::is_active(txn) {
+        // A leaving member needs no synchronisation beyond holds on its divergent claims.
+        let claims = ownership::claims(request);
+        correction::hold_member_claims(txn, request, &claims);
+        correction::lift_own_holds(txn, id, &claims);
+        correction::acknowledge(txn, id);
+    }
+    finish_leave_if_released(txn, id);
+    Outcome::Assignment
+}
+
+pub(crate) fn finish_leave_if_released(txn: &mut GroupTxn<'_>, id: &str) {
+    let done = txn.member(id).is_some_and(|m| m.state == MemberState::Leaving && m.owns_nothing());
+    if done {
+        terminate(txn, id, MemberState::Expired, Termination::Left);
+    }
+}
+
+/// Ends a membership and frees its shards. The caller must set any holds first.
+pub(crate) fn terminate(txn: &mut GroupTxn<'_>, id: &str, state: MemberState, cause: Termination) {
+    let held = txn.member(id).map(Member::ownership).unwrap_or_default();
+    correction::freeze_holds(txn, id);
+    let epoch = txn.change_membership();
+    let (now, target) = (txn.now, txn.group.target(id));
+    if let Some(member) = txn.change(id) {
+        if member.state != MemberState::Leaving {
+            member.former_target = target;
+        }
+        member.clear_ownership();
+        member.state = state;
+        member.terminated_at = Some(now);
+        member.termination = Some(cause);
+        if state == MemberState::Fenced {
+            member.lease.member_epoch = epoch;
+            member.lease.confirmed_member_epoch = epoch;
+        }
+    }
+    txn.emit(Transition::MemberGone { member_id: id.to_owned(), cause, held: held.to_string() });
+}
+
+/// Accepts any epoch from the last confirmed to the last issued, since responses can be lost.
+pub(crate) fn check_epoch(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
+    let member = txn.member(&request.member_id)?;
+    let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
+    let lowest = if planted!(OnlyTheNewestEpoch) {
+        member.lease.member_epoch
+    } else if planted!(AnyLowerEpoch) {
+        0
+    } else {
+        member.lease.confirmed_member_epoch
+    };
+    if epoch < lowest {
+        let reason = format!(
+            "memberEpoch {epoch} is stale: {} has been confirmed; rejoin with epoch 0",
+            member.lease.confirmed_member_epoch
+        );
+        return Some(Outcome::fenced(reason));
+    }
+    if epoch > member.lease.member_epoch && !correction::is_active(txn) {
+        return Some(Outcome::fenced("memberEpoch was never issued: rejoin with epoch 0"));
+    }
+    if epoch > member.lease.confirmed_member_epoch
+        && epoch <= member.lease.member_epoch
+        && let Some(member) = txn.touch(&request.member_id)
+    {
+        member.lease.confirmed_member_epoch = epoch;
+    }
+    None
+}

@@ -1,0 +1,221 @@
+//! Validates and applies the shards that a heartbeat reports (protocol: "Heartbeat processing").
+
+use std::collections::BTreeMap;
+
+use rsc_protocol::HeartbeatRequest;
+use rsc_protocol::admin::MemberState;
+
+use crate::engine::{Outcome};
+use crate::model::group::{HoldCause};
+use crate::model::member::{Grant, Member, Revoking, Termination};
+use crate::model::shard_set::{ShardSet};
+use crate::engine::txn::{GroupTxn, Transition};
+use crate::engine::{anomalies};
+use crate::engine::anomalies::{WarningKind};
+use crate::engine::{correction, reconcile, holds, membership};
+
+/// The ownership report in a heartbeat.
+struct Report {
+    owned: ShardSet,
+    /// Revoked shards with unfinished work.
+    draining: BTreeMap<u32, Revoking>,
+}
+
+/// Returns the shards that a request reports as owned or still draining.
+pub(crate) fn claims(request: &HeartbeatRequest) -> ShardSet {
+    Report::from_request(request).claims().collect()
+}
+
+impl Report {
+    fn from_request(request: &HeartbeatRequest) -> Self {
+        Report {
+            owned: request.owned_shards.iter().map(|shard| shard.shard_index).collect(),
+            draining: request
+                .revoking_shards
+                .iter()
+                .filter(|report| !report.is_finished() && !planted!(DrainingCountsAsReleased))
+                .map(|report| {
+                    let revoking = Revoking { state: report.state, in_flight: report.in_flight };
+                    (report.shard.shard_index, revoking)
+                })
+                .collect(),
+        }
+    }
+
+    fn claims(&self) -> impl Iterator<Item = u32> + '_ {
+        self.owned.iter().chain(self.draining.keys().copied())
+    }
+
+    fn contains(&self, shard: u32) -> bool {
+        self.owned.contains(shard) || self.draining.contains_key(&shard)
+    }
+}
+
+/// Accepts the report, or fences the member for illegal claims. Identity and epoch are already
+/// checked.
+pub(crate) fn check_and_accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
+    let mut report = Report::from_request(request);
+    let illegal = illegal_claims(txn, request, &report);
+    if !illegal.is_empty() {
+        return fence_for_claims(txn, request, &report, &illegal);
+    }
+    membership::record_heartbeat(txn, request);
+    if let Some(member) = txn.member(&request.member_id)
+        && member.state == MemberState::Starting
+        && let Some(member) = txn.change(&request.member_id)
+    {
+        member.state = MemberState::Active;
+    }
+    filter_divergent_claims(txn, request, &mut report);
+    accept(txn, request, report);
+    membership::finish_leave_if_released(txn, &request.member_id);
+    Outcome::Assignment
+}
+
+/// Accepts a leave's report, ignoring unowned shards so that a delayed copy cannot reclaim them.
+pub(crate) fn accept_leave_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    let Some(member) = txn.member(&request.member_id) else {
+        return;
+    };
+    let mut report = Report::from_request(request);
+    if !planted!(LeaveReportUnfiltered) {
+        report.owned = report.owned.iter().filter(|shard| member.owns(*shard)).collect();
+        report.draining.retain(|shard, _| member.owns(*shard));
+    }
+    membership::record_heartbeat(txn, request);
+    accept(txn, request, report);
+}
+
+/// Returns claimed shards that the member neither owns nor could be granted now.
+fn illegal_claims(txn: &GroupTxn<'_>, request: &HeartbeatRequest, report: &Report) -> ShardSet {
+    let id = &request.member_id;
+    let Some(member) = txn.member(id) else {
+        return ShardSet::new();
+    };
+    let correcting = correction::is_active(txn);
+    let own_holds = if correcting { correction::own_holds(txn, id) } else { ShardSet::new() };
+    report
+        .claims()
+        .filter(|shard| {
+            let allowed_by_correction =
+                correcting && (own_holds.contains(*shard) || correction::is_free_target(txn, id, *shard));
+            !member.owns(*shard) && !allowed_by_correction && !reconcile::is_grantable(txn, id, *shard)
+        })
+        .collect()
+}
+
+/// During a correction, removes claims that are neither owned nor free targets from the report.
+///
+/// Those shards stay on hold. Holds on shards that are no longer claimed are lifted.
+fn filter_divergent_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: &mut Report) {
+    if !correction::is_active(txn) {
+        return;
+    }
+    let id = &request.member_id;
+    let claims: ShardSet = report.claims().collect();
+    let allowed: ShardSet = claims
+        .iter()
+        .filter(|shard| {
+            txn.member(id).is_some_and(|member| member.owns(*shard))
+                || correction::is_free_target(txn, id, *shard)
+        })
+        .collect();
+    if !planted!(HeldClaimsAccepted) {
+        report.owned = report.owned.iter().filter(|shard| allowed.contains(*shard)).collect();
+        report.draining.retain(|shard, _| allowed.contains(*shard));
+    }
+    let lost = claims.minus(&allowed);
+    correction::lift_own_holds(txn, id, &lost);
+    if txn.member(id).is_some_and(|member| member.lease.lost_claims != lost)
+        && let Some(member) = txn.touch(id)
+    {
+        member.lease.lost_claims = lost;
+    }
+}
+
+fn fence_for_claims(
+    txn: &mut GroupTxn<'_>,
+    request: &HeartbeatRequest,
+    report: &Report,
+    illegal: &ShardSet,
+) -> Outcome {
+    let id = &request.member_id;
+    let read_set = txn.group.read_set();
+    let mut suspect = txn.member(id).map(Member::ownership).unwrap_or_default();
+    suspect.extend(report.claims().filter(|shard| read_set.contains(*shard)));
+    let sequence = request.instance_id.as_ref().and(request.sequence);
+    holds::set(txn, id, &suspect, HoldCause::OwnershipViolation, sequence);
+    if let Some(member) = txn.touch(id) {
+        member.lease.sequence = member.lease.sequence.max(sequence);
+    }
+    membership::terminate(txn, id, MemberState::Fenced, Termination::OwnershipViolation);
+    txn.stats.ownership_violations += 1;
+    anomalies::report(txn, WarningKind::FencedAgain, request);
+    Outcome::fenced(format!(
+        "reported {} without a grant: stop reading and rejoin with epoch 0",
+        illegal.describe()
+    ))
+}
+
+/// Stores the report and releases the shards it omits.
+///
+/// Grants newer than the report's version are kept, because the member has not seen them yet.
+fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
+    let id = &request.member_id;
+    let (progress, dropped) = progress_rows(request);
+    txn.stats.progress_rows_dropped += dropped;
+    let Some(member) = txn.member(id) else { return };
+    let stays = |shard: u32, grant: &Grant| {
+        let is_newer =
+            grant.metadata_version > request.metadata_version && !planted!(OldReportReleasesNewGrant);
+        report.contains(shard) || is_newer
+    };
+    let reports_ownership = !report.owned.is_empty() || !report.draining.is_empty();
+    let differs = member.current != report.owned
+        || member.revoking != report.draining
+        || member.granted.iter().any(|(shard, grant)| !stays(*shard, grant))
+        || (reports_ownership && !member.reported_ownership);
+    let member = if differs { txn.change(id) } else { txn.touch(id) };
+    let Some(member) = member else { return };
+    member.lease.shard_progress = progress;
+    if !differs {
+        return;
+    }
+    let owned_before = member.ownership();
+    member.granted.retain(|shard, grant| stays(*shard, grant));
+    // A changed report is progress, so restart the tracking of unconfirmed grants.
+    member.unconfirmed = member.unconfirmed.filter(|_| member.current == report.owned);
+    member.reported_ownership |= reports_ownership;
+    member.current = report.owned;
+    member.revoking = report.draining;
+    let released = owned_before.minus(&member.ownership());
+    if !released.is_empty() {
+        if let Some(unconfirmed) = &mut member.unconfirmed
+            && std::mem::replace(&mut unconfirmed.told, true)
+        {
+            txn.still_unconfirmed.insert(id.clone());
+        }
+        txn.bump_version();
+        txn.stats.releases += u64::try_from(released.len()).unwrap_or(u64::MAX);
+        txn.emit(Transition::Released { member_id: id.clone(), shards: released.to_string() });
+    }
+}
+
+/// Returns one progress row per reported shard, and the number of rows dropped.
+fn progress_rows(request: &HeartbeatRequest) -> (Vec<rsc_protocol::ShardProgress>, u64) {
+    let reported: ShardSet = request
+        .owned_shards
+        .iter()
+        .map(|shard| shard.shard_index)
+        .chain(request.revoking_shards.iter().map(|report| report.shard.shard_index))
+        .collect();
+    let mut seen = ShardSet::new();
+    let rows: Vec<_> = request
+        .shard_progress
+        .iter()
+        .filter(|row| reported.contains(row.shard.shard_index) && seen.insert(row.shard.shard_index))
+        .cloned()
+        .collect();
+    let dropped = request.shard_progress.len() - rows.len();
+    (rows, u64::try_from(dropped).unwrap_or(u64::MAX))
+}

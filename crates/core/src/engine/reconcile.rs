@@ -1,0 +1,308 @@
+//! Moves ownership towards the target assignment (protocol: "Shard handoff").
+
+use rsc_protocol::AssignedShard;
+use rsc_protocol::Timestamp;
+
+use crate::model::group::{Group};
+use crate::model::member::{Grant, Member, UnconfirmedGrants};
+use crate::model::member_map::{with_targets};
+use crate::config::{millis};
+use crate::model::shard_set::{ShardSet};
+use crate::engine::txn::{GroupTxn, Transition};
+use crate::{assignor};
+use crate::engine::{correction};
+use crate::engine::correction::{claims};
+
+/// Returns whether `shard` is in the member's target and can safely be granted now.
+pub(crate) fn is_grantable(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
+    txn.context.may_grant
+        && txn.context.replicas_in_sync
+        && txn.group.grants_from.is_none_or(|from| txn.now >= from)
+        && !correction::is_active(txn)
+        && txn.group.targets.get(id).is_some_and(|target| target.contains(shard))
+        && (planted!(HoldsSkipped) || !txn.group.is_on_hold(shard, txn.now))
+        && !txn.is_owned_by_another(id, shard)
+}
+
+/// Recomputes the target assignment if it is outdated or invalid.
+///
+/// Besides changes in this transaction, this repairs targets left by another implementation.
+pub(crate) fn reconcile(txn: &mut GroupTxn<'_>) {
+    let is_behind = txn.group.assignment_epoch < txn.group.group_epoch;
+    let known_valid = txn.only_touched_members_changed() || (txn.is_idle() && !txn.metadata_changed);
+    debug_assert!(!known_valid || has_valid_targets(&txn.group), "a previous decision left invalid targets");
+    if txn.membership_changed || is_behind || !(known_valid || has_valid_targets(&txn.group)) {
+        recompute(txn);
+    }
+}
+
+/// Returns whether the targets partition the read set among exactly the assignable members.
+pub(crate) fn has_valid_targets(group: &Group) -> bool {
+    let read_set = group.read_set();
+    // Hot path: use a bitmap instead of a set.
+    let mut seen = vec![false; read_set.end()];
+    let (mut members, mut shards) = (0, 0);
+    // Members and targets are both sorted by id.
+    let mut targets = group.targets.iter();
+    for (id, _) in group.members.iter().filter(|(_, member)| member.state.is_assignable()) {
+        let Some((_, target)) = targets.next().filter(|(of, _)| *of == id) else { return false };
+        members += 1;
+        for shard in target.iter() {
+            let slot = usize::try_from(shard).ok().and_then(|shard| seen.get_mut(shard));
+            match slot {
+                Some(seen) if !*seen && read_set.contains(shard) => *seen = true,
+                _ => return false,
+            }
+            shards += 1;
+        }
+    }
+    targets.next().is_none() && (members == 0 || shards == read_set.len())
+}
+
+fn recompute(txn: &mut GroupTxn<'_>) {
+    let group = &txn.group;
+    let members: Vec<&str> = group
+        .members
+        .iter()
+        .filter(|(_, member)| member.state.is_assignable())
+        .map(|(id, _)| id.as_str())
+        .collect();
+    let targets = assignor::assign_for_group(
+        group,
+        &txn.returning,
+        &group.targets,
+        &members,
+        group.read_set().to_set(),
+    );
+    let members = members.len();
+    if !txn.membership_changed && targets != group.targets {
+        txn.change_membership();
+    }
+    if targets != txn.group.targets {
+        let moved = targets
+            .iter()
+            .map(|(id, target)| match txn.group.targets.get(id) {
+                Some(before) => target.minus(before).len(),
+                None => target.len(),
+            })
+            .sum();
+        txn.bump_version();
+        txn.emit(Transition::TargetChanged { moved, members });
+        txn.group.targets = targets;
+    }
+    if txn.group.assignment_epoch != txn.group.group_epoch {
+        txn.bump_version();
+        txn.group.assignment_epoch = txn.group.group_epoch;
+    }
+}
+
+/// The shards a member may read, is waiting for, and must release.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MemberView {
+    pub(crate) assigned: ShardSet,
+    pub(crate) pending: ShardSet,
+    pub(crate) revoking: ShardSet,
+}
+
+pub(crate) struct Entitlement {
+    pub(crate) assigned: Vec<AssignedShard>,
+    pub(crate) pending: ShardSet,
+    pub(crate) revoking: ShardSet,
+}
+
+/// Returns the member's view and the new grants it requires, without changing state.
+fn plan_view(txn: &GroupTxn<'_>, id: &str) -> (MemberView, ShardSet) {
+    let Some(member) = txn.member(id) else {
+        return (MemberView::default(), ShardSet::new());
+    };
+    let target = txn.group.target(id);
+    let revoking = member.iter_ownership().filter(|shard| !target.contains(*shard)).collect();
+    let (mut assigned, mut pending, mut granted) = (ShardSet::new(), ShardSet::new(), ShardSet::new());
+    for shard in target.iter() {
+        let grant = member.granted.get(&shard);
+        let is_reading = member.current.contains(shard) && grant.is_none();
+        // A revoked grant must be reissued: the member's release may still be in transit.
+        let (allowed, needs_grant) = match grant {
+            Some(grant) if !grant.revoked || planted!(RevokedGrantKeepsVersion) => (true, false),
+            Some(_) => {
+                let may = txn.context.may_grant && txn.context.replicas_in_sync;
+                (may && !txn.group.is_on_hold(shard, txn.now), true)
+            }
+            None if is_reading || member.owns(shard) => (true, true),
+            None => (is_grantable(txn, id, shard), true),
+        };
+        if !allowed {
+            pending.insert(shard);
+            continue;
+        }
+        assigned.insert(shard);
+        if needs_grant {
+            granted.insert(shard);
+        }
+    }
+    (MemberView { assigned, pending, revoking }, granted)
+}
+
+/// Returns the view a response would contain now.
+pub(crate) fn view(txn: &GroupTxn<'_>, id: &str) -> MemberView {
+    plan_view(txn, id).0
+}
+
+/// Grants the member its free target shards and revokes the rest.
+///
+/// Call this only when building a response that the member will act on.
+pub(crate) fn grant(txn: &mut GroupTxn<'_>, id: &str) -> Entitlement {
+    let (MemberView { assigned, pending, revoking }, granted) = plan_view(txn, id);
+    if !granted.is_empty() {
+        record_grants(txn, id, &granted);
+    }
+    mark_revoked(txn, id, &assigned);
+    Entitlement { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
+}
+
+/// Replaces [`grant`] during a correction: the member keeps only target shards it owns and
+/// reported.
+pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &ShardSet) -> Entitlement {
+    let target = txn.group.target(id);
+    let owned = txn.member(id).map(Member::ownership).unwrap_or_default();
+    let assigned: ShardSet =
+        target.iter().filter(|shard| owned.contains(*shard) && reported.contains(*shard)).collect();
+    // Adopted shards need a grant version, or a delayed report would release them. If another
+    // incarnation has a hold on the shard, the grant waits; the hold protects the shard meanwhile.
+    let is_adopted = |shard: &u32| txn.member(id).is_some_and(|member| !member.granted.contains_key(shard));
+    let adopted: ShardSet = assigned.iter().filter(is_adopted).collect();
+    if !adopted.is_empty() {
+        claims::lift_own_holds_on(txn, id, &adopted);
+        let grantable: ShardSet =
+            adopted.iter().filter(|shard| !txn.group.is_on_hold(*shard, txn.now)).collect();
+        if !grantable.is_empty() {
+            record_grants(txn, id, &grantable);
+        }
+    }
+    mark_revoked(txn, id, &assigned);
+    let (pending, revoking) = (target.minus(&assigned), owned.minus(&target));
+    Entitlement { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
+}
+
+/// Marks grants missing from `assigned` as revoked. They stay owned until the member releases them.
+fn mark_revoked(txn: &mut GroupTxn<'_>, id: &str, assigned: &ShardSet) {
+    let is_new = |member: &Member| {
+        member.granted.iter().any(|(shard, grant)| !assigned.contains(*shard) && !grant.revoked)
+    };
+    if txn.member(id).is_some_and(is_new)
+        && let Some(member) = txn.change(id)
+    {
+        if planted!(ResponseOverwritesGranted) {
+            member.granted.retain(|shard, _| assigned.contains(*shard));
+        }
+        for (shard, grant) in &mut member.granted {
+            grant.revoked |= !assigned.contains(*shard);
+        }
+    }
+}
+
+fn with_tokens(group: &Group, shards: &ShardSet) -> Vec<AssignedShard> {
+    let token = |shard_index| group.fencing_tokens.get(&shard_index).copied();
+    shards
+        .iter()
+        .map(|shard_index| AssignedShard { shard_index, fencing_token: token(shard_index) })
+        .collect()
+}
+
+fn record_grants(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) {
+    txn.bump_version();
+    let (metadata_version, now) = (txn.group.metadata_version, txn.now);
+    for shard in shards.iter() {
+        issue_fencing_token(&mut txn.group, shard, now);
+    }
+    if let Some(member) = txn.change(id) {
+        let grant = Grant { metadata_version, revoked: false };
+        member.granted.extend(shards.iter().map(|shard| (shard, grant)));
+    }
+    txn.stats.grants += u64::try_from(shards.len()).unwrap_or(u64::MAX);
+    txn.emit(Transition::Granted { member_id: id.to_owned(), shards: shards.to_string() });
+}
+
+/// Issues `max(previous + 1, now in ms)`, which increases even if Redis lost the previous token.
+fn issue_fencing_token(group: &mut Group, shard: u32, now: Timestamp) {
+    let at_least = u64::try_from(now.as_millis()).unwrap_or(0);
+    let token = group.fencing_tokens.get(&shard).map_or(at_least, |previous| at_least.max(previous + 1));
+    group.fencing_tokens.insert(shard, token);
+}
+
+/// Returns whether the member owns a shard outside `target`.
+pub(crate) fn owns_beyond_target(member: &Member, target: Option<&ShardSet>) -> bool {
+    // Fast path for a converged member.
+    if let Some(target) = target
+        && member.revoking.is_empty()
+        && member.current == *target
+        && member.granted.keys().copied().eq(target.iter())
+    {
+        return false;
+    }
+    member.iter_ownership().any(|shard| !target.is_some_and(|target| target.contains(shard)))
+}
+
+/// Updates rebalance deadlines and unconfirmed grants after a metadata change.
+pub(crate) fn update_members(txn: &mut GroupTxn<'_>) {
+    track_unconfirmed_grants(txn);
+    if txn.only_touched_members_changed() {
+        for id in &txn.touched {
+            if let Some(member) = txn.group.members.get_mut(id) {
+                update_rebalance_deadline(member, txn.group.targets.get(id), txn.now, false);
+            }
+        }
+    } else {
+        let restart = planted!(TargetResetsRebalanceDeadline) && txn.membership_changed;
+        update_rebalance_deadlines(&mut txn.group, txn.now, restart);
+        clear_confirmed_grants(&mut txn.group);
+    }
+}
+
+/// Clears outdated `unconfirmed` markers, which coordinators unaware of the field leave behind.
+pub(crate) fn clear_confirmed_grants(group: &mut Group) {
+    for (id, member) in group.members.iter_mut().filter(|(_, member)| member.unconfirmed.is_some()) {
+        let target = group.targets.get(id);
+        if target.is_none_or(|target| member.iter_unconfirmed(target).next().is_none()) {
+            member.unconfirmed = None;
+        }
+    }
+}
+
+/// Tracks since when each member has had grants that it does not report.
+fn track_unconfirmed_grants(txn: &mut GroupTxn<'_>) {
+    let (now, targets) = (txn.now, &txn.group.targets);
+    let track = |id: &String, member: &mut Member| {
+        let is_unconfirmed =
+            targets.get(id).is_some_and(|target| member.iter_unconfirmed(target).next().is_some());
+        member.unconfirmed = is_unconfirmed
+            .then(|| member.unconfirmed.unwrap_or(UnconfirmedGrants { since: now, told: false }));
+    };
+    if txn.membership_changed {
+        return txn.group.members.iter_mut().for_each(|(id, member)| track(id, member));
+    }
+    for id in &txn.touched {
+        if let Some(member) = txn.group.members.get_mut(id) {
+            track(id, member);
+        }
+    }
+}
+
+/// Sets a deadline for each member that must release shards, and clears the others.
+///
+/// An existing deadline is kept when the target changes. Only a mutant passes `restart`.
+pub(crate) fn update_rebalance_deadlines(group: &mut Group, now: Timestamp, restart: bool) {
+    for (_, member, target) in with_targets(group.members.iter_mut(), &group.targets) {
+        update_rebalance_deadline(member, target, now, restart);
+    }
+}
+
+fn update_rebalance_deadline(member: &mut Member, target: Option<&ShardSet>, now: Timestamp, restart: bool) {
+    let must_release = member.is_live() && owns_beyond_target(member, target);
+    if !must_release {
+        member.rebalance_deadline_at = None;
+    } else if member.rebalance_deadline_at.is_none() || restart {
+        let allowed = member.rebalance_timeout_ms.max(member.lease.member_lease_ttl_ms);
+        member.rebalance_deadline_at = Some(now.plus(millis(allowed)));
+    }
+}

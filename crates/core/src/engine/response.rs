@@ -1,0 +1,144 @@
+//! Builds heartbeat responses (protocol: "Heartbeats").
+
+use rsc_protocol::heartbeat::EPOCH_LEAVE;
+use rsc_protocol::{Assignment, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
+
+use crate::config::{Settings, advertised_lease_ms};
+use crate::model::shard_set::{ShardSet};
+use crate::engine::txn::{GroupTxn};
+use crate::engine::long_poll::{max_wait_ms};
+use crate::engine::{correction, reconcile};
+
+/// Builds the response to an accepted heartbeat, issuing grants and the assignment epoch.
+pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> HeartbeatResponse {
+    let id = request.member_id.as_str();
+    let status = correction::status(txn, request);
+    let entitlement = if correction::is_active(txn) {
+        let reported = match status {
+            Status::Ok => ShardSet::new(),
+            _ => request.owned_shards.iter().map(|shard| shard.shard_index).collect(),
+        };
+        reconcile::retain_reported(txn, id, &reported)
+    } else {
+        reconcile::grant(txn, id)
+    };
+    let assignment_epoch = txn.group.assignment_epoch;
+    let mut response = base_response(txn, request, status);
+    response.reason = reason(status).to_owned();
+    let Some(member) = txn.member(id) else {
+        return response;
+    };
+    response.rebalance_timeout_ms = member.rebalance_timeout_ms;
+    if member.is_live() {
+        response.assignment_lease_ms = advertised_lease_ms(member.lease.member_lease_ttl_ms);
+    }
+    if member.state.is_assignable()
+        && member.lease.member_epoch != assignment_epoch
+        && let Some(member) = txn.touch(id)
+    {
+        member.lease.member_epoch = assignment_epoch;
+    }
+    response.member_epoch = if request.member_epoch == EPOCH_LEAVE {
+        EPOCH_LEAVE
+    } else {
+        let epoch = txn.member(id).map_or(0, |member| member.lease.member_epoch);
+        i64::try_from(epoch).unwrap_or(i64::MAX)
+    };
+    response.assignment = Assignment {
+        assigned_shards: entitlement.assigned,
+        pending_shards: shard_refs(&entitlement.pending),
+        revoking_shards: shard_refs(&entitlement.revoking),
+        metadata_version: response.metadata_version,
+    };
+    response
+}
+
+fn reason(status: Status) -> &'static str {
+    match status {
+        Status::SyncMetadata => {
+            "redis lost writes: adopt this version, keep only the assigned shards and start no new ones"
+        }
+        Status::RevokePending => {
+            "redis lost writes: waiting for other members to synchronise; start no new shards"
+        }
+        _ => "",
+    }
+}
+
+/// Builds a response without an assignment.
+///
+/// `RETRY` echoes the request's epoch and version. Other statuses carry member epoch 0, because a
+/// superseded process must never learn its successor's epoch.
+pub(crate) fn with_status(
+    txn: &GroupTxn<'_>,
+    request: &HeartbeatRequest,
+    status: Status,
+    reason: &str,
+) -> HeartbeatResponse {
+    let mut response = base_response(txn, request, status);
+    reason.clone_into(&mut response.reason);
+    if status == Status::Retry {
+        echo(&mut response, request);
+    }
+    response
+}
+
+pub(crate) fn set_versions(txn: &GroupTxn<'_>, response: &mut HeartbeatResponse) {
+    response.metadata_version = txn.group.metadata_version;
+    response.assignment.metadata_version = txn.group.metadata_version;
+    response.metadata_token.clone_from(&txn.group.metadata_token);
+    response.group_epoch = txn.group.group_epoch;
+    response.assignment_epoch = txn.group.assignment_epoch;
+}
+
+/// Builds a response for a missing or unavailable group. Group fields are zero or empty.
+#[must_use]
+pub fn response_without_group(
+    request: &HeartbeatRequest,
+    status: Status,
+    reason: &str,
+    settings: &Settings,
+) -> HeartbeatResponse {
+    let mut response = HeartbeatResponse {
+        response_to: request.request_id.clone(),
+        status,
+        member_id: request.member_id.clone(),
+        member_epoch: 0,
+        heartbeat_interval_ms: settings.heartbeat_interval_ms,
+        rebalance_timeout_ms: settings.rebalance_timeout_ms,
+        group_epoch: 0,
+        assignment_epoch: 0,
+        metadata_version: 0,
+        assignment: Assignment::default(),
+        assignment_lease_ms: 0,
+        metadata_token: String::new(),
+        max_wait_ms: 0,
+        reason: reason.to_owned(),
+    };
+    if status == Status::Retry {
+        echo(&mut response, request);
+    }
+    response
+}
+
+fn echo(response: &mut HeartbeatResponse, request: &HeartbeatRequest) {
+    response.member_epoch = request.member_epoch;
+    response.metadata_version = request.metadata_version;
+    response.assignment.metadata_version = request.metadata_version;
+    response.metadata_token = request.metadata_token.clone().unwrap_or_default();
+}
+
+fn base_response(txn: &GroupTxn<'_>, request: &HeartbeatRequest, status: Status) -> HeartbeatResponse {
+    let mut response = response_without_group(request, status, "", &txn.context.settings);
+    if status != Status::Retry {
+        set_versions(txn, &mut response);
+    }
+    response.group_epoch = txn.group.group_epoch;
+    response.assignment_epoch = txn.group.assignment_epoch;
+    response.max_wait_ms = max_wait_ms(&txn.context.settings);
+    response
+}
+
+fn shard_refs(shards: &ShardSet) -> Vec<ShardRef> {
+    shards.iter().map(|shard_index| ShardRef { shard_index }).collect()
+}

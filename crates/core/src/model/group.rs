@@ -1,0 +1,382 @@
+//! A consumer group's metadata.
+
+use std::collections::BTreeMap;
+
+use rsc_protocol::admin::{GroupResponse, GroupState};
+use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::{GroupKey, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::engine::{reconcile};
+use crate::model::member::{Member};
+use crate::model::member_map::{Members, Targets, with_targets};
+use crate::model::migration::{Migration};
+use crate::config::{Settings};
+use crate::model::shard_set::{ShardSet};
+use crate::engine::{anomalies};
+use crate::engine::anomalies::{Warning};
+use crate::codec::write::{Write};
+use crate::engine::{correction, expiry};
+
+/// The routing lease assumed for metadata without `maxRoutingCacheTtlMs`, in milliseconds.
+pub const ASSUMED_ROUTING_CACHE_TTL_MS: u64 = 30_000;
+
+/// The complete metadata of one consumer group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Group {
+    /// The stream prefix and group name.
+    pub key: GroupKey,
+    /// Incremented by every write that changes more than leases.
+    pub store_revision: u64,
+    /// Incremented when the membership or the read set changes.
+    pub group_epoch: u64,
+    /// The group epoch for which the target was computed.
+    pub assignment_epoch: u64,
+    /// Incremented by every change that a client can observe.
+    pub metadata_version: u64,
+    /// A random value that changes with `metadata_version`. Empty if another implementation wrote
+    /// the group.
+    pub metadata_token: String,
+    /// The cached result of [`Group::derived_state`].
+    pub state: GroupState,
+    /// The number of shards that producers route to.
+    pub shard_count: u32,
+    /// Live and recently terminated members.
+    pub members: Members,
+    /// The target assignment of each assignable member.
+    pub targets: Targets,
+    /// Shards that cannot be granted because a former owner may still read them.
+    pub holds: Vec<Hold>,
+    /// The last fencing token issued for each shard.
+    pub fencing_tokens: foldhash::HashMap<u32, u64>,
+    /// Blocks grants until the leases of a deleted group with the same name have expired.
+    pub grants_from: Option<Timestamp>,
+    /// Whether shard streams are still being created. Members cannot join until then.
+    pub provisioning_pending: bool,
+    /// The longest routing lease a producer may still have, in milliseconds.
+    pub max_routing_cache_ttl_ms: u64,
+    /// The limit on new routing leases. Defaults to `max_routing_cache_ttl_ms`.
+    pub routing_cap: Option<RoutingCap>,
+    /// Running and recently finished migrations, by id.
+    pub migrations: BTreeMap<String, Migration>,
+    /// Migration entries that could not be decoded, preserved verbatim.
+    pub foreign_migrations: serde_json::Map<String, serde_json::Value>,
+    /// The id of the running migration.
+    pub active_resharding_id: Option<String>,
+    /// The active metadata correction.
+    pub metadata_correction: Option<Correction>,
+    /// Incarnations that started a correction and have not synchronised since.
+    pub correction_starters: Vec<CorrectionStarter>,
+    /// Warnings about misbehaving consumers. Diagnostic only.
+    pub warnings: Vec<Warning>,
+    /// When the group was created.
+    pub created_at: Timestamp,
+    /// The time of the last write. The state machine never uses an earlier time.
+    pub updated_at: Timestamp,
+    /// Unrecognised fields, preserved verbatim.
+    pub unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+/// The limit on how long producers may cache routing (protocol: "Producer routing").
+///
+/// After the cap is lowered, `maxRoutingCacheTtlMs` follows once all longer leases have expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RoutingCap {
+    /// The maximum routing lease, in milliseconds.
+    pub cache_ttl_ms: u64,
+    /// When the cap was set.
+    pub since: Timestamp,
+}
+
+/// Blocks new grants of a shard while a former owner may still read it (protocol: "Holds").
+///
+/// A hold never revokes the shard from its current owner.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Hold {
+    /// The shard.
+    pub shard_index: u32,
+    /// The member whose incarnation may be reading.
+    pub member_id: String,
+    /// The incarnation, if the client sends an `instanceId`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<String>,
+    /// The incarnation's last applied sequence. Only a newer request can lift the hold early.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
+    /// Why it was set.
+    pub cause: HoldCause,
+    /// The earliest expiry time; see [`Group::hold_end`].
+    pub until: Timestamp,
+    /// When the hold was set.
+    #[serde(default)]
+    pub since: Timestamp,
+    /// Whether the hold is extended with the member's lease while the member still reports the
+    /// shard. Only corrections set this, and the rebalance timeout bounds it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub moves: bool,
+}
+
+/// Why a hold was set.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum HoldCause {
+    /// The member was fenced by the ownership check.
+    OwnershipViolation,
+    /// The member was fenced by the rebalance timeout.
+    RebalanceTimeout,
+    /// Another incarnation took the member's place.
+    Superseded,
+    /// An operator evicted the member.
+    Evicted,
+    /// Claimed by a party that speaks from a future that Redis lost (protocol 5).
+    LostFuture,
+    /// A cause that a newer version knows.
+    #[serde(other)]
+    Other,
+}
+
+/// A metadata correction: members are being resynchronised after Redis lost writes.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Correction {
+    /// The stored version when the correction started.
+    #[serde(default)]
+    pub target_metadata_version: u64,
+    /// The highest version seen from a client or coordinator.
+    #[serde(default)]
+    pub observed_metadata_version: u64,
+    /// When the correction last started or restarted. Also identifies it.
+    #[serde(default)]
+    pub requested_at: Timestamp,
+    /// When the correction last changed.
+    #[serde(default)]
+    pub updated_at: Timestamp,
+    /// Incarnations whose claims were put on hold. Each may set holds once per correction.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hold_setters: Vec<CorrectionParty>,
+    /// Members that had synchronised by the last metadata change. Lease fields may be newer.
+    #[serde(default)]
+    pub acknowledged_members: Vec<String>,
+}
+
+/// An incarnation of a member, which need not belong to the group.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CorrectionParty {
+    /// The member.
+    pub member_id: String,
+    /// The incarnation, if the client sends an `instanceId`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<String>,
+}
+
+/// An incarnation whose report started or restarted a correction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CorrectionStarter {
+    /// The member.
+    pub member_id: String,
+    /// The incarnation, if the client sends an `instanceId`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<String>,
+    /// When it started the correction.
+    pub started_at: Timestamp,
+}
+
+impl Group {
+    /// The live members, by id.
+    pub fn live_members(&self) -> impl Iterator<Item = (&String, &Member)> {
+        self.members.iter().filter(|(_, member)| member.is_live())
+    }
+
+    /// The target of a member; empty when it has none.
+    #[must_use]
+    pub fn target(&self, member_id: &str) -> ShardSet {
+        self.targets.get(member_id).cloned().unwrap_or_default()
+    }
+
+    /// Maps each owned shard to the live member that owns it.
+    #[must_use]
+    pub fn owners(&self) -> BTreeMap<u32, &str> {
+        self.live_members()
+            .flat_map(|(id, member)| {
+                member.ownership().iter().map(|shard| (shard, id.as_str())).collect::<Vec<_>>()
+            })
+            .collect()
+    }
+
+    /// Returns whether a hold blocks new grants of `shard` at `now`.
+    #[must_use]
+    pub fn is_on_hold(&self, shard: u32, now: Timestamp) -> bool {
+        self.holds.iter().any(|hold| hold.shard_index == shard && self.is_hold_active(hold, now))
+    }
+
+    /// Returns whether `hold` is in force at `now`.
+    ///
+    /// A hold that follows a lease lasts while its member is live, even past the stored lease end:
+    /// expiry may be suspended because the clock jumped.
+    pub(crate) fn is_hold_active(&self, hold: &Hold, now: Timestamp) -> bool {
+        self.hold_end(hold) > now || self.lease_followed_by(hold).is_some()
+    }
+
+    /// Returns when `hold` expires, including any extension by its member's lease.
+    #[must_use]
+    pub fn hold_end(&self, hold: &Hold) -> Timestamp {
+        let lease_end = self.lease_followed_by(hold).map(|member| member.lease.member_lease_expires_at);
+        lease_end.map_or(hold.until, |lease_end| hold.until.max(lease_end))
+    }
+
+    /// Returns the member whose lease currently extends `hold`.
+    pub(crate) fn lease_followed_by(&self, hold: &Hold) -> Option<&Member> {
+        self.members.get(&hold.member_id).filter(|member| {
+            !planted!(HoldsDoNotFollowLease)
+                && hold.moves
+                && member.is_live()
+                && member.lease.lost_claims.contains(hold.shard_index)
+        })
+    }
+
+    /// Computes the group state (protocol: "Group lifecycle").
+    ///
+    /// The group is `STABLE` when every live member reports exactly its target and owns nothing
+    /// else.
+    #[must_use]
+    pub fn derived_state(&self) -> GroupState {
+        if self.live_members().next().is_none() {
+            return GroupState::Empty;
+        }
+        if self.assignment_epoch < self.group_epoch {
+            return GroupState::Assigning;
+        }
+        let converged = with_targets(self.live_members(), &self.targets).all(|(_, member, target)| {
+            let reads_target = target.map_or(member.current.is_empty(), |target| member.current == *target);
+            reads_target && member.revoking.is_empty() && !reconcile::owns_beyond_target(member, target)
+        });
+        if converged { GroupState::Stable } else { GroupState::Reconciling }
+    }
+
+    /// Returns the earliest time at which a lease, hold or other timer expires.
+    #[must_use]
+    pub fn next_deadline(&self, settings: &Settings) -> Option<Timestamp> {
+        self.next_deadline_with(self.members.values(), settings)
+    }
+
+    fn next_deadline_with<'m>(
+        &self,
+        members: impl Iterator<Item = &'m Member>,
+        settings: &Settings,
+    ) -> Option<Timestamp> {
+        let retention = crate::config::millis(settings.stale_member_retention_ms);
+        let member_deadlines = members.filter_map(|member| {
+            if member.is_live() {
+                let lease = member.lease.member_lease_expires_at;
+                Some(member.rebalance_deadline_at.map_or(lease, |deadline| deadline.min(lease)))
+            } else {
+                member.terminated_at.map(|at| at.plus(retention))
+            }
+        });
+        let starter_deadlines = self
+            .correction_starters
+            .iter()
+            .filter_map(|starter| correction::starter_expires_at(self, starter, settings));
+        member_deadlines
+            .chain(starter_deadlines)
+            .chain(self.holds.iter().map(|hold| self.hold_end(hold)))
+            .chain(self.warnings.iter().map(|warning| warning.expires_at(settings)))
+            .chain(self.grants_from)
+            .chain(self.longer_routing_leases_end())
+            .chain(correction::deadlines(self, settings))
+            .min()
+    }
+
+    /// Returns a time before which no deadline needs checking, or `None` if there is no such
+    /// guarantee.
+    #[must_use]
+    pub fn idle_until(&self, settings: &Settings) -> Option<Timestamp> {
+        let is_idle = self.metadata_correction.is_none() && !expiry::has_excess_terminated_members(self);
+        self.next_deadline(settings).filter(|_| is_idle)
+    }
+
+    /// Updates an earlier [`Group::idle_until`] result by checking only the `changed` members.
+    ///
+    /// The result may be too early, but never too late. Returns `None` if a full scan is needed.
+    #[must_use]
+    pub fn idle_until_after(
+        &self,
+        until: Timestamp,
+        write: &Write,
+        settings: &Settings,
+    ) -> Option<Timestamp> {
+        let changed = write.changed_members().filter(|_| self.metadata_correction.is_none())?;
+        // A newly terminated member may exceed `MAX_TERMINATED_MEMBERS`.
+        let live = changed.map(|id| self.members.get(id).filter(|member| member.is_live()));
+        let next = self.next_deadline_with(live.collect::<Option<Vec<_>>>()?.into_iter(), settings);
+        Some(next.map_or(until, |next| next.min(until)))
+    }
+
+    /// Returns whether a metadata correction started less than one lease ago.
+    #[must_use]
+    pub fn in_correction_grace_period(&self, now: Timestamp, settings: &Settings) -> bool {
+        let lease = crate::config::millis(settings.member_lease_ttl_ms);
+        self.metadata_correction.as_ref().is_some_and(|correction| correction.requested_at.plus(lease) > now)
+    }
+
+    /// Builds the producer routing, limiting `cache_ttl_ms` to the routing cap.
+    #[must_use]
+    pub fn routing(&self, cache_ttl_ms: u64) -> ProducerRouting {
+        ProducerRouting::new(
+            &self.key,
+            self.shard_count,
+            self.metadata_version,
+            &self.metadata_token,
+            cache_ttl_ms.min(self.routing_cap_ms()),
+        )
+    }
+
+    /// Returns the longest routing lease that may be issued now, in milliseconds.
+    #[must_use]
+    pub fn routing_cap_ms(&self) -> u64 {
+        self.routing_cap.map_or(self.max_routing_cache_ttl_ms, |cap| cap.cache_ttl_ms)
+    }
+
+    /// Returns when the last routing lease above the current cap expires, if there may be one.
+    pub(crate) fn longer_routing_leases_end(&self) -> Option<Timestamp> {
+        let cap = self.routing_cap.filter(|cap| cap.cache_ttl_ms < self.max_routing_cache_ttl_ms)?;
+        Some(cap.since.plus(crate::config::millis(self.max_routing_cache_ttl_ms)))
+    }
+
+    /// Builds the group summary for the HTTP API.
+    #[must_use]
+    pub fn response(&self) -> GroupResponse {
+        let count = |members: &mut dyn Iterator<Item = (&String, usize)>| {
+            members.map(|(id, shards)| (id.clone(), shards)).collect::<BTreeMap<_, _>>()
+        };
+        GroupResponse {
+            stream_prefix: self.key.stream_prefix().to_owned(),
+            consumer_group: self.key.consumer_group().to_owned(),
+            state: self.state,
+            group_epoch: self.group_epoch,
+            assignment_epoch: self.assignment_epoch,
+            metadata_version: self.metadata_version,
+            shard_count: self.shard_count,
+            active_migration: self.active_resharding_id.clone(),
+            target_assignment_summary: count(&mut self.targets.iter().map(|(id, set)| (id, set.len()))),
+            current_assignment_summary: count(&mut self.live_members().map(|(id, m)| (id, m.current.len()))),
+            metadata_token: self.metadata_token.clone(),
+            store_revision: self.store_revision,
+            live_members: self.live_members().count(),
+            healthy: true,
+            metadata_sync_in_progress: self.metadata_correction.is_some(),
+            error_code: None,
+            message: None,
+            warnings: anomalies::messages(self),
+            created_at: self.created_at,
+            updated_at: self.updated_at,
+        }
+    }
+}

@@ -1,0 +1,367 @@
+//! A migration: one change of a stream's shard count (protocol: "Resharding").
+//!
+//! Each group of the stream stores its own copy. [`crate::resharding`] keeps the copies in step.
+
+
+use rsc_protocol::resharding::{MigrationResponse, MigrationState, Retire, RollbackNote};
+use rsc_protocol::{GroupKey, ShardRef, Timestamp, pluralize};
+use serde::{Deserialize, Serialize};
+
+use crate::codec::snapshot::{null_is_default};
+use crate::model::group::{Group};
+use crate::model::shard_set::{ShardSet};
+
+pub(crate) use crate::engine::migration::{apply};
+
+/// The number of finished migrations a group retains.
+const MAX_FINISHED_MIGRATIONS: usize = 50;
+
+/// One group's copy of a migration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Migration {
+    /// The id, the same in every group of the stream.
+    #[serde(default, deserialize_with = "null_is_default")]
+    pub resharding_id: String,
+    /// The old shard count.
+    pub from_shard_count: u32,
+    /// The new shard count.
+    pub to_shard_count: u32,
+    /// This group's progress.
+    pub state: MigrationState,
+    /// When the migration was requested. The newest migration of a stream wins.
+    #[serde(default, deserialize_with = "null_is_default")]
+    pub created_at: Timestamp,
+    /// When this copy last changed.
+    #[serde(default, deserialize_with = "null_is_default")]
+    pub updated_at: Timestamp,
+    /// The requesting user.
+    #[serde(default, deserialize_with = "null_is_default")]
+    pub requested_by: String,
+    /// The reason given in the request.
+    #[serde(default, deserialize_with = "null_is_default")]
+    pub reason: String,
+    /// The earliest time at which the migration may finish.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deprecated_after: Option<Timestamp>,
+    /// Whether removed shards are kept or deleted.
+    #[serde(default, deserialize_with = "null_is_default")]
+    pub retire: Retire,
+    /// Whether the coordinator started this migration to repair differing shard counts.
+    #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
+    pub repairs: bool,
+    /// Whether the Redis consumer group exists on every shard. Required before activation.
+    #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
+    pub provisioned: bool,
+    /// When activation or rollback last changed this group's shard count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub activated_at: Option<Timestamp>,
+    /// The longest routing lease outstanding at `activated_at`, in milliseconds.
+    #[serde(default, deserialize_with = "null_is_default")]
+    pub cache_lease_ms: u64,
+    /// Removed shards that consumers still read. Other implementations omit this field.
+    #[serde(default)]
+    pub draining: Option<ShardSet>,
+    /// Removed shards that were drained and left the read set.
+    #[serde(default, skip_serializing_if = "ShardSet::is_empty")]
+    pub retired: ShardSet,
+    /// When draining began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub draining_since: Option<Timestamp>,
+    /// Whether deletion of removed shards has started, which prevents a rollback.
+    #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
+    pub deleting: bool,
+    /// The rollback request, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<RollbackNote>,
+    /// Whether the rollback has restored the old shard count.
+    #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
+    pub count_restored: bool,
+    /// Unrecognised fields, preserved verbatim.
+    #[serde(flatten)]
+    pub unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+/// The parameters of a migration, identical in every group of the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MigrationSpec {
+    /// The id.
+    pub resharding_id: String,
+    /// The old shard count.
+    pub from_shard_count: u32,
+    /// The new shard count.
+    pub to_shard_count: u32,
+    /// When the migration was requested.
+    pub created_at: Timestamp,
+    /// The requesting user.
+    pub requested_by: String,
+    /// The reason given in the request.
+    pub reason: String,
+    /// The earliest time at which the migration may finish.
+    pub deprecated_after: Option<Timestamp>,
+    /// Whether removed shards are kept or deleted.
+    pub retire: Retire,
+    /// See [`Migration::repairs`].
+    pub repairs: bool,
+}
+
+/// An idempotent step of a migration in one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MigrationStep {
+    /// Adds the migration to the group.
+    Prepare {
+        /// The migration's parameters.
+        spec: Box<MigrationSpec>,
+        /// Another group already has this migration, so it replaces an older running one.
+        catch_up: bool,
+    },
+    /// Notes that the Redis consumer group exists on every shard.
+    Provisioned,
+    /// Publishes the new count. New shards are assigned, and removed shards stay assigned.
+    Activate,
+    /// Starts draining, once producers' routing leases have expired.
+    BeginDrain,
+    /// Removes drained shards from the read set.
+    Retire(ShardSet),
+    /// Returns shards to the read set after a late write.
+    Reopen(ShardSet),
+    /// Disallows rollback, before the keys of removed shards are deleted.
+    BeginDelete,
+    /// Completes the migration or its rollback.
+    Finish,
+    /// Starts a rollback.
+    Rollback {
+        /// The rollback request.
+        note: Box<RollbackNote>,
+        /// Whether any group may have published the new count.
+        published: bool,
+        /// Another group is already rolling back, so this one follows regardless of its state.
+        catch_up: bool,
+    },
+    /// Publishes the old count during a rollback.
+    RestoreCount,
+}
+
+impl MigrationStep {
+    /// Returns the step's name for logs and the group history.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            MigrationStep::Prepare { .. } => "prepare",
+            MigrationStep::Provisioned => "provisioned",
+            MigrationStep::Activate => "activate",
+            MigrationStep::BeginDrain => "begin-drain",
+            MigrationStep::Retire(_) => "retire",
+            MigrationStep::Reopen(_) => "reopen",
+            MigrationStep::BeginDelete => "begin-delete",
+            MigrationStep::Finish => "finish",
+            MigrationStep::Rollback { .. } => "rollback",
+            MigrationStep::RestoreCount => "restore-count",
+        }
+    }
+}
+
+impl Migration {
+    pub(crate) fn new(spec: &MigrationSpec, now: Timestamp) -> Self {
+        Migration {
+            resharding_id: spec.resharding_id.clone(),
+            from_shard_count: spec.from_shard_count,
+            to_shard_count: spec.to_shard_count,
+            state: MigrationState::Preparing,
+            created_at: spec.created_at,
+            updated_at: now,
+            requested_by: spec.requested_by.clone(),
+            reason: spec.reason.clone(),
+            deprecated_after: spec.deprecated_after,
+            retire: spec.retire,
+            repairs: spec.repairs,
+            provisioned: false,
+            activated_at: None,
+            cache_lease_ms: 0,
+            draining: Some(ShardSet::new()),
+            retired: ShardSet::new(),
+            draining_since: None,
+            deleting: false,
+            rollback: None,
+            count_restored: false,
+            unknown: serde_json::Map::new(),
+        }
+    }
+
+    /// Returns the parameters needed to prepare this migration in another group.
+    #[must_use]
+    pub fn spec(&self) -> MigrationSpec {
+        MigrationSpec {
+            resharding_id: self.resharding_id.clone(),
+            from_shard_count: self.from_shard_count,
+            to_shard_count: self.to_shard_count,
+            created_at: self.created_at,
+            requested_by: self.requested_by.clone(),
+            reason: self.reason.clone(),
+            deprecated_after: self.deprecated_after,
+            retire: self.retire,
+            repairs: self.repairs,
+        }
+    }
+
+    /// Returns whether it was rolled back before any group could publish the new count.
+    #[must_use]
+    pub(crate) fn never_started(&self) -> bool {
+        self.state == MigrationState::RolledBack
+            && !self.count_restored
+            && !self.provisioned
+            && self.activated_at.is_none()
+    }
+
+    /// Returns the removed shards that consumers still read.
+    #[must_use]
+    pub fn draining(&self) -> &ShardSet {
+        const NONE: &ShardSet = &ShardSet::new();
+        self.draining.as_ref().unwrap_or(NONE)
+    }
+
+    /// Returns all removed shards, draining or retired.
+    #[must_use]
+    pub fn removed(&self) -> ShardSet {
+        let mut removed = self.draining().clone();
+        removed.extend(self.retired.iter());
+        removed
+    }
+
+    /// Builds the HTTP API representation.
+    #[must_use]
+    pub fn response(&self, group: &GroupKey) -> MigrationResponse {
+        let refs = |shards: &ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
+        MigrationResponse {
+            resharding_id: self.resharding_id.clone(),
+            stream_prefix: group.stream_prefix().to_owned(),
+            consumer_group: group.consumer_group().to_owned(),
+            from_shard_count: self.from_shard_count,
+            to_shard_count: self.to_shard_count,
+            state: self.state,
+            created_at: self.created_at,
+            updated_at: self.updated_at,
+            requested_by: self.requested_by.clone(),
+            reason: self.reason.clone(),
+            deprecated_after: self.deprecated_after,
+            retire: self.retire,
+            activated_at: self.activated_at,
+            draining_shards: refs(self.draining()),
+            retired_shards: refs(&self.retired),
+            rollback: self.rollback.clone(),
+            waits_for: String::new(),
+            drain: Vec::new(),
+            can_be_rolled_back: !self.is_irreversible(),
+            way_back_held_up_by: Vec::new(),
+        }
+    }
+
+    /// Returns whether a rollback is not allowed.
+    #[must_use]
+    pub fn is_irreversible(&self) -> bool {
+        self.state == MigrationState::Deprecated || self.deleting || self.repairs
+    }
+
+    /// Returns whether a rollback is allowed and has not started.
+    #[must_use]
+    pub fn can_roll_back(&self) -> bool {
+        !self.is_irreversible() && !self.state.is_rollback()
+    }
+
+    /// Why another change of stream `prefix` has to wait, and what to do about it.
+    #[must_use]
+    pub fn in_the_way(&self, prefix: &str) -> String {
+        let back = if self.state.is_rollback() { ", on its way back" } else { "" };
+        let way_back = if self.can_roll_back() { ", or roll it back" } else { "" };
+        format!(
+            "migration {} of stream {prefix} ({} to {}, {}{back}) is running: wait for its end{way_back}",
+            self.resharding_id,
+            self.from_shard_count,
+            pluralize(self.to_shard_count, "shard"),
+            self.state.as_str()
+        )
+    }
+}
+
+/// The shards that consumers read: those producers route to, plus removed shards still draining.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadSet<'g> {
+    count: u32,
+    draining: Option<&'g ShardSet>,
+}
+
+impl ReadSet<'_> {
+    /// Whether consumers read `shard`.
+    #[must_use]
+    pub fn contains(&self, shard: u32) -> bool {
+        shard < self.count || self.draining.is_some_and(|beyond| beyond.contains(shard))
+    }
+
+    /// How many shards consumers read.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.iter().count()
+    }
+
+    /// One above the highest shard that consumers read; 0 when there is none.
+    #[must_use]
+    pub fn end(&self) -> usize {
+        let beyond = self.draining.and_then(ShardSet::last).map_or(0, |last| last.saturating_add(1));
+        usize::try_from(self.count.max(beyond)).unwrap_or(usize::MAX)
+    }
+
+    /// Whether there is nothing to read.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    /// The shards in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
+        let beyond = self.draining.into_iter().flat_map(ShardSet::iter);
+        (0..self.count).chain(beyond.filter(|shard| *shard >= self.count))
+    }
+
+    /// Collects the shards into a set.
+    #[must_use]
+    pub fn to_set(&self) -> ShardSet {
+        self.iter().collect()
+    }
+}
+
+impl Group {
+    /// Returns the shards that consumers read.
+    #[must_use]
+    pub fn read_set(&self) -> ReadSet<'_> {
+        let beyond = self.active_migration().and_then(|migration| migration.draining.as_ref());
+        ReadSet { count: self.shard_count, draining: beyond }
+    }
+
+    /// Returns the running migration.
+    #[must_use]
+    pub fn active_migration(&self) -> Option<&Migration> {
+        self.migration(self.active_resharding_id.as_deref()?)
+    }
+
+    /// A migration by its id.
+    #[must_use]
+    pub fn migration(&self, resharding_id: &str) -> Option<&Migration> {
+        self.migrations.get(resharding_id)
+    }
+
+    /// Returns all migrations, oldest first.
+    #[must_use]
+    pub fn migrations_by_age(&self) -> Vec<&Migration> {
+        let mut all: Vec<&Migration> = self.migrations.values().collect();
+        all.sort_by_key(|migration| (migration.created_at, migration.resharding_id.as_str()));
+        all
+    }
+
+    /// Returns the shards of `removed` that are owned by a live member or on hold.
+    #[must_use]
+    pub fn shards_in_use(&self, removed: &ShardSet) -> ShardSet {
+        let held = self.live_members().flat_map(|(_, member)| member.ownership().iter().collect::<Vec<_>>());
+        let on_hold = self.holds.iter().map(|hold| hold.shard_index);
+        held.chain(on_hold).filter(|shard| removed.contains(*shard)).collect()
+    }
+}
