@@ -79,7 +79,7 @@ impl Batch {
         for envelope in older {
             let Request::Command(Command::Heartbeat { request, .. }) = &envelope.request else { continue };
             let reason = "a newer heartbeat of this member came with it";
-            let response = rsc_core::view::response_without_group(request, Status::Retry, reason, timing);
+            let response = rsc_core::response_without_group(request, Status::Retry, reason, timing);
             self.answered.push((envelope, Ok(Response::Heartbeat(Box::new(response)))));
         }
         self.read_commands();
@@ -89,7 +89,7 @@ impl Batch {
 fn reply_of(reply: CoreReply) -> Reply {
     match reply {
         CoreReply::Heartbeat(response) => Ok(Response::Heartbeat(response)),
-        CoreReply::Rejected { code, message } => Err(CoordinatorError::new(code, message)),
+        CoreReply::Rejected(error) => Err(error.into()),
         CoreReply::Evicted(evicted) => Ok(Response::Evicted(evicted)),
         CoreReply::Done => Ok(Response::Done),
     }

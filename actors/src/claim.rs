@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use rsc_core::{Command, Group, LoadError, Loaded, LongPolls, StoreVersion, Tombstone, lifecycle, record};
+use rsc_core::{Command, Group, LoadError, Loaded, LongPolls, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{MutexToken, MutexTokens, ReadResult, StoreError, WriteOutcome};
 use tokio::sync::oneshot;
@@ -191,7 +191,7 @@ async fn inspect_key(
             Err(CoordinatorError::corrupt(group, &format!("the key holds a {found}, not a hash")))
         }
         ReadResult::Metadata { now, fields, .. } => {
-            match record::load(group, &fields, &services.settings.timing) {
+            match rsc_core::load(group, &fields, &services.settings.timing) {
                 Ok(loaded)
                     if loaded.group.metadata_token == own_token && loaded.group.provisioning_pending =>
                 {
@@ -224,7 +224,7 @@ async fn should_exist(services: &Services, group: &GroupKey) -> Result<bool, Coo
 async fn load_stored(services: &Services, group: &GroupKey) -> Result<Option<Loaded>, CoordinatorError> {
     match services.store.read(group).await.map_err(|error| store_error(group, &error))? {
         ReadResult::Metadata { fields, .. } => {
-            Ok(record::load(group, &fields, &services.settings.timing).ok())
+            Ok(rsc_core::load(group, &fields, &services.settings.timing).ok())
         }
         ReadResult::Missing { .. } | ReadResult::WrongType { .. } => Ok(None),
     }

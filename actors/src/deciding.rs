@@ -3,11 +3,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use rsc_core::validate::Validator;
-use rsc_core::warnings::Anomaly;
 use rsc_core::{
-    Command, Context, Decision, DecisionStats, Group, Loaded, LongPolls, Reply, Transition, WriteKind,
-    decide_with_long_polls, validate,
+    Anomaly, Command, Context, Decision, DecisionStats, Group, Loaded, LongPolls, Reply, Transition,
+    Validator, WriteKind, decide_with_long_polls,
 };
 use rsc_protocol::{GroupKey, HeartbeatResponse, Timestamp};
 
@@ -72,7 +70,7 @@ fn check(before: &Group, decision: &Decision, context: &Context, validator: &mut
         _ => Vec::new(),
     };
     if cfg!(debug_assertions) {
-        violations.extend(validate::validate_transition(before, &decision.group, context.now));
+        violations.extend(rsc_core::validate_transition(before, &decision.group, context.now));
     }
     if violations.is_empty() {
         return;

@@ -241,7 +241,7 @@ async fn plan(
                 Err(_) => known.group.clone(),
             };
             let tombstone = lifecycle::delete(&group, &known.store_version, now, request.force)
-                .map_err(|(code, message)| Stop::Refused(CoordinatorError::new(code, message)))?;
+                .map_err(|error| Stop::Refused(error.into()))?;
             let (expected, snapshot) = (Some(known.store_version.clone()), known.group.response());
             Ok(Planned::Delete(Box::new(Plan { expected, tombstone, snapshot })))
         }

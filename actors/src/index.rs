@@ -3,7 +3,7 @@
 //! An entry is a metadata key. Names may contain colons, so `{a:b:c}` can belong to stream `a` or
 //! stream `a:b`. Only the stored metadata identifies the owner.
 
-use rsc_core::{LoadError, Loaded, RawFields, record};
+use rsc_core::{LoadError, Loaded, RawFields};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use rsc_store::{ReadResult, StoreError};
@@ -74,10 +74,10 @@ fn decode(
     invalid_mutex: Option<String>,
 ) -> IndexEntry {
     let timing = &services.settings.timing;
-    let result = match record::load(&candidate, fields, timing) {
+    let result = match rsc_core::load(&candidate, fields, timing) {
         Err(LoadError::Collision { stream_prefix, consumer_group }) => {
             match GroupKey::new(stream_prefix, consumer_group) {
-                Ok(owner) => record::load(&owner, fields, timing).map_err(|error| (owner, error)),
+                Ok(owner) => rsc_core::load(&owner, fields, timing).map_err(|error| (owner, error)),
                 Err(_) => return IndexEntry::InvalidKey,
             }
         }

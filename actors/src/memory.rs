@@ -2,10 +2,9 @@
 
 use std::time::Instant;
 
-use rsc_core::recent::Changes;
-use rsc_core::validate::Validator;
-use rsc_core::warnings::AnomalyTracker;
-use rsc_core::{Group, Loaded, Settings, StoreVersion, Tombstone, Write, WriteKind, partial};
+use rsc_core::{
+    AnomalyTracker, Changes, Group, Loaded, Settings, StoreVersion, Tombstone, Validator, Write, WriteKind,
+};
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::MutexTokens;
@@ -126,8 +125,9 @@ impl ActorState {
         let live = write.iter().flat_map(|write| &write.leases).map(|(id, _)| id);
         self.spare = spare_of(former, &known, live);
         if let Some(write) = write.filter(|write| write.kind != WriteKind::LeaseOnly) {
-            self.quiet_until =
-                self.quiet_until.and_then(|until| known.group.idle_until_after(until, write, settings));
+            self.quiet_until = self
+                .quiet_until
+                .and_then(|until| known.group.idle_until_after(until, write.changed_members()?, settings));
         }
         self.is_decided = true;
         self.known = Some(known);
@@ -173,7 +173,7 @@ impl ActorState {
             && write.revision().is_some()
             && std::mem::take(&mut self.has_recent_fields)
         {
-            write.obsolete_fields.extend(rsc_core::recent::changelog_fields());
+            write.obsolete_fields.extend(rsc_core::changelog_fields());
         }
     }
 
@@ -258,7 +258,7 @@ fn spare_of<'w>(
     known: &'w Loaded,
     live: impl Iterator<Item = &'w String>,
 ) -> Option<(StoreVersion, Group)> {
-    let spare = partial::catch_up(former, known, live)?;
+    let spare = rsc_core::catch_up(former, known, live)?;
     debug_assert_eq!(spare, known.group, "a write has changed more than it says");
     Some((known.store_version.clone(), spare))
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rsc_core::{Group, LoadError, record};
+use rsc_core::{Group, LoadError};
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::{EntryId, HistoryEntry};
 use rsc_protocol::routing::ProducerRouting;
@@ -58,7 +58,7 @@ pub(crate) async fn presence(
     let found = services.store.read(group).await.map_err(|error| store_error(group, &error))?;
     Ok(match found {
         ReadResult::Metadata { now, fields, invalid_mutex_type: invalid_mutex, .. } => {
-            match record::load(group, &fields, &services.settings.timing) {
+            match rsc_core::load(group, &fields, &services.settings.timing) {
                 Ok(loaded) => {
                     request_tick_if_overdue(services, &loaded.group, now);
                     let blocked = invalid_mutex.map(|found| CoordinatorError::invalid_mutex(group, &found));

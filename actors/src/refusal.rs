@@ -1,6 +1,6 @@
 //! Why something was refused, and how each failure of a turn answers each kind of command.
 
-use rsc_core::{Command, view};
+use rsc_core::Command;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
 use rsc_store::StoreError;
 
@@ -198,7 +198,9 @@ impl TxnError {
             return Err(error.in_doubt(in_doubt.as_deref()));
         };
         let without_group = |status, reason: &str| {
-            Ok(Response::Heartbeat(Box::new(view::response_without_group(request, status, reason, timing))))
+            Ok(Response::Heartbeat(Box::new(rsc_core::response_without_group(
+                request, status, reason, timing,
+            ))))
         };
         match self {
             TxnError::Busy | TxnError::Conflict => without_group(Status::Retry, &error.message),
@@ -250,5 +252,12 @@ impl TxnError {
             TxnError::NoGroup(_) => "gone",
             TxnError::Panicked => "panicked",
         }
+    }
+}
+
+impl From<rsc_core::CommandError> for CoordinatorError {
+    fn from(error: rsc_core::CommandError) -> Self {
+        let message = error.hint().map_or_else(|| error.to_string(), |hint| format!("{error}; {hint}"));
+        CoordinatorError::new(error.code(), message)
     }
 }

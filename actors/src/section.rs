@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
-use rsc_core::{LoadError, RawFields, StoreVersion, Tombstone, record};
+use rsc_core::{LoadError, RawFields, StoreVersion, Tombstone};
 use rsc_protocol::{GroupKey, Timestamp};
 #[cfg(debug_assertions)]
 use rsc_store::ReadResult;
@@ -209,16 +209,18 @@ fn load(
     fields: &RawFields,
     has_ttl: bool,
 ) -> Stored {
-    match record::load(group, fields, &services.settings.timing) {
+    match rsc_core::load(group, fields, &services.settings.timing) {
         Ok(loaded) => {
             memory.known = Some(loaded);
             memory.exists = true;
-            memory.has_recent_fields = rsc_core::recent::has_changelog(fields);
+            memory.has_recent_fields = rsc_core::has_changelog(fields);
             memory.maybe_unreplicated = true;
             Stored::Known { has_ttl }
         }
         Err(LoadError::Collision { .. }) => Stored::Collision,
-        Err(error) => Stored::Corrupt { what: error.to_string(), version: record::read_version(fields).ok() },
+        Err(error) => {
+            Stored::Corrupt { what: error.to_string(), version: rsc_core::read_version(fields).ok() }
+        }
     }
 }
 
@@ -227,7 +229,7 @@ fn load(
 async fn expect_the_same(services: &Services, group: &GroupKey, memory: &mut ActorState) {
     if let (Some(known), Ok(ReadResult::Metadata { fields, .. })) =
         (&memory.known, services.store.read(group).await)
-        && let Ok(stored) = record::load(group, &fields, &services.settings.timing)
+        && let Ok(stored) = rsc_core::load(group, &fields, &services.settings.timing)
         && stored.store_version == known.store_version
     {
         // In a test that is a fault of ours; on a server somebody may have edited the record by hand.

@@ -6,8 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_core::StoreVersion;
-use rsc_core::succession::is_successor;
+use rsc_core::{StoreVersion, is_successor};
 use rsc_protocol::Timestamp;
 
 use crate::redis_clock::ClockJumpDetector;

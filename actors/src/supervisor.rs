@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use actix::{Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message, WrapFuture};
 use futures_util::StreamExt;
-use rsc_core::{LoadError, is_successor, record};
+use rsc_core::{LoadError, is_successor};
 use rsc_protocol::GroupKey;
 use rsc_store::{ReadResult, StoreError};
 
@@ -269,7 +269,7 @@ async fn recall(services: &Arc<Services>, group: &GroupKey) {
     };
     match services.store.read(group).await {
         Ok(ReadResult::Metadata { fields, .. }) => {
-            match record::load(group, &fields, &services.settings.timing) {
+            match rsc_core::load(group, &fields, &services.settings.timing) {
                 Ok(_) => match services.store.index_add(group).await {
                     Ok(()) => tracing::info!(%group, "put a group back into the index"),
                     Err(error) => tracing::warn!(%group, %error, "could not put a group back into the index"),

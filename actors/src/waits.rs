@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use rsc_core::waiting::max_wait_ms;
 use rsc_core::{Command, Group, ParkedHeartbeat, Settings};
 use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
 use tokio::sync::oneshot;
@@ -80,7 +79,7 @@ impl LongPolls {
         for (envelope, reply) in replies {
             match try_park(&envelope, &reply, group) {
                 Some(parked) if self.callers.len() < capacity => {
-                    let wait = parked.request.wait_ms.unwrap_or(0).min(max_wait_ms(settings));
+                    let wait = parked.request.wait_ms.unwrap_or(0).min(settings.max_wait_ms());
                     self.park(parked, envelope, now + Duration::from_millis(wait));
                 }
                 _ => ready.push((envelope, reply)),
@@ -159,7 +158,7 @@ fn try_park(envelope: &Envelope, reply: &Reply, group: &Group) -> Option<ParkedH
 pub(crate) fn try_again(envelope: &Envelope, settings: &Settings, reason: &str) -> Reply {
     match &envelope.request {
         Request::Command(Command::Heartbeat { request, .. }) => Ok(Response::Heartbeat(Box::new(
-            rsc_core::view::response_without_group(request, Status::Retry, reason, settings),
+            rsc_core::response_without_group(request, Status::Retry, reason, settings),
         ))),
         _ => Err(crate::refusal::CoordinatorError::internal()),
     }

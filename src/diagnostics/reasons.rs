@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_actors::GroupSnapshot;
-use rsc_core::warnings::WarningKind;
-use rsc_core::{Group, HoldCause, Member, ShardSet};
+use rsc_core::{Group, HoldCause, Member, ShardSet, WarningKind};
 use rsc_protocol::{Timestamp, pluralize};
 use serde::Serialize;
 use utoipa::ToSchema;

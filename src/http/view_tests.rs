@@ -1,9 +1,10 @@
 //! Tests diagnostics for group states that are hard to reach through the API.
 
 use rsc_actors::GroupSnapshot;
-use rsc_core::member::{Grant, LeaseState, Revoking, UnconfirmedGrants};
-use rsc_core::warnings::{Warning, WarningKind};
-use rsc_core::{Group, Hold, HoldCause, Member, Settings, ShardSet, lifecycle};
+use rsc_core::{
+    Grant, Group, Hold, HoldCause, LeaseState, Member, Revoking, Settings, ShardSet, UnconfirmedGrants,
+    Warning, WarningKind, lifecycle,
+};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{GroupKey, RevokingState, Timestamp};
 use serde_json::{Value, json};
@@ -59,7 +60,7 @@ fn hold(shard_index: u32, until: Timestamp) -> Hold {
         cause: HoldCause::RebalanceTimeout,
         until,
         since: until,
-        moves: false,
+        follows_lease: false,
     }
 }
 
@@ -296,7 +297,7 @@ fn unconfirmed_grant_gets_hint_after_one_lease() {
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
     a.granted.extend([0, 1].map(|shard| (shard, Grant { metadata_version: 1, revoked: false })));
-    a.unconfirmed = Some(UnconfirmedGrants { since: NOW, told: true });
+    a.unconfirmed = Some(UnconfirmedGrants { since: NOW, logged: true });
     let reported = |group: &mut Group, after| {
         let at = NOW.plus(after);
         let live = &mut member(group, "a").lease;
@@ -453,7 +454,7 @@ fn counts_in_flight_messages_per_reason() {
     join(&mut group, "a", &[]);
     // Shard 99 has been removed.
     for (shard, in_flight) in [(1, 3), (99, 4)] {
-        let revoking = rsc_core::member::Revoking { state: rsc_protocol::RevokingState::Draining, in_flight };
+        let revoking = rsc_core::Revoking { state: rsc_protocol::RevokingState::Draining, in_flight };
         member(&mut group, "a").revoking.insert(shard, revoking);
     }
     let rows = &assignments(&group)["reasons"];

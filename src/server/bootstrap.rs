@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use rsc_actors::CoordinatorSettings;
-use rsc_core::settings::PartialWrites;
+use rsc_core::PartialWrites;
 use rsc_protocol::keys::Keys;
 use rsc_store::{
     AuditTrail, ConnectionSettings, GroupStore, MemoryStore, RedisSettings, RedisStore, TlsSettings,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use rsc_core::migration::stream::{Action, DrainCheck, Plan, StreamView, plan_next};
+use rsc_core::resharding::{Action, DrainCheck, Plan, StreamView, plan_next};
 use rsc_core::{Command, Group, MigrationStep, ShardSet};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{BlockReason, DrainBlocker, DrainStatus, MutexToken, ShardDeletion};

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_core::migration::plan as planning;
-use rsc_core::{Group, ShardSet};
+use rsc_core::{Group, ShardSet, resharding as planning};
 use rsc_protocol::ShardRef;
 use rsc_protocol::resharding::{ScalePlan, ScaleRequest};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use moka::future::Cache;
-use rsc_core::migration::stream::{DrainCheck, StreamView, plan_next};
+use rsc_core::resharding::{DrainCheck, StreamView, plan_next};
 use rsc_core::{Group, Migration, ShardSet};
 use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationResponse, MigrationsResponse, UnreadGroup};
 use rsc_protocol::{ErrorCode, GroupKey, ShardRef};

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use rsc_core::migration::stream;
-use rsc_core::{Group, Migration, MigrationSpec, MigrationStep, ShardSet};
+use rsc_core::{Group, Migration, MigrationSpec, MigrationStep, ShardSet, resharding};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationState, NOOP, Retire, RollbackNote, RollbackRequest, ScalePlan, ScaleRequest,
@@ -204,7 +203,7 @@ pub(super) fn check_resumable(
 }
 
 fn migration_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
-    CoordinatorError::new(ErrorCode::ActiveMigrationExists, running.in_the_way(prefix))
+    rsc_core::CommandError::migration_running(prefix, running).into()
 }
 
 fn retire_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
@@ -474,10 +473,10 @@ fn migration_not_found(group: &GroupKey, id: &str) -> CoordinatorError {
 }
 
 /// Describes the next step of a migration, or what it is waiting for.
-pub(crate) fn describe_next_step(next: &stream::Plan) -> String {
+pub(crate) fn describe_next_step(next: &resharding::Plan) -> String {
     match next.actions.first() {
         None => next.waits_for.clone(),
-        Some(stream::Action::Step { group, step, .. }) => {
+        Some(resharding::Action::Step { group, step, .. }) => {
             let what = match step {
                 MigrationStep::Prepare { .. } => "prepare the migration",
                 MigrationStep::Provisioned => "mark the streams as provisioned",
@@ -492,12 +491,12 @@ pub(crate) fn describe_next_step(next: &stream::Plan) -> String {
             };
             format!("next step, in group {group}: {what}")
         }
-        Some(stream::Action::Provision { group, .. }) => {
+        Some(resharding::Action::Provision { group, .. }) => {
             format!("next step: create the missing streams of group {group}")
         }
-        Some(stream::Action::CheckDrained(_)) => {
+        Some(resharding::Action::CheckDrained(_)) => {
             "next step: check whether the removed shards are empty".to_owned()
         }
-        Some(stream::Action::Delete(_)) => "next step: delete the removed shards' keys".to_owned(),
+        Some(resharding::Action::Delete(_)) => "next step: delete the removed shards' keys".to_owned(),
     }
 }

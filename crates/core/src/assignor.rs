@@ -2,9 +2,9 @@
 
 use foldhash::HashSet;
 
-use crate::model::group::{Group};
-use crate::model::member_map::{Targets};
-use crate::model::shard_set::{ShardSet};
+use crate::model::group::Group;
+use crate::model::member_map::Targets;
+use crate::model::shard_set::ShardSet;
 
 /// Assigns each of `shards` to one of `members`, which must be distinct.
 ///

@@ -59,10 +59,18 @@ impl Default for Settings {
 /// reading before the coordinator expires it.
 #[must_use]
 pub fn advertised_lease_ms(lease_ttl_ms: u64) -> u64 {
-    if planted!(FullLeaseAdvertised) { lease_ttl_ms } else { lease_ttl_ms - lease_ttl_ms.div_ceil(10) }
+    if mutant!(FullLeaseAdvertised) { lease_ttl_ms } else { lease_ttl_ms - lease_ttl_ms.div_ceil(10) }
 }
 
 /// Converts a duration for [`rsc_protocol::Timestamp`] arithmetic, saturating.
 pub(crate) fn millis(duration_ms: u64) -> i64 {
     i64::try_from(duration_ms).unwrap_or(i64::MAX)
+}
+
+impl Settings {
+    /// Returns the upper limit on a long poll's `waitMs`.
+    #[must_use]
+    pub fn max_wait_ms(&self) -> u64 {
+        self.heartbeat_interval_ms.min(self.member_lease_ttl_ms / 3)
+    }
 }

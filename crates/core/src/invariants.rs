@@ -5,13 +5,12 @@ use std::fmt;
 
 use rsc_protocol::Timestamp;
 
-use crate::model::group::{Group};
-use crate::engine::{reconcile};
-use crate::model::member::{Member};
+use crate::codec::write::Write;
+use crate::model::group::Group;
+use crate::model::member::Member;
 use crate::model::member_map::{Targets, with_targets};
-use crate::model::migration::{Migration};
-use crate::model::shard_set::{ShardSet};
-use crate::codec::write::{Write};
+use crate::model::migration::Migration;
+use crate::model::shard_set::ShardSet;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,7 +137,7 @@ impl Group {
     }
 
     fn validate_targets(&self, findings: &mut Findings) {
-        if !reconcile::has_valid_targets(self) {
+        if !self.has_valid_targets() {
             self.report_invalid_targets(findings);
         }
         let sizes = || self.targets.values().map(ShardSet::len);
@@ -234,7 +233,7 @@ impl Group {
             findings.require(member.is_live() || member.owns_nothing(), "terminal-holds-nothing", || {
                 format!("{id} is terminated but owns shards: {}", listed(member.ownership().iter()))
             });
-            let beyond = member.is_live() && reconcile::owns_beyond_target(member, target);
+            let beyond = member.is_live() && member.owns_beyond_target(target);
             findings.require(
                 beyond == member.rebalance_deadline_at.is_some(),
                 "drain-clock",

@@ -1,32 +1,100 @@
-//! The state machine of one group: (state, commands, now) → (state, replies). No IO, no async, no clock.
+//! The state machine of one consumer group. It decides which member may read which shard.
 //!
-//! The modules follow `docs/protocol.md`, so that a rule's number is its address: [`group`] and [`member`]
-//! (the state, 1 and 3), [`mod@decide`] (the list of 4.1 in its order), `membership` (4.1.4-8), `ownership`
-//! (4.1.9-10), `handover` (4.2), `holds` (4.3), [`assignment`] (4.4), `correction` and
-//! `lost_claims` (5), `maintenance` (4.1.1), [`waiting`] (4.5), [`migration`] (6), `view` (what a member is answered), [`succession`] (5, the actor's
-//! own evidence), [`lifecycle`] (3), [`record`], [`aggregate`], [`partial`] and [`recent`] (2), [`validate`] (the invariants), [`warnings`] (for people).
+//! The crate has no I/O, clock or randomness. The group actor in `rsc-actors` supplies these in
+//! production, and `rsc-simulation` does in tests. The rules are specified in `docs/protocol.md`.
+//!
+//! # Data flow
+//!
+//! ```text
+//! Redis hash --load--> Loaded --+                          +--> Write     1. persist this,
+//!                    Commands --+--decide--> Decision -----+
+//!    Context (time, settings) --+                          +--> Replies   2. then send these
+//! ```
+//!
+//! [`load`] decodes a group's hash. [`decide`] enforces deadlines, applies a batch of
+//! [`Command`]s, updates the assignment and builds the replies. The caller must persist the
+//! [`Write`] before replying; otherwise a member could read a shard that Redis shows as free.
+//!
+//! # Terms
+//!
+//! - A **member** is a consumer with a stable id. Each process that runs under that id is an
+//!   **incarnation**, and only one is accepted at a time.
+//! - Heartbeats renew a member's **lease**. A member is **live** until it expires, leaves or is
+//!   **fenced** (removed by force); after that it is **terminated**.
+//! - A member's **target** is the set of shards it should eventually read. A **grant** allows it to
+//!   start reading one. It then **owns** the shard until it reports a release or is terminated.
+//! - A **hold** blocks new grants of a shard that a former owner may still be reading.
+//! - The **group epoch** changes with the membership or the read set. The **metadata version**
+//!   changes with anything that a client can observe.
+//! - A **correction** resynchronises the members after Redis has lost writes.
+//! - A **migration** changes the shard count. Until removed shards are drained, they stay in the
+//!   **read set**: the shards that are assigned to members.
+//!
+//! The central safety rule is that a shard is never granted while another member owns it or while
+//! it is on hold.
+//!
+//! # Layers
+//!
+//! Each module imports only from those above it.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `config` | [`Settings`] |
+//! | `model` | [`Group`], [`Member`], [`Migration`] and queries on them |
+//! | `assignor` | Computes targets |
+//! | `codec` | Converts between a group and its Redis hash |
+//! | `invariants` | Checks states and transitions |
+//! | `engine` | Applies commands. Start reading here |
+//! | [`resharding`] | Plans migrations across the groups of a stream |
 
+/// Whether the named rule is deliberately broken. Always false without the `mutants` feature.
+macro_rules! mutant {
+    ($name:ident) => {{
+        #[cfg(feature = "mutants")]
+        let active = $crate::mutants::is_active($crate::mutants::Mutant::$name);
+        #[cfg(not(feature = "mutants"))]
+        let active = false;
+        active
+    }};
+}
 
-mod resharding;
-pub mod model;
-pub mod codec;
-pub mod invariants;
-pub mod config;
-pub mod engine;
-pub mod assignor;
-#[macro_use]
+mod assignor;
+mod codec;
+mod config;
+mod engine;
+mod invariants;
+mod model;
+#[cfg(feature = "mutants")]
 pub mod mutants;
+pub mod resharding;
+mod serde_util;
 
-pub use engine::{Command, Decision, Reply, decide, decide_with_long_polls};
-pub use engine::eviction::{Evicted};
-pub use model::group::{Correction, Group, Hold, HoldCause};
-pub use model::member::{Member};
-pub use model::migration::{Migration, MigrationSpec, MigrationStep, ReadSet};
-pub use codec::load::{LoadError, Loaded, load};
-pub use config::{Settings};
-pub use model::shard_set::{ShardSet};
-pub use codec::version::{is_successor};
-pub use engine::txn::{Context, DecisionStats, Transition};
-pub use invariants::{Violation};
+pub use assignor::{assign, assign_with_history};
+pub use codec::changelog::{CHANGELOG_LEN, Changes, changelog_fields, changes_since, has_changelog};
+pub use codec::delta::catch_up;
+pub use codec::error::LoadError;
+pub use codec::load::{load, read_version};
+pub use codec::snapshot::encode_snapshot;
+pub use codec::types::{Delta, Field, LEASE_FIELD_PREFIX, Loaded, RawFields};
+pub use codec::version::{StoreVersion, is_successor};
+pub use codec::write::{Write, WriteKind};
+pub use config::{PartialWrites, Settings, advertised_lease_ms};
+pub use engine::anomalies::AnomalyTracker;
+pub use engine::command::{Command, Context, Decision, Evicted, Reply};
+pub use engine::error::{CommandError, StepError};
+pub use engine::event::{DecisionStats, Transition};
+pub use engine::lifecycle;
 pub use engine::long_poll::{LongPolls, ParkedHeartbeat};
-pub use codec::write::{RawFields, StoreVersion, Tombstone, Write, WriteKind};
+pub use engine::response::response_without_group;
+pub use engine::{decide, decide_with_long_polls};
+pub use invariants::{INVARIANTS, Validator, Violation, validate_transition};
+pub use model::group::{
+    ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionParty, CorrectionStarter, Group, Hold, HoldCause,
+    RoutingCap,
+};
+pub use model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
+pub use model::member_map::{MemberMap, Members, Targets};
+pub use model::migration::{Migration, MigrationSpec, MigrationStep, ReadSet};
+pub use model::shard_set::ShardSet;
+pub use model::tombstone::Tombstone;
+pub use model::warning::{Anomaly, MAX_WARNINGS_PER_KIND, Warning, WarningKind};

@@ -2,11 +2,10 @@
 //!
 //! Each violation message starts with the name of the invariant.
 
-use rsc_core::group::Correction;
-use rsc_core::member::Termination;
-use rsc_core::validate::validate_transition;
-use rsc_core::{Decision, DecisionStats, Group, RawFields, Reply, Transition};
-use rsc_core::{Hold, Member};
+use rsc_core::{
+    Correction, Decision, DecisionStats, Group, Hold, Member, RawFields, Reply, Termination, Transition,
+    validate_transition,
+};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
@@ -151,7 +150,7 @@ fn correction_ends_synchronised(before: &Group, decision: &Decision, violations:
         let joined_since = before.members.get(id).is_none_or(|former| {
             !former.is_live() || former.join_metadata_version != member.join_metadata_version
         });
-        if !joined_since && member.lease.synchronised_at_round != Some(correction.requested_at) {
+        if !joined_since && member.lease.synchronised_in_correction != Some(correction.requested_at) {
             violations.push(format!("correction-ends-synchronised: {id} has not synchronised"));
         }
     }
@@ -296,7 +295,7 @@ fn sync_is_not_repeated(
     let same_correction =
         after.metadata_correction.as_ref().is_some_and(|later| later.requested_at == correction);
     let undone = same_correction
-        && member.lease.synchronised_at_round == Some(correction)
+        && member.lease.synchronised_in_correction == Some(correction)
         && !is_evidence(before, request, member)
         && response.status == Status::SyncMetadata;
     undone.then(|| format!("sync-once: {} must synchronise again", request.request_id))
@@ -313,7 +312,7 @@ fn omitted_shard_is_released(
     let member = sender_if_newest(before, request)?;
     let correction = before.metadata_correction.as_ref()?.requested_at;
     let later = after.members.get(&request.member_id)?;
-    let counts = member.lease.synchronised_at_round == Some(correction)
+    let counts = member.lease.synchronised_in_correction == Some(correction)
         && after.metadata_correction.as_ref().is_some_and(|later| later.requested_at == correction)
         && response.status == Status::RevokePending
         && !is_evidence(before, request, member);
@@ -380,7 +379,8 @@ fn stale_heartbeat_is_ignored(
 fn claims_stay_on_hold(before: &Group, after: &Group, now: Timestamp, violations: &mut Vec<String>) {
     for (id, member) in after.live_members() {
         for shard in member.lease.lost_claims.iter() {
-            let mine = |hold: &&Hold| hold.shard_index == shard && hold.member_id == *id && hold.moves;
+            let mine =
+                |hold: &&Hold| hold.shard_index == shard && hold.member_id == *id && hold.follows_lease;
             let covers = |hold: &Hold| after.hold_end(hold) >= member.lease.member_lease_expires_at;
             let was = before.holds.iter().any(|hold| mine(&hold) && before.hold_end(hold) > now);
             if was && after.holds.iter().filter(mine).any(|hold| !covers(hold)) {

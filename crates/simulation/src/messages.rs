@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use rsc_core::{Reply, view};
+use rsc_core::Reply;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 
 use crate::coordinator::{Job, PendingCommit};
@@ -95,7 +95,7 @@ impl World {
     pub(crate) fn reject(&mut self, jobs: Vec<Job>, reason: &str) {
         for job in jobs {
             let response =
-                view::response_without_group(&job.request, Status::Retry, reason, &self.timing.core);
+                rsc_core::response_without_group(&job.request, Status::Retry, reason, &self.timing.core);
             self.respond(job.process, &job.request.request_id, Some(response), self.now);
         }
     }

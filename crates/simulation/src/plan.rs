@@ -1,9 +1,8 @@
 //! The inputs of a run: seed, clients, faults, timing and mutant.
 
 use clap::ValueEnum;
-use rsc_core::Settings;
-use rsc_core::fault::Mutant as CoreFault;
-use rsc_core::settings::PartialWrites;
+use rsc_core::mutants::Mutant as CoreFault;
+use rsc_core::{PartialWrites, Settings};
 
 use crate::dice::Rng;
 

@@ -54,7 +54,7 @@ impl World {
     }
 
     #[must_use]
-    pub(crate) fn core_mutant(&self) -> Option<rsc_core::fault::Mutant> {
+    pub(crate) fn core_mutant(&self) -> Option<rsc_core::mutants::Mutant> {
         match self.plan.mutant {
             Some(Mutant::Core(mutant)) => Some(mutant),
             _ => None,

@@ -27,7 +27,7 @@ pub struct Outcome {
 #[must_use]
 pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     let mut world = World::new(plan, with_trace);
-    rsc_core::fault::activate(world.core_mutant());
+    rsc_core::mutants::activate(world.core_mutant());
     let faults_end = world.timing.fault_period;
     advance(&mut world, faults_end);
     let mut convergence_ms = 0;
@@ -39,7 +39,7 @@ pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     if world.violation.is_none() {
         check_steady_state(&mut world);
     }
-    rsc_core::fault::activate(None);
+    rsc_core::mutants::activate(None);
     Outcome {
         violation: world.violation,
         trace: world.trace.unwrap_or_default(),

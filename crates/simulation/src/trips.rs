@@ -410,7 +410,9 @@ impl World {
                 if let Some(cached) = &mut coordinator.cached {
                     cached.apply_commit(group, version, write);
                     if let Some(write) = write.filter(|write| write.kind != WriteKind::LeaseOnly) {
-                        let after = |until| cached.group.idle_until_after(until, write, &self.timing.core);
+                        let after = |until| {
+                            cached.group.idle_until_after(until, write.changed_members()?, &self.timing.core)
+                        };
                         coordinator.next_member_deadline = coordinator.next_member_deadline.and_then(after);
                     }
                     if coordinator.next_member_deadline.is_none_or(|until| until <= pending.now) {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use rsc_core::waiting::max_wait_ms;
 use rsc_core::{ParkedHeartbeat, Reply};
 use rsc_protocol::HeartbeatResponse;
 
@@ -83,7 +82,7 @@ impl World {
         let Some(parked) = parked else {
             return self.send_reply(pending, job, &Reply::Heartbeat(Box::new(response.clone())));
         };
-        let wait = job.request.wait_ms.unwrap_or(0).min(max_wait_ms(&self.timing.core));
+        let wait = job.request.wait_ms.unwrap_or(0).min(self.timing.core.max_wait_ms());
         let until = self.now + i64::try_from(wait).unwrap_or(i64::MAX / 4);
         self.log(|_| format!("         {} is parked", job.request.member_id));
         self.coordinators[index].long_polls.park(parked, job.clone(), until);

@@ -8,9 +8,9 @@ use std::time::Duration;
 use rsc_client::state::{
     Action as Wish, ConsumerState, Event, Identity, Settings as ClientSettings, ShardState,
 };
-use rsc_core::validate::validate_transition;
 use rsc_core::{
     Command, Context, Group, RawFields, Reply, Settings, StoreVersion, decide, is_successor, lifecycle, load,
+    validate_transition,
 };
 use rsc_protocol::{CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, Timestamp};
 use stateright::{Checker, Model, Property};
@@ -109,7 +109,7 @@ impl World {
     fn store(&self, state: &mut State, write: &rsc_core::Write) {
         state.history.push(state.fields.clone());
         state.writes += 1;
-        let before = rsc_core::record::read_version(&state.fields).unwrap_or_default();
+        let before = rsc_core::read_version(&state.fields).unwrap_or_default();
         state.own = write.apply(&mut state.fields, &before, &format!("w{}", state.writes));
     }
 
@@ -353,7 +353,7 @@ fn handoff_is_safe_with_one_rollback() {
 
 #[test]
 fn model_catches_mutants() {
-    use rsc_core::fault::{Mutant, activate};
+    use rsc_core::mutants::{Mutant, activate};
     // Search on this thread, because mutants are thread-local.
     let found = |mutant: Mutant, steps: i64| {
         activate(Some(mutant));

@@ -1,7 +1,6 @@
 //! Encoding of the metadata and tombstone hashes, shared by both stores (protocol: "Redis layout").
 
-use rsc_core::write::Field;
-use rsc_core::{RawFields, StoreVersion, Tombstone, Write};
+use rsc_core::{Field, RawFields, StoreVersion, Tombstone, Write};
 use rsc_protocol::Timestamp;
 use serde::Deserialize;
 use serde::de::IntoDeserializer;

@@ -125,7 +125,7 @@ pub trait GroupStore: StreamReads {
     /// version.
     async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
         Ok(match self.read(group).await? {
-            ReadResult::Metadata { fields, .. } => rsc_core::record::read_version(&fields).ok(),
+            ReadResult::Metadata { fields, .. } => rsc_core::read_version(&fields).ok(),
             ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
         })
     }

@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-use rsc_core::recent::Changes;
-use rsc_core::{RawFields, StoreVersion, Tombstone};
+use rsc_core::{Changes, RawFields, StoreVersion, Tombstone};
 use rsc_protocol::Timestamp;
 /// A failed store operation.
 pub use rsc_redis::RedisClientError as StoreError;

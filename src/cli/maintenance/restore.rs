@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Args;
 use redis::Value;
-use rsc_core::{LoadError, Loaded as LoadedRecord, RawFields, Tombstone, record};
+use rsc_core::{LoadError, Loaded as LoadedRecord, RawFields, Tombstone};
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_store::{GroupStore, ReadResult, StoreError};
@@ -201,7 +201,7 @@ async fn restore(
         return None;
     }
     let fields = saved.fields();
-    let loaded = match (&saved.unusable, record::load(&group, &fields, &redis.timing)) {
+    let loaded = match (&saved.unusable, rsc_core::load(&group, &fields, &redis.timing)) {
         (None, Ok(loaded)) => loaded,
         (Some(unusable), _) => {
             let message = format!("the metadata was already corrupt when it was backed up: {unusable}");
@@ -239,7 +239,7 @@ fn classify_current(redis: &RedisContext, backup: &Backup<'_>, fields: &RawField
         return Current::Same;
     }
     let group = &backup.group;
-    match record::load(group, fields, &redis.timing) {
+    match rsc_core::load(group, fields, &redis.timing) {
         Ok(loaded) => Current::Valid(Box::new(loaded)),
         Err(LoadError::Collision { stream_prefix, consumer_group }) => {
             Current::KeyCollision(format!("{stream_prefix}:{consumer_group}"))

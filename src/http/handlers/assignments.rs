@@ -40,7 +40,7 @@ pub(crate) struct Assignments<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     served_elsewhere: bool,
     #[schema(value_type = BTreeMap<String, ShardSet>)]
-    target_assignment: &'a rsc_core::members::Targets,
+    target_assignment: &'a rsc_core::Targets,
     /// What each live member last reported to own.
     current_assignments: BTreeMap<&'a str, &'a ShardSet>,
     /// What each live member was allowed to read and has not given back.

@@ -5,7 +5,7 @@
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_actors::MessagesQuery;
-use rsc_core::member::Termination;
+use rsc_core::Termination;
 use rsc_protocol::admin::{GroupResponse, GroupState, MemberState};
 use rsc_protocol::monitoring::{EntryId, RecordOrder, ShardOffsets};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};

@@ -1,8 +1,7 @@
 //! `GET …/members`: every remembered member of a group, as recorded.
 
 use rsc_actors::GroupSnapshot;
-use rsc_core::member::{Grant, Revoking, Termination};
-use rsc_core::{Member, ShardSet};
+use rsc_core::{Grant, Member, Revoking, ShardSet, Termination};
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{RevokingState, ShardProgress, Timestamp};
 use serde::Serialize;

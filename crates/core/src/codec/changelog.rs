@@ -9,12 +9,11 @@ use std::collections::BTreeSet;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION};
 
-use crate::codec::{delta};
-use crate::codec::delta::{GROUP_FIELD, MEMBER_FIELD_PREFIX};
-use crate::codec::{load};
-use crate::codec::load::{LEASE_FIELD_PREFIX, Loaded};
-use crate::config::{Settings};
-use crate::codec::write::{RawFields, StoreVersion, Write, WriteKind};
+use super::types::{GROUP_FIELD, LEASE_FIELD_PREFIX, Loaded, MEMBER_FIELD_PREFIX, RawFields};
+use super::version::StoreVersion;
+use super::write::{Write, WriteKind};
+use super::{delta, load};
+use crate::config::Settings;
 
 /// The number of writes in the changelog.
 pub const CHANGELOG_LEN: u64 = 32;
@@ -47,7 +46,7 @@ pub fn changelog_fields() -> impl Iterator<Item = String> {
 }
 
 /// Encodes the changelog entry for a write from version `before` to `after`.
-pub(crate) fn entry(write: &Write, before: &StoreVersion, after: &StoreVersion) -> (String, String) {
+fn entry(write: &Write, before: &StoreVersion, after: &StoreVersion) -> (String, String) {
     let mut text = after.write_id.clone();
     let members: &[(String, String)] = match &write.kind {
         WriteKind::Full { .. } => return (slot(after.live_revision), text),
@@ -114,6 +113,14 @@ pub fn changes_since(fields: &RawFields, cached: &StoreVersion) -> Option<Change
     Some(changes)
 }
 
+impl Write {
+    /// Returns the changelog field to set, if any.
+    #[must_use]
+    pub fn changelog_field(&self, before: &StoreVersion, after: &StoreVersion) -> Option<(String, String)> {
+        self.in_changelog.then(|| entry(self, before, after))
+    }
+}
+
 impl Loaded {
     /// Applies other instances' writes, with the same result as a full load.
     ///
@@ -130,14 +137,14 @@ impl Loaded {
         number_up_to("layoutVersion", LAYOUT_VERSION)?;
         number_up_to("liveRevision", MAX_COUNTER)?;
         // Correction acknowledgements also depend on fields outside the changed members.
-        if self.group.metadata_correction.is_some() {
+        if self.group.is_correcting() {
             return None;
         }
         if fields.contains_key(GROUP_FIELD) {
             let delta = self.delta.take();
             self.delta = Some(delta::apply_delta(&mut self.group, delta, fields, settings).ok()?);
         }
-        if self.group.store_revision != store_version.revision || self.group.metadata_correction.is_some() {
+        if self.group.store_revision != store_version.revision || self.group.is_correcting() {
             return None;
         }
         load::merge_updated_at(&mut self.group, fields).ok()?;

@@ -5,71 +5,21 @@
 //! on top of the snapshot. A full write replaces the delta when it grows too large.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{snapshot};
-use crate::codec::snapshot::{StoredGroup};
-use crate::model::group::{Group};
-use crate::engine::{reconcile};
-use crate::model::member::{LeaseState, Member};
-use crate::codec::member::{StoredMember};
-use crate::codec::load::{LoadError, Loaded};
+use super::error::{LoadError, parse_field};
+use super::member::StoredMember;
+use super::snapshot;
+use super::snapshot::StoredGroup;
+use super::types::{Delta, GROUP_FIELD, Loaded, MEMBER_FIELD_PREFIX, RawFields};
+use super::write::WriteKind;
 use crate::config::{PartialWrites, Settings};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn};
-use crate::codec::write::{RawFields, WriteKind};
-
-/// The delta field that contains everything except members and targets.
-pub(crate) const GROUP_FIELD: &str = "group";
-/// The prefix of the delta's per-member fields.
-pub(crate) const MEMBER_FIELD_PREFIX: &str = "member:";
-
-/// An index of the changes since the last snapshot, or of one partial write.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Delta {
-    checksum: Checksum,
-    /// The revision at which each `member:<memberId>` was written.
-    members: BTreeMap<String, u64>,
-    /// The shards with new fencing tokens.
-    tokens: BTreeSet<u32>,
-}
-
-impl Delta {
-    fn new(aggregate_revision: u64) -> Self {
-        Delta { checksum: Checksum { aggregate_revision, member_revisions: 0 }, ..Delta::default() }
-    }
-
-    pub(crate) fn add(&mut self, written: &Delta) {
-        self.checksum = written.checksum;
-        self.members.extend(written.members.clone());
-        self.tokens.extend(&written.tokens);
-    }
-
-    /// Returns the names of the delta's hash fields.
-    pub(crate) fn fields(&self) -> impl Iterator<Item = String> + '_ {
-        let members = self.members.keys().map(|id| format!("{MEMBER_FIELD_PREFIX}{id}"));
-        std::iter::once(GROUP_FIELD.to_owned()).chain(members)
-    }
-}
-
-/// Stored in the `group` field to detect a delta whose fields do not belong together.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Checksum {
-    /// The store revision of the underlying snapshot.
-    aggregate_revision: u64,
-    /// The sum of all member fields' revisions. Detects missing, stale and extra fields.
-    member_revisions: u64,
-}
-
-impl Checksum {
-    fn replace(&mut self, former: Option<u64>, revision: u64) {
-        self.member_revisions =
-            self.member_revisions.wrapping_sub(former.unwrap_or(0)).wrapping_add(revision);
-    }
-}
+use crate::model::group::Group;
+use crate::model::member::{LeaseState, Member};
+use crate::model::member_map::MemberIds;
+use crate::model::shard_set::ShardSet;
 
 /// The value of `member:<memberId>`. An absent `member` marks a removal.
 #[derive(Serialize, Deserialize)]
@@ -82,9 +32,19 @@ struct MemberField {
     target_assignment: Option<ShardSet>,
 }
 
+/// A modified group, with hints that avoid comparing every member.
+pub(crate) struct Modified<'g> {
+    pub(crate) group: &'g Group,
+    /// The members whose lease field is written.
+    pub(crate) touched: &'g MemberIds,
+    /// Whether the targets and all other members are known to be unchanged.
+    pub(crate) only_touched: bool,
+    pub(crate) has_new_grants: bool,
+}
+
 /// Encodes a metadata change as a partial write if possible, otherwise as a full write.
-pub(crate) fn encode_change(before: &Loaded, txn: &GroupTxn<'_>) -> WriteKind {
-    encode_delta(before, txn).unwrap_or_else(|| snapshot::full_write(&txn.group))
+pub(crate) fn encode_change(before: &Loaded, modified: &Modified<'_>, settings: PartialWrites) -> WriteKind {
+    encode_delta(before, modified, settings).unwrap_or_else(|| snapshot::full_write(modified.group))
 }
 
 /// Returns whether a group of this size uses partial writes.
@@ -92,14 +52,14 @@ pub(crate) fn is_large(members: usize, settings: PartialWrites) -> bool {
     settings.from_members > 0 && members >= settings.from_members
 }
 
-fn encode_delta(before: &Loaded, txn: &GroupTxn<'_>) -> Option<WriteKind> {
-    let (group, settings) = (&txn.group, txn.context.settings.partial_writes);
+fn encode_delta(before: &Loaded, modified: &Modified<'_>, settings: PartialWrites) -> Option<WriteKind> {
+    let group = modified.group;
     if !is_large(group.members.len(), settings) {
         return None;
     }
     let empty = Delta::new(before.store_version.revision);
     let (former, existing) = (&before.group, before.delta.as_ref().unwrap_or(&empty));
-    let changed = changed_members(former, txn);
+    let changed = changed_members(former, modified);
     let mut delta = Delta { checksum: existing.checksum, ..Delta::default() };
     let mut fields = existing.members.len();
     for id in &changed {
@@ -109,7 +69,7 @@ fn encode_delta(before: &Loaded, txn: &GroupTxn<'_>) -> Option<WriteKind> {
         delta.members.insert((*id).clone(), group.store_revision);
     }
     // Tokens only change with grants and are never removed.
-    if txn.stats.grants > 0 {
+    if modified.has_new_grants {
         let granted = changed.iter().filter_map(|id| group.members.get(*id)).flat_map(|it| it.granted.keys());
         let is_new = |shard: &&u32| former.fencing_tokens.get(*shard) != group.fencing_tokens.get(*shard);
         delta.tokens.extend(granted.filter(is_new));
@@ -138,9 +98,9 @@ fn encode_delta(before: &Loaded, txn: &GroupTxn<'_>) -> Option<WriteKind> {
 }
 
 /// Returns the members whose change is not covered by writing their lease field.
-fn changed_members<'g>(former: &'g Group, txn: &'g GroupTxn<'_>) -> BTreeSet<&'g String> {
-    let GroupTxn { group, touched, .. } = txn;
-    if txn.only_touched_members_changed() {
+fn changed_members<'g>(former: &'g Group, modified: &Modified<'g>) -> BTreeSet<&'g String> {
+    let Modified { group, touched, only_touched, .. } = *modified;
+    if only_touched {
         let both = |id| former.members.get(id).zip(group.members.get(id));
         return touched
             .iter()
@@ -155,9 +115,9 @@ fn changed_members<'g>(former: &'g Group, txn: &'g GroupTxn<'_>) -> BTreeSet<&'g
 }
 
 /// Returns the keys that were added, removed or changed. Both maps must be sorted.
-fn differing<'m, K: Ord + 'm, V: 'm, Map: IntoIterator<Item = (&'m K, &'m V)>>(
-    before: Map,
-    current: Map,
+fn differing<'m, K: Ord + 'm, V: 'm, M: IntoIterator<Item = (&'m K, &'m V)>>(
+    before: M,
+    current: M,
     is_same: impl Fn(&K, &V, &V) -> bool,
 ) -> Vec<&'m K> {
     let (mut before, mut current) = (before.into_iter().peekable(), current.into_iter().peekable());
@@ -178,7 +138,7 @@ fn differing<'m, K: Ord + 'm, V: 'm, Map: IntoIterator<Item = (&'m K, &'m V)>>(
     }
 }
 
-/// Returns whether writing the lease field is enough to turn `before` into `current`.
+/// Returns whether writing the lease field is enough to turn `before` into `now`.
 ///
 /// Loading merges lease fields by maximum, so they cannot express a decrease.
 fn differs_only_in_lease(before: &Member, now: &Member) -> bool {
@@ -241,18 +201,13 @@ pub(crate) fn apply_delta(
     fields: &RawFields,
     settings: &Settings,
 ) -> Result<Delta, LoadError> {
-    let refuse = |what: String| Err(LoadError::Delta(what));
-    let absent = || LoadError::Field { field: GROUP_FIELD, problem: "absent".to_owned() };
-    let text = fields.get(GROUP_FIELD).ok_or_else(absent)?;
-    let mut stored: StoredGroup<'_> = match serde_json::from_slice(text) {
-        Ok(stored) => stored,
-        Err(error) => return refuse(format!("field {GROUP_FIELD}: {error}")),
-    };
+    let json = fields.get(GROUP_FIELD).ok_or(LoadError::MissingField(GROUP_FIELD))?;
+    let mut stored: StoredGroup<'_> = parse_field(GROUP_FIELD, json)?;
     stored.check_bounds()?;
     if !stored.belongs_to(&group.key) {
-        return refuse(format!("field {GROUP_FIELD} is another group's"));
+        return Err(LoadError::ForeignDelta);
     }
-    let checksum = stored.overlay.take();
+    let checksum = stored.checksum.take();
     let mut delta = before.unwrap_or_else(|| Delta::new(group.store_revision));
     delta.tokens = stored.token_shards();
     let current = stored.into_group(group.key.clone(), settings)?;
@@ -263,17 +218,14 @@ pub(crate) fn apply_delta(
     let (mut changes, mut targets) = (Vec::new(), Vec::new());
     for (field, value) in fields.range(MEMBER_FIELD_PREFIX.to_owned()..) {
         let Some(id) = field.strip_prefix(MEMBER_FIELD_PREFIX) else { break };
-        let found: MemberField = match serde_json::from_slice(value) {
-            Ok(found) => found,
-            Err(error) => return refuse(format!("field {field}: {error}")),
-        };
+        let found: MemberField = parse_field(field, value)?;
         // The snapshot is newer than this field.
         if found.store_revision <= delta.checksum.aggregate_revision {
             continue;
         }
         let revision = delta.members.insert(id.to_owned(), found.store_revision);
         delta.checksum.replace(revision, found.store_revision);
-        if planted!(DeltaIgnored) && group.members.contains_key(id) {
+        if mutant!(DeltaIgnored) && group.members.contains_key(id) {
             continue;
         }
         targets.push((id.to_owned(), found.target_assignment));
@@ -285,13 +237,10 @@ pub(crate) fn apply_delta(
     group.members.apply(changes);
     group.targets.apply(targets);
     if checksum != Some(delta.checksum) {
-        return refuse(format!(
-            "fields {GROUP_FIELD}, {MEMBER_FIELD_PREFIX}* and aggregate were not written one after the other: {GROUP_FIELD} says {checksum:?}, found are {:?}",
-            delta.checksum
-        ));
+        return Err(LoadError::DeltaChecksum);
     }
     snapshot::check_targets(group.targets.values())?;
-    reconcile::clear_confirmed_grants(group);
+    group.clear_confirmed_grants();
     group.state = group.derived_state();
     Ok(delta)
 }

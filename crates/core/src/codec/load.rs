@@ -5,130 +5,21 @@ use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
-use thiserror::Error;
 
-use crate::codec::snapshot::{StoredGroup};
-pub use crate::codec::snapshot::{encode_snapshot};
-use crate::model::group::{Group};
-use crate::model::member::{LeaseState};
-use crate::codec::{delta};
-use crate::codec::delta::{Delta};
-use crate::config::{Settings};
-use crate::codec::write::{RawFields, StoreVersion, Write, WriteKind};
-
-/// The prefix of the per-member lease fields.
-pub const LEASE_FIELD_PREFIX: &str = "live:";
-
-/// Why a stored record is not used. Nothing that fails here is ever overwritten (protocol 2).
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum LoadError {
-    /// The record is the healthy one of the pair that gives the same key name.
-    #[error(
-        "the redis key belongs to the group ({stream_prefix}, {consumer_group}), whose names give the same key"
-    )]
-    Collision {
-        /// That group's stream prefix.
-        stream_prefix: String,
-        /// That group's consumer group.
-        consumer_group: String,
-    },
-    /// The record names a pair that does not belong under this key at all.
-    #[error(
-        "the record names the group ({stream_prefix}, {consumer_group}), which does not belong under this key"
-    )]
-    Foreign {
-        /// The stream prefix found.
-        stream_prefix: String,
-        /// The consumer group found.
-        consumer_group: String,
-    },
-    /// Schema newer than this version reads.
-    #[error(
-        "schemaVersion {found} is not supported, this version reads {SCHEMA_VERSION}: upgrade the coordinator"
-    )]
-    Schema {
-        /// What the record says.
-        found: String,
-    },
-    /// Layout newer than this version reads.
-    #[error(
-        "layoutVersion {found} is not supported, this version reads up to {LAYOUT_VERSION}: upgrade the coordinator"
-    )]
-    Layout {
-        /// What the record says.
-        found: String,
-    },
-    /// Field `revision` and the group's `storeRevision` differ.
-    #[error("field revision is {revision} but the aggregate's storeRevision is {store_revision}")]
-    RevisionMismatch {
-        /// The hash field.
-        revision: u64,
-        /// The aggregate's.
-        store_revision: u64,
-    },
-    /// A hash field is absent or no number.
-    #[error("field {field} is {problem}")]
-    Field {
-        /// The hash field.
-        field: &'static str,
-        /// What is wrong with it.
-        problem: String,
-    },
-    /// The aggregate is not the JSON it should be.
-    #[error("the aggregate cannot be read: {0}")]
-    Snapshot(String),
-    /// What was written since the aggregate is not what it should be.
-    #[error("what was written since the aggregate cannot be used: {0}")]
-    Delta(String),
-}
-
-/// A decoded group, with the storage details needed to write its next change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Loaded {
-    /// The group, including its delta and leases.
-    pub group: Group,
-    /// The version to compare against in the next commit.
-    pub store_version: StoreVersion,
-    /// Ids of lease fields that are invalid or have no member. The next metadata change deletes
-    /// them.
-    pub orphaned_leases: Vec<String>,
-    /// The changes stored on top of the snapshot, if any.
-    pub delta: Option<Delta>,
-}
-
-impl Loaded {
-    /// Wraps a group that is stored without a delta.
-    #[must_use]
-    pub fn from_snapshot(group: Group, store_version: StoreVersion) -> Self {
-        Loaded { group, store_version, orphaned_leases: Vec::new(), delta: None }
-    }
-
-    /// Updates this value after committing `write`, and returns the previous group.
-    pub fn apply_commit(
-        &mut self,
-        group: Group,
-        store_version: StoreVersion,
-        write: Option<&Write>,
-    ) -> Group {
-        match write.map(|write| &write.kind) {
-            None | Some(WriteKind::LeaseOnly) => {}
-            Some(WriteKind::Full { .. }) => (self.orphaned_leases, self.delta) = (Vec::new(), None),
-            Some(WriteKind::Partial { delta, .. }) => {
-                self.orphaned_leases = Vec::new();
-                self.delta.get_or_insert_default().add(delta);
-            }
-        }
-        self.store_version = store_version;
-        std::mem::replace(&mut self.group, group)
-    }
-}
+use super::delta;
+use super::error::{LoadError, out_of_range, parse_field};
+use super::snapshot::StoredGroup;
+use super::types::{LEASE_FIELD_PREFIX, Loaded, RawFields};
+use super::version::StoreVersion;
+use crate::config::Settings;
+use crate::model::group::Group;
+use crate::model::member::LeaseState;
 
 fn text<'a>(fields: &'a RawFields, field: &'static str) -> Result<Option<&'a str>, LoadError> {
     let Some(bytes) = fields.get(field) else {
         return Ok(None);
     };
-    let text = std::str::from_utf8(bytes)
-        .map_err(|_| LoadError::Field { field, problem: "not UTF-8".to_owned() })?;
+    let text = std::str::from_utf8(bytes).map_err(|source| LoadError::NotUtf8 { field, source })?;
     Ok(Some(text))
 }
 
@@ -136,10 +27,12 @@ fn number(fields: &RawFields, field: &'static str) -> Result<Option<u64>, LoadEr
     let Some(text) = text(fields, field)? else {
         return Ok(None);
     };
-    let problem = || LoadError::Field { field, problem: "not a whole number".to_owned() };
-    let number: u64 = text.parse().map_err(|_| problem())?;
+
     // The Lua scripts compare strings, so a non-canonical number would fail every commit.
-    if number.to_string() == text { Ok(Some(number)) } else { Err(problem()) }
+    match text.parse::<u64>() {
+        Ok(number) if number.to_string() == text => Ok(Some(number)),
+        _ => Err(LoadError::NotANumber(field)),
+    }
 }
 
 /// Reads the store version from a group's hash.
@@ -148,8 +41,7 @@ fn number(fields: &RawFields, field: &'static str) -> Result<Option<u64>, LoadEr
 /// Fails if `revision` is missing or a version field is malformed.
 pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
     Ok(StoreVersion {
-        revision: number(fields, "revision")?
-            .ok_or(LoadError::Field { field: "revision", problem: "absent".to_owned() })?,
+        revision: number(fields, "revision")?.ok_or(LoadError::MissingField("revision"))?,
         live_revision: number(fields, "liveRevision")?.unwrap_or(0),
         write_id: text(fields, "writeId")?.unwrap_or_default().to_owned(),
     })
@@ -167,24 +59,20 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     }
     let layout = number(fields, "layoutVersion")?.unwrap_or_default();
     if layout > LAYOUT_VERSION {
-        return Err(LoadError::Layout { found: layout.to_string() });
+        return Err(LoadError::Layout { found: layout });
     }
-    let snapshot = text(fields, "aggregate")?
-        .ok_or(LoadError::Field { field: "aggregate", problem: "absent".to_owned() })?;
+    let snapshot = text(fields, "aggregate")?.ok_or(LoadError::MissingField("aggregate"))?;
     // Check the schema first, because a newer one may not parse.
-    let header: Header =
-        serde_json::from_str(snapshot).map_err(|error| LoadError::Snapshot(error.to_string()))?;
+    let header: Header = parse_field("aggregate", snapshot.as_bytes())?;
     if header.schema_version != SCHEMA_VERSION {
         return Err(LoadError::Schema { found: header.schema_version.to_string() });
     }
     check_group_key(group, &header)?;
     let store_version = read_version(fields)?;
-    let stored: StoredGroup<'_> =
-        serde_json::from_str(snapshot).map_err(|error| LoadError::Snapshot(error.to_string()))?;
+    let stored: StoredGroup<'_> = parse_field("aggregate", snapshot.as_bytes())?;
     stored.check_bounds()?;
     if store_version.live_revision > MAX_COUNTER {
-        let problem = format!("{} is out of range", store_version.live_revision);
-        return Err(LoadError::Field { field: "liveRevision", problem });
+        return Err(out_of_range("liveRevision", store_version.live_revision));
     }
     let mut group = stored.into_group(group.clone(), settings)?;
     let mut delta = None;
@@ -262,7 +150,7 @@ fn merge_acknowledgements(group: &mut Group) {
     let Some(correction) = &group.metadata_correction else { return };
     for id in &correction.acknowledged_members {
         if let Some(member) = group.members.get_mut(id) {
-            member.lease.synchronised_at_round = Some(correction.requested_at);
+            member.lease.synchronised_in_correction = Some(correction.requested_at);
         }
     }
 }

@@ -2,16 +2,16 @@
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{RevokingState, Timestamp};
+use rsc_protocol::{RevokingState, ShardRef, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::codec::snapshot::{null_is_default, out_of_range, unknown_is_none};
-use crate::model::group::{Group};
-use crate::model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
-use crate::codec::load::{LoadError};
+use super::error::{LoadError, out_of_range};
 use crate::config::{Settings, millis};
-use crate::model::shard_set::{ShardSet};
+use crate::model::group::Group;
+use crate::model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
+use crate::model::shard_set::ShardSet;
+use crate::serde_util::{null_is_default, unknown_is_none};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -89,7 +89,7 @@ pub(crate) struct StoredGrant {
 #[serde(rename_all = "camelCase")]
 struct StoredRevoking {
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    shard: Option<rsc_protocol::ShardRef>,
+    shard: Option<ShardRef>,
     #[serde(default, skip_serializing)]
     shard_index: Option<u32>,
     #[serde(default = "revoking_state")]
@@ -106,7 +106,10 @@ impl StoredMember {
     /// Checks that the member's id matches its key and that its epoch is in range.
     pub(crate) fn check(&self, id: &str) -> Result<(), LoadError> {
         if !self.member_id.is_empty() && self.member_id != id {
-            return Err(LoadError::Snapshot(format!("member {id} calls itself {}", self.member_id)));
+            return Err(LoadError::MemberIdMismatch {
+                key: id.to_owned(),
+                member_id: self.member_id.clone(),
+            });
         }
         if self.member_epoch > MAX_COUNTER {
             return Err(out_of_range("memberEpoch", self.member_epoch));
@@ -196,7 +199,7 @@ impl StoredMember {
                 .revoking
                 .iter()
                 .map(|(shard, revoking)| StoredRevoking {
-                    shard: Some(rsc_protocol::ShardRef { shard_index: *shard }),
+                    shard: Some(ShardRef { shard_index: *shard }),
                     shard_index: None,
                     state: revoking.state,
                     in_flight: revoking.in_flight,

@@ -1,13 +1,13 @@
 //! The JSON form of migrations, and normalisation of those written by other implementations.
 
 use rsc_protocol::Timestamp;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resharding::{MigrationState, Retire};
 use serde_json::{Map, Value};
 
+use super::error::LoadError;
+use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec};
-use crate::model::group::{Group};
-use crate::codec::load::{LoadError};
-use crate::model::shard_set::{ShardSet};
+use crate::model::shard_set::ShardSet;
 
 /// The field in which a placeholder preserves the entry it replaces.
 const RECORDED_AS: &str = "recordedAs";
@@ -99,7 +99,7 @@ fn check_bounds(id: &str, migration: &Migration, bound: u32) -> Result<(), LoadE
     let removed = migration.removed();
     let found = if count > bound { Some(count) } else { removed.last().filter(|shard| *shard >= bound) };
     found.map_or(Ok(()), |found| {
-        Err(LoadError::Snapshot(format!("migration {id}: shard or count {found} is out of range")))
+        Err(LoadError::MigrationOutOfRange { resharding_id: id.to_owned(), value: found })
     })
 }
 
@@ -148,7 +148,7 @@ fn placeholder(group: &Group, id: &str, stored: Option<Value>) -> Migration {
         requested_by: String::new(),
         reason: "recorded by another implementation".to_owned(),
         deprecated_after: None,
-        retire: rsc_protocol::resharding::Retire::Keep,
+        retire: Retire::Keep,
         repairs: true,
     };
     let mut migration = Migration::new(&spec, group.updated_at);

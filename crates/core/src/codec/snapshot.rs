@@ -6,23 +6,26 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use rsc_protocol::admin::GroupState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::{GroupKey, SCHEMA_VERSION, Timestamp};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-use crate::model::group::{ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionStarter, Group, Hold, RoutingCap};
-use crate::engine::{reconcile};
-use crate::model::member::{Grant};
-use crate::codec::member::{StoredMember};
+use super::error::{LoadError, out_of_range};
+use super::member::StoredMember;
+use super::migration::{decode_migrations, encode_migrations};
+use super::types::Checksum;
+use super::write::WriteKind;
+use crate::config::Settings;
+use crate::model::group::{
+    ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionStarter, Group, Hold, RoutingCap,
+};
+use crate::model::member::Grant;
 use crate::model::member_map::{Members, Targets};
-use crate::codec::{migration as migrations};
-use crate::codec::delta::{Checksum};
-use crate::codec::load::{LoadError};
-use crate::config::{Settings};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::anomalies::{Warning};
-use crate::codec::write::{WriteKind};
+use crate::model::shard_set::ShardSet;
+use crate::model::warning::Warning;
+use crate::serde_util::{null_is_default, unknown_is_none};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -37,7 +40,7 @@ pub(crate) struct StoredGroup<'g> {
     metadata_token: String,
     assignment_epoch: u64,
     #[serde(default, deserialize_with = "derived")]
-    state: rsc_protocol::admin::GroupState,
+    state: GroupState,
     shard_count: u32,
     #[serde(default, deserialize_with = "null_is_default")]
     members: BTreeMap<String, StoredMember>,
@@ -71,7 +74,8 @@ pub(crate) struct StoredGroup<'g> {
     updated_at: Option<Timestamp>,
     /// Only present in the delta's `group` field.
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
-    pub(crate) overlay: Option<Checksum>,
+    #[serde(rename = "overlay")]
+    pub(crate) checksum: Option<Checksum>,
     #[serde(flatten)]
     unknown: Map<String, Value>,
 }
@@ -83,22 +87,9 @@ struct StoredToken {
     token: u64,
 }
 
-/// Maps an unrecognised value to `None`. For diagnostic fields that newer versions may extend.
-pub(crate) fn unknown_is_none<'de, D: Deserializer<'de>, T: serde::de::DeserializeOwned>(
-    input: D,
-) -> Result<Option<T>, D::Error> {
-    Ok(serde_json::from_value(Value::deserialize(input)?).ok())
-}
-
-pub(crate) fn null_is_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    input: D,
-) -> Result<T, D::Error> {
-    Ok(Option::<T>::deserialize(input)?.unwrap_or_default())
-}
-
 /// Ignores the stored group state, which is recomputed after loading.
-fn derived<'de, D: Deserializer<'de>>(input: D) -> Result<rsc_protocol::admin::GroupState, D::Error> {
-    serde::de::IgnoredAny::deserialize(input).map(|_| rsc_protocol::admin::GroupState::default())
+fn derived<'de, D: Deserializer<'de>>(input: D) -> Result<GroupState, D::Error> {
+    serde::de::IgnoredAny::deserialize(input).map(|_| GroupState::default())
 }
 
 /// Decodes a correction object, treating null fields as absent.
@@ -119,10 +110,6 @@ pub(crate) fn check_targets<'t>(targets: impl Iterator<Item = &'t ShardSet>) -> 
         Some(shard) => Err(out_of_range("shardIndex", shard.into())),
         None => Ok(()),
     }
-}
-
-pub(crate) fn out_of_range(field: &str, found: u64) -> LoadError {
-    LoadError::Snapshot(format!("{field} {found} is out of range"))
 }
 
 impl StoredGroup<'_> {
@@ -186,7 +173,7 @@ impl StoredGroup<'_> {
             updated_at,
             unknown: self.unknown,
         };
-        migrations::decode_migrations(&mut group, self.migrations, MAX_SHARD_COUNT)?;
+        decode_migrations(&mut group, self.migrations, MAX_SHARD_COUNT)?;
         let mut without_grants = Vec::new();
         for (id, stored) in self.members {
             stored.check(&id)?;
@@ -202,8 +189,8 @@ impl StoredGroup<'_> {
         for member in group.members.values_mut().filter(|member| !member.is_live()) {
             member.clear_ownership();
         }
-        reconcile::update_rebalance_deadlines(&mut group, updated_at, false);
-        reconcile::clear_confirmed_grants(&mut group);
+        group.update_rebalance_deadlines(updated_at, false);
+        group.clear_confirmed_grants();
         // A correction without a start time cannot have started after the last write.
         if let Some(correction) = &mut group.metadata_correction
             && correction.requested_at == Timestamp::default()
@@ -266,7 +253,7 @@ pub(crate) fn encode_group_field(
         group,
         tokens.iter().filter_map(|shard| group.fencing_tokens.get_key_value(shard)),
     );
-    serde_json::to_string(&StoredGroup { overlay: Some(checksum), ..stored })
+    serde_json::to_string(&StoredGroup { checksum: Some(checksum), ..stored })
 }
 
 fn group_level_fields<'g>(
@@ -294,14 +281,14 @@ fn group_level_fields<'g>(
         provisioning_pending: group.provisioning_pending,
         max_routing_cache_ttl_ms: Some(group.max_routing_cache_ttl_ms),
         routing_cap: group.routing_cap,
-        migrations: migrations::encode_migrations(group),
+        migrations: encode_migrations(group),
         active_resharding_id: group.active_resharding_id.clone(),
         metadata_correction: group.metadata_correction.clone(),
         correction_starters: group.correction_starters.clone(),
         consumer_warnings: (!group.warnings.is_empty()).then(|| group.warnings.clone()),
         created_at: Some(group.created_at),
         updated_at: Some(group.updated_at),
-        overlay: None,
+        checksum: None,
         unknown: group.unknown.clone(),
     }
 }

@@ -1,6 +1,17 @@
 //! Store versions, used for compare-and-set and to detect lost writes.
 
-use crate::codec::write::{StoreVersion};
+/// Identifies one state of a group's hash.
+///
+/// All three fields must match, because revision numbers are reused after Redis loses writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreVersion {
+    /// The `revision` field, which counts metadata changes.
+    pub revision: u64,
+    /// The `liveRevision` field, which counts all writes. Zero if absent.
+    pub live_revision: u64,
+    /// The field `writeId`, random per write; empty when absent.
+    pub write_id: String,
+}
 
 /// Returns whether `found` equals `previous` or can have followed it. If not, Redis lost writes.
 ///
@@ -8,7 +19,7 @@ use crate::codec::write::{StoreVersion};
 #[must_use]
 pub fn is_successor(found: &StoreVersion, previous: &StoreVersion) -> bool {
     let numbers = |store_version: &StoreVersion| (store_version.revision, store_version.live_revision);
-    if planted!(PeerWriteTakenForLoss)
+    if mutant!(PeerWriteTakenForLoss)
         && found.revision == previous.revision
         && found.write_id != previous.write_id
     {

@@ -1,30 +1,10 @@
 //! Describes writes for the store to execute.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, Timestamp};
 
-use rsc_protocol::{GroupKey, LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, Timestamp};
-use serde::{Deserialize, Serialize};
-
-use crate::codec::delta::{Delta, GROUP_FIELD, MEMBER_FIELD_PREFIX};
-use crate::codec::{changelog};
-use crate::codec::load::{LEASE_FIELD_PREFIX, Loaded};
-
-/// Identifies one state of a group's hash.
-///
-/// All three fields must match, because revision numbers are reused after Redis loses writes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoreVersion {
-    /// The `revision` field, which counts metadata changes.
-    pub revision: u64,
-    /// The `liveRevision` field, which counts all writes. Zero if absent.
-    pub live_revision: u64,
-    /// The field `writeId`, random per write; empty when absent.
-    pub write_id: String,
-}
-
-/// The unvalidated fields of a group's hash.
-pub type RawFields = BTreeMap<String, Vec<u8>>;
+use super::types::{Delta, Field, GROUP_FIELD, LEASE_FIELD_PREFIX, Loaded, MEMBER_FIELD_PREFIX, RawFields};
+use super::version::StoreVersion;
+use crate::model::group::Group;
 
 /// The extent of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,9 +51,6 @@ pub struct Write {
     /// The JSON entry to append to the group history, if any.
     pub history: Option<String>,
 }
-
-/// A hash field's name and value.
-pub type Field<'w> = (Cow<'w, str>, Cow<'w, str>);
 
 impl Write {
     /// Creates a write on top of `before`, with no lease changes or history entry.
@@ -174,12 +151,6 @@ impl Write {
         store_version
     }
 
-    /// Returns the changelog field to set, if any.
-    #[must_use]
-    pub fn changelog_field(&self, before: &StoreVersion, after: &StoreVersion) -> Option<(String, String)> {
-        self.in_changelog.then(|| changelog::entry(self, before, after))
-    }
-
     /// Returns the fields to delete after setting the others.
     pub fn removed_fields(&self) -> impl Iterator<Item = String> {
         let leases = self.removed_leases.iter().map(|id| format!("{LEASE_FIELD_PREFIX}{id}"));
@@ -187,36 +158,23 @@ impl Write {
     }
 }
 
-/// The final counters of a deleted group. A new group with the same name starts above them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Tombstone {
-    /// The stream prefix of the deleted group; empty when unknown.
-    pub stream_prefix: String,
-    /// The consumer group of the deleted group; empty when unknown.
-    pub consumer_group: String,
-    /// Its last group epoch.
-    pub group_epoch: u64,
-    /// Its last metadata version.
-    pub metadata_version: u64,
-    /// Its last store revision.
-    pub store_revision: u64,
-    /// Its last live revision.
-    pub live_revision: u64,
-    /// When it was deleted.
-    pub deleted_at: Timestamp,
-    /// When the last lease or hold ends. A recreated group grants nothing before then.
-    pub reading_until: Timestamp,
-}
-
-impl Tombstone {
-    /// How long a tombstone is kept, in milliseconds.
-    pub const TTL_MS: u64 = 24 * 60 * 60 * 1000;
-
-    /// Returns whether this is the tombstone of `group`, rather than of a group with a colliding
-    /// key.
-    #[must_use]
-    pub fn belongs_to(&self, group: &GroupKey) -> bool {
-        self.stream_prefix == group.stream_prefix() && self.consumer_group == group.consumer_group()
+impl Loaded {
+    /// Updates this value after committing `write`, and returns the previous group.
+    pub fn apply_commit(
+        &mut self,
+        group: Group,
+        store_version: StoreVersion,
+        write: Option<&Write>,
+    ) -> Group {
+        match write.map(|write| &write.kind) {
+            None | Some(WriteKind::LeaseOnly) => {}
+            Some(WriteKind::Full { .. }) => (self.orphaned_leases, self.delta) = (Vec::new(), None),
+            Some(WriteKind::Partial { delta, .. }) => {
+                self.orphaned_leases = Vec::new();
+                self.delta.get_or_insert_default().add(delta);
+            }
+        }
+        self.store_version = store_version;
+        std::mem::replace(&mut self.group, group)
     }
 }

@@ -1,44 +1,25 @@
 //! Eviction of a member by an operator.
 
-use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::MemberState;
 
-use crate::model::group::{HoldCause};
-use crate::model::member::{Member, Termination};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn};
-use crate::engine::{holds, membership};
-
-/// The result of evicting a member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Evicted {
-    /// The member's state before the eviction.
-    pub previous_state: MemberState,
-    /// `FENCED`, or the previous state if the member was already terminated.
-    pub state: MemberState,
-    /// The shards put on hold until the member's lease would have expired.
-    pub held: ShardSet,
-    /// The number of members that can take over the shards.
-    pub remaining_members: usize,
-}
+use super::command::Evicted;
+use super::error::CommandError;
+use super::txn::GroupTxn;
+use super::{holds, membership};
+use crate::model::group::HoldCause;
+use crate::model::member::Termination;
+use crate::model::shard_set::ShardSet;
 
 /// Fences a member immediately. Does nothing if it is already terminated.
 ///
 /// The member keeps reading until its next heartbeat, so all of its shards are put on hold.
-pub(crate) fn evict(txn: &mut GroupTxn<'_>, id: &str) -> Result<Evicted, (ErrorCode, String)> {
+pub(crate) fn evict(txn: &mut GroupTxn<'_>, id: &str) -> Result<Evicted, CommandError> {
     let key = &txn.group.key;
-    if txn.group.metadata_correction.is_some() {
-        let message = format!(
-            "redis has lost writes of group {key}, its members are being brought back: evict {id} once that is over \
-             (GET …/monitoring/groups says so)"
-        );
-        return Err((ErrorCode::MetadataSyncInProgress, message));
+    if txn.group.is_correcting() {
+        return Err(CommandError::EvictDuringCorrection { group: key.clone(), member_id: id.to_owned() });
     }
     let Some(member) = txn.member(id) else {
-        let message = format!(
-            "group {key} has no member {id}: GET …/members lists those it has, and those it had until a while ago"
-        );
-        return Err((ErrorCode::NotFound, message));
+        return Err(CommandError::MemberNotFound { group: key.clone(), member_id: id.to_owned() });
     };
     let previous_state = member.state;
     let others =
@@ -52,8 +33,8 @@ pub(crate) fn evict(txn: &mut GroupTxn<'_>, id: &str) -> Result<Evicted, (ErrorC
             remaining_members,
         });
     }
-    let held = Member::ownership(member);
-    if !planted!(EvictedNotHeld) {
+    let held = member.ownership();
+    if !mutant!(EvictedNotHeld) {
         holds::set(txn, id, &held, HoldCause::Evicted, None);
     }
     membership::terminate(txn, id, MemberState::Fenced, Termination::Evicted);

@@ -6,14 +6,13 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::resharding::MigrationState;
 
-use crate::model::group::{Group, HoldCause, RoutingCap};
+use super::event::Transition;
+use super::txn::GroupTxn;
+use super::{anomalies, correction, holds, membership};
+use crate::config::millis;
+use crate::model::deadlines::MAX_TERMINATED_MEMBERS;
+use crate::model::group::{HoldCause, RoutingCap};
 use crate::model::member::{Member, Termination};
-use crate::config::{millis};
-use crate::engine::txn::{GroupTxn, Transition};
-use crate::engine::{correction, holds, membership, anomalies};
-
-/// The most terminated members a group retains, regardless of the retention period.
-const MAX_TERMINATED_MEMBERS: usize = 1_000;
 
 /// The step name stored in the history when a clock jump restarts a migration's wait.
 const RESTART_WAIT_STEP: &str = "wait-anew";
@@ -23,7 +22,8 @@ const RESTART_WAIT_STEP: &str = "wait-anew";
 /// `correction_pending` means that this transaction will start a metadata correction.
 pub(crate) fn run(txn: &mut GroupTxn<'_>, correction_pending: bool) {
     // Lease renewals may be among the lost writes.
-    let in_grace_period = correction::in_grace_period(txn) && !planted!(ExpiryDuringGracePeriod);
+    let in_grace_period = txn.group.in_correction_grace_period(txn.now, &txn.context.settings)
+        && !mutant!(ExpiryDuringGracePeriod);
     // After a backward clock jump, `txn.now` is the time of the last write, which may be hours
     // ahead of every lease.
     let runs_backwards = txn.context.now < txn.now;
@@ -52,12 +52,7 @@ pub(crate) fn run(txn: &mut GroupTxn<'_>, correction_pending: bool) {
 
 fn no_deadline_passed(txn: &GroupTxn<'_>) -> bool {
     let deadline = txn.group.next_deadline(&txn.context.settings);
-    deadline.is_none_or(|deadline| txn.now < deadline) && !has_excess_terminated_members(&txn.group)
-}
-
-/// Returns whether the next transaction must prune terminated members.
-pub(crate) fn has_excess_terminated_members(group: &Group) -> bool {
-    group.members.values().filter(|member| !member.is_live()).count() > MAX_TERMINATED_MEMBERS
+    deadline.is_none_or(|deadline| txn.now < deadline) && !txn.group.has_excess_terminated_members()
 }
 
 fn members_where(txn: &GroupTxn<'_>, due: impl Fn(&Member) -> bool) -> Vec<String> {
@@ -83,7 +78,7 @@ fn fence_stuck_drainers(txn: &mut GroupTxn<'_>) {
     });
     for id in stuck {
         let mut held = txn.member(&id).map(Member::ownership).unwrap_or_default();
-        if planted!(HoldOnlyRevokedShards) {
+        if mutant!(HoldOnlyRevokedShards) {
             held = held.minus(&txn.group.target(&id));
         }
         holds::set(txn, &id, &held, HoldCause::RebalanceTimeout, None);

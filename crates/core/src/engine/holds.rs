@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use rsc_protocol::HeartbeatRequest;
 use rsc_protocol::heartbeat::EPOCH_JOIN;
 
+use super::txn::GroupTxn;
+use crate::config::millis;
 use crate::model::group::{Hold, HoldCause};
-use crate::config::{millis};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn};
+use crate::model::shard_set::ShardSet;
 
 /// Puts `shards` on hold until the lease of the member's accepted incarnation expires.
 ///
@@ -28,8 +28,8 @@ pub(crate) fn set(
         until = txn.now.plus(millis(txn.context.settings.member_lease_ttl_ms));
     }
     let is_skipped = match cause {
-        HoldCause::Superseded => planted!(SupersededNotHeld),
-        HoldCause::OwnershipViolation => planted!(ViolatorNotHeld),
+        HoldCause::Superseded => mutant!(SupersededNotHeld),
+        HoldCause::OwnershipViolation => mutant!(ViolatorNotHeld),
         _ => false,
     };
     if until <= txn.now || shards.is_empty() || is_skipped {
@@ -58,7 +58,7 @@ pub(crate) fn set(
             cause,
             until: until.max(held_until),
             since: txn.now,
-            moves: false,
+            follows_lease: false,
         });
     }
     txn.metadata_changed = true;
@@ -82,7 +82,7 @@ pub(crate) fn lift_if_stopped(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     txn.group.holds.retain(|hold| {
         let same_incarnation =
             hold.member_id == request.member_id && hold.instance_id.as_ref() == Some(instance);
-        let is_newer = planted!(OldJoinLiftsHold) || hold.sequence.is_some_and(|applied| sequence > applied);
+        let is_newer = mutant!(OldJoinLiftsHold) || hold.sequence.is_some_and(|applied| sequence > applied);
         !(same_incarnation && is_newer && (stopped_all || revoked.contains(hold.shard_index)))
     });
     let lifted = before - txn.group.holds.len();

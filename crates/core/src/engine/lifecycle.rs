@@ -4,18 +4,23 @@ use std::collections::BTreeMap;
 
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
+use rsc_protocol::{GroupKey, Timestamp};
 
-use crate::codec::snapshot::{full_write};
-use crate::engine::{correction};
-use crate::engine::{finish, history_entry};
-use crate::model::group::{Group};
-use crate::model::member_map::{Members};
-use crate::model::migration::{Migration};
-use crate::codec::load::{Loaded};
+use super::command::Context;
+use super::commit::finish;
+use super::correction;
+use super::error::CommandError;
+use super::event::{Transition, history_entry};
+use super::txn::GroupTxn;
+use crate::codec::snapshot::full_write;
+use crate::codec::types::Loaded;
+use crate::codec::version::StoreVersion;
+use crate::codec::write::Write;
 use crate::config::{Settings, millis};
-use crate::engine::txn::{Context, GroupTxn, Transition};
-use crate::codec::write::{StoreVersion, Tombstone, Write};
+use crate::model::group::Group;
+use crate::model::member_map::Members;
+use crate::model::migration::Migration;
+use crate::model::tombstone::Tombstone;
 
 /// Tombstone times further in the future than this are treated as corrupt and clamped.
 const MAX_TOMBSTONE_LEAD_MS: u64 = 3_600_000;
@@ -108,33 +113,20 @@ pub fn delete(
     store_version: &StoreVersion,
     now: Timestamp,
     force: bool,
-) -> Result<Tombstone, (ErrorCode, String)> {
-    if group.metadata_correction.is_some() {
-        let message = format!(
-            "redis has lost writes of group {}, its members are being brought back: try again later",
-            group.key
-        );
-        return Err((ErrorCode::MetadataSyncInProgress, message));
+) -> Result<Tombstone, CommandError> {
+    if group.is_correcting() {
+        return Err(CommandError::DeleteDuringCorrection { group: group.key.clone() });
     }
-    if let Some(migration) = group.active_resharding_id.as_deref().filter(|_| !force) {
-        let has_way_back = group.active_migration().is_some_and(Migration::can_roll_back);
-        let way_back = if has_way_back { ", roll it back," } else { "" };
-        let message = format!(
-            "migration {migration} of stream {} is running, and group {} is part of it: wait for its end{way_back} or delete with \"force\": true",
-            group.key.stream_prefix(),
-            group.key
-        );
-        return Err((ErrorCode::ActiveMigrationExists, message));
+    if let Some(id) = group.active_resharding_id.as_ref().filter(|_| !force) {
+        return Err(CommandError::DeleteDuringMigration {
+            group: group.key.clone(),
+            resharding_id: id.clone(),
+            can_roll_back: group.active_migration().is_some_and(Migration::can_roll_back),
+        });
     }
-    let live = group.live_members().count();
-    if live > 0 && !force {
-        let message = format!(
-            "group {} has {}: stop {} first, or delete with \"force\": true",
-            group.key,
-            pluralize(u64::try_from(live).unwrap_or(u64::MAX), "live member"),
-            if live == 1 { "it" } else { "them" }
-        );
-        return Err((ErrorCode::GroupHasActiveMembers, message));
+    let count = group.live_members().count();
+    if count > 0 && !force {
+        return Err(CommandError::DeleteWithLiveMembers { group: group.key.clone(), count });
     }
     Ok(Tombstone {
         stream_prefix: group.key.stream_prefix().to_owned(),

@@ -6,17 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, ShardRef, Status, Timestamp};
 
-use crate::engine::{Outcome};
-use crate::model::group::{Group};
-use crate::engine::{reconcile};
-use crate::engine::reconcile::{MemberView};
-use crate::model::member_map::{MemberIds};
-use crate::config::{Settings};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn};
-use crate::engine::{correction, membership, response};
+use super::command::Outcome;
+use super::reconcile::MemberView;
+use super::txn::GroupTxn;
+use super::{membership, reconcile, response};
+use crate::model::group::Group;
+use crate::model::member_map::MemberIds;
+use crate::model::shard_set::ShardSet;
 
 /// An applied heartbeat whose response is delayed.
 #[derive(Clone, Debug)]
@@ -53,7 +51,7 @@ impl ParkedHeartbeat {
         if owned != assigned {
             return None;
         }
-        let to_set = |shards: &[rsc_protocol::ShardRef]| shards.iter().map(|it| it.shard_index).collect();
+        let to_set = |shards: &[ShardRef]| shards.iter().map(|it| it.shard_index).collect();
         let view = MemberView {
             assigned,
             pending: to_set(&response.assignment.pending_shards),
@@ -129,12 +127,6 @@ impl LongPolls {
     }
 }
 
-/// Returns the upper limit on a long poll's `waitMs`.
-#[must_use]
-pub fn max_wait_ms(settings: &Settings) -> u64 {
-    settings.heartbeat_interval_ms.min(settings.member_lease_ttl_ms / 3)
-}
-
 /// Completes polls that are due or whose view changed. `renewed` members sent a newer heartbeat.
 pub(crate) fn complete_ready(
     txn: &mut GroupTxn<'_>,
@@ -186,7 +178,7 @@ fn try_complete(
         return respond(txn, Status::Retry, RENEWED);
     }
     // A correction needs a fresh report.
-    if correction::is_active(txn) {
+    if txn.group.is_correcting() {
         return respond(txn, Status::Retry, "redis lost writes: send a new heartbeat");
     }
     if !parked.is_due && reconcile::view(txn, id) == parked.view {

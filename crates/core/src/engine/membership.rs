@@ -2,19 +2,23 @@
 //!
 //! The `check_*` functions return `Some` to end the processing of a heartbeat with that outcome.
 
+use std::collections::BTreeMap;
+
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
-use rsc_protocol::{ErrorCode, HeartbeatRequest, Status, pluralize};
+use rsc_protocol::{HeartbeatRequest, Status};
 
-use crate::engine::{Outcome};
-use crate::model::group::{HoldCause};
+use super::command::{Outcome, Reply};
+use super::correction::claims;
+use super::error::CommandError;
+use super::event::Transition;
+use super::txn::GroupTxn;
+use super::{anomalies, correction, holds, ownership};
+use crate::config::millis;
+use crate::model::group::HoldCause;
 use crate::model::member::{LeaseState, Member, Superseded, Termination};
-use crate::config::{millis};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn, Transition};
-use crate::engine::{anomalies};
-use crate::engine::anomalies::{WarningKind};
-use crate::engine::{correction, holds, ownership};
+use crate::model::shard_set::ShardSet;
+use crate::model::warning::WarningKind;
 
 /// Superseded incarnations beyond this count are kept for one lease, up to the maximum below.
 const MIN_SUPERSEDED_KEPT: usize = 8;
@@ -28,10 +32,10 @@ pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
         return None;
     }
     let applied = member.lease.sequence?;
-    if sequence < applied && !planted!(LateMessageApplied) {
+    if sequence < applied && !mutant!(LateMessageApplied) {
         return Some(Outcome::retry(format!("sequence {sequence} is stale: {applied} was already applied")));
     }
-    if sequence > applied || planted!(LateMessageApplied) {
+    if sequence > applied || mutant!(LateMessageApplied) {
         return None;
     }
     if member.is_live() {
@@ -53,8 +57,8 @@ pub(crate) fn check_incarnation(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
     if request.member_epoch == EPOCH_JOIN || member.instance_id == request.instance_id {
         return None;
     }
-    if (planted!(AnyIncarnationLeaves) && request.member_epoch == EPOCH_LEAVE)
-        || (planted!(ZombieSynchronised) && correction::is_active(txn))
+    if (mutant!(AnyIncarnationLeaves) && request.member_epoch == EPOCH_LEAVE)
+        || (mutant!(ZombieSynchronised) && txn.group.is_correcting())
     {
         return None;
     }
@@ -133,10 +137,9 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
     };
     if let Some(instance) = &request.instance_id
         && member.superseded.iter().any(|former| former.instance_id == *instance)
-        && !planted!(SupersededJoinWins)
+        && !mutant!(SupersededJoinWins)
     {
-        if (!member.has_heartbeat || correction::is_active(txn))
-            && !planted!(RejectedBeforeSuccessorHeartbeat)
+        if (!member.has_heartbeat || txn.group.is_correcting()) && !mutant!(RejectedBeforeSuccessorHeartbeat)
         {
             return Outcome::retry(
                 "this incarnation was superseded; waiting for its successor's first heartbeat",
@@ -149,7 +152,7 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
     let same_instance = request.instance_id.is_some() && request.instance_id == member.instance_id;
     let same_request = request.instance_id.is_none()
         && member.instance_id.is_none()
-        && (request.request_id == member.join_request_id || planted!(AnyJoinIsDuplicate));
+        && (request.request_id == member.join_request_id || mutant!(AnyJoinIsDuplicate));
     let leaving = member.state == MemberState::Leaving;
     if !leaving && !member.reported_ownership && (same_instance || same_request) {
         return handle_duplicate_join(txn, request);
@@ -177,7 +180,7 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
 ///
 /// The response extends the client's lease, so the stored lease is renewed too.
 fn handle_duplicate_join(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
-    if !planted!(DuplicateJoinSkipsRenewal) {
+    if !mutant!(DuplicateJoinSkipsRenewal) {
         renew_lease(txn, &request.member_id);
     }
     if let Some(member) = txn.touch(&request.member_id) {
@@ -205,12 +208,7 @@ fn supersede(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
 fn check_member_limit(txn: &GroupTxn<'_>) -> Option<Outcome> {
     let limit = txn.context.settings.max_members_per_group;
     (txn.group.live_members().count() >= limit).then(|| {
-        let message = format!(
-            "group {} has {}, the most that coordination.max-members-per-group allows",
-            txn.group.key,
-            pluralize(u64::try_from(limit).unwrap_or(u64::MAX), "live member")
-        );
-        Outcome::Rejected(ErrorCode::GroupMaxSizeReached, message)
+        Outcome::Ready(Reply::Rejected(CommandError::GroupFull { group: txn.group.key.clone(), limit }))
     })
 }
 
@@ -220,7 +218,7 @@ fn effective_sequence(request: &HeartbeatRequest) -> Option<u64> {
 
 /// Makes the sender the accepted incarnation, with a new epoch and no shards.
 fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
-    correction::freeze_holds(txn, &request.member_id);
+    claims::freeze_holds(txn, &request.member_id);
     anomalies::clear_zombie_warning(txn, request);
     let epoch = txn.change_membership();
     let (now, settings) = (txn.now, &txn.context.settings);
@@ -249,8 +247,8 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
         has_heartbeat: false,
         reported_ownership: false,
         current: ShardSet::new(),
-        granted: std::collections::BTreeMap::new(),
-        revoking: std::collections::BTreeMap::new(),
+        granted: BTreeMap::new(),
+        revoking: BTreeMap::new(),
         rebalance_timeout_ms: settings.rebalance_timeout_ms.max(ttl),
         rebalance_deadline_at: None,
         unconfirmed: None,
@@ -340,11 +338,11 @@ pub(crate) fn leave(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outco
         txn.emit(Transition::MemberLeaving { member_id: id.clone() });
     }
     ownership::accept_leave_report(txn, request);
-    if correction::is_active(txn) {
+    if txn.group.is_correcting() {
         // A leaving member needs no synchronisation beyond holds on its divergent claims.
-        let claims = ownership::claims(request);
-        correction::hold_member_claims(txn, request, &claims);
-        correction::lift_own_holds(txn, id, &claims);
+        let claims = ownership::claimed_shards(request);
+        claims::hold_member_claims(txn, request, &claims);
+        claims::lift_own_holds(txn, id, &claims);
         correction::acknowledge(txn, id);
     }
     finish_leave_if_released(txn, id);
@@ -361,7 +359,7 @@ pub(crate) fn finish_leave_if_released(txn: &mut GroupTxn<'_>, id: &str) {
 /// Ends a membership and frees its shards. The caller must set any holds first.
 pub(crate) fn terminate(txn: &mut GroupTxn<'_>, id: &str, state: MemberState, cause: Termination) {
     let held = txn.member(id).map(Member::ownership).unwrap_or_default();
-    correction::freeze_holds(txn, id);
+    claims::freeze_holds(txn, id);
     let epoch = txn.change_membership();
     let (now, target) = (txn.now, txn.group.target(id));
     if let Some(member) = txn.change(id) {
@@ -384,9 +382,9 @@ pub(crate) fn terminate(txn: &mut GroupTxn<'_>, id: &str, state: MemberState, ca
 pub(crate) fn check_epoch(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
     let member = txn.member(&request.member_id)?;
     let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
-    let lowest = if planted!(OnlyTheNewestEpoch) {
+    let lowest = if mutant!(OnlyTheNewestEpoch) {
         member.lease.member_epoch
-    } else if planted!(AnyLowerEpoch) {
+    } else if mutant!(AnyLowerEpoch) {
         0
     } else {
         member.lease.confirmed_member_epoch
@@ -398,7 +396,7 @@ pub(crate) fn check_epoch(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) ->
         );
         return Some(Outcome::fenced(reason));
     }
-    if epoch > member.lease.member_epoch && !correction::is_active(txn) {
+    if epoch > member.lease.member_epoch && !txn.group.is_correcting() {
         return Some(Outcome::fenced("memberEpoch was never issued: rejoin with epoch 0"));
     }
     if epoch > member.lease.confirmed_member_epoch

@@ -2,34 +2,31 @@
 //!
 //! Steps are idempotent. A step that is invalid in the current state is rejected without effect.
 
-use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
 
-use crate::model::migration::{MAX_FINISHED_MIGRATIONS, Migration, MigrationSpec, MigrationStep};
-use crate::config::{millis};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn, Transition};
+use super::error::{CommandError, StepError};
+use super::event::Transition;
+use super::txn::GroupTxn;
+use crate::config::millis;
+use crate::model::group::Group;
+use crate::model::migration::{Migration, MigrationSpec, MigrationStep};
+use crate::model::shard_set::ShardSet;
 
-type Refused = (ErrorCode, String);
+/// The number of finished migrations a group retains.
+const MAX_FINISHED_MIGRATIONS: usize = 50;
 
 /// `Ok(true)` if the step changed the group, `Ok(false)` if it was already applied.
-type Applied = Result<bool, Refused>;
+type Applied = Result<bool, StepError>;
 
 /// Applies `step` of migration `id`.
-pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> Result<(), Refused> {
-    let key = &txn.group.key;
-    if txn.group.metadata_correction.is_some() {
-        let message = format!(
-            "redis has lost writes of group {key}, its members are being brought back: migration {id} waits for that"
-        );
-        return Err((ErrorCode::MetadataSyncInProgress, message));
-    }
-    if txn.group.provisioning_pending {
-        let message = format!("group {key} is still being created: migration {id} waits for that");
-        return Err((ErrorCode::MutexUnavailable, message));
-    }
-    let changed = match step {
-        MigrationStep::Prepare { spec, catch_up } => prepare(txn, spec, *catch_up),
+pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> Result<(), CommandError> {
+    let result = match step {
+        _ if txn.group.is_correcting() => Err(StepError::Correcting),
+        _ if txn.group.provisioning_pending => Err(StepError::GroupNotReady),
+        MigrationStep::Prepare { spec, catch_up } => {
+            check_running(&txn.group, spec, *catch_up)?;
+            prepare(txn, spec, *catch_up)
+        }
         MigrationStep::Provisioned => provisioned(txn, id),
         MigrationStep::Activate => activate(txn, id),
         MigrationStep::BeginDrain => begin_drain(txn, id),
@@ -41,7 +38,13 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> R
             roll_back(txn, id, note, *published, *catch_up)
         }
         MigrationStep::RestoreCount => restore_count(txn, id),
-    }?;
+    };
+    let changed = result.map_err(|cause| CommandError::Step {
+        group: txn.group.key.clone(),
+        resharding_id: id.to_owned(),
+        step: step.name(),
+        cause: Box::new(cause),
+    })?;
     if changed {
         let (now, shard_count) = (txn.now, txn.group.shard_count);
         if let Some(migration) = txn.group.migrations.get_mut(id) {
@@ -59,15 +62,8 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> R
     Ok(())
 }
 
-fn conflict<T>(message: String) -> Result<T, Refused> {
-    Err((ErrorCode::StateVersionConflict, message))
-}
-
-fn find<'t>(txn: &'t GroupTxn<'_>, id: &str) -> Result<&'t Migration, Refused> {
-    txn.group.migration(id).ok_or_else(|| {
-        let message = format!("group {} has no migration {id}", txn.group.key);
-        (ErrorCode::MigrationNotFound, message)
-    })
+fn find<'t>(txn: &'t GroupTxn<'_>, id: &str) -> Result<&'t Migration, StepError> {
+    txn.group.migration(id).ok_or(StepError::NotFound)
 }
 
 fn change(txn: &mut GroupTxn<'_>, id: &str, with: impl FnOnce(&mut Migration)) {
@@ -76,13 +72,17 @@ fn change(txn: &mut GroupTxn<'_>, id: &str, with: impl FnOnce(&mut Migration)) {
     }
 }
 
-fn wrong_state<T>(txn: &GroupTxn<'_>, migration: &Migration, step: &str) -> Result<T, Refused> {
-    let id = &migration.resharding_id;
-    conflict(format!(
-        "migration {id} of group {} is {}: {step} does not fit",
-        txn.group.key,
-        migration.state.as_str()
-    ))
+/// Rejects `spec` if another migration is running, unless the group is catching up to a newer one.
+fn check_running(group: &Group, spec: &MigrationSpec, catch_up: bool) -> Result<(), CommandError> {
+    let Some(running) = group.active_migration() else { return Ok(()) };
+    if running.resharding_id == spec.resharding_id || (catch_up && is_older(running, spec)) {
+        return Ok(());
+    }
+    Err(CommandError::migration_running(group.key.stream_prefix(), running))
+}
+
+fn is_older(migration: &Migration, spec: &MigrationSpec) -> bool {
+    (migration.created_at, &migration.resharding_id) < (spec.created_at, &spec.resharding_id)
 }
 
 fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Applied {
@@ -91,30 +91,18 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
     if running.is_some_and(|running| running.resharding_id == *id) {
         return Ok(false);
     }
-    let age = |migration: &Migration| (migration.created_at, migration.resharding_id.clone());
-    let own_age = (spec.created_at, id.clone());
-    let mut draining = ShardSet::new();
-    if let Some(running) = running {
-        if !catch_up || age(running) >= own_age {
-            let message = running.in_the_way(txn.group.key.stream_prefix());
-            return Err((ErrorCode::ActiveMigrationExists, message));
-        }
-        // This group lost writes and is still on an older migration. Inherit its removed shards,
-        // including retired ones, whose final drain check has not run.
-        draining = running.removed();
-    }
+    // If an older migration is still running, this group lost writes. Inherit its removed shards,
+    // including retired ones, whose final drain check has not run.
+    let draining = running.map(Migration::removed).unwrap_or_default();
     if !catch_up && txn.group.migration(id).is_some() {
-        return conflict(format!("group {} already has a migration {id}, which is over", txn.group.key));
+        return Err(StepError::DuplicateId);
     }
     // The newest migration wins, so a delayed or backdated one must not replace it.
     let newer = txn.group.migrations.values().find(|other| {
-        other.resharding_id != *id && age(other) >= own_age && (!catch_up || !other.never_started())
+        other.resharding_id != *id && !is_older(other, spec) && (!catch_up || !other.never_started())
     });
     if let Some(other) = newer {
-        return conflict(format!(
-            "migration {id} is of {}, but group {} already records {} of {}",
-            spec.created_at, txn.group.key, other.resharding_id, other.created_at
-        ));
+        return Err(StepError::NewerExists(other.resharding_id.clone()));
     }
     if let Some(other) = txn.group.active_resharding_id.clone() {
         change(txn, &other, |running| {
@@ -163,13 +151,13 @@ fn provisioned(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
 }
 
 /// Sets the shard count. Shards above it stay in the read set until they are drained.
-fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32) -> Result<(), Refused> {
+fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32) -> Result<(), StepError> {
     let migration = find(txn, id)?;
     let max_count = migration.from_shard_count.max(migration.to_shard_count);
     let mut draining = txn.group.read_set().to_set();
     draining.extend(migration.retired.iter().chain(0..max_count));
     let mut draining = draining.minus(&(0..count).into());
-    if planted!(RemovedShardsNotDrained) {
+    if mutant!(RemovedShardsNotDrained) {
         draining = ShardSet::new();
     }
     let (now, cache_lease_ms) = (txn.now, txn.group.max_routing_cache_ttl_ms);
@@ -188,8 +176,8 @@ fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32) -> Result<(), Refused
 fn activate(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     let migration = find(txn, id)?;
     match migration.state {
-        MigrationState::Preparing if !migration.provisioned && !planted!(ActivatedUnprovisioned) => {
-            wrong_state(txn, migration, "activating it before its shards exist")
+        MigrationState::Preparing if !migration.provisioned && !mutant!(ActivatedUnprovisioned) => {
+            Err(StepError::NotProvisioned)
         }
         MigrationState::Preparing => {
             set_count(txn, id, migration.to_shard_count)?;
@@ -198,28 +186,20 @@ fn activate(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
         }
         MigrationState::Active | MigrationState::Draining | MigrationState::Deprecated => Ok(false),
         MigrationState::RollingBack | MigrationState::RolledBack => {
-            wrong_state(txn, migration, "activating it")
+            Err(StepError::WrongState(migration.state))
         }
     }
 }
 
-fn caches_are_over(txn: &GroupTxn<'_>, migration: &Migration) -> Result<(), i64> {
-    if planted!(CacheLeaseIgnored) {
+/// Checks that no producer can still use this group's previous shard count.
+fn require_routing_expired(txn: &GroupTxn<'_>, migration: &Migration) -> Result<(), StepError> {
+    if mutant!(CacheLeaseIgnored) {
         return Ok(());
     }
-    let Some(activated_at) = migration.activated_at else { return Err(i64::MAX) };
-    let margin = txn.context.settings.publish_margin_ms;
-    let left = activated_at.plus(millis(migration.cache_lease_ms.saturating_add(margin))).since(txn.now);
-    if left <= 0 { Ok(()) } else { Err(left) }
-}
-
-fn wait_for_caches(txn: &GroupTxn<'_>, migration: &Migration, step: &str) -> Result<(), Refused> {
-    caches_are_over(txn, migration).or_else(|left| {
-        let id = &migration.resharding_id;
-        conflict(format!(
-            "producers may use the former count for {left} ms more: {step} of migration {id} waits for that"
-        ))
-    })
+    let activated_at = migration.activated_at.ok_or(StepError::WrongState(migration.state))?;
+    let wait_ms = migration.cache_lease_ms.saturating_add(txn.context.settings.publish_margin_ms);
+    let end = activated_at.plus(millis(wait_ms));
+    if end <= txn.now { Ok(()) } else { Err(StepError::RoutingLeasesActive(end)) }
 }
 
 fn begin_drain(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
@@ -227,9 +207,9 @@ fn begin_drain(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     match migration.state {
         MigrationState::Active => {}
         MigrationState::Draining | MigrationState::Deprecated => return Ok(false),
-        _ => return wrong_state(txn, migration, "draining it"),
+        _ => return Err(StepError::WrongState(migration.state)),
     }
-    wait_for_caches(txn, migration, "draining")?;
+    require_routing_expired(txn, migration)?;
     let now = txn.now;
     change(txn, id, |migration| {
         migration.state = MigrationState::Draining;
@@ -256,9 +236,9 @@ fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
         return Ok(false);
     }
     if !is_draining(migration) {
-        return wrong_state(txn, migration, "retiring shards of it");
+        return Err(StepError::WrongState(migration.state));
     }
-    wait_for_caches(txn, migration, "retiring shards")?;
+    require_routing_expired(txn, migration)?;
     change(txn, id, |migration| {
         migration.draining = Some(migration.draining().minus(&retired));
         migration.retired.extend(retired.iter());
@@ -280,10 +260,10 @@ fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     );
     if state.is_terminal() && !is_running {
         if let Some(other) = txn.group.active_resharding_id.clone() {
-            return conflict(format!("migration {other} runs: shards of {id} are read again by it"));
+            return Err(StepError::OtherRunning(other));
         }
     } else if !is_draining(migration) && state != MigrationState::Active {
-        return wrong_state(txn, migration, "reading shards of it again");
+        return Err(StepError::WrongState(migration.state));
     }
     let now = txn.now;
     change(txn, id, |migration| {
@@ -304,26 +284,18 @@ fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
 }
 
 /// Checks that all removed shards are retired and released, and that `deprecatedAfter` has passed.
-fn require_fully_retired(txn: &GroupTxn<'_>, migration: &Migration, step: &str) -> Result<(), Refused> {
-    let id = &migration.resharding_id;
+fn require_fully_retired(txn: &GroupTxn<'_>, migration: &Migration) -> Result<(), StepError> {
     if !migration.draining().is_empty() {
-        return conflict(format!(
-            "{} not proven empty: {step} of migration {id} waits for that",
-            migration.draining().describe_with_verb()
-        ));
+        return Err(StepError::NotDrained(migration.draining().clone()));
     }
     let in_use = txn.group.shards_in_use(&migration.retired);
     if !in_use.is_empty() {
-        let held = in_use.describe_with_verb();
-        return conflict(format!("{held} still held: {step} of migration {id} waits for that"));
+        return Err(StepError::NotReleased(in_use));
     }
-    if let Some(at) = migration.deprecated_after
-        && at > txn.now
-        && !migration.state.is_rollback()
-    {
-        return conflict(format!("migration {id} was asked to end at {at} at the earliest"));
+    match migration.deprecated_after {
+        Some(at) if at > txn.now && !migration.state.is_rollback() => Err(StepError::TooEarly(at)),
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 fn begin_delete(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
@@ -332,10 +304,10 @@ fn begin_delete(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
         return Ok(false);
     }
     if !is_draining(migration) {
-        return wrong_state(txn, migration, "deleting its removed shards");
+        return Err(StepError::WrongState(migration.state));
     }
-    wait_for_caches(txn, migration, "deleting")?;
-    require_fully_retired(txn, migration, "deleting")?;
+    require_routing_expired(txn, migration)?;
+    require_fully_retired(txn, migration)?;
     change(txn, id, |migration| migration.deleting = true);
     Ok(true)
 }
@@ -347,13 +319,13 @@ fn finish(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
         MigrationState::Draining => MigrationState::Deprecated,
         MigrationState::RollingBack if migration.count_restored => MigrationState::RolledBack,
         MigrationState::Deprecated | MigrationState::RolledBack => return Ok(false),
-        _ => return wrong_state(txn, migration, "finishing it"),
+        _ => return Err(StepError::WrongState(migration.state)),
     };
     // Rolling back a scale-in removes no shards, so stale routing is harmless.
     if !(ends_as == MigrationState::RolledBack && migration.removed().is_empty()) {
-        wait_for_caches(txn, migration, "the end")?;
+        require_routing_expired(txn, migration)?;
     }
-    require_fully_retired(txn, migration, "the end")?;
+    require_fully_retired(txn, migration)?;
     change(txn, id, |migration| migration.state = ends_as);
     if txn.group.active_resharding_id.as_deref() == Some(id) {
         txn.group.active_resharding_id = None;
@@ -369,22 +341,14 @@ fn roll_back(
     catch_up: bool,
 ) -> Applied {
     let migration = find(txn, id)?;
-    let refuse = |why: &str| {
-        Err((ErrorCode::RollbackNotAllowed, format!("migration {id} cannot be rolled back: {why}")))
-    };
+
     match migration.state {
         MigrationState::RollingBack => return Ok(false),
         MigrationState::RolledBack if !published || migration.count_restored => return Ok(false),
         _ if catch_up => {}
-        MigrationState::Deprecated => return refuse("it is finished; scale to the former count instead"),
-        _ if migration.repairs => {
-            return refuse("it brings the stream's groups, whose records differ, to one count");
-        }
-        _ if migration.deleting => {
-            return refuse(
-                "keys of its removed shards are being deleted; scale to the former count once it is finished",
-            );
-        }
+        MigrationState::Deprecated => return Err(StepError::RollbackAfterFinish),
+        _ if migration.repairs => return Err(StepError::RollbackOfRepair),
+        _ if migration.deleting => return Err(StepError::RollbackAfterDelete),
         _ => {}
     }
     // Once this group is provisioned, another group may have published the new count in a write
@@ -406,7 +370,7 @@ fn roll_back(
     if let Some(other) = txn.group.active_resharding_id.as_deref()
         && other != id
     {
-        return conflict(format!("migration {other} is running: roll that back first"));
+        return Err(StepError::OtherRunning(other.to_owned()));
     }
     // Retired shards must be read again before producers route to them.
     let max_count = migration.from_shard_count.max(migration.to_shard_count);
@@ -430,7 +394,7 @@ fn restore_count(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     match migration.state {
         MigrationState::RollingBack if !migration.count_restored => {}
         MigrationState::RollingBack | MigrationState::RolledBack => return Ok(false),
-        _ => return wrong_state(txn, migration, "restoring the count before it"),
+        _ => return Err(StepError::WrongState(migration.state)),
     }
     set_count(txn, id, migration.from_shard_count)?;
     let now = txn.now;

@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use rsc_protocol::HeartbeatRequest;
 use rsc_protocol::admin::MemberState;
 
-use crate::engine::{Outcome};
-use crate::model::group::{HoldCause};
+use super::command::Outcome;
+use super::correction::claims;
+use super::event::Transition;
+use super::txn::GroupTxn;
+use super::{anomalies, holds, membership, reconcile};
+use crate::model::group::HoldCause;
 use crate::model::member::{Grant, Member, Revoking, Termination};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn, Transition};
-use crate::engine::{anomalies};
-use crate::engine::anomalies::{WarningKind};
-use crate::engine::{correction, reconcile, holds, membership};
+use crate::model::shard_set::ShardSet;
+use crate::model::warning::WarningKind;
 
 /// The ownership report in a heartbeat.
 struct Report {
@@ -22,7 +23,7 @@ struct Report {
 }
 
 /// Returns the shards that a request reports as owned or still draining.
-pub(crate) fn claims(request: &HeartbeatRequest) -> ShardSet {
+pub(crate) fn claimed_shards(request: &HeartbeatRequest) -> ShardSet {
     Report::from_request(request).claims().collect()
 }
 
@@ -33,7 +34,7 @@ impl Report {
             draining: request
                 .revoking_shards
                 .iter()
-                .filter(|report| !report.is_finished() && !planted!(DrainingCountsAsReleased))
+                .filter(|report| !report.is_finished() && !mutant!(DrainingCountsAsReleased))
                 .map(|report| {
                     let revoking = Revoking { state: report.state, in_flight: report.in_flight };
                     (report.shard.shard_index, revoking)
@@ -78,7 +79,7 @@ pub(crate) fn accept_leave_report(txn: &mut GroupTxn<'_>, request: &HeartbeatReq
         return;
     };
     let mut report = Report::from_request(request);
-    if !planted!(LeaveReportUnfiltered) {
+    if !mutant!(LeaveReportUnfiltered) {
         report.owned = report.owned.iter().filter(|shard| member.owns(*shard)).collect();
         report.draining.retain(|shard, _| member.owns(*shard));
     }
@@ -92,13 +93,13 @@ fn illegal_claims(txn: &GroupTxn<'_>, request: &HeartbeatRequest, report: &Repor
     let Some(member) = txn.member(id) else {
         return ShardSet::new();
     };
-    let correcting = correction::is_active(txn);
-    let own_holds = if correcting { correction::own_holds(txn, id) } else { ShardSet::new() };
+    let correcting = txn.group.is_correcting();
+    let own_holds = if correcting { claims::own_holds(txn, id) } else { ShardSet::new() };
     report
         .claims()
         .filter(|shard| {
             let allowed_by_correction =
-                correcting && (own_holds.contains(*shard) || correction::is_free_target(txn, id, *shard));
+                correcting && (own_holds.contains(*shard) || claims::is_free_target(txn, id, *shard));
             !member.owns(*shard) && !allowed_by_correction && !reconcile::is_grantable(txn, id, *shard)
         })
         .collect()
@@ -108,7 +109,7 @@ fn illegal_claims(txn: &GroupTxn<'_>, request: &HeartbeatRequest, report: &Repor
 ///
 /// Those shards stay on hold. Holds on shards that are no longer claimed are lifted.
 fn filter_divergent_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: &mut Report) {
-    if !correction::is_active(txn) {
+    if !txn.group.is_correcting() {
         return;
     }
     let id = &request.member_id;
@@ -117,15 +118,15 @@ fn filter_divergent_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, r
         .iter()
         .filter(|shard| {
             txn.member(id).is_some_and(|member| member.owns(*shard))
-                || correction::is_free_target(txn, id, *shard)
+                || claims::is_free_target(txn, id, *shard)
         })
         .collect();
-    if !planted!(HeldClaimsAccepted) {
+    if !mutant!(HeldClaimsAccepted) {
         report.owned = report.owned.iter().filter(|shard| allowed.contains(*shard)).collect();
         report.draining.retain(|shard, _| allowed.contains(*shard));
     }
     let lost = claims.minus(&allowed);
-    correction::lift_own_holds(txn, id, &lost);
+    claims::lift_own_holds(txn, id, &lost);
     if txn.member(id).is_some_and(|member| member.lease.lost_claims != lost)
         && let Some(member) = txn.touch(id)
     {
@@ -167,7 +168,7 @@ fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
     let Some(member) = txn.member(id) else { return };
     let stays = |shard: u32, grant: &Grant| {
         let is_newer =
-            grant.metadata_version > request.metadata_version && !planted!(OldReportReleasesNewGrant);
+            grant.metadata_version > request.metadata_version && !mutant!(OldReportReleasesNewGrant);
         report.contains(shard) || is_newer
     };
     let reports_ownership = !report.owned.is_empty() || !report.draining.is_empty();
@@ -191,7 +192,7 @@ fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
     let released = owned_before.minus(&member.ownership());
     if !released.is_empty() {
         if let Some(unconfirmed) = &mut member.unconfirmed
-            && std::mem::replace(&mut unconfirmed.told, true)
+            && std::mem::replace(&mut unconfirmed.logged, true)
         {
             txn.still_unconfirmed.insert(id.clone());
         }

@@ -1,26 +1,23 @@
 //! Moves ownership towards the target assignment (protocol: "Shard handoff").
 
-use rsc_protocol::AssignedShard;
-use rsc_protocol::Timestamp;
+use rsc_protocol::{AssignedShard, Timestamp};
 
-use crate::model::group::{Group};
+use super::correction::claims;
+use super::event::Transition;
+use super::txn::GroupTxn;
+use crate::assignor;
+use crate::model::group::Group;
 use crate::model::member::{Grant, Member, UnconfirmedGrants};
-use crate::model::member_map::{with_targets};
-use crate::config::{millis};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn, Transition};
-use crate::{assignor};
-use crate::engine::{correction};
-use crate::engine::correction::{claims};
+use crate::model::shard_set::ShardSet;
 
 /// Returns whether `shard` is in the member's target and can safely be granted now.
 pub(crate) fn is_grantable(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
     txn.context.may_grant
         && txn.context.replicas_in_sync
         && txn.group.grants_from.is_none_or(|from| txn.now >= from)
-        && !correction::is_active(txn)
+        && !txn.group.is_correcting()
         && txn.group.targets.get(id).is_some_and(|target| target.contains(shard))
-        && (planted!(HoldsSkipped) || !txn.group.is_on_hold(shard, txn.now))
+        && (mutant!(HoldsSkipped) || !txn.group.is_on_hold(shard, txn.now))
         && !txn.is_owned_by_another(id, shard)
 }
 
@@ -30,33 +27,10 @@ pub(crate) fn is_grantable(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
 pub(crate) fn reconcile(txn: &mut GroupTxn<'_>) {
     let is_behind = txn.group.assignment_epoch < txn.group.group_epoch;
     let known_valid = txn.only_touched_members_changed() || (txn.is_idle() && !txn.metadata_changed);
-    debug_assert!(!known_valid || has_valid_targets(&txn.group), "a previous decision left invalid targets");
-    if txn.membership_changed || is_behind || !(known_valid || has_valid_targets(&txn.group)) {
+    debug_assert!(!known_valid || txn.group.has_valid_targets(), "a previous decision left invalid targets");
+    if txn.membership_changed || is_behind || !(known_valid || txn.group.has_valid_targets()) {
         recompute(txn);
     }
-}
-
-/// Returns whether the targets partition the read set among exactly the assignable members.
-pub(crate) fn has_valid_targets(group: &Group) -> bool {
-    let read_set = group.read_set();
-    // Hot path: use a bitmap instead of a set.
-    let mut seen = vec![false; read_set.end()];
-    let (mut members, mut shards) = (0, 0);
-    // Members and targets are both sorted by id.
-    let mut targets = group.targets.iter();
-    for (id, _) in group.members.iter().filter(|(_, member)| member.state.is_assignable()) {
-        let Some((_, target)) = targets.next().filter(|(of, _)| *of == id) else { return false };
-        members += 1;
-        for shard in target.iter() {
-            let slot = usize::try_from(shard).ok().and_then(|shard| seen.get_mut(shard));
-            match slot {
-                Some(seen) if !*seen && read_set.contains(shard) => *seen = true,
-                _ => return false,
-            }
-            shards += 1;
-        }
-    }
-    targets.next().is_none() && (members == 0 || shards == read_set.len())
 }
 
 fn recompute(txn: &mut GroupTxn<'_>) {
@@ -123,7 +97,7 @@ fn plan_view(txn: &GroupTxn<'_>, id: &str) -> (MemberView, ShardSet) {
         let is_reading = member.current.contains(shard) && grant.is_none();
         // A revoked grant must be reissued: the member's release may still be in transit.
         let (allowed, needs_grant) = match grant {
-            Some(grant) if !grant.revoked || planted!(RevokedGrantKeepsVersion) => (true, false),
+            Some(grant) if !grant.revoked || mutant!(RevokedGrantKeepsVersion) => (true, false),
             Some(_) => {
                 let may = txn.context.may_grant && txn.context.replicas_in_sync;
                 (may && !txn.group.is_on_hold(shard, txn.now), true)
@@ -192,7 +166,7 @@ fn mark_revoked(txn: &mut GroupTxn<'_>, id: &str, assigned: &ShardSet) {
     if txn.member(id).is_some_and(is_new)
         && let Some(member) = txn.change(id)
     {
-        if planted!(ResponseOverwritesGranted) {
+        if mutant!(ResponseOverwritesGranted) {
             member.granted.retain(|shard, _| assigned.contains(*shard));
         }
         for (shard, grant) in &mut member.granted {
@@ -230,42 +204,19 @@ fn issue_fencing_token(group: &mut Group, shard: u32, now: Timestamp) {
     group.fencing_tokens.insert(shard, token);
 }
 
-/// Returns whether the member owns a shard outside `target`.
-pub(crate) fn owns_beyond_target(member: &Member, target: Option<&ShardSet>) -> bool {
-    // Fast path for a converged member.
-    if let Some(target) = target
-        && member.revoking.is_empty()
-        && member.current == *target
-        && member.granted.keys().copied().eq(target.iter())
-    {
-        return false;
-    }
-    member.iter_ownership().any(|shard| !target.is_some_and(|target| target.contains(shard)))
-}
-
 /// Updates rebalance deadlines and unconfirmed grants after a metadata change.
 pub(crate) fn update_members(txn: &mut GroupTxn<'_>) {
     track_unconfirmed_grants(txn);
     if txn.only_touched_members_changed() {
         for id in &txn.touched {
             if let Some(member) = txn.group.members.get_mut(id) {
-                update_rebalance_deadline(member, txn.group.targets.get(id), txn.now, false);
+                member.update_rebalance_deadline(txn.group.targets.get(id), txn.now, false);
             }
         }
     } else {
-        let restart = planted!(TargetResetsRebalanceDeadline) && txn.membership_changed;
-        update_rebalance_deadlines(&mut txn.group, txn.now, restart);
-        clear_confirmed_grants(&mut txn.group);
-    }
-}
-
-/// Clears outdated `unconfirmed` markers, which coordinators unaware of the field leave behind.
-pub(crate) fn clear_confirmed_grants(group: &mut Group) {
-    for (id, member) in group.members.iter_mut().filter(|(_, member)| member.unconfirmed.is_some()) {
-        let target = group.targets.get(id);
-        if target.is_none_or(|target| member.iter_unconfirmed(target).next().is_none()) {
-            member.unconfirmed = None;
-        }
+        let restart = mutant!(TargetResetsRebalanceDeadline) && txn.membership_changed;
+        txn.group.update_rebalance_deadlines(txn.now, restart);
+        txn.group.clear_confirmed_grants();
     }
 }
 
@@ -276,7 +227,7 @@ fn track_unconfirmed_grants(txn: &mut GroupTxn<'_>) {
         let is_unconfirmed =
             targets.get(id).is_some_and(|target| member.iter_unconfirmed(target).next().is_some());
         member.unconfirmed = is_unconfirmed
-            .then(|| member.unconfirmed.unwrap_or(UnconfirmedGrants { since: now, told: false }));
+            .then(|| member.unconfirmed.unwrap_or(UnconfirmedGrants { since: now, logged: false }));
     };
     if txn.membership_changed {
         return txn.group.members.iter_mut().for_each(|(id, member)| track(id, member));
@@ -285,24 +236,5 @@ fn track_unconfirmed_grants(txn: &mut GroupTxn<'_>) {
         if let Some(member) = txn.group.members.get_mut(id) {
             track(id, member);
         }
-    }
-}
-
-/// Sets a deadline for each member that must release shards, and clears the others.
-///
-/// An existing deadline is kept when the target changes. Only a mutant passes `restart`.
-pub(crate) fn update_rebalance_deadlines(group: &mut Group, now: Timestamp, restart: bool) {
-    for (_, member, target) in with_targets(group.members.iter_mut(), &group.targets) {
-        update_rebalance_deadline(member, target, now, restart);
-    }
-}
-
-fn update_rebalance_deadline(member: &mut Member, target: Option<&ShardSet>, now: Timestamp, restart: bool) {
-    let must_release = member.is_live() && owns_beyond_target(member, target);
-    if !must_release {
-        member.rebalance_deadline_at = None;
-    } else if member.rebalance_deadline_at.is_none() || restart {
-        let allowed = member.rebalance_timeout_ms.max(member.lease.member_lease_ttl_ms);
-        member.rebalance_deadline_at = Some(now.plus(millis(allowed)));
     }
 }

@@ -3,17 +3,16 @@
 use rsc_protocol::heartbeat::EPOCH_LEAVE;
 use rsc_protocol::{Assignment, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
 
+use super::txn::GroupTxn;
+use super::{correction, reconcile};
 use crate::config::{Settings, advertised_lease_ms};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn};
-use crate::engine::long_poll::{max_wait_ms};
-use crate::engine::{correction, reconcile};
+use crate::model::shard_set::ShardSet;
 
 /// Builds the response to an accepted heartbeat, issuing grants and the assignment epoch.
 pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> HeartbeatResponse {
     let id = request.member_id.as_str();
     let status = correction::status(txn, request);
-    let entitlement = if correction::is_active(txn) {
+    let entitlement = if txn.group.is_correcting() {
         let reported = match status {
             Status::Ok => ShardSet::new(),
             _ => request.owned_shards.iter().map(|shard| shard.shard_index).collect(),
@@ -135,7 +134,7 @@ fn base_response(txn: &GroupTxn<'_>, request: &HeartbeatRequest, status: Status)
     }
     response.group_epoch = txn.group.group_epoch;
     response.assignment_epoch = txn.group.assignment_epoch;
-    response.max_wait_ms = max_wait_ms(&txn.context.settings);
+    response.max_wait_ms = txn.context.settings.max_wait_ms();
     response
 }
 

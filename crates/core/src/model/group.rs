@@ -7,16 +7,11 @@ use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{reconcile};
-use crate::model::member::{Member};
-use crate::model::member_map::{Members, Targets, with_targets};
-use crate::model::migration::{Migration};
-use crate::config::{Settings};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::{anomalies};
-use crate::engine::anomalies::{Warning};
-use crate::codec::write::{Write};
-use crate::engine::{correction, expiry};
+use super::member::Member;
+use super::member_map::{Members, Targets, with_targets};
+use super::migration::Migration;
+use super::shard_set::ShardSet;
+use super::warning::Warning;
 
 /// The routing lease assumed for metadata without `maxRoutingCacheTtlMs`, in milliseconds.
 pub const ASSUMED_ROUTING_CACHE_TTL_MS: u64 = 30_000;
@@ -114,8 +109,8 @@ pub struct Hold {
     pub since: Timestamp,
     /// Whether the hold is extended with the member's lease while the member still reports the
     /// shard. Only corrections set this, and the rebalance timeout bounds it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub moves: bool,
+    #[serde(rename = "moves", default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_lease: bool,
 }
 
 /// Why a hold was set.
@@ -234,8 +229,8 @@ impl Group {
     /// Returns the member whose lease currently extends `hold`.
     pub(crate) fn lease_followed_by(&self, hold: &Hold) -> Option<&Member> {
         self.members.get(&hold.member_id).filter(|member| {
-            !planted!(HoldsDoNotFollowLease)
-                && hold.moves
+            !mutant!(HoldsDoNotFollowLease)
+                && hold.follows_lease
                 && member.is_live()
                 && member.lease.lost_claims.contains(hold.shard_index)
         })
@@ -255,75 +250,9 @@ impl Group {
         }
         let converged = with_targets(self.live_members(), &self.targets).all(|(_, member, target)| {
             let reads_target = target.map_or(member.current.is_empty(), |target| member.current == *target);
-            reads_target && member.revoking.is_empty() && !reconcile::owns_beyond_target(member, target)
+            reads_target && member.revoking.is_empty() && !member.owns_beyond_target(target)
         });
         if converged { GroupState::Stable } else { GroupState::Reconciling }
-    }
-
-    /// Returns the earliest time at which a lease, hold or other timer expires.
-    #[must_use]
-    pub fn next_deadline(&self, settings: &Settings) -> Option<Timestamp> {
-        self.next_deadline_with(self.members.values(), settings)
-    }
-
-    fn next_deadline_with<'m>(
-        &self,
-        members: impl Iterator<Item = &'m Member>,
-        settings: &Settings,
-    ) -> Option<Timestamp> {
-        let retention = crate::config::millis(settings.stale_member_retention_ms);
-        let member_deadlines = members.filter_map(|member| {
-            if member.is_live() {
-                let lease = member.lease.member_lease_expires_at;
-                Some(member.rebalance_deadline_at.map_or(lease, |deadline| deadline.min(lease)))
-            } else {
-                member.terminated_at.map(|at| at.plus(retention))
-            }
-        });
-        let starter_deadlines = self
-            .correction_starters
-            .iter()
-            .filter_map(|starter| correction::starter_expires_at(self, starter, settings));
-        member_deadlines
-            .chain(starter_deadlines)
-            .chain(self.holds.iter().map(|hold| self.hold_end(hold)))
-            .chain(self.warnings.iter().map(|warning| warning.expires_at(settings)))
-            .chain(self.grants_from)
-            .chain(self.longer_routing_leases_end())
-            .chain(correction::deadlines(self, settings))
-            .min()
-    }
-
-    /// Returns a time before which no deadline needs checking, or `None` if there is no such
-    /// guarantee.
-    #[must_use]
-    pub fn idle_until(&self, settings: &Settings) -> Option<Timestamp> {
-        let is_idle = self.metadata_correction.is_none() && !expiry::has_excess_terminated_members(self);
-        self.next_deadline(settings).filter(|_| is_idle)
-    }
-
-    /// Updates an earlier [`Group::idle_until`] result by checking only the `changed` members.
-    ///
-    /// The result may be too early, but never too late. Returns `None` if a full scan is needed.
-    #[must_use]
-    pub fn idle_until_after(
-        &self,
-        until: Timestamp,
-        write: &Write,
-        settings: &Settings,
-    ) -> Option<Timestamp> {
-        let changed = write.changed_members().filter(|_| self.metadata_correction.is_none())?;
-        // A newly terminated member may exceed `MAX_TERMINATED_MEMBERS`.
-        let live = changed.map(|id| self.members.get(id).filter(|member| member.is_live()));
-        let next = self.next_deadline_with(live.collect::<Option<Vec<_>>>()?.into_iter(), settings);
-        Some(next.map_or(until, |next| next.min(until)))
-    }
-
-    /// Returns whether a metadata correction started less than one lease ago.
-    #[must_use]
-    pub fn in_correction_grace_period(&self, now: Timestamp, settings: &Settings) -> bool {
-        let lease = crate::config::millis(settings.member_lease_ttl_ms);
-        self.metadata_correction.as_ref().is_some_and(|correction| correction.requested_at.plus(lease) > now)
     }
 
     /// Builds the producer routing, limiting `cache_ttl_ms` to the routing cap.
@@ -342,12 +271,6 @@ impl Group {
     #[must_use]
     pub fn routing_cap_ms(&self) -> u64 {
         self.routing_cap.map_or(self.max_routing_cache_ttl_ms, |cap| cap.cache_ttl_ms)
-    }
-
-    /// Returns when the last routing lease above the current cap expires, if there may be one.
-    pub(crate) fn longer_routing_leases_end(&self) -> Option<Timestamp> {
-        let cap = self.routing_cap.filter(|cap| cap.cache_ttl_ms < self.max_routing_cache_ttl_ms)?;
-        Some(cap.since.plus(crate::config::millis(self.max_routing_cache_ttl_ms)))
     }
 
     /// Builds the group summary for the HTTP API.
@@ -374,9 +297,47 @@ impl Group {
             metadata_sync_in_progress: self.metadata_correction.is_some(),
             error_code: None,
             message: None,
-            warnings: anomalies::messages(self),
+            warnings: self.warning_messages(),
             created_at: self.created_at,
             updated_at: self.updated_at,
+        }
+    }
+
+    /// Returns whether a metadata correction is active.
+    pub(crate) fn is_correcting(&self) -> bool {
+        self.metadata_correction.is_some()
+    }
+
+    /// Returns whether the targets partition the read set among exactly the assignable members.
+    pub(crate) fn has_valid_targets(&self) -> bool {
+        let read_set = self.read_set();
+        // Hot path: use a bitmap instead of a set.
+        let mut seen = vec![false; read_set.end()];
+        let (mut members, mut shards) = (0, 0);
+        // Members and targets are both sorted by id.
+        let mut targets = self.targets.iter();
+        for (id, _) in self.members.iter().filter(|(_, member)| member.state.is_assignable()) {
+            let Some((_, target)) = targets.next().filter(|(of, _)| *of == id) else { return false };
+            members += 1;
+            for shard in target.iter() {
+                let slot = usize::try_from(shard).ok().and_then(|shard| seen.get_mut(shard));
+                match slot {
+                    Some(seen) if !*seen && read_set.contains(shard) => *seen = true,
+                    _ => return false,
+                }
+                shards += 1;
+            }
+        }
+        targets.next().is_none() && (members == 0 || shards == read_set.len())
+    }
+
+    /// Clears outdated `unconfirmed` markers, which coordinators unaware of the field leave behind.
+    pub(crate) fn clear_confirmed_grants(&mut self) {
+        for (id, member) in self.members.iter_mut().filter(|(_, member)| member.unconfirmed.is_some()) {
+            let target = self.targets.get(id);
+            if target.is_none_or(|target| member.iter_unconfirmed(target).next().is_none()) {
+                member.unconfirmed = None;
+            }
         }
     }
 }

@@ -6,7 +6,9 @@ use rsc_protocol::admin::MemberState;
 use rsc_protocol::{RevokingState, ShardProgress, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::model::shard_set::{ShardSet};
+use super::group::Correction;
+use super::shard_set::ShardSet;
+use crate::config::millis;
 
 /// A logical consumer and the state of its accepted incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,17 +85,17 @@ pub struct LeaseState {
     /// The highest issued epoch that this incarnation has reported back.
     pub confirmed_member_epoch: u64,
     /// The `requestedAt` of the last correction in which the member synchronised.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub synchronised_at_round: Option<Timestamp>,
+    #[serde(rename = "synchronisedAtRound", skip_serializing_if = "Option::is_none")]
+    pub synchronised_in_correction: Option<Timestamp>,
     /// The metadata version last sent to the member during a correction.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub answered_version: Option<u64>,
-    /// The token sent with `answered_version`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub answered_token: Option<String>,
-    /// The `requestedAt` of the correction in which `answered_version` was sent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub answered_at_round: Option<Timestamp>,
+    #[serde(rename = "answeredVersion", skip_serializing_if = "Option::is_none")]
+    pub sent_version: Option<u64>,
+    /// The token sent with `sent_version`.
+    #[serde(rename = "answeredToken", skip_serializing_if = "Option::is_none")]
+    pub sent_token: Option<String>,
+    /// The `requestedAt` of the correction in which `sent_version` was sent.
+    #[serde(rename = "answeredAtRound", skip_serializing_if = "Option::is_none")]
+    pub sent_in_correction: Option<Timestamp>,
     /// Shards in the member's last report that it does not own according to Redis.
     #[serde(skip_serializing_if = "ShardSet::is_empty")]
     pub lost_claims: ShardSet,
@@ -124,8 +126,8 @@ pub struct UnconfirmedGrants {
     /// When the condition started.
     pub since: Timestamp,
     /// Whether the history already shows these shards being released and granted again.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub told: bool,
+    #[serde(rename = "told", default, skip_serializing_if = "std::ops::Not::not")]
+    pub logged: bool,
 }
 
 /// The reported progress of releasing a shard.
@@ -233,5 +235,41 @@ impl Member {
         granted.filter(|shard| {
             !self.current.contains(*shard) && !self.revoking.contains_key(shard) && target.contains(*shard)
         })
+    }
+
+    /// Returns whether the member owns a shard outside `target`.
+    pub(crate) fn owns_beyond_target(&self, target: Option<&ShardSet>) -> bool {
+        // Fast path for a converged self.
+        if let Some(target) = target
+            && self.revoking.is_empty()
+            && self.current == *target
+            && self.granted.keys().copied().eq(target.iter())
+        {
+            return false;
+        }
+        self.iter_ownership().any(|shard| !target.is_some_and(|target| target.contains(shard)))
+    }
+
+    /// Returns how long the member has to release shards or to synchronise, in milliseconds.
+    pub(crate) fn timeout_ms(&self) -> i64 {
+        millis(self.rebalance_timeout_ms.max(self.lease.member_lease_ttl_ms))
+    }
+
+    pub(crate) fn update_rebalance_deadline(
+        &mut self,
+        target: Option<&ShardSet>,
+        now: Timestamp,
+        restart: bool,
+    ) {
+        let must_release = self.is_live() && self.owns_beyond_target(target);
+        if !must_release {
+            self.rebalance_deadline_at = None;
+        } else if self.rebalance_deadline_at.is_none() || restart {
+            self.rebalance_deadline_at = Some(now.plus(self.timeout_ms()));
+        }
+    }
+
+    pub(crate) fn has_synchronised(&self, correction: &Correction) -> bool {
+        self.lease.synchronised_in_correction == Some(correction.requested_at)
     }
 }

@@ -12,8 +12,8 @@ use indexmap::map::{Iter, IterMut, ValuesMut};
 use indexmap::{IndexMap, IndexSet};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::model::member::{Member};
-use crate::model::shard_set::{ShardSet};
+use crate::model::member::Member;
+use crate::model::shard_set::ShardSet;
 
 /// A set of member ids in insertion order.
 pub(crate) type MemberIds<T = String> = IndexSet<T, RandomState>;

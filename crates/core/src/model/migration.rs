@@ -2,19 +2,13 @@
 //!
 //! Each group of the stream stores its own copy. [`crate::resharding`] keeps the copies in step.
 
-
 use rsc_protocol::resharding::{MigrationResponse, MigrationState, Retire, RollbackNote};
-use rsc_protocol::{GroupKey, ShardRef, Timestamp, pluralize};
+use rsc_protocol::{GroupKey, ShardRef, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::snapshot::{null_is_default};
-use crate::model::group::{Group};
-use crate::model::shard_set::{ShardSet};
-
-pub(crate) use crate::engine::migration::{apply};
-
-/// The number of finished migrations a group retains.
-const MAX_FINISHED_MIGRATIONS: usize = 50;
+use super::group::Group;
+use super::shard_set::ShardSet;
+use crate::serde_util::null_is_default;
 
 /// One group's copy of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -266,20 +260,6 @@ impl Migration {
     #[must_use]
     pub fn can_roll_back(&self) -> bool {
         !self.is_irreversible() && !self.state.is_rollback()
-    }
-
-    /// Why another change of stream `prefix` has to wait, and what to do about it.
-    #[must_use]
-    pub fn in_the_way(&self, prefix: &str) -> String {
-        let back = if self.state.is_rollback() { ", on its way back" } else { "" };
-        let way_back = if self.can_roll_back() { ", or roll it back" } else { "" };
-        format!(
-            "migration {} of stream {prefix} ({} to {}, {}{back}) is running: wait for its end{way_back}",
-            self.resharding_id,
-            self.from_shard_count,
-            pluralize(self.to_shard_count, "shard"),
-            self.state.as_str()
-        )
     }
 }
 

@@ -1,5 +1,10 @@
-pub mod shard_set;
-pub mod migration;
-pub mod member_map;
-pub mod member;
-pub mod group;
+//! The state of a group, and queries on it. The rules that change it are in `engine`.
+
+pub(crate) mod deadlines;
+pub(crate) mod group;
+pub(crate) mod member;
+pub(crate) mod member_map;
+pub(crate) mod migration;
+pub(crate) mod shard_set;
+pub(crate) mod tombstone;
+pub(crate) mod warning;

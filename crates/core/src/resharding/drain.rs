@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::Retire;
 
-use super::latest::{LatestMigration};
-use super::planner::{Action, Plan, StreamView};
+use super::latest::LatestMigration;
+use super::types::{Action, Plan, StreamView};
+use crate::config::millis;
 use crate::model::migration::{Migration, MigrationStep};
-use crate::config::{millis};
-use crate::model::shard_set::{ShardSet};
+use crate::model::shard_set::ShardSet;
 
 /// The retry delay for scattered shards. The check is expensive and only external action helps.
 const SCATTERED_RETRY_MS: i64 = 10_000;
 
 /// Returns when no producer can still use an earlier shard count from any group.
 pub(crate) fn routing_leases_end(view: &StreamView<'_>, latest: &LatestMigration) -> Timestamp {
-    if planted!(CacheLeaseIgnored) {
+    if mutant!(CacheLeaseIgnored) {
         return view.now;
     }
     let last = latest.copies(view.groups).filter_map(|(_, migration)| migration.activated_at).max();

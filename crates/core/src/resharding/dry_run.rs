@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use rsc_protocol::resharding::{GroupPlan, ShardMove};
 
-use crate::assignor::{assign_for_group};
-use crate::model::group::{Group};
-use crate::model::member_map::{Targets};
+use crate::assignor::assign_for_group;
+use crate::model::group::Group;
+use crate::model::member_map::Targets;
 
 /// Returns the shard moves that a completed migration to `target` shards would cause in `group`.
 #[must_use]

@@ -3,10 +3,10 @@
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
 
-use super::planner::{Action};
+use super::types::Action;
+use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec, MigrationStep};
-use crate::model::group::{Group};
-use crate::model::shard_set::{ShardSet};
+use crate::model::shard_set::ShardSet;
 
 /// The newest migration in any group of a stream, with its progress merged across groups.
 pub(crate) struct LatestMigration {

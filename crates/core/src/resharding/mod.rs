@@ -1,4 +1,21 @@
-pub mod planner;
-pub mod dry_run;
-pub(crate) mod latest;
-pub(crate) mod drain;
+//! Plans shard count changes across all groups of a stream (protocol: "Resharding").
+//!
+//! A stream has one shard count, but each group is a separate Redis key. A coordinator can crash
+//! between two groups, and Redis can lose the writes of just one. The planner therefore keeps no
+//! state: [`plan_next`] compares the stored groups and returns idempotent actions that move them
+//! all towards the newest migration.
+//!
+//! ```text
+//! prepare -> provision -> activate -> wait for routing leases -> drain -> retire -> finish
+//! ```
+
+mod drain;
+mod dry_run;
+mod latest;
+mod planner;
+mod types;
+
+pub use dry_run::{plan_group, share_of_keys_moved};
+pub use latest::creation_time;
+pub use planner::plan_next;
+pub use types::{Action, DrainCheck, Plan, StreamView};

@@ -1,9 +1,7 @@
 //! The fields of heartbeat responses, and when epochs and versions change.
 
 use crate::support::*;
-use rsc_core::view::response_without_group;
-use rsc_core::write::WriteKind;
-use rsc_core::{Command, Group, Reply, Settings};
+use rsc_core::{Command, Group, Reply, Settings, WriteKind, response_without_group};
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 use serde_json::{Value, json};
 
@@ -29,7 +27,7 @@ fn every_status() -> Vec<(HeartbeatRequest, HeartbeatResponse, Group)> {
             let sequence = p.sequence - 1;
             p.request(fixture, true).instance("p-1", sequence)
         }),
-        (Status::UnknownMemberId, |fixture, p| fixture.request("stranger").epoch(3).version(p.version - 1)),
+        (Status::UnknownMemberId, |fixture, p| fixture.request("unknown").epoch(3).version(p.version - 1)),
         (Status::FencedMemberEpoch, |fixture, p| p.request(fixture, true).instance("p-0", 1)),
         (Status::InvalidRequest, |fixture, p| p.request(fixture, true).epoch(-2)),
         (Status::UnsupportedProtocol, |fixture, p| {

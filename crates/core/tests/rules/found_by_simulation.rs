@@ -90,7 +90,7 @@ fn hold_defers_grant_of_adopted_shard() {
     let (mut fixture, mut p) = lost_grant();
     let ahead = p.version + 1;
     let taken = p.request(&mut fixture, true);
-    let non_member = fixture.request("stranger").epoch(3).version(ahead).owned(&[2]);
+    let non_member = fixture.request("unknown").epoch(3).version(ahead).owned(&[2]);
     fixture.run(&[heartbeat(taken), heartbeat(non_member)]);
     let member = &fixture.group().members["p"];
     assert_eq!(member.ownership(), [0, 1, 2, 3].into());

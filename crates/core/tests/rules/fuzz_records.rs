@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use crate::support::{Fixture, RequestExt, START, heartbeat};
 use dice::FuzzInput;
-use rsc_core::settings::PartialWrites;
-use rsc_core::write::RawFields;
-use rsc_core::{Command, Context, decide, load};
+use rsc_core::{Command, Context, PartialWrites, RawFields, decide, load};
 use serde_json::Value;
 
 /// The time limit without a fuzzer.
@@ -127,7 +125,7 @@ fn try_metadata(bytes: &[u8]) {
                 panic!("failed to load written metadata: {error}");
             }
         }
-        let stamp = rsc_core::record::read_version(&fields).expect("loaded metadata has a store version");
+        let stamp = rsc_core::read_version(&fields).expect("loaded metadata has a store version");
         loaded.apply_commit(decision.group, stamp, decision.write.as_ref());
     }
 }

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use crate::support::streams::Stream;
 use crate::support::*;
-use rsc_core::member::{Grant, Superseded};
-use rsc_core::validate::{INVARIANTS, Validator, validate_transition};
-use rsc_core::{Group, Hold, HoldCause, Migration, Write, WriteKind};
+use rsc_core::{
+    Grant, Group, Hold, HoldCause, INVARIANTS, Migration, Superseded, Validator, Write, WriteKind,
+    validate_transition,
+};
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::resharding::MigrationState;
 
@@ -123,7 +124,7 @@ fn detects_each_violation() {
         ("hold-blocks-grant", |group| {
             let until = group.updated_at.plus(1);
             let (member_id, cause) = ("x".to_owned(), HoldCause::Superseded);
-            let (since, moves) = (group.updated_at, false);
+            let (since, follows_lease) = (group.updated_at, false);
             let hold = Hold {
                 shard_index: 1,
                 member_id,
@@ -132,7 +133,7 @@ fn detects_each_violation() {
                 cause,
                 until,
                 since,
-                moves,
+                follows_lease,
             };
             group.holds.push(hold);
             let grant = Grant { metadata_version: group.metadata_version, revoked: false };
@@ -181,9 +182,17 @@ fn hold_allows_existing_grant_but_not_regrant() {
     let mut before = healthy();
     let until = before.updated_at.plus(1_000);
     let (member_id, cause) = ("x".to_owned(), HoldCause::OwnershipViolation);
-    let (since, moves) = (before.updated_at, false);
-    let hold =
-        Hold { shard_index: 1, member_id, instance_id: None, sequence: None, cause, until, since, moves };
+    let (since, follows_lease) = (before.updated_at, false);
+    let hold = Hold {
+        shard_index: 1,
+        member_id,
+        instance_id: None,
+        sequence: None,
+        cause,
+        until,
+        since,
+        follows_lease,
+    };
     before.holds.push(hold);
     let now = before.updated_at;
     assert_eq!(validate_transition(&before, &before, now), []);

@@ -2,8 +2,7 @@
 
 use crate::support::*;
 use rsc_core::lifecycle::{Creation, create, delete};
-use rsc_core::write::{StoreVersion, Tombstone, WriteKind};
-use rsc_core::{Command, Settings};
+use rsc_core::{Command, Settings, StoreVersion, Tombstone, WriteKind};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::{ErrorCode, GroupKey, Status, Timestamp};
 use serde_json::{Value, json};
@@ -147,9 +146,9 @@ fn deleting_with_live_members_requires_force() {
     settle(&mut fixture, &mut [&mut p]);
     let attempt =
         |fixture: &Fixture, force| delete(&fixture.group(), &store_version(fixture), fixture.now, force);
-    let (code, message) = attempt(&fixture, false).unwrap_err();
-    assert_eq!(code, ErrorCode::GroupHasActiveMembers);
-    assert!(message.contains("force") && message.contains('1'), "what to do: {message}");
+    let error = attempt(&fixture, false).unwrap_err();
+    assert_eq!(error.code(), ErrorCode::GroupHasActiveMembers);
+    assert!(error.to_string().contains("1 live member") && error.hint().unwrap().contains("force"));
     let leave = p.request(&mut fixture, true).epoch(-1);
     fixture.send(leave);
     assert!(attempt(&fixture, false).is_err(), "LEAVING is live");
@@ -164,7 +163,7 @@ fn created_again(old: &Fixture, tombstone: &Tombstone) -> Fixture {
     let creation = create(&key(), 4, old.now, "new", Some(tombstone), &old.settings);
     let mut again = Fixture::new(4);
     again.now = old.now;
-    let snapshot = rsc_core::record::encode_snapshot(&creation.group).unwrap();
+    let snapshot = rsc_core::encode_snapshot(&creation.group).unwrap();
     let revision = creation.group.store_revision;
     again.fields.insert("aggregate".to_owned(), snapshot.into_bytes());
     again.fields.insert("revision".to_owned(), revision.to_string().into_bytes());

@@ -1,9 +1,7 @@
 //! Deltas and the changelog. In addition, `Fixture::run` repeats every test with partial writes.
 
 use crate::support::*;
-use rsc_core::settings::PartialWrites;
-use rsc_core::write::{RawFields, WriteKind};
-use rsc_core::{Command, LoadError, Settings, load};
+use rsc_core::{Command, LoadError, PartialWrites, RawFields, Settings, WriteKind, load};
 use serde_json::{Value, json};
 
 /// Eight converged members with four shards each, with partial writes enabled.
@@ -142,36 +140,26 @@ fn edit(fields: &mut RawFields, field: &str, change: impl FnOnce(&mut Value)) {
 
 #[test]
 fn rejects_inconsistent_delta() {
-    let assert_delta_error = |error: LoadError, about: &str| {
-        let text = error.to_string();
-        assert!(matches!(error, LoadError::Delta(_)) && text.contains(about), "{text}");
-    };
-    let together = "were not written one after the other";
-    assert_delta_error(rejected(|fields| drop(fields.remove("member:m1"))), together);
-    assert_delta_error(
+    for error in [
+        rejected(|fields| drop(fields.remove("member:m1"))),
         rejected(|fields| edit(fields, "member:m1", |it| it["storeRevision"] = json!(1_000))),
-        together,
-    );
-    assert_delta_error(rejected(|fields| edit(fields, "group", |it| drop(it["overlay"].take()))), together);
-    assert_delta_error(
+        rejected(|fields| edit(fields, "group", |it| drop(it["overlay"].take()))),
         rejected(|fields| edit(fields, "aggregate", |it| it["storeRevision"] = json!(2))),
-        together,
-    );
-    assert_delta_error(
-        rejected(|fields| drop(fields.insert("member:m1".to_owned(), b"{".to_vec()))),
-        "member:m1",
-    );
-    assert_delta_error(rejected(|fields| drop(fields.insert("group".to_owned(), b"{".to_vec()))), "group");
-    assert_delta_error(
-        rejected(|fields| edit(fields, "group", |it| it["consumerGroup"] = json!("x"))),
-        "another group",
-    );
+    ] {
+        assert!(matches!(error, LoadError::DeltaChecksum), "{error}");
+    }
+    for name in ["member:m1", "group"] {
+        let error = rejected(|fields| drop(fields.insert(name.to_owned(), b"{".to_vec())));
+        assert!(matches!(&error, LoadError::Json { field, .. } if field == name), "{error}");
+    }
+    let error = rejected(|fields| edit(fields, "group", |it| it["consumerGroup"] = json!("x")));
+    assert!(matches!(error, LoadError::ForeignDelta), "{error}");
     let error = rejected(|fields| drop(fields.remove("group")));
-    assert!(matches!(error, LoadError::Field { field: "group", .. }), "{error}");
+    assert!(matches!(error, LoadError::MissingField("group")), "{error}");
     let error = rejected(|fields| drop(fields.insert("revision".to_owned(), b"3".to_vec())));
     assert!(matches!(error, LoadError::RevisionMismatch { .. }), "{error}");
     let error = rejected(|fields| edit(fields, "member:m1", |it| it["member"]["memberId"] = json!("m2")));
-    assert!(error.to_string().contains("calls itself"), "{error}");
+    assert!(matches!(error, LoadError::MemberIdMismatch { .. }), "{error}");
     // A reader that ignores the delta must also reject the hash.
     let error = rejected(|fields| drop(fields.insert("layoutVersion".to_owned(), b"2".to_vec())));
     assert!(matches!(error, LoadError::RevisionMismatch { .. }), "{error}");
@@ -210,7 +198,7 @@ fn changed_member_deadline_shortens_idle_time() {
     report(&mut fixture, "m3", true);
     let (group, write) = (fixture.group(), fixture.last_write().unwrap());
     let lease_end = group.members["m3"].lease.member_lease_expires_at;
-    let quiet = |until| group.idle_until_after(until, write, &fixture.settings);
-    assert_eq!(quiet(lease_end.plus(1)), Some(lease_end));
-    assert_eq!(quiet(lease_end.plus(-1)), Some(lease_end.plus(-1)), "an earlier deadline is kept");
+    let idle_until = |until| group.idle_until_after(until, write.changed_members()?, &fixture.settings);
+    assert_eq!(idle_until(lease_end.plus(1)), Some(lease_end));
+    assert_eq!(idle_until(lease_end.plus(-1)), Some(lease_end.plus(-1)), "an earlier deadline is kept");
 }

@@ -2,9 +2,7 @@
 
 use crate::support::*;
 use proptest::prelude::*;
-use rsc_core::record::{LoadError, read_version};
-use rsc_core::write::{RawFields, StoreVersion};
-use rsc_core::{Settings, load};
+use rsc_core::{LoadError, RawFields, Settings, StoreVersion, load, read_version};
 use rsc_protocol::{GroupKey, Status, Timestamp};
 use serde_json::{Value, json};
 
@@ -52,14 +50,14 @@ fn rejects_unsupported_schema() {
     for found in ["0", "2", "1.0", "", "one"] {
         let (mut fixture, _) = settled();
         set(&mut fixture.fields, "schemaVersion", found);
-        assert_eq!(load_error(&fixture), LoadError::Schema { found: found.to_owned() });
+        assert!(matches!(load_error(&fixture), LoadError::Schema { found: actual } if actual == found));
     }
     let (mut fixture, _) = settled();
     edit(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(2));
-    assert_eq!(load_error(&fixture), LoadError::Schema { found: "2".to_owned() });
+    assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "2"));
     // A newer schema is reported as such even if it does not parse.
     edit(&mut fixture, |snapshot| snapshot["members"] = json!("elsewhere"));
-    assert_eq!(load_error(&fixture), LoadError::Schema { found: "2".to_owned() });
+    assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "2"));
 }
 
 #[test]
@@ -74,9 +72,9 @@ fn rejects_unsupported_layout() {
     }
     let (mut fixture, _) = settled();
     set(&mut fixture.fields, "layoutVersion", 4);
-    assert_eq!(load_error(&fixture), LoadError::Layout { found: "4".to_owned() });
+    assert!(matches!(load_error(&fixture), LoadError::Layout { found: 4 }));
     set(&mut fixture.fields, "layoutVersion", "two");
-    assert!(matches!(load_error(&fixture), LoadError::Field { field: "layoutVersion", .. }));
+    assert!(matches!(load_error(&fixture), LoadError::NotANumber("layoutVersion")));
 }
 
 #[test]
@@ -85,14 +83,17 @@ fn rejects_revision_mismatch() {
     let store_revision = fixture.group().store_revision;
     for revision in [store_revision - 1, store_revision + 1] {
         set(&mut fixture.fields, "revision", revision);
-        assert_eq!(load_error(&fixture), LoadError::RevisionMismatch { revision, store_revision });
+        assert!(
+            matches!(load_error(&fixture), LoadError::RevisionMismatch { revision: field, store_revision: stored }
+            if (field, stored) == (revision, store_revision))
+        );
     }
     for broken in ["", "-1", "many"] {
         set(&mut fixture.fields, "revision", broken);
-        assert!(matches!(load_error(&fixture), LoadError::Field { field: "revision", .. }), "{broken}");
+        assert!(matches!(load_error(&fixture), LoadError::NotANumber("revision")), "{broken}");
     }
     fixture.fields.remove("revision");
-    assert!(matches!(load_error(&fixture), LoadError::Field { field: "revision", .. }));
+    assert!(matches!(load_error(&fixture), LoadError::MissingField("revision")));
 }
 
 #[test]
@@ -102,13 +103,13 @@ fn rejects_malformed_snapshot() {
     for bytes in broken {
         let (mut fixture, _) = settled();
         fixture.fields.insert("aggregate".to_owned(), bytes.to_vec());
-        assert!(matches!(load_error(&fixture), LoadError::Snapshot(_)), "{bytes:?}");
+        assert!(matches!(load_error(&fixture), LoadError::Json { .. }), "{bytes:?}");
     }
     let (mut fixture, _) = settled();
     fixture.fields.insert("aggregate".to_owned(), vec![0xff, 0xfe]);
-    assert!(matches!(load_error(&fixture), LoadError::Field { field: "aggregate", .. }), "not UTF-8");
+    assert!(matches!(load_error(&fixture), LoadError::NotUtf8 { field: "aggregate", .. }));
     fixture.fields.remove("aggregate");
-    assert!(matches!(load_error(&fixture), LoadError::Field { field: "aggregate", .. }), "absent");
+    assert!(matches!(load_error(&fixture), LoadError::MissingField("aggregate")));
 }
 
 #[test]
@@ -130,13 +131,13 @@ fn rejects_missing_or_mistyped_required_field() {
                     snapshot.as_object_mut().unwrap().remove(field).unwrap();
                 }
             });
-            assert!(matches!(load_error(&fixture), LoadError::Snapshot(_)), "{field}: {value:?}");
+            assert!(matches!(load_error(&fixture), LoadError::Json { .. }), "{field}: {value:?}");
         }
     }
     for field in ["state", "memberEpoch"] {
         let (mut fixture, _) = settled();
         edit(&mut fixture, |snapshot| snapshot["members"]["p"][field] = json!("INVALID"));
-        assert!(matches!(load_error(&fixture), LoadError::Snapshot(_)), "{field}");
+        assert!(matches!(load_error(&fixture), LoadError::Json { .. }), "{field}");
     }
 }
 
@@ -144,7 +145,7 @@ fn rejects_missing_or_mistyped_required_field() {
 fn rejects_mismatched_member_id() {
     let (mut fixture, _) = settled();
     edit(&mut fixture, |snapshot| snapshot["members"]["p"]["memberId"] = json!("q"));
-    assert!(matches!(load_error(&fixture), LoadError::Snapshot(_)));
+    assert!(matches!(load_error(&fixture), LoadError::MemberIdMismatch { .. }));
 }
 
 #[test]
@@ -163,14 +164,13 @@ fn distinguishes_key_collision_from_foreign_group() {
         load(&GroupKey::new("a:b", "c").unwrap(), &fields, &settings).is_ok(),
         "the owning group still loads"
     );
-    assert_eq!(
-        load(&GroupKey::new("a", "b:c").unwrap(), &fields, &settings).unwrap_err(),
-        LoadError::Collision { stream_prefix: "a:b".to_owned(), consumer_group: "c".to_owned() }
-    );
+    let error = load(&GroupKey::new("a", "b:c").unwrap(), &fields, &settings).unwrap_err();
+    let LoadError::Collision { stream_prefix, consumer_group } = error else { panic!("{error}") };
+    assert_eq!([stream_prefix, consumer_group], ["a:b", "c"]);
     for (prefix, group) in [("x", "y"), ("a", "b"), ("A:b", "c"), ("", ""), ("{a:b", "c")] {
         let error = load(&GroupKey::new("a", "b:c").unwrap(), &pair(prefix, group), &settings).unwrap_err();
-        let (stream_prefix, consumer_group) = (prefix.to_owned(), group.to_owned());
-        assert_eq!(error, LoadError::Foreign { stream_prefix, consumer_group });
+        let LoadError::Foreign { stream_prefix, consumer_group } = error else { panic!("{error}") };
+        assert_eq!([stream_prefix, consumer_group], [prefix, group]);
     }
 }
 
@@ -187,7 +187,7 @@ fn defaults_missing_version_fields() {
     fixture.fields.remove("liveRevision");
     assert_eq!(read_version(&fixture.fields).unwrap(), StoreVersion { revision, ..StoreVersion::default() });
     set(&mut fixture.fields, "liveRevision", "x");
-    assert!(matches!(load_error(&fixture), LoadError::Field { field: "liveRevision", .. }));
+    assert!(matches!(load_error(&fixture), LoadError::NotANumber("liveRevision")));
 }
 
 #[test]
@@ -268,15 +268,15 @@ fn metadata_change_removes_orphaned_lease_fields() {
     let (mut fixture, mut p) = settled();
     let before = fixture.group();
     let stray = fixture.fields["live:p"].clone();
-    fixture.fields.insert("live:nobody".to_owned(), stray);
+    fixture.fields.insert("live:orphan".to_owned(), stray);
     set(&mut fixture.fields, "live:", "{}");
     assert_eq!(fixture.group(), before);
     p.heartbeat(&mut fixture);
     assert!(fixture.is_lease_only());
-    assert!(fixture.fields.contains_key("live:nobody"), "a lease-only write deletes nothing");
+    assert!(fixture.fields.contains_key("live:orphan"), "a lease-only write deletes nothing");
     let join = fixture.request("q");
     fixture.send(join);
-    assert!(!fixture.fields.contains_key("live:nobody") && !fixture.fields.contains_key("live:"));
+    assert!(!fixture.fields.contains_key("live:orphan") && !fixture.fields.contains_key("live:"));
     assert!(fixture.fields.contains_key("live:p") && fixture.fields.contains_key("live:q"));
 }
 
@@ -375,7 +375,7 @@ proptest! {
         set(&mut fixture.fields, "aggregate", value);
         set(&mut fixture.fields, "live:p", live);
         if let Ok(loaded) = load(&fixture.key, &fixture.fields, &fixture.settings) {
-            let again = rsc_core::record::encode_snapshot(&loaded.group).unwrap();
+            let again = rsc_core::encode_snapshot(&loaded.group).unwrap();
             set(&mut fixture.fields, "aggregate", again);
             fixture.fields.remove("live:p");
             let read_again = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();

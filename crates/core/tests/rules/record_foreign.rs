@@ -1,9 +1,7 @@
 //! Metadata written by other implementations of the protocol, without our optional fields.
 
 use crate::support::*;
-use rsc_core::Command;
-use rsc_core::member::{Grant, Termination};
-use rsc_core::write::{RawFields, WriteKind};
+use rsc_core::{Command, Grant, RawFields, Termination, WriteKind};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{HeartbeatRequest, Status, Timestamp};
 use serde_json::{Value, json};

@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::support::*;
-use rsc_core::member::Termination;
-use rsc_core::write::WriteKind;
-use rsc_core::{Command, Reply, Settings};
+use rsc_core::{Command, Reply, Settings, Termination, WriteKind};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{ErrorCode, HeartbeatRequest, HeartbeatResponse, Status};
 
@@ -195,8 +193,7 @@ fn enforces_member_limit() {
     let commands: Vec<Command> =
         (0..5).map(|index| heartbeat(fixture.request(&format!("m{index}")))).collect();
     let replies = fixture.run(&commands);
-    let is_refused =
-        |reply: &Reply| matches!(reply, Reply::Rejected { code: ErrorCode::GroupMaxSizeReached, .. });
+    let is_refused = |reply: &Reply| matches!(reply, Reply::Rejected(error) if error.code() == ErrorCode::GroupMaxSizeReached);
     assert_eq!(replies.iter().map(is_refused).collect::<Vec<_>>(), [false, false, false, true, true]);
     assert_eq!(fixture.group().live_members().count(), 3);
 }
@@ -249,7 +246,7 @@ fn version_bump_by_grant_reaches_all_responses() {
 #[test]
 fn rejection_carries_final_version() {
     let (mut fixture, mut p, _) = two_settled();
-    let unknown = fixture.request("stranger").epoch(4);
+    let unknown = fixture.request("unknown").epoch(4);
     let join = fixture.request("c");
     let requests = vec![unknown, p.request(&mut fixture, true), join];
     let before = fixture.group().metadata_version;

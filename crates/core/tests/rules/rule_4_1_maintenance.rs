@@ -1,11 +1,7 @@
 //! Expiry, pruning, routing leases and clock jumps.
 
 use crate::support::*;
-use rsc_core::Command;
-use rsc_core::Settings;
-use rsc_core::member::Termination;
-use rsc_core::settings::advertised_lease_ms;
-use rsc_core::write::WriteKind;
+use rsc_core::{Command, Settings, Termination, WriteKind, advertised_lease_ms};
 use rsc_protocol::Status;
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::MemberState;

@@ -1,8 +1,7 @@
 //! Joining, rejoining and leaving.
 
 use crate::support::*;
-use rsc_core::member::Termination;
-use rsc_core::{Reply, Settings};
+use rsc_core::{Reply, Settings, Termination};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{ErrorCode, HeartbeatRequest, HeartbeatResponse, Status};
 
@@ -57,7 +56,7 @@ fn join_ignores_reported_shards() {
 fn rejects_unknown_member() {
     let (mut fixture, p) = one_settled(2);
     for epoch in [-1, 1, p.epoch] {
-        let request = fixture.request("stranger").epoch(epoch).version(p.version).owned(&[0]);
+        let request = fixture.request("unknown").epoch(epoch).version(p.version).owned(&[0]);
         assert_eq!(send_expecting_no_write(&mut fixture, request).status, Status::UnknownMemberId);
     }
 }
@@ -85,7 +84,7 @@ fn enforces_member_limit() {
         let before = fixture.fields.clone();
         let replies = fixture.run(&[heartbeat(request)]);
         assert!(
-            matches!(&replies[0], Reply::Rejected { code: ErrorCode::GroupMaxSizeReached, .. }),
+            matches!(&replies[0], Reply::Rejected(error) if error.code() == ErrorCode::GroupMaxSizeReached),
             "{replies:?}"
         );
         assert_eq!(fixture.fields, before, "a rejected join has no effect");

@@ -58,7 +58,7 @@ fn rejects_epoch_below_minus_one() {
     let (mut fixture, p) = one_settled();
     let request = fixture.request("p").epoch(-2).version(p.version).instance("p-1", 9_000);
     assert_eq!(send_expecting_no_write(&mut fixture, request).status, Status::InvalidRequest);
-    let non_member = fixture.request("stranger").epoch(-2);
+    let non_member = fixture.request("unknown").epoch(-2);
     assert_eq!(
         send_expecting_no_write(&mut fixture, non_member).status,
         Status::InvalidRequest,
@@ -262,7 +262,7 @@ fn identity_determines_status_of_divergent_request() {
     assert!(is_correcting(&fixture), "the request still starts a correction");
     untouched(&before, &fixture.group());
     // An unknown member.
-    let request = fixture.request("stranger").epoch(3).version(ahead);
+    let request = fixture.request("unknown").epoch(3).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 1));
     let request = fixture.request("joiner").version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));

@@ -1,9 +1,7 @@
 //! Validating and applying ownership reports.
 
 use crate::support::*;
-use rsc_core::HoldCause;
-use rsc_core::member::{Revoking, Termination};
-use rsc_core::write::WriteKind;
+use rsc_core::{HoldCause, Revoking, Termination, WriteKind};
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, RevokingState, ShardProgress, ShardRef, Status};
 

@@ -1,8 +1,7 @@
 //! Grants, revocations, fencing tokens and the rebalance timeout.
 
 use crate::support::*;
-use rsc_core::member::{Grant, Termination};
-use rsc_core::{HoldCause, Settings};
+use rsc_core::{Grant, HoldCause, Settings, Termination};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{HeartbeatResponse, Status, Timestamp};
 

@@ -36,7 +36,7 @@ fn stores_incarnation_cause_and_lease_end() {
         cause: HoldCause::Superseded,
         until: fixture.now.plus(LEASE - 1_100),
         since: fixture.now,
-        moves: false,
+        follows_lease: false,
     };
     assert_eq!(fixture.group().holds, [expected(0), expected(1)]);
 }

@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use rsc_core::ShardSet;
-use rsc_core::assignment::{assign, assign_with_history};
-use rsc_core::members::Targets;
+use rsc_core::{ShardSet, Targets, assign, assign_with_history};
 
 fn targets(rows: &[(&str, &[u32])]) -> Targets {
     rows.iter().map(|(id, shards)| ((*id).to_owned(), shards.iter().copied().collect())).collect()

@@ -88,7 +88,7 @@ fn ignores_older_version_and_matching_or_absent_token() {
 fn unknown_member_with_higher_version_starts_correction() {
     let (mut fixture, _, _) = two_members();
     let ahead = fixture.group().metadata_version + 5;
-    let request = fixture.request("stranger").epoch(7).version(ahead).owned(&[2]);
+    let request = fixture.request("unknown").epoch(7).version(ahead).owned(&[2]);
     let response = fixture.send(request);
     assert_eq!(
         (response.status, evidence(&fixture)),
@@ -114,7 +114,7 @@ fn join_with_higher_version_starts_correction() {
 fn ignores_unknown_member_at_stored_version() {
     let (mut fixture, p, _) = two_members();
     for version in [0, p.version - 1, p.version] {
-        let request = with_token(fixture.request("stranger").epoch(3).version(version), "whatever");
+        let request = with_token(fixture.request("unknown").epoch(3).version(version), "whatever");
         assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 0));
     }
     assert!(!is_correcting(&fixture));
@@ -126,7 +126,7 @@ fn only_counts_implausible_version() {
     let stored = fixture.group().metadata_version;
     let before = fixture.fields.clone();
     for (epoch, version) in [(3, stored + 2_000_000), (-1, 1 << 53)] {
-        let request = fixture.request("stranger").epoch(epoch).version(version).owned(&[1]);
+        let request = fixture.request("unknown").epoch(epoch).version(version).owned(&[1]);
         assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 1));
         assert_eq!(fixture.last_write(), None);
     }
@@ -137,7 +137,7 @@ fn only_counts_implausible_version() {
 fn implausible_version_sets_no_holds() {
     let (mut fixture, _, _) = in_correction();
     let ahead = fixture.group().metadata_version + 2_000_000;
-    let request = fixture.request("stranger").epoch(3).version(ahead).owned(&[1]);
+    let request = fixture.request("unknown").epoch(3).version(ahead).owned(&[1]);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 1));
     assert_eq!(fixture.group().holds, []);
 }
@@ -273,7 +273,7 @@ fn starters_expire_after_retention() {
     let (mut fixture, mut p, mut m) = two_members();
     let ahead = p.version + 5;
     let non_member = |fixture: &mut Fixture| {
-        let request = fixture.request("stranger").epoch(3).version(ahead);
+        let request = fixture.request("unknown").epoch(3).version(ahead);
         fixture.send(request);
     };
     non_member(&mut fixture);
@@ -337,7 +337,7 @@ fn limits_corrections_and_holds_from_changing_ids() {
     let mut started = 0;
     for non_member in 0..60 {
         let request =
-            fixture.request(&format!("stranger-{non_member}")).epoch(5).version(ahead).owned(&claims);
+            fixture.request(&format!("unknown-{non_member}")).epoch(5).version(ahead).owned(&claims);
         fixture.send(request);
         started += fixture.stats.last().unwrap().corrections_started;
     }
@@ -356,7 +356,7 @@ fn limits_corrections_and_holds_from_changing_ids() {
     let bound = fixture.now.plus(2 * LEASE + REBALANCE);
     while fixture.group().metadata_correction.is_some() {
         assert!(fixture.now < bound, "the correction never ends");
-        let request = fixture.request("stranger-new").epoch(5).version(ahead).owned(&claims);
+        let request = fixture.request("unknown-new").epoch(5).version(ahead).owned(&claims);
         fixture.send(request);
         p.heartbeat(&mut fixture);
         fixture.advance(1_000);

@@ -2,8 +2,7 @@
 
 use crate::support::rounds::two_members;
 use crate::support::*;
-use rsc_core::write::WriteKind;
-use rsc_core::{RawFields, lifecycle, load};
+use rsc_core::{RawFields, WriteKind, lifecycle, load};
 use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
 use serde_json::{Value, json};
@@ -22,7 +21,7 @@ fn restore(fixture: &mut Fixture, fields: &RawFields, observed: u64) -> rsc_core
 #[test]
 fn restores_backup_and_starts_correction() {
     let (mut fixture, ..) = two_members();
-    fixture.fields.insert("live:nobody".to_owned(), b"{}".to_vec());
+    fixture.fields.insert("live:orphan".to_owned(), b"{}".to_vec());
     let (backup, before) = (fixture.fields.clone(), fixture.group());
     fixture.advance(3_600_000);
     let write = restore(&mut fixture, &backup, 77);
@@ -41,7 +40,7 @@ fn restores_backup_and_starts_correction() {
     as_before.store_revision = before.store_revision;
     as_before.updated_at = before.updated_at;
     assert_eq!(as_before, before, "all other fields match the backup");
-    assert_eq!(write.removed_leases, ["nobody"], "the orphaned lease field is deleted");
+    assert_eq!(write.removed_leases, ["orphan"], "the orphaned lease field is deleted");
     let history: Value = serde_json::from_str(&write.history.unwrap()).unwrap();
     assert_eq!(history["transitions"][0], json!({"type": "RESTORED"}));
     assert_eq!(history["transitions"][1]["type"], json!("CORRECTION_BEGUN"));

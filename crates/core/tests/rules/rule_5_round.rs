@@ -98,7 +98,7 @@ fn older_version_or_unissued_epoch_does_not_synchronise() {
 fn version_of_last_response_synchronises() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
-    assert_eq!(fixture.group().members["p"].lease.answered_version, Some(p.version));
+    assert_eq!(fixture.group().members["p"].lease.sent_version, Some(p.version));
     // A join bumps the version.
     let answered = p.version;
     Client::with_token("q", "q-1").heartbeat(&mut fixture);
@@ -145,7 +145,7 @@ fn response_from_earlier_correction_does_not_synchronise() {
     q.heartbeat(&mut fixture);
     detect_loss(&mut fixture);
     p = Client { sequence: p.sequence, ..answered };
-    assert_eq!(fixture.group().members["p"].lease.answered_version, Some(p.version));
+    assert_eq!(fixture.group().members["p"].lease.sent_version, Some(p.version));
     assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::SyncMetadata);
     assert!(!has_synchronised(&fixture, "p"));
     assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::RevokePending);
@@ -474,10 +474,10 @@ fn blocks_group_deletion() {
     let (fixture, _, _) = in_correction();
     let group = fixture.group();
     for force in [false, true] {
-        let (code, message) =
+        let error =
             rsc_core::lifecycle::delete(&group, &rsc_core::StoreVersion::default(), fixture.now, force)
                 .unwrap_err();
-        assert_eq!(code, ErrorCode::MetadataSyncInProgress, "{message}");
+        assert_eq!(error.code(), ErrorCode::MetadataSyncInProgress, "{error}");
     }
 }
 
@@ -550,7 +550,7 @@ fn rejects_malformed_correction() {
     for odd in [json!("on"), json!([1]), json!(true), json!({"requestedAt": "yesterday"})] {
         rewrite(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd);
         let rejected = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap_err();
-        assert!(matches!(rejected, rsc_core::LoadError::Snapshot(_)), "{rejected}");
+        assert!(matches!(rejected, rsc_core::LoadError::Json { .. }), "{rejected}");
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::support::drivers::Driver;
 use crate::support::streams::*;
-use rsc_core::migration::stream::{Action, DrainCheck};
+use rsc_core::resharding::{Action, DrainCheck};
 use rsc_core::{Command, MigrationStep, Settings, ShardSet};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, Retire};
@@ -55,9 +55,9 @@ fn reads_removed_shards_until_drained() {
     stream.drive();
     assert_eq!(stream.read_sets(), vec![vec![0, 1, 2]; 2]);
     stream.deliver(1, [1]);
-    assert_eq!(stream.drive().waits_for, "shards 1-2 are not proven empty", "1 is pending");
+    assert_eq!(stream.drive().waits_for, "shards 1-2 are not yet drained", "1 is pending");
     stream.acknowledge(1);
-    assert_eq!(stream.drive().waits_for, "shard 2 is not proven empty");
+    assert_eq!(stream.drive().waits_for, "shard 2 is not yet drained");
     assert_eq!(stream.read_sets(), vec![vec![0, 2]; 2], "shard 1 is retired");
     let billing = stream.groups[0].group();
     let migration = billing.migration(&id).unwrap();
@@ -73,7 +73,7 @@ fn waits_for_uncoordinated_redis_group() {
     stream.publish(2);
     stream.add_redis_group(2, "a-script");
     stream.consume();
-    assert_eq!(stream.drive().waits_for, "shard 2 is not proven empty");
+    assert_eq!(stream.drive().waits_for, "shard 2 is not yet drained");
     stream.destroy_redis_group(2, "a-script");
     stream.settle();
     stream.assert_settled(1);
@@ -87,7 +87,7 @@ fn recreates_missing_redis_group() {
     stream.acknowledge(0);
     stream.destroy_redis_group(1, "mail");
     let mut driver = Driver::default();
-    assert_eq!(driver.run(&mut stream).unwrap().waits_for, "shard 1 is not proven empty");
+    assert_eq!(driver.run(&mut stream).unwrap().waits_for, "shard 1 is not yet drained");
     assert_eq!(stream.unread().len(), 1);
     stream.settle();
     stream.assert_settled(1);
@@ -143,7 +143,7 @@ fn late_write_reopens_shard() {
         // A producer ignores its routing lease.
         stream.publish(2);
         let next = Driver::default().run(&mut stream).unwrap();
-        assert_eq!(next.waits_for, "shard 2 is not proven empty", "{step} {steps}");
+        assert_eq!(next.waits_for, "shard 2 is not yet drained", "{step} {steps}");
         assert!(stream.read_sets().iter().all(|reads| reads.contains(&2)), "{step} {steps}");
         assert_eq!(stream.states(&id), [Some(MigrationState::Draining); 2]);
         stream.settle();
@@ -164,7 +164,7 @@ fn late_write_prevents_deletion_or_fails() {
     // Write between the drain check and the deletion.
     assert!(stream.publish(2));
     let next = driver.run(&mut stream).unwrap();
-    assert_eq!(next.waits_for, "shard 2 is not proven empty");
+    assert_eq!(next.waits_for, "shard 2 is not yet drained");
     assert!(!stream.publish(1), "the key was deleted");
     assert!(stream.read_sets().iter().all(|reads| *reads == [0, 2]));
     assert_eq!(stream.roll_back(&id), Err(ErrorCode::RollbackNotAllowed));

@@ -214,7 +214,7 @@ fn preserves_unknown_fields_and_entries() {
     }
     // Encoding the loaded group gives the same JSON.
     let group = fixture.group();
-    let again = rsc_core::record::encode_snapshot(&group).unwrap();
+    let again = rsc_core::encode_snapshot(&group).unwrap();
     assert_eq!(serde_json::from_str::<Value>(&again).unwrap(), written);
 }
 
@@ -237,7 +237,7 @@ fn placeholder_preserves_undecodable_migration() {
 #[test]
 fn rejects_out_of_range_shards() {
     let rejected = |fixture: &Fixture| match load(&fixture.key, &fixture.fields, &fixture.settings) {
-        Err(LoadError::Snapshot(message)) => message,
+        Err(error @ LoadError::MigrationOutOfRange { .. }) => error.to_string(),
         other => panic!("{other:?}"),
     };
     for field in ["fromShardCount", "toShardCount"] {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::support::LEASE;
 use crate::support::drivers::{Driver, run_with_traffic};
 use crate::support::streams::*;
-use rsc_core::migration::stream::Action;
+use rsc_core::resharding::Action;
 use rsc_core::{Command, MigrationStep};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, Retire};

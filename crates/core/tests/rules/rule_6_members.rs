@@ -92,7 +92,7 @@ fn waits_for_release_of_removed_shards() {
     a.heartbeat(&mut stream.groups[0]);
     b.heartbeat_draining(&mut stream.groups[0]);
     let next = stream.drive();
-    assert!(next.waits_for.contains("still held"), "{next:?}");
+    assert!(next.waits_for.contains("not yet released"), "{next:?}");
     assert_eq!(stream.states(&id), [Some(MigrationState::Draining)]);
     let since = stream.now;
     while stream.groups[0].group().members["b"].state != MemberState::Fenced {
@@ -103,7 +103,7 @@ fn waits_for_release_of_removed_shards() {
         stream.advance(3_000);
     }
     // It may still be reading for one lease.
-    assert!(stream.drive().waits_for.contains("still held"));
+    assert!(stream.drive().waits_for.contains("not yet released"));
     run_for(&mut stream, LEASE + 3_000, &mut [&mut a]);
     assert!(stream.drive().is_settled());
     assert_eq!(a.owned, [0, 1]);
@@ -159,7 +159,7 @@ fn waits_for_drain_without_members() {
     stream.publish(2);
     let id = stream.scale(1);
     stream.advance(ROUTING_WAIT);
-    assert_eq!(stream.drive().waits_for, "shard 2 is not proven empty");
+    assert_eq!(stream.drive().waits_for, "shard 2 is not yet drained");
     stream.advance(3_600_000);
     stream.drive();
     assert_eq!(stream.states(&id), [Some(MigrationState::Draining); 2], "the message is still unread");

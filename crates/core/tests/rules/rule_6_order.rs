@@ -2,7 +2,7 @@
 
 use crate::support::drivers::{Driver, run_with_traffic};
 use crate::support::streams::*;
-use rsc_core::migration::stream::Action;
+use rsc_core::resharding::Action;
 use rsc_protocol::resharding::{MigrationState, Retire};
 
 const GROUPS: [&str; 2] = ["billing", "mail"];
@@ -185,7 +185,7 @@ fn reports_wait_reason() {
     assert!(next.waits_for.contains("former count"), "{}", next.waits_for);
     stream.advance(ROUTING_WAIT);
     let next = stream.drive();
-    assert_eq!((next.waits_for.as_str(), next.wake_at), ("shard 2 is not proven empty", None));
+    assert_eq!((next.waits_for.as_str(), next.wake_at), ("shard 2 is not yet drained", None));
     assert!(!next.is_settled());
     stream.consume();
     assert!(stream.drive().is_settled());

@@ -9,7 +9,7 @@ use crate::support::drivers::Driver;
 use crate::support::streams::*;
 use proptest::prelude::*;
 use rsc_core::Command;
-use rsc_core::migration::stream::Action;
+use rsc_core::resharding::Action;
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::Retire;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::support::drivers::{Driver, run_with_traffic};
 use crate::support::streams::*;
 use rsc_core::MigrationStep;
-use rsc_core::migration::stream::Action;
+use rsc_core::resharding::Action;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, Retire};
 
@@ -83,7 +83,7 @@ fn drains_added_shards() {
         assert_eq!((stream.counts(), stream.read_sets()), (vec![2; 2], vec![vec![0, 1, 2, 3]; 2]));
         assert_eq!(stream.states(&id), [Some(MigrationState::RollingBack); 2]);
         stream.advance(ROUTING_WAIT);
-        assert_eq!(stream.drive().waits_for, "shards 2-3 are not proven empty");
+        assert_eq!(stream.drive().waits_for, "shards 2-3 are not yet drained");
         assert_rolled_back(&mut stream, &id, 2);
     }
 }

@@ -1,8 +1,6 @@
 //! Eviction by an operator.
 
-use rsc_core::group::HoldCause;
-use rsc_core::member::Termination;
-use rsc_core::{Command, Evicted, Reply};
+use rsc_core::{Command, Evicted, HoldCause, Reply, Termination};
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{ErrorCode, Status};
 
@@ -11,9 +9,9 @@ use crate::support::{Client, Fixture, assigned, pending, settle};
 fn evict(fixture: &mut Fixture, id: &str) -> Result<Evicted, ErrorCode> {
     match fixture.run(&[Command::Evict { member_id: id.to_owned() }]).pop() {
         Some(Reply::Evicted(evicted)) => Ok(evicted),
-        Some(Reply::Rejected { code, message }) => {
-            assert!(message.contains(id), "{message}");
-            Err(code)
+        Some(Reply::Rejected(error)) => {
+            assert!(error.to_string().contains(id), "{error}");
+            Err(error.code())
         }
         other => panic!("{other:?}"),
     }

@@ -1,7 +1,6 @@
 //! Warnings about misbehaving consumers (ADR 0030).
 
-use rsc_core::Command;
-use rsc_core::warnings::{AnomalyTracker, MAX_WARNINGS_PER_KIND, WarningKind};
+use rsc_core::{AnomalyTracker, Command, MAX_WARNINGS_PER_KIND, WarningKind};
 
 use crate::support::{Client, Fixture, LEASE, REBALANCE, settle};
 
@@ -105,7 +104,7 @@ fn limits_warnings_and_writes_for_many_ids() {
         (MAX_WARNINGS_PER_KIND, MAX_WARNINGS_PER_KIND)
     );
     assert!(fixture.fields["aggregate"].len() < 10_000);
-    assert!(fixture.group().response().warnings[0].contains("shards 0-63, and 936 above these"));
+    assert!(fixture.group().response().warnings[0].contains("shards 0-63, and 936 more"));
 }
 
 #[test]

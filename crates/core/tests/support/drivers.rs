@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use rsc_core::migration::stream::{Action, DrainCheck, Plan};
+use rsc_core::resharding::{Action, DrainCheck, Plan};
 
 use super::streams::{Failure, Stream};
 

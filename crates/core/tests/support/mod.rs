@@ -11,12 +11,9 @@ pub mod drivers;
 pub mod rounds;
 pub mod streams;
 
-use rsc_core::recent::changes_since;
-use rsc_core::settings::PartialWrites;
-use rsc_core::validate::validate_transition;
-use rsc_core::write::{RawFields, WriteKind};
 use rsc_core::{
-    Command, Context, Decision, DecisionStats, Group, Loaded, Reply, Settings, decide, lifecycle, load,
+    Command, Context, Decision, DecisionStats, Group, Loaded, PartialWrites, RawFields, Reply, Settings,
+    WriteKind, changes_since, decide, lifecycle, load, validate_transition,
 };
 use rsc_protocol::{
     CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, RevokingReport, RevokingState, ShardRef,
@@ -98,7 +95,7 @@ impl Fixture {
 
     /// Writes as the commit script does.
     pub fn store(&mut self, write: &rsc_core::Write) {
-        let before = rsc_core::record::read_version(&self.fields).unwrap_or_default();
+        let before = rsc_core::read_version(&self.fields).unwrap_or_default();
         write.apply(&mut self.fields, &before, &format!("write-{}", self.txn_count));
     }
 
@@ -164,9 +161,9 @@ impl Fixture {
             assert_eq!(stored.group, decision.group, "stored delta differs from the decision");
             assert_eq!(decision.group.validate_write(&loaded.group, write), []);
             let until = loaded.group.idle_until(&self.settings).filter(|_| write.revision().is_some());
-            if let Some(until) =
-                until.and_then(|until| decision.group.idle_until_after(until, write, &self.settings))
-            {
+            if let Some(until) = until.and_then(|until| {
+                decision.group.idle_until_after(until, write.changed_members()?, &self.settings)
+            }) {
                 let next = decision.group.next_deadline(&self.settings);
                 assert_eq!(decision.group.idle_until(&self.settings), next, "the group must be idle");
                 assert!(next.is_none_or(|next| until <= next), "{next:?} is due before {until}");

@@ -79,7 +79,7 @@ pub fn corrections_started(fixture: &Fixture) -> u64 {
 }
 
 pub fn has_synchronised(fixture: &Fixture, id: &str) -> bool {
-    fixture.group().members[id].lease.synchronised_at_round == Some(correction(fixture).requested_at)
+    fixture.group().members[id].lease.synchronised_in_correction == Some(correction(fixture).requested_at)
 }
 
 /// Heartbeats all clients every three seconds for `millis`.

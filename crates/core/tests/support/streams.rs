@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_core::migration::stream::{DrainCheck, Plan, StreamView, creation_time, plan_next};
+use rsc_core::resharding::{DrainCheck, Plan, StreamView, creation_time, plan_next};
 use rsc_core::{Command, Group, MigrationSpec, MigrationStep, Reply, Settings, ShardSet};
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
@@ -127,7 +127,7 @@ impl Stream {
         let fixture = self.groups.iter_mut().find(|fixture| fixture.key == *group).unwrap();
         fixture.now = self.now;
         match fixture.run(&[Command::Migrate { resharding_id: id.to_owned(), step }]).pop() {
-            Some(Reply::Rejected { code, message }) => Err((code, message)),
+            Some(Reply::Rejected(error)) => Err((error.code(), error.to_string())),
             _ => Ok(()),
         }
     }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use rsc_core::migration::stream::{self, Action, DrainCheck, Plan, StreamView};
+use rsc_core::resharding::{self, Action, DrainCheck, Plan, StreamView};
 use rsc_core::{Group, MigrationStep, Reply};
 use rsc_protocol::Timestamp;
 
@@ -185,7 +185,7 @@ impl StreamWorld {
         now: i64,
         drain_checks: &BTreeMap<u32, DrainCheck>,
     ) -> Plan {
-        stream::plan_next(&StreamView {
+        resharding::plan_next(&StreamView {
             groups,
             now: Timestamp::from_millis(now),
             settings: &self.params.timing.core,

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use rsc_core::migration::stream::{self, Action, Plan};
+use rsc_core::resharding::{self, Action, Plan};
 use rsc_core::{Group, Migration, MigrationSpec, MigrationStep};
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
@@ -146,7 +146,7 @@ impl StreamWorld {
                     resharding_id: format!("m{}", self.rpc_count),
                     from_shard_count: first.shard_count,
                     to_shard_count: *target,
-                    created_at: stream::creation_time(groups, Timestamp::from_millis(now)),
+                    created_at: resharding::creation_time(groups, Timestamp::from_millis(now)),
                     requested_by: "operator".to_owned(),
                     reason: "simulated".to_owned(),
                     deprecated_after: deprecated_after.map(|after| Timestamp::from_millis(now + after)),

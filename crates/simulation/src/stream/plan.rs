@@ -1,6 +1,6 @@
 //! The inputs of a run of the stream world.
 
-use rsc_core::fault::Mutant as CoreFault;
+use rsc_core::mutants::Mutant as CoreFault;
 
 use crate::dice::Rng;
 use crate::plan::{FaultMix, Timing};

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use rsc_core::view;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 
 use super::coordinator::Job;
@@ -218,7 +217,8 @@ impl StreamWorld {
 
     pub(crate) fn reject(&mut self, process: usize, request: &HeartbeatRequest, retry: Option<&str>) {
         let core = &self.params.timing.core;
-        let response = retry.map(|reason| view::response_without_group(request, Status::Retry, reason, core));
+        let response =
+            retry.map(|reason| rsc_core::response_without_group(request, Status::Retry, reason, core));
         self.respond(process, &request.request_id, response);
     }
 

@@ -76,7 +76,7 @@ pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
         Some(StreamMutant::Core(fault)) => Some(fault),
         _ => None,
     };
-    rsc_core::fault::activate(mutant);
+    rsc_core::mutants::activate(mutant);
     let faults_end = world.params.timing.fault_period;
     advance(&mut world, faults_end);
     let mut convergence_ms = 0;
@@ -85,7 +85,7 @@ pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
         let runs_at = world.stop_faults();
         convergence_ms = converge(&mut world, runs_at);
     }
-    rsc_core::fault::activate(None);
+    rsc_core::mutants::activate(None);
     world.counts.losses = u64::try_from(world.losses).unwrap_or(0);
     world.counts.published = u64::try_from(world.ledger.len()).unwrap_or(0);
     StreamOutcome {

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use rsc_core::migration::stream::DrainCheck;
+use rsc_core::resharding::DrainCheck;
 use rsc_core::{Command, Group, WriteKind};
 use rsc_protocol::resharding::MigrationState;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_core::migration::stream::DrainCheck;
+use rsc_core::resharding::DrainCheck;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConsumerGroup {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::rc::Rc;
 
-use rsc_core::migration::stream::DrainCheck;
+use rsc_core::resharding::DrainCheck;
 use rsc_core::{Command, Context, Loaded, decide, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Timestamp};

@@ -12,8 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rsc_core::recent::changes_since;
-use rsc_core::{RawFields, ShardSet, StoreVersion, Tombstone, Write, WriteKind};
+use rsc_core::{RawFields, ShardSet, StoreVersion, Tombstone, Write, WriteKind, changes_since};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 

@@ -383,7 +383,7 @@ impl GroupStore for RedisStore {
                 fields.insert(field.to_owned(), reply::text(value)?.into_bytes());
             }
         }
-        Ok(rsc_core::record::read_version(&fields).ok())
+        Ok(rsc_core::read_version(&fields).ok())
     }
 
     async fn index(&self) -> Result<Vec<String>, StoreError> {

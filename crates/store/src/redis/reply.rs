@@ -1,8 +1,7 @@
 //! Parses script replies. A malformed reply is [`StoreError::Unexpected`].
 
 use ::redis::Value;
-use rsc_core::RawFields;
-use rsc_core::recent::Changes;
+use rsc_core::{Changes, RawFields};
 use rsc_protocol::Timestamp;
 pub(super) use rsc_redis::{text, unexpected};
 

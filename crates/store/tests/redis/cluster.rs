@@ -50,7 +50,7 @@ async fn commit_until_applied(store: &RedisStore, group: &GroupKey, revision: u6
         let lock_token = token();
         let Ok(lock_result) = store.lock_and_load(group, &lock_token, None, None).await else { return false };
         let LockResult::Loaded { fields, .. } = lock_result else { return false };
-        let version = rsc_core::record::read_version(&fields).unwrap();
+        let version = rsc_core::read_version(&fields).unwrap();
         let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
         matches!(store.commit(group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
     })
@@ -238,7 +238,7 @@ async fn hung_master_yields_unknown_outcome_without_resend() {
     .await;
     let (holder, lock_result) = lock_and_load(&store, &group, None).await;
     let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
-    let version = rsc_core::record::read_version(&fields).unwrap();
+    let version = rsc_core::read_version(&fields).unwrap();
     let (slot, master) = (cluster.slot_of(&key(&group)), cluster.master_of(&key(&group)));
     cluster.node(master).write_replicated(&["SET", "{orders:billing}", "x"], 1);
     cluster.pause(master);

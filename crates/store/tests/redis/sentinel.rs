@@ -25,7 +25,7 @@ async fn commit_until_applied(store: &RedisStore, revision: u64) {
         else {
             return false;
         };
-        let version = rsc_core::record::read_version(&fields).unwrap();
+        let version = rsc_core::read_version(&fields).unwrap();
         let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
         matches!(store.commit(&group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
     })
@@ -179,5 +179,5 @@ async fn detects_write_lost_in_failover() {
     eventually("the new master replies", || async { store.ping().await.is_ok() }).await;
     let (_, lock_result) = lock_and_load(&store, &group, Some(&lost)).await;
     let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
-    assert_eq!(rsc_core::record::read_version(&fields).unwrap(), version);
+    assert_eq!(rsc_core::read_version(&fields).unwrap(), version);
 }

@@ -1,7 +1,6 @@
 //! Loading and committing: version checks, written fields and conflicts.
 
-use rsc_core::partial::Delta;
-use rsc_core::{StoreVersion, Write, WriteKind};
+use rsc_core::{Delta, StoreVersion, Write, WriteKind};
 use rsc_protocol::Timestamp;
 use rsc_store::{Conflict, LockResult, WriteOutcome};
 

@@ -270,9 +270,7 @@ fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
             "record.foreign",
             "find out what copied the key. If a group of this name should exist, rsc restore --force a backup; otherwise RENAME the key and run rsc repair index --remove-missing",
         ),
-        LoadError::Field { .. } | LoadError::Snapshot(_) | LoadError::Delta(_) => {
-            ("record.unreadable", "rsc restore --force a backup, or force the group's deletion")
-        }
+        _ => ("record.unreadable", "rsc restore --force a backup, or force the group's deletion"),
     };
     report.error(id, key, format!("{error}: the group is GROUP_METADATA_CORRUPT"), hint);
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_core::{RawFields, lifecycle, record};
+use rsc_core::{RawFields, lifecycle};
 use rsc_protocol::{GroupKey, Timestamp, shell_quote};
 use rsc_store::{GroupStore, LockResult, MutexToken, StoreError};
 
@@ -263,7 +263,7 @@ async fn write(
     call.arg(fields.len() * 2).arg(entries.len() * 2).arg(history);
     // Keep the version fields in the first `HSET`.
     let (first, rest): (Vec<_>, Vec<_>) =
-        fields.iter().partition(|(name, _)| !name.starts_with(record::LEASE_FIELD_PREFIX));
+        fields.iter().partition(|(name, _)| !name.starts_with(rsc_core::LEASE_FIELD_PREFIX));
     for (name, value) in first.into_iter().chain(rest) {
         call.arg(name).arg(value.as_slice());
     }

@@ -3,13 +3,14 @@
 use rsc_protocol::heartbeat::EPOCH_JOIN;
 use rsc_protocol::{HeartbeatRequest, Timestamp};
 
-use crate::engine::correction::{has_implausible_version, is_active};
+use super::has_implausible_version;
+use crate::config::millis;
+use crate::engine::event::Transition;
+use crate::engine::ownership;
+use crate::engine::txn::GroupTxn;
 use crate::model::group::{CorrectionParty, Hold, HoldCause};
-use crate::model::member::{Member};
-use crate::engine::{ownership};
-use crate::config::{millis};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn, Transition};
+use crate::model::member::Member;
+use crate::model::shard_set::ShardSet;
 
 /// Limits correction holds to this many plus four per shard, so that bogus claims cannot grow the
 /// metadata indefinitely. No shard is granted during the grace period in any case.
@@ -18,21 +19,21 @@ const MAX_EXTRA_HOLDS: usize = 4_096;
 /// Holds the claims of a divergent unknown, terminated or superseded sender for one lease.
 pub(crate) fn hold_non_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let is_ahead = request.metadata_version > txn.stored_version && !has_implausible_version(txn, request);
-    if !is_active(txn) || !is_ahead || request.member_epoch == EPOCH_JOIN {
+    if !txn.group.is_correcting() || !is_ahead || request.member_epoch == EPOCH_JOIN {
         return;
     }
-    let claims = ownership::claims(request);
+    let claims = ownership::claimed_shards(request);
     let until = txn.now.plus(millis(txn.context.settings.member_lease_ttl_ms));
     set_holds(txn, request, &claims, until, false);
 }
 
-/// Sets the sender's holds, at most once per correction. See [`Hold::moves`].
+/// Sets the sender's holds, at most once per correction. See [`Hold::follows_lease`].
 fn set_holds(
     txn: &mut GroupTxn<'_>,
     request: &HeartbeatRequest,
     shards: &ShardSet,
     until: Timestamp,
-    moves: bool,
+    follows_lease: bool,
 ) {
     let party =
         CorrectionParty { member_id: request.member_id.clone(), instance_id: request.instance_id.clone() };
@@ -50,7 +51,7 @@ fn set_holds(
     let mut found = ShardSet::new();
     for hold in &mut txn.group.holds {
         if hold.cause == HoldCause::LostFuture
-            && hold.moves == moves
+            && hold.follows_lease == follows_lease
             && hold.member_id == request.member_id
             && hold.instance_id == request.instance_id
             && shards.contains(hold.shard_index)
@@ -71,7 +72,7 @@ fn set_holds(
             cause: HoldCause::LostFuture,
             until,
             since: now,
-            moves,
+            follows_lease,
         });
     }
     txn.metadata_changed = true;
@@ -93,7 +94,7 @@ pub(crate) fn is_free_target(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
 }
 
 pub(crate) fn is_own_correction_hold(txn: &GroupTxn<'_>, hold: &Hold, id: &str) -> bool {
-    hold.moves && hold.member_id == id && txn.member(id).is_some_and(Member::is_live)
+    hold.follows_lease && hold.member_id == id && txn.member(id).is_some_and(Member::is_live)
 }
 
 /// Returns the shards on which the member's accepted incarnation has correction holds.
@@ -141,8 +142,8 @@ pub(crate) fn lift_own_holds(txn: &mut GroupTxn<'_>, id: &str, still_claimed: &S
 pub(crate) fn freeze_holds(txn: &mut GroupTxn<'_>, id: &str) {
     pin_hold_ends(txn, |hold| hold.member_id == id);
     for hold in &mut txn.group.holds {
-        if hold.member_id == id && hold.moves {
-            hold.moves = false;
+        if hold.member_id == id && hold.follows_lease {
+            hold.follows_lease = false;
             txn.metadata_changed = true;
         }
     }

@@ -9,41 +9,35 @@
 
 pub(crate) mod claims;
 
+use rsc_protocol::admin::MemberState;
 use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
 use rsc_protocol::{HeartbeatRequest, PROTOCOL_VERSION, Status, Timestamp};
 
-use crate::engine::{Command, Outcome};
-use crate::model::group::{Correction, CorrectionStarter, Group, HoldCause};
-use crate::model::member::{Member};
-use crate::config::{Settings, millis};
-use crate::model::shard_set::{ShardSet};
-use crate::engine::txn::{GroupTxn, Transition};
-use crate::engine::{reconcile, holds, membership, ownership};
-
-pub(crate) use crate::engine::correction::claims::{freeze_holds, hold_member_claims, hold_non_member_claims, is_free_target, lift_own_holds, own_holds};
-use crate::engine::correction::claims::{is_own_correction_hold, pin_hold_ends};
+use super::command::{Command, Outcome};
+use super::event::Transition;
+use super::txn::GroupTxn;
+use super::{holds, membership, ownership};
+use crate::engine::correction::claims::{
+    hold_member_claims, is_free_target, is_own_correction_hold, pin_hold_ends,
+};
+use crate::model::deadlines::grace_period_end;
+use crate::model::group::{Correction, CorrectionStarter, HoldCause};
+use crate::model::member::{Member, Termination};
+use crate::model::shard_set::ShardSet;
 
 /// An unknown member further ahead than this is assumed to belong to a different group.
 const MAX_PLAUSIBLE_VERSION_LEAD: u64 = 1_000_000;
 
 /// Returns whether the request carries a version, token or epoch that the stored metadata lacks.
-pub(crate) fn evidence(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> Option<String> {
-    let (version, reported) = (txn.stored_version, request.metadata_version);
-    if reported > version && !planted!(HigherVersionIgnored) {
-        return Some(format!("metadataVersion {reported} was reported but the record is at {version}"));
+pub(crate) fn is_divergent(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
+    if request.metadata_version > txn.stored_version && !mutant!(HigherVersionIgnored) {
+        return true;
     }
-    let member = txn.member(&request.member_id)?;
-    if reported == version && !planted!(TokenIgnored) && !token_matches(request, &txn.stored_token) {
-        return Some(format!("metadataVersion {version} was reported with another metadataToken"));
-    }
+    let Some(member) = txn.member(&request.member_id) else { return false };
+    let token_differs =
+        request.metadata_version == txn.stored_version && !token_matches(request, &txn.stored_token);
     let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
-    (epoch > member.lease.member_epoch).then(|| {
-        format!("memberEpoch {epoch} was reported but the record is at {}", member.lease.member_epoch)
-    })
-}
-
-fn is_divergent(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
-    evidence(txn, request).is_some()
+    (token_differs && !mutant!(TokenIgnored)) || epoch > member.lease.member_epoch
 }
 
 /// Compares metadata tokens. A missing token matches any other.
@@ -78,7 +72,7 @@ fn may_start(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
             starter.member_id == request.member_id && starter.instance_id == request.instance_id
         });
     !has_implausible_version(txn, request)
-        && (!is_starter || planted!(StartersForgotten))
+        && (!is_starter || mutant!(StartersForgotten))
         && !exceeds_start_limit(txn, request)
 }
 
@@ -91,7 +85,7 @@ pub(crate) fn will_start(txn: &GroupTxn<'_>, commands: &[Command]) -> bool {
         Command::Heartbeat { path_member_id, request } => {
             *path_member_id == request.member_id
                 && request.protocol_version == PROTOCOL_VERSION
-                && evidence(txn, request).is_some()
+                && is_divergent(txn, request)
                 && may_start(txn, request)
         }
         _ => false,
@@ -120,7 +114,7 @@ fn exceeds_start_limit(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
 
 /// Starts a correction, or resets the age, acknowledgements and hold setters of the active one.
 pub(crate) fn start(txn: &mut GroupTxn<'_>, observed: u64) {
-    if planted!(SecondLossIgnored) && is_active(txn) {
+    if mutant!(SecondLossIgnored) && txn.group.is_correcting() {
         return;
     }
     let (now, version) = (txn.now, txn.group.metadata_version);
@@ -144,33 +138,8 @@ pub(crate) fn start(txn: &mut GroupTxn<'_>, observed: u64) {
     txn.emit(Transition::CorrectionBegun { observed_metadata_version: observed.max(version), again });
 }
 
-pub(crate) fn is_active(txn: &GroupTxn<'_>) -> bool {
-    txn.group.metadata_correction.is_some()
-}
-
-pub(crate) fn in_grace_period(txn: &GroupTxn<'_>) -> bool {
-    let settings = &txn.context.settings;
-    txn.group
-        .metadata_correction
-        .as_ref()
-        .is_some_and(|correction| grace_period_end(settings, correction) > txn.now)
-}
-
-fn grace_period_end(settings: &Settings, correction: &Correction) -> Timestamp {
-    correction.requested_at.plus(millis(settings.member_lease_ttl_ms))
-}
-
-/// How long a correction waits for this member.
-fn sync_timeout_ms(member: &Member) -> i64 {
-    millis(member.rebalance_timeout_ms.max(member.lease.member_lease_ttl_ms))
-}
-
 fn correction_id(txn: &GroupTxn<'_>) -> Option<Timestamp> {
     txn.group.metadata_correction.as_ref().map(|correction| correction.requested_at)
-}
-
-fn has_synchronised(member: &Member, correction: &Correction) -> bool {
-    member.lease.synchronised_at_round == Some(correction.requested_at)
 }
 
 /// Returns the response status for an accepted heartbeat.
@@ -184,7 +153,7 @@ pub(crate) fn status(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> Status {
     };
     match request.member_epoch {
         EPOCH_JOIN | EPOCH_LEAVE => Status::Ok,
-        _ if has_synchronised(member, correction) && !is_divergent(txn, request) => Status::RevokePending,
+        _ if member.has_synchronised(correction) && !is_divergent(txn, request) => Status::RevokePending,
         _ => Status::SyncMetadata,
     }
 }
@@ -193,7 +162,7 @@ pub(crate) fn status(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> Status {
 pub(crate) fn acknowledge(txn: &mut GroupTxn<'_>, id: &str) {
     let Some(started_at) = correction_id(txn) else { return };
     if let Some(member) = txn.touch(id) {
-        member.lease.synchronised_at_round = Some(started_at);
+        member.lease.synchronised_in_correction = Some(started_at);
     }
 }
 
@@ -222,10 +191,10 @@ fn is_in_sync(txn: &GroupTxn<'_>, request: &HeartbeatRequest, member: &Member) -
         return false;
     }
     let current = request.metadata_version == txn.stored_version && token_matches(request, &txn.stored_token);
-    let matches_last_response = member.lease.answered_at_round == correction_id(txn)
-        && member.lease.answered_version == Some(request.metadata_version)
-        && token_matches(request, member.lease.answered_token.as_deref().unwrap_or_default());
-    current || (matches_last_response && !planted!(AcknowledgementsVoid))
+    let matches_last_response = member.lease.sent_in_correction == correction_id(txn)
+        && member.lease.sent_version == Some(request.metadata_version)
+        && token_matches(request, member.lease.sent_token.as_deref().unwrap_or_default());
+    current || (matches_last_response && !mutant!(AcknowledgementsVoid))
 }
 
 /// Handles a heartbeat from the accepted incarnation of a live member during a correction.
@@ -234,7 +203,7 @@ pub(crate) fn handle_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) 
     let (Some(member), Some(correction)) = (txn.member(id), &txn.group.metadata_correction) else {
         return Outcome::retry("the metadata correction has just ended");
     };
-    let already_synchronised = has_synchronised(member, correction) && !planted!(AcknowledgementsVoid);
+    let already_synchronised = member.has_synchronised(correction) && !mutant!(AcknowledgementsVoid);
     if is_divergent(txn, request) || (!already_synchronised && !is_in_sync(txn, request, member)) {
         accept_unsynchronised_report(txn, request);
         return Outcome::Assignment;
@@ -249,7 +218,7 @@ pub(crate) fn handle_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) 
 /// forever. Other claimed shards that the member does not own are put on hold. Nothing is released.
 fn accept_unsynchronised_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let id = &request.member_id;
-    let claims = ownership::claims(request);
+    let claims = ownership::claimed_shards(request);
     // Omitting a shard stops extending its hold, but only a synchronised report lifts it.
     pin_hold_ends(txn, |hold| hold.member_id == *id && !claims.contains(hold.shard_index));
     membership::record_heartbeat(txn, request);
@@ -259,7 +228,7 @@ fn accept_unsynchronised_report(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
         .filter(|shard| {
             txn.member(id).is_some_and(|member| !member.owns(*shard))
                 && is_free_target(txn, id, *shard)
-                && !planted!(OwnTargetHeld)
+                && !mutant!(OwnTargetHeld)
         })
         .collect();
     if !adopted.is_empty()
@@ -280,16 +249,16 @@ pub(crate) fn finish_if_complete(txn: &mut GroupTxn<'_>) {
         return;
     };
     let grace_period_end = grace_period_end(&txn.context.settings, correction);
-    if (grace_period_end > txn.now && !planted!(NoGracePeriod)) || !txn.context.may_grant {
+    if (grace_period_end > txn.now && !mutant!(NoGracePeriod)) || !txn.context.may_grant {
         return;
     }
-    let all_synchronised = txn.group.live_members().all(|(_, member)| has_synchronised(member, correction));
+    let all_synchronised = txn.group.live_members().all(|(_, member)| member.has_synchronised(correction));
     let held = txn
         .group
         .holds
         .iter()
         .any(|hold| hold.cause == HoldCause::LostFuture && txn.group.is_hold_active(hold, txn.now));
-    let all_synchronised = all_synchronised || planted!(CorrectionEndsUnsynchronised);
+    let all_synchronised = all_synchronised || mutant!(CorrectionEndsUnsynchronised);
     if !all_synchronised || held || has_pending_grace_period_revocation(txn, grace_period_end) {
         return;
     }
@@ -300,10 +269,9 @@ pub(crate) fn finish_if_complete(txn: &mut GroupTxn<'_>) {
 
 fn has_pending_grace_period_revocation(txn: &GroupTxn<'_>, grace_period_end: Timestamp) -> bool {
     txn.group.live_members().any(|(id, member)| {
-        let started_in_grace_period = member
-            .rebalance_deadline_at
-            .is_some_and(|at| at.plus(-sync_timeout_ms(member)) <= grace_period_end);
-        started_in_grace_period && reconcile::owns_beyond_target(member, txn.group.targets.get(id))
+        let started_in_grace_period =
+            member.rebalance_deadline_at.is_some_and(|at| at.plus(-member.timeout_ms()) <= grace_period_end);
+        started_in_grace_period && member.owns_beyond_target(txn.group.targets.get(id))
     })
 }
 
@@ -313,53 +281,16 @@ pub(crate) fn stuck_members(txn: &GroupTxn<'_>) -> Vec<String> {
     let correction = txn.group.metadata_correction.as_ref();
     let is_stuck = |id: &str, member: &Member| {
         let not_synchronised = correction.is_some_and(|correction| {
-            !has_synchronised(member, correction)
-                && now.since(correction.requested_at) >= sync_timeout_ms(member)
+            !member.has_synchronised(correction) && now.since(correction.requested_at) >= member.timeout_ms()
         });
         let claims_for_too_long = txn.group.holds.iter().any(|hold| {
             is_own_correction_hold(txn, hold, id)
                 && member.lease.lost_claims.contains(hold.shard_index)
-                && now.since(hold.since) >= sync_timeout_ms(member)
+                && now.since(hold.since) >= member.timeout_ms()
         });
         not_synchronised || claims_for_too_long
     };
     txn.group.live_members().filter(|(id, member)| is_stuck(id, member)).map(|(id, _)| id.clone()).collect()
-}
-
-/// Returns the deadlines of the active correction: the grace period and the members' timeouts.
-///
-/// The end of the grace period is omitted once a later write exists; whatever still keeps the
-/// correction open then has its own deadline.
-pub(crate) fn deadlines(group: &Group, settings: &Settings) -> Vec<Timestamp> {
-    let Some(correction) = &group.metadata_correction else {
-        return Vec::new();
-    };
-    let grace_period_end = grace_period_end(settings, correction);
-    let unsynchronised = group.live_members().filter(|(_, member)| !has_synchronised(member, correction));
-    let claimed = group.holds.iter().filter_map(|hold| {
-        let member = group.lease_followed_by(hold)?;
-        Some(hold.since.plus(sync_timeout_ms(member)))
-    });
-    Some(grace_period_end)
-        .filter(|end| *end > group.updated_at)
-        .into_iter()
-        .chain(unsynchronised.map(|(_, member)| correction.requested_at.plus(sync_timeout_ms(member))))
-        .chain(claimed)
-        .collect()
-}
-
-/// Returns when a starter entry expires, or `None` if it is only removed with its member.
-///
-/// The accepted incarnation's entry does not expire, or a broken client could start one correction
-/// per retention period.
-pub(crate) fn starter_expires_at(
-    group: &Group,
-    starter: &CorrectionStarter,
-    settings: &Settings,
-) -> Option<Timestamp> {
-    let on_record = group.members.get(&starter.member_id);
-    let is_its_member = on_record.is_some_and(|member| member.instance_id == starter.instance_id);
-    (!is_its_member).then(|| starter.started_at.plus(millis(settings.stale_member_retention_ms)))
 }
 
 pub(crate) fn prune_starters(txn: &mut GroupTxn<'_>) {
@@ -368,7 +299,7 @@ pub(crate) fn prune_starters(txn: &mut GroupTxn<'_>) {
         .group
         .correction_starters
         .iter()
-        .map(|starter| starter_expires_at(&txn.group, starter, settings).is_none_or(|at| at > now))
+        .map(|starter| txn.group.starter_expires_at(starter, settings).is_none_or(|at| at > now))
         .collect();
     txn.metadata_changed |= keep.contains(&false);
     let mut keep = keep.into_iter();
@@ -383,7 +314,7 @@ pub(crate) fn update_acknowledged_members(txn: &mut GroupTxn<'_>) {
     let acknowledged: Vec<String> = txn
         .group
         .live_members()
-        .filter(|(_, member)| has_synchronised(member, correction))
+        .filter(|(_, member)| member.has_synchronised(correction))
         .map(|(id, _)| id.clone())
         .collect();
     if let Some(correction) = &mut txn.group.metadata_correction {
@@ -396,19 +327,18 @@ pub(crate) fn record_response(txn: &mut GroupTxn<'_>, id: &str) {
     let (version, token) = (txn.group.metadata_version, txn.group.metadata_token.clone());
     let started_at = correction_id(txn);
     if let Some(member) = txn.touch(id) {
-        member.lease.answered_at_round = started_at;
-        member.lease.answered_version = Some(version);
-        member.lease.answered_token = Some(token);
+        member.lease.sent_in_correction = started_at;
+        member.lease.sent_version = Some(version);
+        member.lease.sent_token = Some(token);
     }
 }
 
 /// Fences members that timed out during a correction and puts their shards on hold.
 pub(crate) fn fence_stuck(txn: &mut GroupTxn<'_>) {
-    use rsc_protocol::admin::MemberState;
     for id in stuck_members(txn) {
         let held = txn.member(&id).map(Member::ownership).unwrap_or_default();
         holds::set(txn, &id, &held, HoldCause::RebalanceTimeout, None);
-        membership::terminate(txn, &id, MemberState::Fenced, crate::model::member::Termination::NotSynchronised);
+        membership::terminate(txn, &id, MemberState::Fenced, Termination::NotSynchronised);
         txn.stats.rebalance_timeouts += 1;
     }
 }

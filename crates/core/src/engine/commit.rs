@@ -1,0 +1,79 @@
+//! Converts a finished transaction into the write that persists it.
+
+use rsc_protocol::HeartbeatResponse;
+use rsc_protocol::admin::GroupState;
+
+use super::command::{Decision, Reply};
+use super::event::{Transition, history_entry};
+use super::txn::GroupTxn;
+use super::{correction, reconcile};
+use crate::codec::delta::Modified;
+use crate::codec::types::Loaded;
+use crate::codec::write::{Write, WriteKind};
+use crate::codec::{changelog, delta};
+use crate::model::group::Group;
+
+/// Updates derived state and builds the decision.
+pub(crate) fn finish(
+    mut txn: GroupTxn<'_>,
+    before: &Loaded,
+    replies: Vec<Reply>,
+    long_poll_responses: Vec<HeartbeatResponse>,
+) -> Decision {
+    // If partial writes were disabled, compact the delta now: older instances cannot read it.
+    txn.metadata_changed |= before.delta.is_some() && txn.context.settings.partial_writes.from_members == 0;
+    let changed = txn.metadata_changed || !txn.touched.is_empty();
+    if txn.metadata_changed {
+        reconcile::update_members(&mut txn);
+        correction::update_acknowledged_members(&mut txn);
+        let state = txn.group.derived_state();
+        if state == GroupState::Stable && txn.group.state != state {
+            txn.emit(Transition::GroupStable {});
+        }
+        txn.group.state = state;
+        txn.group.store_revision += 1;
+    }
+    if changed {
+        txn.group.updated_at = txn.now;
+    }
+    let has_new_events = txn.drop_repeated_regrants();
+    txn.touched.sort_unstable();
+    let write = changed.then(|| build_write(&txn, before, has_new_events));
+    let GroupTxn { group, transitions, anomalies, stats, .. } = txn;
+    Decision { group, write, replies, long_poll_responses, transitions, anomalies, stats }
+}
+
+fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Write {
+    let group = &txn.group;
+    let leases =
+        txn.touched.iter().filter_map(|id| Some((id.clone(), group.members.get(id)?.lease.to_json()?)));
+    let kind = if txn.metadata_changed {
+        let modified = Modified {
+            group,
+            touched: &txn.touched,
+            only_touched: txn.only_touched_members_changed(),
+            has_new_grants: txn.stats.grants > 0,
+        };
+        delta::encode_change(before, &modified, txn.context.settings.partial_writes)
+    } else {
+        WriteKind::LeaseOnly
+    };
+    // The store deletes fields after setting them, so keep the lease of a member that just joined.
+    let orphaned: &[String] = if txn.metadata_changed { &before.orphaned_leases } else { &[] };
+    let removed = txn.removed.iter().chain(orphaned);
+    let removed = removed.filter(|id| !txn.touched.contains(*id));
+    let add_history =
+        (txn.version_bumped && has_new_events) || txn.transitions.iter().any(Transition::is_milestone);
+    let is_large = |group: &Group| delta::is_large(group.members.len(), txn.context.settings.partial_writes);
+    let mut write = Write {
+        in_changelog: is_large(group),
+        leases: leases.collect(),
+        removed_leases: removed.cloned().collect(),
+        history: add_history.then(|| history_entry(group, &txn.transitions)),
+        ..Write::new(kind, Some(before), group.updated_at)
+    };
+    if !write.in_changelog && (before.delta.is_some() || is_large(&before.group)) {
+        write.obsolete_fields.extend(changelog::changelog_fields());
+    }
+    write
+}

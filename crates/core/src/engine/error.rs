@@ -1,0 +1,138 @@
+//! Reasons for rejecting a command.
+
+use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
+use thiserror::Error;
+
+use crate::model::migration::Migration;
+use crate::model::shard_set::ShardSet;
+
+/// A command was rejected and had no effect.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages document the variants and their fields")]
+pub enum CommandError {
+    #[error("group {group} has reached its limit of {}", live_members(*.limit))]
+    GroupFull { group: GroupKey, limit: usize },
+    #[error("group {group} has no member {member_id}")]
+    MemberNotFound { group: GroupKey, member_id: String },
+    #[error("cannot evict {member_id}: group {group} is recovering from lost Redis writes")]
+    EvictDuringCorrection { group: GroupKey, member_id: String },
+    #[error("cannot delete group {group}: it is recovering from lost Redis writes")]
+    DeleteDuringCorrection { group: GroupKey },
+    #[error("cannot delete group {group}: migration {resharding_id} is running")]
+    DeleteDuringMigration { group: GroupKey, resharding_id: String, can_roll_back: bool },
+    #[error("group {group} has {}", live_members(*.count))]
+    DeleteWithLiveMembers { group: GroupKey, count: usize },
+    #[error(
+        "migration {} of stream {stream_prefix} ({} to {}, {}) is running",
+        .migration.resharding_id,
+        .migration.from_shard_count,
+        pluralize(.migration.to_shard_count, "shard"),
+        .migration.state.as_str()
+    )]
+    MigrationRunning { stream_prefix: String, migration: Box<Migration> },
+    #[error("group {group} rejected step `{step}` of migration {resharding_id}: {cause}")]
+    Step { group: GroupKey, resharding_id: String, step: &'static str, cause: Box<StepError> },
+}
+
+/// The precondition of a migration step that was not met.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages document the variants and their fields")]
+pub enum StepError {
+    #[error("the group is recovering from lost Redis writes")]
+    Correcting,
+    #[error("the group is still being created")]
+    GroupNotReady,
+    #[error("no such migration")]
+    NotFound,
+    #[error("the migration is {}", .0.as_str())]
+    WrongState(MigrationState),
+    #[error("its shards are not provisioned")]
+    NotProvisioned,
+    #[error("a finished migration has the same id")]
+    DuplicateId,
+    #[error("migration {0} is newer")]
+    NewerExists(String),
+    #[error("migration {0} is running")]
+    OtherRunning(String),
+    #[error("producers may use the former count until {0}")]
+    RoutingLeasesActive(Timestamp),
+    #[error("{} not yet drained", .0.describe_with_verb())]
+    NotDrained(ShardSet),
+    #[error("{} not yet released", .0.describe_with_verb())]
+    NotReleased(ShardSet),
+    #[error("it is scheduled to finish no earlier than {0}")]
+    TooEarly(Timestamp),
+    #[error("a finished migration cannot be rolled back")]
+    RollbackAfterFinish,
+    #[error("a repair of differing shard counts cannot be rolled back")]
+    RollbackOfRepair,
+    #[error("its removed shards are already being deleted")]
+    RollbackAfterDelete,
+}
+
+impl CommandError {
+    /// Creates the error for a change that conflicts with a stream's running migration.
+    #[must_use]
+    pub fn migration_running(stream_prefix: &str, migration: &Migration) -> Self {
+        Self::MigrationRunning {
+            stream_prefix: stream_prefix.to_owned(),
+            migration: Box::new(migration.clone()),
+        }
+    }
+
+    /// Returns the HTTP API error code.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::GroupFull { .. } => ErrorCode::GroupMaxSizeReached,
+            Self::MemberNotFound { .. } => ErrorCode::NotFound,
+            Self::EvictDuringCorrection { .. } | Self::DeleteDuringCorrection { .. } => {
+                ErrorCode::MetadataSyncInProgress
+            }
+            Self::DeleteDuringMigration { .. } | Self::MigrationRunning { .. } => {
+                ErrorCode::ActiveMigrationExists
+            }
+            Self::DeleteWithLiveMembers { .. } => ErrorCode::GroupHasActiveMembers,
+            Self::Step { cause, .. } => match **cause {
+                StepError::Correcting => ErrorCode::MetadataSyncInProgress,
+                StepError::GroupNotReady => ErrorCode::MutexUnavailable,
+                StepError::NotFound => ErrorCode::MigrationNotFound,
+                StepError::RollbackAfterFinish
+                | StepError::RollbackOfRepair
+                | StepError::RollbackAfterDelete => ErrorCode::RollbackNotAllowed,
+                _ => ErrorCode::StateVersionConflict,
+            },
+        }
+    }
+
+    /// Returns advice for the operator, if there is any.
+    #[must_use]
+    pub fn hint(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::GroupFull { .. } => "raise coordination.max-members-per-group",
+            Self::MemberNotFound { .. } => "check the group's members",
+            Self::EvictDuringCorrection { .. } | Self::DeleteDuringCorrection { .. } => {
+                "try again after its members have synchronised"
+            }
+            Self::DeleteDuringMigration { can_roll_back: true, .. } => {
+                "wait for it to finish, roll it back, or force the deletion"
+            }
+            Self::DeleteDuringMigration { .. } => "wait for it to finish, or force the deletion",
+            Self::DeleteWithLiveMembers { .. } => "stop its consumers first, or force the deletion",
+            Self::MigrationRunning { migration, .. } if migration.can_roll_back() => {
+                "wait for it to finish, or roll it back"
+            }
+            Self::MigrationRunning { .. } => "wait for it to finish",
+            Self::Step { cause, .. } => match **cause {
+                StepError::RollbackAfterFinish => "scale to the former count instead",
+                StepError::RollbackAfterDelete => "scale to the former count once it has finished",
+                _ => return None,
+            },
+        })
+    }
+}
+
+fn live_members(count: usize) -> String {
+    pluralize(u64::try_from(count).unwrap_or(u64::MAX), "live member")
+}

@@ -1,0 +1,141 @@
+//! The times at which a group changes without any request.
+
+use rsc_protocol::Timestamp;
+
+use super::group::{Correction, CorrectionStarter, Group};
+use super::member::Member;
+use super::member_map::with_targets;
+use crate::config::{Settings, millis};
+
+/// The most terminated members a group retains, regardless of the retention period.
+pub(crate) const MAX_TERMINATED_MEMBERS: usize = 1_000;
+
+/// Returns the end of a correction's first lease period.
+pub(crate) fn grace_period_end(settings: &Settings, correction: &Correction) -> Timestamp {
+    correction.requested_at.plus(millis(settings.member_lease_ttl_ms))
+}
+
+impl Group {
+    /// Returns the earliest time at which a lease, hold or other timer expires.
+    #[must_use]
+    pub fn next_deadline(&self, settings: &Settings) -> Option<Timestamp> {
+        self.next_deadline_with(self.members.values(), settings)
+    }
+
+    fn next_deadline_with<'m>(
+        &self,
+        members: impl Iterator<Item = &'m Member>,
+        settings: &Settings,
+    ) -> Option<Timestamp> {
+        let retention = millis(settings.stale_member_retention_ms);
+        let member_deadlines = members.filter_map(|member| {
+            if member.is_live() {
+                let lease = member.lease.member_lease_expires_at;
+                Some(member.rebalance_deadline_at.map_or(lease, |deadline| deadline.min(lease)))
+            } else {
+                member.terminated_at.map(|at| at.plus(retention))
+            }
+        });
+        let starter_deadlines =
+            self.correction_starters.iter().filter_map(|starter| self.starter_expires_at(starter, settings));
+        member_deadlines
+            .chain(starter_deadlines)
+            .chain(self.holds.iter().map(|hold| self.hold_end(hold)))
+            .chain(self.warnings.iter().map(|warning| warning.expires_at(settings)))
+            .chain(self.grants_from)
+            .chain(self.longer_routing_leases_end())
+            .chain(self.correction_deadlines(settings))
+            .min()
+    }
+
+    /// Returns a time before which no deadline needs checking, or `None` if there is no such
+    /// guarantee.
+    #[must_use]
+    pub fn idle_until(&self, settings: &Settings) -> Option<Timestamp> {
+        let is_idle = self.metadata_correction.is_none() && !self.has_excess_terminated_members();
+        self.next_deadline(settings).filter(|_| is_idle)
+    }
+
+    /// Updates an earlier [`Group::idle_until`] result by checking only the `changed` members.
+    ///
+    /// The result may be too early, but never too late. Returns `None` if a full scan is needed.
+    #[must_use]
+    pub fn idle_until_after<'m>(
+        &self,
+        until: Timestamp,
+        changed: impl Iterator<Item = &'m String>,
+        settings: &Settings,
+    ) -> Option<Timestamp> {
+        if self.is_correcting() {
+            return None;
+        }
+        // A newly terminated member may exceed `MAX_TERMINATED_MEMBERS`.
+        let live = changed.map(|id| self.members.get(id).filter(|member| member.is_live()));
+        let next = self.next_deadline_with(live.collect::<Option<Vec<_>>>()?.into_iter(), settings);
+        Some(next.map_or(until, |next| next.min(until)))
+    }
+
+    /// Returns whether a metadata correction started less than one lease ago.
+    #[must_use]
+    pub fn in_correction_grace_period(&self, now: Timestamp, settings: &Settings) -> bool {
+        self.metadata_correction
+            .as_ref()
+            .is_some_and(|correction| grace_period_end(settings, correction) > now)
+    }
+
+    /// Returns when the last routing lease above the current cap expires, if there may be one.
+    pub(crate) fn longer_routing_leases_end(&self) -> Option<Timestamp> {
+        let cap = self.routing_cap.filter(|cap| cap.cache_ttl_ms < self.max_routing_cache_ttl_ms)?;
+        Some(cap.since.plus(millis(self.max_routing_cache_ttl_ms)))
+    }
+
+    /// Returns the deadlines of the active correction: the grace period and the members' timeouts.
+    ///
+    /// The end of the grace period is omitted once a later write exists; whatever still keeps the
+    /// correction open then has its own deadline.
+    fn correction_deadlines(&self, settings: &Settings) -> Vec<Timestamp> {
+        let Some(correction) = &self.metadata_correction else {
+            return Vec::new();
+        };
+        let grace_period_end = grace_period_end(settings, correction);
+        let unsynchronised = self.live_members().filter(|(_, member)| !member.has_synchronised(correction));
+        let claimed = self.holds.iter().filter_map(|hold| {
+            let member = self.lease_followed_by(hold)?;
+            Some(hold.since.plus(member.timeout_ms()))
+        });
+        Some(grace_period_end)
+            .filter(|end| *end > self.updated_at)
+            .into_iter()
+            .chain(unsynchronised.map(|(_, member)| correction.requested_at.plus(member.timeout_ms())))
+            .chain(claimed)
+            .collect()
+    }
+
+    /// Returns when a starter entry expires, or `None` if it is only removed with its member.
+    ///
+    /// The accepted incarnation's entry does not expire, or a broken client could start one correction
+    /// per retention period.
+    pub(crate) fn starter_expires_at(
+        &self,
+        starter: &CorrectionStarter,
+        settings: &Settings,
+    ) -> Option<Timestamp> {
+        let on_record = self.members.get(&starter.member_id);
+        let is_its_member = on_record.is_some_and(|member| member.instance_id == starter.instance_id);
+        (!is_its_member).then(|| starter.started_at.plus(millis(settings.stale_member_retention_ms)))
+    }
+
+    /// Returns whether the next transaction must prune terminated members.
+    pub(crate) fn has_excess_terminated_members(&self) -> bool {
+        self.members.values().filter(|member| !member.is_live()).count() > MAX_TERMINATED_MEMBERS
+    }
+
+    /// Sets a deadline for each member that must release shards, and clears the others.
+    ///
+    /// An existing deadline is kept when the target changes. Only a mutant passes `restart`.
+    pub(crate) fn update_rebalance_deadlines(&mut self, now: Timestamp, restart: bool) {
+        for (_, member, target) in with_targets(self.members.iter_mut(), &self.targets) {
+            member.update_rebalance_deadline(target, now, restart);
+        }
+    }
+}

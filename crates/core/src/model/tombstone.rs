@@ -1,0 +1,38 @@
+//! The marker left by a deleted group (protocol: "Group lifecycle").
+
+use rsc_protocol::{GroupKey, Timestamp};
+use serde::{Deserialize, Serialize};
+
+/// The final counters of a deleted group. A new group with the same name starts above them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Tombstone {
+    /// The stream prefix of the deleted group; empty when unknown.
+    pub stream_prefix: String,
+    /// The consumer group of the deleted group; empty when unknown.
+    pub consumer_group: String,
+    /// Its last group epoch.
+    pub group_epoch: u64,
+    /// Its last metadata version.
+    pub metadata_version: u64,
+    /// Its last store revision.
+    pub store_revision: u64,
+    /// Its last live revision.
+    pub live_revision: u64,
+    /// When it was deleted.
+    pub deleted_at: Timestamp,
+    /// When the last lease or hold ends. A recreated group grants nothing before then.
+    pub reading_until: Timestamp,
+}
+
+impl Tombstone {
+    /// How long a tombstone is kept, in milliseconds.
+    pub const TTL_MS: u64 = 24 * 60 * 60 * 1000;
+
+    /// Returns whether this is the tombstone of `group`, rather than of a group with a colliding
+    /// key.
+    #[must_use]
+    pub fn belongs_to(&self, group: &GroupKey) -> bool {
+        self.stream_prefix == group.stream_prefix() && self.consumer_group == group.consumer_group()
+    }
+}

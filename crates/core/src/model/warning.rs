@@ -1,0 +1,163 @@
+//! Warnings about misbehaving consumers (ADR 0030). No protocol rule depends on them.
+
+use rsc_protocol::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::group::{Group, Hold, HoldCause};
+use super::shard_set::ShardSet;
+use crate::config::{Settings, millis};
+
+/// Limits stored warnings, since clients can send arbitrary member ids.
+pub const MAX_WARNINGS_PER_KIND: usize = 6;
+
+/// The maximum number of conflicting readers named in a message.
+const MAX_LISTED_READERS: usize = 4;
+
+/// A kind of consumer misbehaviour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum WarningKind {
+    /// Keeps reporting shards with its old epoch after being fenced or removed.
+    Zombie,
+    /// Is repeatedly fenced for reporting shards it does not own.
+    FencedAgain,
+    /// Several processes share a member id and supersede each other.
+    DuplicateId,
+    /// Keeps reporting shards with epoch 0, where reports are ignored.
+    KeepsJoining,
+    /// Repeatedly exceeds the rebalance timeout.
+    NeverDrains,
+}
+
+/// Repeated misbehaviour by one consumer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Warning {
+    /// The kind of misbehaviour.
+    pub kind: WarningKind,
+    /// The most recent member id.
+    pub member_id: String,
+    /// Whether the consumer also used other member ids.
+    #[serde(default)]
+    pub has_other_ids: bool,
+    /// The most recent incarnation, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<String>,
+    /// The reported shards that are in the read set, possibly truncated.
+    pub shards: ShardSet,
+    /// The number of shards omitted from `shards`.
+    #[serde(default)]
+    pub more_shards: usize,
+    /// The first occurrence.
+    pub since: Timestamp,
+    /// The last stored occurrence.
+    pub last: Timestamp,
+    /// A lower bound on the number of occurrences.
+    pub times: u64,
+}
+
+impl Warning {
+    /// Milliseconds until the warning expires; long enough for a rejoin and another fence.
+    pub(crate) fn lifetime(&self, settings: &Settings) -> i64 {
+        let lease = settings.member_lease_ttl_ms.max(settings.heartbeat_interval_ms.saturating_mul(4));
+        millis(match self.kind {
+            WarningKind::NeverDrains => lease.saturating_mul(2).saturating_add(settings.rebalance_timeout_ms),
+            _ => lease,
+        })
+    }
+
+    pub(crate) fn expires_at(&self, settings: &Settings) -> Timestamp {
+        self.last.plus(self.lifetime(settings))
+    }
+
+    /// Returns whether this misbehaviour keeps recreating `hold`, so that waiting will not help.
+    #[must_use]
+    pub fn renews(&self, hold: &Hold) -> bool {
+        let same_member = hold.member_id == self.member_id;
+        match self.kind {
+            WarningKind::FencedAgain => {
+                same_member || (self.has_other_ids && hold.cause == HoldCause::OwnershipViolation)
+            }
+            WarningKind::DuplicateId | WarningKind::KeepsJoining => same_member,
+            WarningKind::Zombie | WarningKind::NeverDrains => false,
+        }
+    }
+
+    /// Describes the misbehaviour, its effect on `group`, and how to stop it.
+    #[must_use]
+    pub fn message(&self, group: &Group) -> String {
+        let Warning { member_id: id, since, last, times, .. } = self;
+        let instance =
+            self.instance_id.as_ref().map(|it| format!(" (instance id {it:?})")).unwrap_or_default();
+        let hint = format!("Waiting or evicting will not help: stop its process{instance}");
+        let shards = match self.more_shards {
+            _ if self.shards.is_empty() => "nonexistent shards".to_owned(),
+            0 => self.shards.describe(),
+            more => format!("{}, and {more} more", self.shards.describe()),
+        };
+        let other_ids = if self.has_other_ids { ", under this id and others" } else { "" };
+        match self.kind {
+            WarningKind::KeepsJoining => format!(
+                "member {id:?} joins with every heartbeat (memberEpoch 0) instead of sending its assigned epoch, so its reports are ignored ({times} times from {since} to {last}). It reports reading {shards}{}. {hint} and fix the client",
+                self.other_readers(group)
+            ),
+            WarningKind::NeverDrains => format!(
+                "member {id:?} was fenced {times} times from {since} to {last} for not releasing shards in time, and may block rebalancing again after each rejoin. Check for hung handlers or stop its process{instance}"
+            ),
+            WarningKind::Zombie => format!(
+                "a process of {id:?} is no longer a member but has not stopped: it was rejected {times} times from {since} to {last} and still reports reading {shards}{}. {hint}",
+                self.other_readers(group)
+            ),
+            WarningKind::FencedAgain => format!(
+                "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}, for reporting shards it does not own. It may be reading {shards}{}. {hint}. Other members take over when its lease expires",
+                self.other_readers(group)
+            ),
+            WarningKind::DuplicateId => format!(
+                "member id {id:?} is used by more than one process, or its process is in a crash loop: {times} joins from {since} to {last} conflicted with another process{instance}. Each takeover puts its shards on hold for up to one lease. Waiting or evicting will not help: give each process a unique member id, or fix the crash"
+            ),
+        }
+    }
+
+    fn other_readers(&self, group: &Group) -> String {
+        // A live member with the zombie's id is a different process.
+        let others =
+            group.live_members().filter(|(id, _)| self.kind == WarningKind::Zombie || **id != self.member_id);
+        let mut shared = others.filter_map(|(id, member)| {
+            let shards: ShardSet =
+                member.iter_ownership().filter(|shard| self.shards.contains(*shard)).collect();
+            (!shards.is_empty()).then(|| format!("{} granted to {id:?}", shards.describe_with_verb()))
+        });
+        let named: Vec<String> = shared.by_ref().take(MAX_LISTED_READERS).collect();
+        if named.is_empty() {
+            return String::new();
+        }
+        let more = if shared.next().is_some() { ", and more to others" } else { "" };
+        format!("; {}{more}, so two consumers may be reading", named.join(", "))
+    }
+}
+
+impl Group {
+    /// Describes the stored warnings, and members that have ignored their grants for a full lease.
+    pub(crate) fn warning_messages(&self) -> Vec<String> {
+        let idle = self.live_members().filter_map(|(id, member)| {
+        let since = member.unconfirmed?.since;
+        let is_idle = member.lease.last_heartbeat_at.since(since) >= millis(member.lease.member_lease_ttl_ms);
+        (is_idle && self.warnings.iter().all(|warning| warning.member_id != *id)).then(|| {
+            format!("member {id:?} sends heartbeats but has not read its granted shards since {since}: check that consumer")
+        })
+    });
+        self.warnings
+            .iter()
+            .map(|warning| warning.message(self))
+            .chain(idle.take(MAX_WARNINGS_PER_KIND))
+            .collect()
+    }
+}
+
+/// One occurrence of misbehaviour.
+#[derive(Clone, Debug)]
+pub struct Anomaly {
+    pub(crate) occurrence: Warning,
+    /// A zombie's epoch. A client that rejoins properly has a different one each time.
+    pub(crate) epoch: Option<i64>,
+}
