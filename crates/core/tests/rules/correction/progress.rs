@@ -1,6 +1,6 @@
 //! How a correction is stored, how members synchronise, and when it ends.
 
-use crate::support::rounds::*;
+use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::{Command, WriteKind, load};
 use rsc_protocol::admin::{GroupState, MemberState};

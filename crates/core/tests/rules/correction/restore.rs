@@ -1,6 +1,6 @@
 //! Restoring a group from a backup (ADR 0018).
 
-use crate::support::rounds::two_members;
+use crate::support::lost_writes::two_members;
 use crate::support::*;
 use rsc_core::{RawFields, WriteKind, lifecycle, load};
 use rsc_protocol::Status;

@@ -1,6 +1,6 @@
 //! Evidence of lost writes, and limits on starting corrections.
 
-use crate::support::rounds::*;
+use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::Command;
 use rsc_protocol::{HeartbeatRequest, Status};

@@ -1,6 +1,6 @@
 //! Holds on shards claimed by divergent clients.
 
-use crate::support::rounds::*;
+use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::{Hold, HoldCause};
 use rsc_protocol::Status;

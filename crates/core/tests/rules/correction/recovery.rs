@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::rounds::*;
+use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::{Status, Timestamp};

@@ -1,6 +1,6 @@
 //! Entries of the group history.
 
-use crate::support::rounds::*;
+use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::WriteKind;
 use serde_json::{Value, json};

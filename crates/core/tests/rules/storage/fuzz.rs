@@ -2,7 +2,7 @@
 //!
 //! Runs on random input by default, and coverage-guided under `cargo bolero test`.
 
-#[path = "../../../../tests/support/dice.rs"]
+#[path = "../../../../../tests/support/dice.rs"]
 #[allow(dead_code, reason = "other tests use the rest")]
 mod dice;
 
@@ -131,6 +131,6 @@ fn try_metadata(bytes: &[u8]) {
 }
 
 #[test]
-fn fuzz_records() {
+fn fuzz_metadata() {
     bolero::check!().with_test_time(TIME).with_max_len(512).for_each(|bytes: &[u8]| try_metadata(bytes));
 }

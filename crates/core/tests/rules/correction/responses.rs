@@ -1,6 +1,6 @@
 //! Heartbeat responses during a metadata correction.
 
-use crate::support::rounds::*;
+use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::{Group, Settings};
 use rsc_protocol::admin::{GroupState, MemberState};

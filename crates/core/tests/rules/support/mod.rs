@@ -8,7 +8,7 @@
 )]
 
 pub mod drivers;
-pub mod rounds;
+pub mod lost_writes;
 pub mod streams;
 
 use rsc_core::{

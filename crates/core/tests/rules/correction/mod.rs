@@ -1,0 +1,9 @@
+//! Recovery after Redis loses writes.
+
+mod detection;
+mod holds;
+mod progress;
+mod races;
+mod recovery;
+mod responses;
+mod restore;

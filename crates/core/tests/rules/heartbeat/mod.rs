@@ -1,0 +1,8 @@
+//! Processing of heartbeats.
+
+mod batches;
+mod epochs;
+mod ownership;
+mod responses;
+mod validation;
+mod warnings;

@@ -1,0 +1,7 @@
+//! Moving shards between members.
+
+mod assignor;
+mod handoff;
+mod holds;
+mod properties;
+mod races;

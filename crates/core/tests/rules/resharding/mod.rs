@@ -1,0 +1,11 @@
+//! Changing the shard count.
+
+mod compat;
+mod drain;
+mod dry_run;
+mod lost_writes;
+mod members;
+mod ordering;
+mod properties;
+mod rollback;
+mod steps;
