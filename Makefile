@@ -71,7 +71,7 @@ simulate:
 # Two coordinators, a master with replicas and sentinels, ten clients, and somebody who kills at random. Writes target/chaos-report.md.
 # At least CHAOS_KILLS processes killed (100) and CHAOS_FAILOVERS failovers (50), in at most CHAOS_SECONDS (2400).
 chaos: test-needs
-	$(CARGO) test --locked --test chaos -- --ignored --nocapture a_long_run
+	$(CARGO) test --locked --test chaos -- --ignored --nocapture long_run
 
 # Writes target/records-report.md. TEST_SEED makes the same choices again.
 RECORDS ?= 10000000

@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
-"""Waiting heartbeats (protocol 4.5): how long a hand-over takes with and without them, and what members cost that wait.
+"""Measures handoff latency with and without long polling, and the cost of parked heartbeats.
 
-Usage: waiting.py [--rsc target/release/rsc] [--hand-overs 10] [--members 5000]
+Usage: long_polling.py [--rsc target/release/rsc] [--hand-overs 10] [--members 5000]
 
-Starts a Redis and coordinators of its own on loopback ports, prints two tables, and ends by itself. Standard library only. What the
-figures mean: docs/waiting.md.
+Starts its own Redis and coordinators on loopback ports and prints two tables.
 """
 import argparse
 import asyncio
@@ -20,8 +19,8 @@ import time
 import urllib.request
 
 SHARDS = 8
-RECORDS = 2_000  # of each shard: more than is handled meanwhile, so whoever may read finds something
-PATIENCE = 120
+MESSAGES = 2_000  # per shard; enough that a new owner always finds a backlog
+TIMEOUT = 120
 
 
 def free_port():
@@ -31,30 +30,30 @@ def free_port():
 
 
 def until(what, condition):
-    """Waits for a condition, not for ever."""
-    end = time.monotonic() + PATIENCE
+    """Polls until the condition holds, or exits on timeout."""
+    end = time.monotonic() + TIMEOUT
     while time.monotonic() < end:
         found = condition()
         if found:
             return found
         time.sleep(0.02)
-    sys.exit(f"not within {PATIENCE} s: {what}")
+    sys.exit(f"not within {TIMEOUT} s: {what}")
 
 
-def answers(port):
+def is_listening(port):
     with socket.socket() as connection:
         return connection.connect_ex(("127.0.0.1", port)) == 0
 
 
-class Place:
-    """A Redis, a coordinator, and whoever else is started; all end with it."""
+class Deployment:
+    """Runs Redis, a coordinator and any consumers, and kills them on exit."""
 
     def __init__(self, rsc, **settings):
         self.rsc, self.settings, self.children = rsc, settings, []
         self.directory = tempfile.TemporaryDirectory()
         self.redis_port = free_port()
         self.start("redis-server", "--port", self.redis_port, "--bind", "127.0.0.1", "--save", "", "--dir", self.directory.name)
-        until("redis-server answers", lambda: answers(self.redis_port))
+        until("redis-server listens", lambda: is_listening(self.redis_port))
         self.serve()
 
     def __enter__(self):
@@ -80,38 +79,38 @@ class Place:
         redis = f"redis://127.0.0.1:{self.redis_port}"
         command = [self.rsc, "serve", "--insecure", "--listen", f"127.0.0.1:{self.port}", "--redis-url", redis]
         self.daemon = self.start(*command, RSC_TELEMETRY__LOG_FILTER="warn", **self.settings)
-        until("the coordinator answers", lambda: answers(self.port))
+        until("the coordinator listens", lambda: is_listening(self.port))
 
     def create(self, stream, shards):
         body = {"initialShardCount": shards, "requestedBy": "bench", "reason": "bench"}
         request = urllib.request.Request(
             f"{self.url}/coord/v1/streams/{stream}", json.dumps(body).encode(), {"Content-Type": "application/json"}
         )
-        with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
-            assert answer.status == 201
+        with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
+            assert response.status == 201
 
     def metric(self, name):
-        with urllib.request.urlopen(f"{self.url}/metrics", timeout=PATIENCE) as answer:
-            lines = answer.read().decode().splitlines()
+        with urllib.request.urlopen(f"{self.url}/metrics", timeout=TIMEOUT) as response:
+            lines = response.read().decode().splitlines()
         return next((float(line.split()[-1]) for line in lines if line.startswith(name + " ")), 0.0)
 
 
 class Consumer:
-    """`rsc consume`, and what it writes down."""
+    """An `rsc consume` process and its event log."""
 
-    def __init__(self, place, name, number, flags):
-        self.path = os.path.join(place.directory.name, f"{name}-{number}")
+    def __init__(self, deployment, name, number, flags):
+        self.path = os.path.join(deployment.directory.name, f"{name}-{number}")
         self.read = 0
         self.lines = []
-        redis = f"redis://127.0.0.1:{place.redis_port}"
+        redis = f"redis://127.0.0.1:{deployment.redis_port}"
         self.started = time.time() * 1e6
-        self.child = place.start(
-            place.rsc, "consume", "orders", "orders", "--coordinator", place.url, "--redis-url", redis,
+        self.child = deployment.start(
+            deployment.rsc, "consume", "orders", "orders", "--coordinator", deployment.url, "--redis-url", redis,
             "--member-id", name, "--handler-delay", "20ms", "--batch", "1", "--log", self.path, *flags,
         )
 
-    def news(self):
-        """All lines so far."""
+    def events(self):
+        """Returns all events logged so far."""
         if os.path.exists(self.path):
             with open(self.path, "rb") as log:
                 log.seek(self.read)
@@ -122,49 +121,49 @@ class Consumer:
         return self.lines
 
     def reads_since(self, at_us, shards):
-        """When it had read records of so many shards after this instant; nothing before that."""
+        """Returns when `shards` shards had each delivered a message after `at_us`, or None."""
         first = {}
-        for line in self.news():
+        for line in self.events():
             if line["event"] == "delivered" and line["atUs"] > at_us:
                 first.setdefault(line["shard"], line["atUs"])
         return max(first.values()) if len(first) >= shards else None
 
     def stop(self):
         self.child.send_signal(signal.SIGTERM)
-        self.child.wait(PATIENCE)
+        self.child.wait(TIMEOUT)
 
 
-def hand_overs(rsc, rounds, flags):
-    """One consumer reads everything; another one comes, gets half of it, and leaves, again and again."""
-    with Place(rsc) as place:
-        place.create("orders", SHARDS)
-        with socket.create_connection(("127.0.0.1", place.redis_port)) as redis:
+def measure_handoffs(rsc, rounds, flags):
+    """A second consumer repeatedly joins, takes half of the shards, and leaves."""
+    with Deployment(rsc) as deployment:
+        deployment.create("orders", SHARDS)
+        with socket.create_connection(("127.0.0.1", deployment.redis_port)) as redis:
             for shard in range(SHARDS):
-                redis.sendall(b"".join(b"XADD orders:%d * n %d\r\n" % (shard, n) for n in range(RECORDS)))
-                told = 0
-                while told < RECORDS:
-                    told += redis.recv(65_536).count(b"\n") / 2
-        steady = Consumer(place, "steady", 0, flags)
+                redis.sendall(b"".join(b"XADD orders:%d * n %d\r\n" % (shard, n) for n in range(MESSAGES)))
+                replies = 0
+                while replies < MESSAGES:
+                    replies += redis.recv(65_536).count(b"\n") / 2
+        steady = Consumer(deployment, "steady", 0, flags)
         until("it reads everything", lambda: steady.reads_since(0, SHARDS))
         guests, joins = [], []
         for number in range(rounds):
-            guest = Consumer(place, "guest", number, flags)
+            guest = Consumer(deployment, "guest", number, flags)
             guests.append(guest)
             joins.append(until("the guest reads", lambda: guest.reads_since(0, SHARDS // 2)) - guest.started)
             left = time.time() * 1e6
             guest.stop()
             until("the other one reads everything again", lambda: steady.reads_since(left, SHARDS))
         steady.stop()
-        lines = steady.news() + [line for guest in guests for line in guest.news()]
-    given_back, begun, took = {}, [], []
+        lines = steady.events() + [line for guest in guests for line in guest.events()]
+    revoked_at, until_assigned, latencies = {}, [], []
     for line in sorted(lines, key=lambda line: line["atUs"]):
         if line["event"] == "revoked":
-            given_back[line["shard"]] = line["atUs"]
-        elif line["event"] == "assigned" and line["shard"] in given_back:
-            begun.append(line["atUs"] - given_back[line["shard"]])
-        elif line["event"] == "delivered" and line["shard"] in given_back:
-            took.append(line["atUs"] - given_back.pop(line["shard"]))
-    return begun, took, joins
+            revoked_at[line["shard"]] = line["atUs"]
+        elif line["event"] == "assigned" and line["shard"] in revoked_at:
+            until_assigned.append(line["atUs"] - revoked_at[line["shard"]])
+        elif line["event"] == "delivered" and line["shard"] in revoked_at:
+            latencies.append(line["atUs"] - revoked_at.pop(line["shard"]))
+    return until_assigned, latencies, joins
 
 
 def row(name, times):
@@ -182,7 +181,7 @@ class Member:
         self.sequence = int(time.time() * 1_000)
         self.connection = None
 
-    async def ask(self, port, wait_ms=0):
+    async def send(self, port, wait_ms=0):
         """Sends the next heartbeat."""
         self.sequence += 1
         body = {
@@ -200,27 +199,27 @@ class Member:
         self.connection[1].write(head.encode() + text)
         await self.connection[1].drain()
 
-    def hang_up(self):
+    def disconnect(self):
         self.connection[1].close()
         self.connection = None
 
-    async def beat(self, port):
-        """One heartbeat; whether it brought nothing new."""
-        await self.ask(port)
+    async def heartbeat(self, port):
+        """Sends a heartbeat and returns whether the assignment is unchanged."""
+        await self.send(port)
         reader, _ = self.connection
         head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
         length = int(head.split("content-length: ")[1].split("\r\n")[0])
-        answer = json.loads(await reader.readexactly(length))
-        if answer.get("status") != "OK":
+        response = json.loads(await reader.readexactly(length))
+        if response.get("status") != "OK":
             return False
         before = self.owned
-        self.epoch, self.version, self.token = answer["memberEpoch"], answer["metadataVersion"], answer["metadataToken"]
-        self.owned = [shard["shardIndex"] for shard in answer["assignment"]["assignedShards"]]
-        return self.owned == before and not answer["assignment"]["pendingShards"]
+        self.epoch, self.version, self.token = response["memberEpoch"], response["metadataVersion"], response["metadataToken"]
+        self.owned = [shard["shardIndex"] for shard in response["assignment"]["assignedShards"]]
+        return self.owned == before and not response["assignment"]["pendingShards"]
 
 
 class Process:
-    """What /proc says about one."""
+    """A sample of a process's resource usage."""
 
     def __init__(self, pid):
         with open(f"/proc/{pid}/status") as status:
@@ -232,60 +231,60 @@ class Process:
         self.cpu = (int(numbers[11]) + int(numbers[12])) / os.sysconf("SC_CLK_TCK")
 
 
-async def everybody(members, port):
-    """A heartbeat of each, 500 at a time; whether none brought anything new."""
-    calm = []
-    for some in range(0, len(members), 500):
-        calm += await asyncio.gather(*(member.beat(port) for member in members[some : some + 500]))
-    return all(calm)
+async def heartbeat_all(members, port):
+    """Sends one heartbeat per member and returns whether all assignments are unchanged."""
+    stable = []
+    for start in range(0, len(members), 500):
+        stable += await asyncio.gather(*(member.heartbeat(port) for member in members[start : start + 500]))
+    return all(stable)
 
 
-async def crowd(rsc, count):
-    """Lets so many members of one group wait with one coordinator."""
-    # Nobody expires, and no wait ends by itself while it is measured.
+async def measure_parked(rsc, count):
+    """Parks `count` heartbeats of one group on one coordinator."""
+    # No lease or long poll may expire during the measurement.
     settings = {"HEARTBEAT_INTERVAL": "190s", "MEMBER_LEASE_TTL": "600s", "REBALANCE_TIMEOUT": "600s", "STALE_MEMBER_RETENTION": "1200s"}
-    with Place(rsc, **{f"RSC_COORDINATION__{name}": value for name, value in settings.items()}) as place:
-        place.create("orders", SHARDS)
-        place.create("parcels", 1)
+    with Deployment(rsc, **{f"RSC_COORDINATION__{name}": value for name, value in settings.items()}) as deployment:
+        deployment.create("orders", SHARDS)
+        deployment.create("payments", 1)
         members = [Member("orders", f"m{number}") for number in range(count)]
         for _ in range(50):
-            if await everybody(members, place.port):
+            if await heartbeat_all(members, deployment.port):
                 break
         else:
             sys.exit("the group has not settled")
-        # Another process: its memory has no trace of how the group came about.
-        place.daemon.kill()
-        place.daemon.wait()
+        # Restart, so that memory usage excludes the initial rebalance.
+        deployment.daemon.kill()
+        deployment.daemon.wait()
         for member in members:
-            member.hang_up()
-        place.serve()
-        bystander = Member("parcels", "bystander")
-        await bystander.beat(place.port)
-        await members[0].beat(place.port)
-        alone = Process(place.daemon.pid)
-        await everybody(members, place.port)
-        before = Process(place.daemon.pid)
+            member.disconnect()
+        deployment.serve()
+        bystander = Member("payments", "bystander")
+        await bystander.heartbeat(deployment.port)
+        await members[0].heartbeat(deployment.port)
+        alone = Process(deployment.daemon.pid)
+        await heartbeat_all(members, deployment.port)
+        before = Process(deployment.daemon.pid)
         for member in members:
-            await member.ask(place.port, 190_000)
+            await member.send(deployment.port, 190_000)
         await asyncio.sleep(5)
-        waiting = Process(place.daemon.pid)
+        waiting = Process(deployment.daemon.pid)
         await asyncio.sleep(10)
-        later = Process(place.daemon.pid)
-        # Only now: a look at /metrics loads the group, which would count as the members' memory.
-        if place.metric("rsc_heartbeats_waiting") != count:
-            sys.exit("not everybody waits")
-        took = []
+        later = Process(deployment.daemon.pid)
+        # Scrape last: it loads the group, which would inflate the memory measurement.
+        if deployment.metric("rsc_heartbeats_waiting") != count:
+            sys.exit("not all heartbeats are parked")
+        latencies = []
         for _ in range(100):
-            asked = time.monotonic()
-            await bystander.beat(place.port)
-            took.append((time.monotonic() - asked) * 1_000)
-    print(f"\n| {count} members that wait with one coordinator | |\n| --- | ---: |")
-    print(f"| memory without them, MB | {alone.memory_kb / 1_024:.0f} |")
-    print(f"| each one's open connection, KB | {(before.memory_kb - alone.memory_kb) / count:.1f} |")
-    print(f"| each one's waiting, KB more | {(max(waiting.memory_kb, later.memory_kb) - before.memory_kb) / count:.1f} |")
-    print(f"| threads before, and while they wait | {before.threads}, {waiting.threads} |")
-    print(f"| processor time while they wait, % of a core | {(later.cpu - waiting.cpu) * 10:.1f} |")
-    print(f"| another group's heartbeat meanwhile, median, ms | {statistics.median(took):.1f} |")
+            started = time.monotonic()
+            await bystander.heartbeat(deployment.port)
+            latencies.append((time.monotonic() - started) * 1_000)
+    print(f"\n| {count} parked heartbeats on one coordinator | |\n| --- | ---: |")
+    print(f"| base memory, MB | {alone.memory_kb / 1_024:.0f} |")
+    print(f"| memory per connection, KB | {(before.memory_kb - alone.memory_kb) / count:.1f} |")
+    print(f"| additional memory per long poll, KB | {(max(waiting.memory_kb, later.memory_kb) - before.memory_kb) / count:.1f} |")
+    print(f"| threads before and during long polling | {before.threads}, {waiting.threads} |")
+    print(f"| CPU during long polling, % of a core | {(later.cpu - waiting.cpu) * 10:.1f} |")
+    print(f"| another group's heartbeat meanwhile, median, ms | {statistics.median(latencies):.1f} |")
 
 
 def main():
@@ -293,16 +292,16 @@ def main():
     arguments.add_argument("--rsc", default="target/release/rsc")
     arguments.add_argument("--hand-overs", type=int, default=10)
     arguments.add_argument("--members", type=int, default=5_000)
-    given = arguments.parse_args()
-    if given.hand_overs:
+    args = arguments.parse_args()
+    if args.hand_overs:
         print("| milliseconds, heartbeat interval 3 s | number | median | 90 % | longest |\n| --- | ---: | ---: | ---: | ---: |")
-        for how, flags in (("waiting", []), ("not waiting", ["--max-wait", "0s"])):
-            begun, took, joins = hand_overs(given.rsc, given.hand_overs, flags)
-            row(f"{how}: from `REVOKED` until the next owner reads", begun)
-            row(f"{how}: from `REVOKED` to the next owner's first record", took)
-            row(f"{how}: from a consumer's start to records of all its shards", joins)
-    if given.members:
-        asyncio.run(crowd(given.rsc, given.members))
+        for how, flags in (("long polling", []), ("periodic", ["--max-wait", "0s"])):
+            until_assigned, latencies, joins = measure_handoffs(args.rsc, args.hand_overs, flags)
+            row(f"{how}: from `REVOKED` until the next owner reads", until_assigned)
+            row(f"{how}: from `REVOKED` to the next owner's first message", latencies)
+            row(f"{how}: from a consumer's start to messages from all its shards", joins)
+    if args.members:
+        asyncio.run(measure_parked(args.rsc, args.members))
 
 
 if __name__ == "__main__":

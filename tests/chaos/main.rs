@@ -4,12 +4,7 @@
 //! against the writes that survived in Redis.
 //!
 //! `make chaos` runs the long version and writes `target/chaos-report.md`.
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::print_stdout,
-    reason = "the helpers of a test fail like the test"
-)]
+#![expect(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "test helpers may panic")]
 
 mod checker;
 mod clients;

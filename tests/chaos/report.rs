@@ -41,7 +41,7 @@ fn head(text: &mut String, outcome: &Outcome<'_>) {
         text,
         "# Chaos, seed {}\n\n\
          {DAEMONS} coordinators, 1 master, 2 replicas, 3 sentinels, {CLIENTS} clients, {SHARDS} shards; lease {LEASE:?}, heartbeat \
-         {HEARTBEAT:?}, mutex TTL {MUTEX_TTL:?}, a master is taken for dead after {DOWN_AFTER:?}, wait-replicas {}. {:.0} s. Found: \
+         {HEARTBEAT:?}, mutex TTL {MUTEX_TTL:?}, sentinel down-after {DOWN_AFTER:?}, wait-replicas {}. {:.0} s. Found: \
          {verdict}.\n\n\
          | | |\n| --- | --- |\n\
          | processes killed | {} |\n| processes paused | {} |\n| clients killed | {} |\n| failovers | {} |\n",
@@ -78,18 +78,18 @@ fn safety(text: &mut String, outcome: &Outcome<'_>) {
     };
     let _ = write!(
         text,
-        "| writes to the record | {}, lost {} at {with_loss} of {} failovers |\n\
+        "| metadata writes | {}, lost {} at {with_loss} of {} failovers |\n\
          | transitions acknowledged to clients | {}, with {} grants |\n\
          | of these lost by failover | {}, with {lost_grants} grants ({by_old_master} written to a master that had been replaced) |\n\
-         | lost, and seen by a correction round | {}, {} after the new master's first write |\n\
-         | lost, and nobody who knew of it spoke again | {undetectable} |\n\
-         | **lost, and not noticed** | **{undetected}** |\n\
-         | correction rounds | {} begun, {restarts} begun anew, lasted {} |\n\
-         | stretches of reading | {} |\n\
-         | **double reading without an excuse** | **{}** |\n\
-         | double reading by a grant between loss and first sign | {} |\n\
-         | double reading by a grant of a replaced master | {} |\n\
-         | writes that the witness missed | {} |\n\
+         | lost and detected | {}, {} after the new master's first write |\n\
+         | lost with no client left to report it | {undetectable} |\n\
+         | **lost and undetected** | **{undetected}** |\n\
+         | metadata corrections | {} started, {restarts} restarted, lasted {} |\n\
+         | read intervals | {} |\n\
+         | **unexpected overlaps** | **{}** |\n\
+         | overlaps from a grant before the loss was detected | {} |\n\
+         | overlaps from a grant by a replaced master | {} |\n\
+         | writes that the monitor missed | {} |\n\
          | clocks drifted apart by | {clock_drift_us} µs |\n\n",
         history.writes,
         history.lost_writes,
@@ -153,9 +153,9 @@ fn recovery(text: &mut String, outcome: &Outcome<'_>) {
     let _ = write!(
         text,
         "## Recovery\n\n\
-         From a fault until the group is `STABLE`, no correction round is on, and each shard is read by one client that runs and can be \
-         heard. Each kind is shown where it struck alone: all was well before, and nothing else struck before all was well again. All was \
-         well for {:.1} % of the time.\n\n\
+         Time from a fault until the group is `STABLE`, no correction is running, and each shard has \
+         one connected reader. The rows per fault count only isolated faults. The group was \
+         healthy for {:.1} % of the time.\n\n\
          | fault | times | min | median | p99 | max |\n| --- | --: | --: | --: | --: | --: |\n",
         recovery.healthy_ratio() * 100.0
     );

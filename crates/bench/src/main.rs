@@ -102,7 +102,7 @@ pub(crate) struct Run {
 
 #[derive(clap::Args)]
 pub(crate) struct ServerArgs {
-    /// The port of 127.0.0.1 to listen on.
+    /// The loopback port to listen on.
     #[arg(long)]
     pub(crate) port: u16,
     /// Worker threads of the HTTP-only baseline [default: one per core]

@@ -146,8 +146,8 @@ impl Report {
 
     pub(crate) fn to_markdown(&self) -> String {
         let mut text = String::from(
-            "What a heartbeat costs, as the part of it that the wire alone costs (100 %: recording is free).\n\n\
-             | groups x members | steady | 1 % change | 5 % change | two coordinators | floor | naive |\n\
+            "Efficiency: CPU per heartbeat of the HTTP-only baseline, divided by that of each server.\n\n\
+             | groups x members | steady | 1 % change | 5 % change | two coordinators | persist-only | naive |\n\
              | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",
         );
         for row in &self.rows {
@@ -162,8 +162,8 @@ impl Report {
             let cells = cells.map(|measurement| row.efficiency(measurement)).join(" | ");
             text += &format!("| {} | {cells} |\n", row.shape);
         }
-        text += "\nMicroseconds of processor time for each heartbeat, and heartbeats a second with load, servers and Redis on the same machine.\n\n\
-                 | groups x members | measured | a second | load | server | Redis | scripts | median ms | 99 % ms |\n\
+        text += "\nThroughput and CPU microseconds per heartbeat, with all processes on one machine.\n\n\
+                 | groups x members | measured | per second | load | server | Redis | scripts | median ms | 99 % ms |\n\
                  | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n";
         for row in &self.rows {
             let measured = [
@@ -192,8 +192,8 @@ impl Report {
                 );
             }
         }
-        text += "\nMilliseconds to the answer at half of the steady rate, counted from when the heartbeat was due.\n\n\
-                 | groups x members | a second | median | 99 % | longest | the wire: median | 99 % | longest |\n\
+        text += "\nLatency in milliseconds at half the steady rate, measured from the scheduled send time.\n\n\
+                 | groups x members | per second | median | 99 % | max | HTTP-only: median | 99 % | max |\n\
                  | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n";
         for row in &self.rows {
             let (Some(coordinator), Some(wire)) = (&row.latencies, &row.wire_latencies) else { continue };

@@ -2,7 +2,7 @@
 //!
 //! Counts are stable to a fraction of a percent regardless of machine load. The expected values
 //! apply to the test profile.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "the helpers of a test fail like the test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers may panic")]
 
 use std::process::Command;
 

@@ -15,9 +15,9 @@ pub struct CreateStreamRequest {
     /// Number of shards, at least 1. Defaults to the configured count.
     #[serde(default)]
     pub initial_shard_count: Option<i64>,
-    /// Who asks, for the record. Not blank.
+    /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// Why, for the record.
+    /// The reason, for the audit log.
     #[serde(default)]
     pub reason: Option<String>,
     /// The groups to create. Defaults to one group named after the stream prefix.
@@ -25,7 +25,7 @@ pub struct CreateStreamRequest {
     pub consumer_groups: Option<Vec<String>>,
 }
 
-/// Answer of `POST /streams/{p}`.
+/// Response of `POST /streams/{p}`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -36,7 +36,7 @@ pub struct CreateStreamResponse {
     pub shard_count: u32,
     /// The highest initial metadata version among the new groups.
     pub metadata_version: u64,
-    /// The groups created (addition).
+    /// The groups created (extension).
     #[serde(default)]
     pub consumer_groups: Vec<String>,
 }
@@ -49,9 +49,9 @@ pub struct CreateGroupRequest {
     /// Number of shards, at least 1. Must match the stream's count if the stream exists.
     #[serde(default)]
     pub initial_shard_count: Option<i64>,
-    /// Who asks, for the record. Not blank.
+    /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// Why, for the record.
+    /// The reason, for the audit log.
     #[serde(default)]
     pub reason: Option<String>,
 }
@@ -61,9 +61,9 @@ pub struct CreateGroupRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DeleteGroupRequest {
-    /// Who asks, for the record. Not blank.
+    /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// Why, for the record. Not blank.
+    /// The reason, for the audit log. Must not be blank.
     pub reason: String,
     /// Delete the group even if it has active members or unreadable metadata.
     #[serde(default)]
@@ -75,13 +75,13 @@ pub struct DeleteGroupRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictRequest {
-    /// Who asks, for the record. Not blank.
+    /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// Why, for the record. Not blank.
+    /// The reason, for the audit log. Must not be blank.
     pub reason: String,
 }
 
-/// Answer of `DELETE /streams/{p}/groups/{g}/members/{m}`.
+/// Response of `DELETE /streams/{p}/groups/{g}/members/{m}`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -165,9 +165,9 @@ pub struct GroupResponse {
     pub group_epoch: u64,
     /// The group epoch for which the target was computed.
     pub assignment_epoch: u64,
-    /// The version of this answer.
+    /// The group's metadata version.
     pub metadata_version: u64,
-    /// The count producers route with.
+    /// The shard count used for producer routing.
     pub shard_count: u32,
     /// ID of the running migration, if any.
     pub active_migration: Option<String>,
@@ -175,7 +175,7 @@ pub struct GroupResponse {
     pub target_assignment_summary: BTreeMap<String, usize>,
     /// Number of shards each member reports owning.
     pub current_assignment_summary: BTreeMap<String, usize>,
-    /// Goes with `metadataVersion` (addition).
+    /// Distinguishes equal metadata versions after Redis lost writes (extension).
     #[serde(default)]
     pub metadata_token: String,
     /// Number of metadata writes so far, excluding lease renewals (extension).

@@ -77,7 +77,7 @@ pub enum AuditOutcome {
     Other,
 }
 
-/// Answer of `GET /monitoring/audit`.
+/// Response of `GET /monitoring/audit`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -21,7 +21,7 @@ impl std::fmt::Debug for LoginRequest {
     }
 }
 
-/// Answer of `POST /auth/login`.
+/// Response of `POST /auth/login`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -18,7 +18,7 @@ pub const MAX_SHARD_INDEX: u32 = i32::MAX as u32;
 /// implementation.
 pub const MAX_COUNTER: u64 = 1 << 53;
 
-/// A member's full state, sent every interval (protocol 4).
+/// A member's full state, sent every interval (protocol: "Heartbeats").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -49,7 +49,7 @@ pub struct HeartbeatRequest {
     /// Random ID of this incarnation, chosen when the client process starts (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance_id: Option<String>,
-    /// The token received with `metadataVersion` (addition).
+    /// The token received with `metadataVersion` (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata_token: Option<String>,
     /// Increases with every request of an incarnation. Ignored without `instanceId` (extension).
@@ -85,7 +85,7 @@ pub struct CapacityReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardRef {
-    /// 0-based.
+    /// The zero-based shard index.
     pub shard_index: u32,
 }
 
@@ -364,7 +364,7 @@ pub struct HeartbeatResponse {
     pub group_epoch: u64,
     /// The group epoch for which the target was computed.
     pub assignment_epoch: u64,
-    /// The version of this answer.
+    /// The group's metadata version.
     pub metadata_version: u64,
     /// The member's assignment.
     pub assignment: Assignment,
@@ -372,7 +372,7 @@ pub struct HeartbeatResponse {
     /// (extension).
     #[serde(default)]
     pub assignment_lease_ms: u64,
-    /// Goes with `metadataVersion`; tells two histories apart (addition).
+    /// Distinguishes equal metadata versions after Redis lost writes (extension).
     #[serde(default)]
     pub metadata_token: String,
     /// The maximum `waitMs`; 0 if long polling is unsupported (extension).

@@ -1,4 +1,4 @@
-//! Redis key names (protocol 2).
+//! Redis key names (protocol: "Redis layout").
 
 use crate::names::{GroupKey, NameError, check_key_prefix};
 
@@ -104,7 +104,7 @@ impl Keys {
     }
 }
 
-/// The stream key of one shard, `{prefix}:{index}`, e.g. `orders:0` (protocol 1).
+/// The stream key of one shard, `{prefix}:{index}`, e.g. `orders:0` (protocol: "Terminology").
 #[must_use]
 pub fn shard_key(stream_prefix: &str, shard_index: u32) -> String {
     format!("{stream_prefix}:{shard_index}")

@@ -54,7 +54,7 @@ pub fn shell_quote(word: &str) -> String {
     quoted + "\""
 }
 
-/// The protocol version this implementation speaks (protocol 4).
+/// The protocol version this implementation speaks (protocol: "Heartbeats").
 pub const PROTOCOL_VERSION: i64 = 1;
 /// The schema version of the group snapshot (protocol: "Redis layout").
 pub const SCHEMA_VERSION: u64 = 1;

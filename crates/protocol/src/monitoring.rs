@@ -124,7 +124,7 @@ impl<'de> Deserialize<'de> for FieldText {
     }
 }
 
-/// Answer of `GET …/offsets`.
+/// Response of `GET …/offsets`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -135,7 +135,7 @@ pub struct OffsetsResponse {
     pub consumer_group: String,
     /// The metadata version from which shards and owners were read.
     pub metadata_version: u64,
-    /// The count producers route with.
+    /// The shard count used for producer routing.
     pub shard_count: u32,
     /// Removed shards that still contain messages unread by some consumer group.
     pub unread_deprecated_shards: Vec<ShardRef>,
@@ -149,7 +149,7 @@ pub struct OffsetsResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardOffsets {
-    /// 0-based.
+    /// The zero-based shard index.
     pub shard_index: u32,
     /// Its stream key.
     pub stream_key: String,
@@ -215,7 +215,7 @@ pub struct GroupOffsets {
     pub consumers: u64,
 }
 
-/// Answer of `GET …/consumption`.
+/// Response of `GET …/consumption`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -262,7 +262,7 @@ pub struct MemberConsumption {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardConsumption {
-    /// 0-based.
+    /// The zero-based shard index.
     pub shard_index: u32,
     /// Its stream key.
     pub stream_key: String,
@@ -318,7 +318,7 @@ pub enum RecordOrder {
     Desc,
 }
 
-/// Answer of `GET …/shards/{i}/messages`.
+/// Response of `GET …/shards/{i}/messages`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -355,7 +355,7 @@ pub struct Message {
     pub fields: Vec<(FieldText, FieldText)>,
 }
 
-/// Answer of `GET …/history`.
+/// Response of `GET …/history`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -60,7 +60,7 @@ fn check(field: &'static str, name: &str, braces_allowed: bool) -> Result<(), Na
 /// Checks a stream prefix: not blank, no braces, no control characters, at most 512 bytes.
 ///
 /// # Errors
-/// The first rule that the name breaks.
+/// Returns the first violated rule.
 pub fn check_stream_prefix(name: &str) -> Result<(), NameError> {
     check("streamPrefix", name, false)
 }
@@ -68,7 +68,7 @@ pub fn check_stream_prefix(name: &str) -> Result<(), NameError> {
 /// Checks a consumer group: same rules as a stream prefix.
 ///
 /// # Errors
-/// The first rule that the name breaks.
+/// Returns the first violated rule.
 pub fn check_consumer_group(name: &str) -> Result<(), NameError> {
     check("consumerGroup", name, false)
 }
@@ -76,7 +76,7 @@ pub fn check_consumer_group(name: &str) -> Result<(), NameError> {
 /// Checks a member id: not blank, no control characters, at most 512 bytes; braces are allowed.
 ///
 /// # Errors
-/// The first rule that the name breaks.
+/// Returns the first violated rule.
 pub fn check_member_id(name: &str) -> Result<(), NameError> {
     check("memberId", name, true)
 }
@@ -84,7 +84,7 @@ pub fn check_member_id(name: &str) -> Result<(), NameError> {
 /// Checks the configured prefix of the coordinator's own keys: same rules as a stream prefix.
 ///
 /// # Errors
-/// The first rule that the name breaks.
+/// Returns the first violated rule.
 pub fn check_key_prefix(name: &str) -> Result<(), NameError> {
     check("store.key-prefix", name, false)
 }

@@ -78,9 +78,9 @@ pub enum Retire {
 pub struct ScaleRequest {
     /// The new shard count; 0 is allowed.
     pub target_shard_count: i64,
-    /// Who asks, for the record. Not blank.
+    /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// Why, for the record. Not blank.
+    /// The reason, for the audit log. Must not be blank.
     pub reason: String,
     /// The earliest time at which the migration may finish. It can be rolled back until then.
     #[serde(default)]
@@ -98,9 +98,9 @@ pub struct ScaleRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RollbackRequest {
-    /// Who asks, for the record. Not blank.
+    /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// Why, for the record. Not blank.
+    /// The reason, for the audit log. Must not be blank.
     pub reason: String,
 }
 
@@ -244,7 +244,7 @@ pub struct DrainWait {
     pub still_since: Option<Timestamp>,
 }
 
-/// Answer of `GET …/migrations`.
+/// Response of `GET …/migrations`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -255,7 +255,7 @@ pub struct MigrationsResponse {
     pub migrations: Vec<MigrationResponse>,
 }
 
-/// Answer of `POST /streams/{p}/scale`.
+/// Response of `POST /streams/{p}/scale`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -272,7 +272,7 @@ pub struct ScaleResponse {
     pub migrations: Vec<MigrationResponse>,
 }
 
-/// Answer of a scale request with `dryRun`.
+/// Response of a scale request with `dryRun`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -18,7 +18,7 @@ pub struct ProducerRouting {
     pub stream_prefix: String,
     /// The consumer group.
     pub consumer_group: String,
-    /// The version of this answer.
+    /// The group's metadata version.
     pub metadata_version: u64,
     /// Number of shards producers route to. Publishing fails if it is 0.
     pub shard_count: u32,
@@ -30,10 +30,10 @@ pub struct ProducerRouting {
     /// (extension).
     #[serde(default)]
     pub routing_cache_ttl_ms: u64,
-    /// Goes with `metadataVersion`; tells two histories apart (addition).
+    /// Distinguishes equal metadata versions after Redis lost writes (extension).
     #[serde(default)]
     pub metadata_token: String,
-    /// The shard hash to use (addition).
+    /// The shard hash to use (extension).
     #[serde(default)]
     pub hash: String,
 }
@@ -43,7 +43,7 @@ pub struct ProducerRouting {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RoutedShard {
-    /// 0-based.
+    /// The zero-based shard index.
     pub shard_index: u32,
     /// The stream to publish to.
     pub stream_key: String,

@@ -92,7 +92,7 @@ impl World {
             D::CoordinatorPauses => {
                 let index = self.rng.below(self.coordinators.len());
                 let length = self.rng.between(1, 2 * self.timing.lease);
-                self.log(|_| format!("coordinator {index} stands still for {length}"));
+                self.log(|_| format!("coordinator {index} pauses for {length}"));
                 self.pause_coordinator(index, length);
             }
             D::RollBack => self.roll_back(),
@@ -116,7 +116,7 @@ impl World {
                 self.coordinators[coordinator].evictions.push(id.to_owned());
             }
             D::MemberLeaves => {
-                self.log(|_| format!("process {index} wants to leave"));
+                self.log(|_| format!("process {index} starts leaving"));
                 self.processes[index].is_leaving = true;
                 let effects = self.processes[index].leave(at);
                 self.apply_effects(index, effects);
@@ -132,12 +132,12 @@ impl World {
             }
             D::MemberPartitioned => {
                 let length = self.rng.between(1, 3 * self.timing.lease);
-                self.log(|_| format!("process {index} is cut off for {length}"));
+                self.log(|_| format!("process {index} is partitioned for {length}"));
                 self.processes[index].partitioned_until = at + length;
             }
             D::MemberPauses => {
                 let length = self.rng.between(1, 3 * self.timing.lease);
-                self.log(|_| format!("process {index} stands still for {length}"));
+                self.log(|_| format!("process {index} pauses for {length}"));
                 let process = &mut self.processes[index];
                 process.paused_until = process.paused_until.max(at + length);
             }

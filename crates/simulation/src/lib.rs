@@ -1,4 +1,4 @@
-//! The real core and the real consumer decisions under one seed that decides everything.
+//! Deterministic simulation of the coordinator protocol.
 //!
 //! Time, network, Redis, crashes and clocks are modelled; what decides is the code that ships:
 //! [`rsc_core::decide()`] and [`rsc_core::load`] on the coordinators' side, [`rsc_client::decision`] on the

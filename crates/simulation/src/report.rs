@@ -50,7 +50,7 @@ impl Summary {
 #[must_use]
 pub fn table(figures: &BTreeMap<String, Summary>) -> String {
     let mut text = String::from(
-        "| clients | faults | runs | simulated hours | decisions | losses of redis | documented overlaps | longest healing, s |\n\
+        "| clients | faults | runs | simulated hours | decisions | write losses | allowed overlaps | max convergence, s |\n\
          | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",
     );
     for (kind, sum) in figures {

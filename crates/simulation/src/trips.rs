@@ -32,7 +32,7 @@ impl World {
             rpc: 0,
             token: String::new(),
         });
-        if self.crash_point(index, "before enter") {
+        if self.crash_point(index, "before lock") {
             self.schedule_step(index, 0, Step::LockAndLoad);
         }
     }
@@ -55,7 +55,7 @@ impl World {
         if self.rng.chance(0.006) {
             let max = self.timing.lease * 2;
             let length = self.rng.between(1, max);
-            self.log(|_| format!("coordinator {index} stands still {name} for {length}"));
+            self.log(|_| format!("coordinator {index} pauses {name} for {length}"));
             self.pause_coordinator(index, length);
         }
         true
@@ -173,7 +173,7 @@ impl World {
 
     fn send_redis_reply(&mut self, _coordinator: usize, event: impl FnOnce(i64) -> (i64, Event)) {
         if self.connection_fails() {
-            self.log(|_| "         the answer of redis is lost".to_owned());
+            self.log(|_| "         the Redis reply is lost".to_owned());
             return;
         }
         let arrives = self.now + self.rng.between(0, 4);
@@ -190,7 +190,7 @@ impl World {
         let mut arrives = self.now + self.rng.between(0, 4);
         if self.connection_fails() {
             if self.rng.chance(0.5) {
-                self.log(|_| "         the message to redis is lost".to_owned());
+                self.log(|_| "         the Redis request is lost".to_owned());
                 return;
             }
             arrives += self.rng.between(0, self.timing.lease);
@@ -279,8 +279,7 @@ impl World {
                 return;
             }
             LockResult::Busy => {
-                let response =
-                    if txn.in_doubt.is_some() { None } else { Some("another instance works on it") };
+                let response = if txn.in_doubt.is_some() { None } else { Some("the group mutex is held") };
                 self.fail(index, response);
                 return;
             }
@@ -301,7 +300,7 @@ impl World {
             LockResult::Loaded(snapshot) => match rsc_core::load(&key, &snapshot.fields, &settings) {
                 Ok(found) => (coordinator.cached, coordinator.next_member_deadline) = (Some(found), None),
                 Err(error) => {
-                    let message = format!("stored-is-decided: {error}");
+                    let message = format!("storage-round-trip: {error}");
                     self.report_violation(message);
                     return;
                 }
@@ -390,7 +389,7 @@ impl World {
             return;
         }
         self.coordinators[index].cached = Some(cached);
-        if self.crash_point(index, "after enter, before commit") {
+        if self.crash_point(index, "after lock, before commit") {
             self.schedule_step(index, 0, Step::Commit(Box::new(pending)));
         }
     }
@@ -417,7 +416,7 @@ impl World {
                         coordinator.next_member_deadline = cached.group.idle_until(&self.timing.core);
                     }
                 }
-                if self.crash_point(index, "after commit, before the answers leave") {
+                if self.crash_point(index, "after commit, before reply") {
                     self.schedule_step(index, 0, Step::Reply(pending));
                 }
             }
@@ -427,7 +426,7 @@ impl World {
                 let exhausted = txn.conflicts > MAX_CONFLICT_RETRIES;
                 self.log(|_| format!("coordinator {index}: conflict, {reason}"));
                 if exhausted {
-                    self.fail(index, Some("the state moved again and again"));
+                    self.fail(index, Some("too many conflicts"));
                 } else {
                     self.schedule_step(index, 0, Step::LockAndLoad);
                 }

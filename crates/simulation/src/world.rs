@@ -110,8 +110,8 @@ impl World {
         }
         let mut timing = Timing::random(&mut rng);
         timing.configure_partial_writes(plan.seed);
-        #[expect(clippy::expect_used, reason = "two plain names")]
-        let key = GroupKey::new("orders", "billing").expect("two plain names make a group");
+        #[expect(clippy::expect_used, reason = "constant names")]
+        let key = GroupKey::new("orders", "billing").expect("the names are valid");
         let mut world = World {
             plan,
             timing,

@@ -1,6 +1,6 @@
 //! Model checks one handoff between two members with two shards and at most one rollback, using the
 //! production engine and consumer state machine.
-#![expect(clippy::expect_used, reason = "a test's helpers may fail the test")]
+#![expect(clippy::expect_used, reason = "test helpers may panic")]
 
 use std::hash::{Hash, Hasher};
 use std::time::Duration;

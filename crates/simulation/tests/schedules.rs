@@ -1,6 +1,6 @@
 //! Runs fixed seeds of the group world, and checks that each mutant causes a violation in a run
 //! that passes without it.
-#![expect(clippy::panic, reason = "a test's helpers may fail the test")]
+#![expect(clippy::panic, reason = "test helpers may panic")]
 
 use rsc_simulation::plan::{ClientMix, FaultMix, Mutant, Plan};
 use rsc_simulation::run::run;
@@ -21,7 +21,7 @@ const SEEDS: u64 = 20;
 const MAX_SEEDS: u64 = 100;
 
 fn replay_hint(plan: Plan) -> String {
-    format!("{plan:?}; docs/simulation.md says how to replay it")
+    format!("{plan:?}; see docs/simulation.md to replay it")
 }
 
 fn assert_no_violations(faults: FaultMix) {
@@ -98,7 +98,7 @@ fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
         "LeaseToldWhole" => (ClientMix::Mixed, FaultMix::All, 386),
         "SameJoinRenewsNothing" => (ClientMix::Mixed, FaultMix::Evictions, 13),
         "LeaveNotCut" => (ClientMix::Modern, FaultMix::Network, 13),
-        "StaysInServiceAfterLoss" => (ClientMix::Old, FaultMix::All, 12),
+        "NoGracePeriodAfterLoss" => (ClientMix::Old, FaultMix::All, 12),
         "HoldOnlyWhatWasToBeDrained" => (ClientMix::Modern, FaultMix::Crash, 9),
         "OldReportReleasesNewGrant" => (ClientMix::Mixed, FaultMix::Network, 56),
         "TimeJumpUnnoticed" => (ClientMix::Modern, FaultMix::Evictions, 6),

@@ -11,7 +11,7 @@ const SEEDS: u64 = 40;
 const MAX_SEEDS: u64 = 800;
 
 fn replay_hint(plan: StreamPlan) -> String {
-    format!("{plan:?}; docs/simulation.md says how to replay it")
+    format!("{plan:?}; see docs/simulation.md to replay it")
 }
 
 fn assert_no_violations(faults: FaultMix) {
@@ -80,11 +80,11 @@ fn same_seed_gives_same_trace() {
 /// Returns the mix that is most likely to expose a mutant.
 fn fault_mix_for(name: &str) -> FaultMix {
     match name {
-        "CountsNotCompared" | "MissingRecordLeftOut" => FaultMix::Rollback,
+        "CountsNotCompared" | "MissingMetadataIgnored" => FaultMix::Rollback,
         "ProducerLeaseFromReceipt" | "PublishedAfterLease" | "NoPublishMargin" | "LateDeletion" => {
             FaultMix::Network
         }
-        "GhostsCounted" => FaultMix::Crash,
+        "DanglingEntriesCounted" => FaultMix::Crash,
         _ => FaultMix::None,
     }
 }

@@ -22,14 +22,14 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const COMMIT: &str = "
 if redis.call('EXISTS', KEYS[2]) == 1 or (redis.call('HGET', KEYS[1], 'revision') or '0') ~= ARGV[1] then
-  return redis.error_reply('somebody else writes')
+  return redis.error_reply('write conflict')
 end
 redis.call('HSET', KEYS[1], 'revision', unpack(ARGV, 2))
 return redis.call('TIME')[1]";
 
 #[derive(Parser)]
 struct Arguments {
-    /// The port of 127.0.0.1 to listen on.
+    /// The loopback port to listen on.
     #[arg(long)]
     port: u16,
     /// The Redis port.

@@ -93,13 +93,13 @@ impl StreamWorld {
             D::CoordinatorPauses => {
                 let index = self.rng.below(self.coordinators.len());
                 let length = self.rng.between(1, 2 * lease);
-                self.log(|_| format!("coordinator {index} stands still for {length}"));
+                self.log(|_| format!("coordinator {index} pauses for {length}"));
                 self.pause_coordinator(index, length);
             }
             D::ProducerPauses => {
                 let index = self.rng.below(self.producers.len());
                 let length = self.rng.between(1, 3 * lease);
-                self.log(|_| format!("producer {index} stands still for {length}"));
+                self.log(|_| format!("producer {index} pauses for {length}"));
                 self.producers[index].paused_until = self.now + length;
             }
             D::ProducerPartitioned => {
@@ -169,13 +169,13 @@ impl StreamWorld {
     fn partition_producer(&mut self, index: usize) {
         if self.faults_enabled {
             let length = self.rng.between(self.params.routing_ttl / 2, 3 * self.params.routing_ttl);
-            self.log(|_| format!("producer {index} is cut off for {length}"));
+            self.log(|_| format!("producer {index} is partitioned for {length}"));
             self.producers[index].partitioned_until = self.now + length;
         }
     }
 
     fn leave(&mut self, index: usize) {
-        self.log(|_| format!("process {index} wants to leave"));
+        self.log(|_| format!("process {index} starts leaving"));
         self.processes[index].is_leaving = true;
         let effects = self.processes[index].leave(self.now);
         self.apply_effects(index, effects);
@@ -187,12 +187,12 @@ impl StreamWorld {
             D::MemberLeaves => self.leave(index),
             D::MemberPartitioned => {
                 let length = self.rng.between(1, 3 * lease);
-                self.log(|_| format!("process {index} is cut off for {length}"));
+                self.log(|_| format!("process {index} is partitioned for {length}"));
                 self.processes[index].partitioned_until = at + length;
             }
             D::MemberPauses => {
                 let length = self.rng.between(1, 3 * lease);
-                self.log(|_| format!("process {index} stands still for {length}"));
+                self.log(|_| format!("process {index} pauses for {length}"));
                 self.processes[index].paused_until = at + length;
             }
             _ => {

@@ -34,8 +34,8 @@ impl StreamSummary {
 #[must_use]
 pub fn stream_table(figures: &BTreeMap<String, StreamSummary>) -> String {
     let mut text = String::from(
-        "| faults | runs | simulated hours | decisions | changes begun | rolled back | keys deleted | records | \
-         losses of redis | left as documented | longest healing, s |\n\
+        "| faults | runs | simulated hours | decisions | migrations | rolled back | keys deleted | messages | \
+         write losses | unread after lost activation | max convergence, s |\n\
          | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
     );
     for (faults, sum) in figures {

@@ -30,7 +30,7 @@ impl StreamWorld {
         }
         if self.connection_fails() {
             if self.rng.chance(0.5) {
-                self.log(|_| "         the message to redis is lost".to_owned());
+                self.log(|_| "         the Redis request is lost".to_owned());
                 return rpc;
             }
             arrives += self.rng.between(0, self.params.timing.lease);
@@ -58,7 +58,7 @@ impl StreamWorld {
                 (1, timing.lease * 2)
             };
             let length = self.rng.between(min, max);
-            self.log(|_| format!("coordinator {index} stands still {name} for {length}"));
+            self.log(|_| format!("coordinator {index} pauses {name} for {length}"));
             self.pause_coordinator(index, length);
         }
         true
@@ -86,7 +86,7 @@ impl StreamWorld {
             rpc: 0,
             token: String::new(),
         });
-        if self.crash_point(index, "before enter", 0.003) {
+        if self.crash_point(index, "before lock", 0.003) {
             self.schedule_step(index, group, 0, Step::LockAndLoad);
         }
     }
@@ -167,7 +167,7 @@ impl StreamWorld {
             }
             LockResult::Busy => {
                 let is_known = txn.in_doubt.is_none();
-                self.fail(index, group, is_known.then_some("another instance works on it"));
+                self.fail(index, group, is_known.then_some("the group mutex is held"));
                 return;
             }
             _ => actor.grace.observe_clock(sent_at, now, redis_time, true),
@@ -184,7 +184,7 @@ impl StreamWorld {
             LockResult::Loaded(snapshot) => match rsc_core::load(&key, &snapshot.fields, &settings) {
                 Ok(found) => actor.cached = Some(found),
                 Err(error) => {
-                    self.report_violation(format!("stored-is-decided: {error}"));
+                    self.report_violation(format!("storage-round-trip: {error}"));
                     return;
                 }
             },
@@ -251,7 +251,7 @@ impl StreamWorld {
         } else {
             0.003
         };
-        if self.crash_point(index, "after enter, before commit", chance) {
+        if self.crash_point(index, "after lock, before commit", chance) {
             self.schedule_step(index, group, 0, Step::Commit(pending));
         }
     }
@@ -272,7 +272,7 @@ impl StreamWorld {
                 }
                 let steps = pending.jobs.iter().any(|job| !matches!(job, Job::Heartbeat { .. }));
                 let chance = if steps { 0.03 } else { 0.003 };
-                if self.crash_point(index, "after commit, before the answers leave", chance) {
+                if self.crash_point(index, "after commit, before reply", chance) {
                     self.schedule_step(index, group, 0, Step::Reply(pending));
                 }
             }
@@ -282,7 +282,7 @@ impl StreamWorld {
                 let exhausted = txn.attempts > MAX_RETRIES;
                 self.log(|_| format!("coordinator {index}: conflict, {reason}"));
                 if exhausted {
-                    self.fail(index, group, Some("the state moved again and again"));
+                    self.fail(index, group, Some("too many conflicts"));
                 } else {
                     self.schedule_step(index, group, 0, Step::LockAndLoad);
                 }

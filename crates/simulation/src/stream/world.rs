@@ -227,8 +227,8 @@ impl StreamWorld {
 
     fn create_groups(&mut self) {
         for name in GROUPS {
-            #[expect(clippy::expect_used, reason = "two plain names")]
-            let key = GroupKey::new("orders", name).expect("two plain names make a group");
+            #[expect(clippy::expect_used, reason = "constant names")]
+            let key = GroupKey::new("orders", name).expect("the names are valid");
             self.groups.push(GroupStorage {
                 key,
                 redis: Redis::default(),
@@ -397,7 +397,7 @@ impl StreamWorld {
                 let reply = self.execute(coordinator, generation, op);
                 let now = self.groups[0].redis.time(self.now);
                 if self.connection_fails() {
-                    self.log(|_| "         the answer of redis is lost".to_owned());
+                    self.log(|_| "         the Redis reply is lost".to_owned());
                 } else {
                     let arrives = self.now + self.rng.between(0, self.params.latency);
                     self.schedule(

@@ -84,13 +84,13 @@ async fn retries_authentication() {
     let server = RedisServer::start();
     let mut settings = settings(server.url());
     settings.connection.username = Some("rsc".into());
-    settings.connection.password = Some("geheim".into());
+    settings.connection.password = Some("s3cret".into());
     let store = RedisStore::new(&settings).unwrap();
     for _ in 0..2 {
         let error = store.ping().await.unwrap_err();
-        assert!(matches!(&error, StoreError::Misconfigured(text) if !text.contains("geheim")), "{error:?}");
+        assert!(matches!(&error, StoreError::Misconfigured(text) if !text.contains("s3cret")), "{error:?}");
     }
-    server.exec(&["ACL", "SETUSER", "rsc", "on", ">geheim", "~*", "&*", "+@all"]);
+    server.exec(&["ACL", "SETUSER", "rsc", "on", ">s3cret", "~*", "&*", "+@all"]);
     wait_for_reconnect(&store).await;
     create_group(&store, &group("orders")).await;
     let names: String = server.try_query(&["CLIENT", "LIST"]).unwrap();
@@ -99,13 +99,13 @@ async fn retries_authentication() {
 
 #[tokio::test]
 async fn reports_missing_password() {
-    let server = RedisServer::start_with(&["--requirepass", "geheim"]);
+    let server = RedisServer::start_with(&["--requirepass", "s3cret"]);
     let error = store(server.url()).ping().await.unwrap_err();
     assert!(matches!(&error, StoreError::Misconfigured(text) if text.contains("NOAUTH")), "{error:?}");
-    let with_password = format!("redis://:geheim@127.0.0.1:{}/5", server.port());
+    let with_password = format!("redis://:s3cret@127.0.0.1:{}/5", server.port());
     let store = store(with_password);
     store.index_add(&group("orders")).await.unwrap();
-    let mut connection = server.connection_with("geheim");
+    let mut connection = server.connection_with("s3cret");
     let keyspace: String = redis::cmd("INFO").arg("keyspace").query(&mut connection).unwrap();
     assert!(keyspace.contains("db5:keys=1"), "{keyspace}");
 }
@@ -185,7 +185,7 @@ async fn poll_once<F: Future + Unpin>(call: &mut F) -> Poll<F::Output> {
 
 /// Each group's snapshot is its name, which exposes a reply delivered to the wrong caller.
 async fn read_own(store: &RedisStore, group: &GroupKey) {
-    let ReadResult::Metadata { fields, .. } = store.read(group).await.unwrap() else { panic!("no record") };
+    let ReadResult::Metadata { fields, .. } = store.read(group).await.unwrap() else { panic!("no metadata") };
     assert_eq!(fields["aggregate"], group.stream_prefix().as_bytes());
 }
 
@@ -247,7 +247,7 @@ async fn cancelled_call_on_paused_server_does_not_misroute_replies() {
         drop(calls.remove(0));
         server.resume();
         for (call, group) in calls.into_iter().zip([&groups[1], &groups[3]]) {
-            let ReadResult::Metadata { fields, .. } = call.await.unwrap() else { panic!("no record") };
+            let ReadResult::Metadata { fields, .. } = call.await.unwrap() else { panic!("no metadata") };
             assert_eq!(fields["aggregate"], group.stream_prefix().as_bytes());
         }
     }

@@ -66,7 +66,7 @@ async fn skips_contiguous_dangling_entries() {
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
     run(&server, CONTIGUOUS, &["100000", "1"]);
-    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("proven") };
+    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("unexpectedly drained") };
     let blocker = only(&blockers);
     assert_eq!(
         (blocker.reason, blocker.pending, blocker.dangling),
@@ -102,7 +102,7 @@ async fn scans_scattered_dangling_entries_in_bounded_calls() {
     server.exec(&["XADD", KEY, "50000-0", "f", "v"]);
     server.exec(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", KEY, ">"]);
     server.exec(&["XGROUP", "SETID", KEY, "audit", "$"]);
-    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("proven") };
+    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("unexpectedly drained") };
     let real = blockers.iter().find(|blocker| blocker.reason == BlockReason::Pending).unwrap();
     assert_eq!((real.pending, real.dangling, real.oldest_id.as_deref()), (1, 12_000, Some("50000-0")));
     server.exec(&["XACK", KEY, "billing", "50000-0"]);
@@ -121,7 +121,7 @@ async fn limits_pending_scan_when_messages_are_undelivered() {
     let store = provisioned(&server, &["billing"]).await;
     run(&server, SCATTERED, &["24000", "billing"]);
     server.exec(&["XADD", KEY, "50000-0", "f", "v"]);
-    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("proven") };
+    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("unexpectedly drained") };
     let blocker = only(&blockers);
     assert_eq!((blocker.reason, blocker.undelivered), (BlockReason::Undelivered, 1), "{blocker:?}");
     assert!(blocker.pending_is_upper_bound && blocker.pending == 12_000, "{blocker:?}");
@@ -135,12 +135,12 @@ async fn stops_scanning_when_another_group_blocks() {
     run(&server, SCATTERED, &["24000", "billing"]);
     let coordinated = ["billing".to_owned(), "missing".to_owned()];
     let checks = store.check_drained("orders", &ShardSet::from([0]), &coordinated).await.unwrap();
-    let DrainStatus::NotEmpty { blockers } = &checks[&0] else { panic!("proven") };
+    let DrainStatus::NotEmpty { blockers } = &checks[&0] else { panic!("unexpectedly drained") };
     let reasons: Vec<_> = blockers.iter().map(|blocker| blocker.reason).collect();
     assert_eq!(reasons, [BlockReason::PendingUndecided, BlockReason::GroupMissing]);
     assert_eq!(server.call_count("evalsha"), 1);
     server.exec(&["XGROUP", "CREATE", KEY, "audit", "0"]);
-    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("proven") };
+    let DrainStatus::NotEmpty { blockers } = check(&store).await else { panic!("unexpectedly drained") };
     let reasons: Vec<_> = blockers.iter().map(|blocker| blocker.reason).collect();
     assert_eq!(reasons, [BlockReason::Undelivered, BlockReason::PendingUndecided]);
     assert_eq!(server.call_count("evalsha"), 2);

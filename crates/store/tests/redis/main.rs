@@ -4,7 +4,7 @@
     clippy::panic,
     clippy::unwrap_used,
     dead_code,
-    reason = "the helpers of a test fail like the test"
+    reason = "test helpers may panic"
 )]
 
 mod at_once;

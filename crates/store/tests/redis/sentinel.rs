@@ -60,7 +60,7 @@ async fn unreachable_master_suggests_node_mappings() {
 
 #[tokio::test]
 async fn follows_failovers() {
-    let settings = SentinelSettings { password: Some("geheim".into()), ..Default::default() };
+    let settings = SentinelSettings { password: Some("s3cret".into()), ..Default::default() };
     let redis = RedisSentinel::start_with(settings);
     let mut settings = sentinel_settings(&redis);
     // Detect a hung master quickly.
@@ -117,7 +117,7 @@ async fn outvotes_stale_sentinel() {
 #[tokio::test]
 async fn distinguishes_misconfiguration_from_outage() {
     let redis =
-        RedisSentinel::start_with(SentinelSettings { password: Some("geheim".into()), ..Default::default() });
+        RedisSentinel::start_with(SentinelSettings { password: Some("s3cret".into()), ..Default::default() });
     let good = sentinel_settings(&redis);
     let check = async |change: &dyn Fn(&mut RedisSettings)| {
         let mut settings = good.clone();
@@ -127,7 +127,7 @@ async fn distinguishes_misconfiguration_from_outage() {
     let assert_misconfigured = |result: Result<(), StoreError>, parts: &[&str]| match result {
         Err(StoreError::Misconfigured(text)) => {
             assert!(parts.iter().all(|word| text.contains(word)), "{text}");
-            assert!(!text.contains("geheim") && !text.contains("falsch"), "{text}");
+            assert!(!text.contains("s3cret") && !text.contains("bad-pass"), "{text}");
         }
         other => panic!("{parts:?}: {other:?}"),
     };
@@ -142,7 +142,7 @@ async fn distinguishes_misconfiguration_from_outage() {
         &["NOAUTH", "redis.password"],
     );
     assert_misconfigured(
-        check(&|settings| settings.connection.password = Some("falsch".into())).await,
+        check(&|settings| settings.connection.password = Some("bad-pass".into())).await,
         &["wrong user or password", "redis.password"],
     );
     let servers = redis.server_urls();

@@ -78,14 +78,14 @@ async fn reports_missing_permissions() {
             "u",
             "reset",
             "on",
-            ">geheim",
+            ">s3cret",
             "~redis-stream:coord:*",
             "+@all",
             &format!("-{command}"),
         ]);
         let mut settings = settings(server.url());
         settings.connection.username = Some("u".into());
-        settings.connection.password = Some("geheim".into());
+        settings.connection.password = Some("s3cret".into());
         assert_misconfigured(
             &settings,
             &[&format!("may not run {}", command.to_uppercase()), "redis-stream:coord:*"],
@@ -94,7 +94,7 @@ async fn reports_missing_permissions() {
     }
     let mut settings = settings(server.url());
     settings.connection.username = Some("u".into());
-    settings.connection.password = Some("geheim".into());
+    settings.connection.password = Some("s3cret".into());
     server.exec(&["ACL", "SETUSER", "u", "-hset", "-hdel"]);
     assert_misconfigured(&settings, &["HDEL", "HSET", "SADD"]).await;
     server.exec(&["ACL", "SETUSER", "u", "+@all", "-evalsha"]);

@@ -15,7 +15,7 @@ pub(crate) async fn read_takes_no_mutex(fixture: &Backend) {
     let (holder, _) = lock_and_load(&*fixture.store, &group, None).await;
     let before = fixture.store.ping().await.unwrap();
     let ReadResult::Metadata { now, fields, has_ttl, .. } = fixture.store.read(&group).await.unwrap() else {
-        panic!("no record");
+        panic!("no metadata");
     };
     assert!(now >= before && !has_ttl);
     assert_eq!(fields["aggregate"], b"{\"storeRevision\":1}");
@@ -31,7 +31,7 @@ pub(crate) async fn read_takes_no_mutex(fixture: &Backend) {
     assert!(matches!(&found, ReadResult::WrongType { found, .. } if found == "string"), "{found:?}");
 }
 
-pub(crate) async fn the_index_is_a_set(fixture: &Backend) {
+pub(crate) async fn index_updates_are_idempotent(fixture: &Backend) {
     let (first, second) = (group("orders"), group("parcels"));
     assert_eq!(fixture.store.index().await.unwrap(), Vec::<String>::new());
     assert!(!fixture.store.index_contains(&first).await.unwrap());
@@ -48,7 +48,7 @@ pub(crate) async fn the_index_is_a_set(fixture: &Backend) {
     assert_eq!(fixture.store.index().await.unwrap(), [fixture.keys.metadata(&second)]);
 }
 
-pub(crate) async fn an_index_of_another_type_is_an_error(fixture: &Backend) {
+pub(crate) async fn reports_index_of_wrong_type(fixture: &Backend) {
     fixture.put_string(&fixture.keys.groups(), "no set");
     let error = fixture.store.index().await.unwrap_err();
     assert!(error.to_string().contains(&fixture.keys.groups()), "{error}");
@@ -56,7 +56,7 @@ pub(crate) async fn an_index_of_another_type_is_an_error(fixture: &Backend) {
     assert!(fixture.store.index_contains(&group("orders")).await.is_err());
 }
 
-pub(crate) async fn names_of_every_kind(fixture: &Backend) {
+pub(crate) async fn supports_special_characters_in_names(fixture: &Backend) {
     let names = ["주문", "🙂", "a:b", "a", "100%", "%7B", "a b", "\\\"'", "..", "\u{feff}x", "ﷺ"];
     for stream_prefix in names {
         for consumer_group in ["b:c", "c", "소비자🙂%"] {
@@ -94,7 +94,7 @@ fn version_of(fields: &RawFields) -> StoreVersion {
     }
 }
 
-pub(crate) async fn provisioning_again_is_fine(fixture: &Backend) {
+pub(crate) async fn provisioning_is_idempotent(fixture: &Backend) {
     fixture.store.provision("orders", "billing", &ShardSet::from(0..0)).await.unwrap();
     for shards in [0..3, 0..3, 2..5] {
         fixture.store.provision("orders", "billing", &ShardSet::from(shards)).await.unwrap();
@@ -113,7 +113,7 @@ pub(crate) async fn provisioning_again_is_fine(fixture: &Backend) {
     assert!(server.exists("orders:7") && server.exists("orders:900") && !server.exists("orders:8"));
 }
 
-pub(crate) async fn ping_tells_the_time(fixture: &Backend) {
+pub(crate) async fn ping_returns_store_time(fixture: &Backend) {
     let first = fixture.store.ping().await.unwrap();
     // 2024-01-01
     assert!(first.as_millis() > 1_704_067_200_000);

@@ -26,7 +26,7 @@ fn assert_conflict(outcome: &WriteOutcome, expected: Conflict) {
     }
 }
 
-pub(crate) async fn unchanged_only_if_all_three_match(fixture: &Backend) {
+pub(crate) async fn unchanged_requires_full_version_match(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let others = [
@@ -47,7 +47,7 @@ pub(crate) async fn unchanged_only_if_all_three_match(fixture: &Backend) {
     }
 }
 
-pub(crate) async fn absent_live_revision_and_write_id_count(fixture: &Backend) {
+pub(crate) async fn defaults_missing_version_fields(fixture: &Backend) {
     // Other implementations omit these two fields.
     let group = group("orders");
     let key = fixture.keys.metadata(&group);
@@ -62,7 +62,7 @@ pub(crate) async fn absent_live_revision_and_write_id_count(fixture: &Backend) {
     assert_eq!(fixture.field(&key, "layoutVersion").as_deref(), Some("2"));
 }
 
-pub(crate) async fn the_same_revision_with_another_write_id_does_not_pass(fixture: &Backend) {
+pub(crate) async fn rejects_version_mismatch(fixture: &Backend) {
     // After lost writes, the same revision can be reached again with different content.
     let group = group("orders");
     let cached = create_group(&*fixture.store, &group).await;
@@ -87,7 +87,7 @@ pub(crate) async fn the_same_revision_with_another_write_id_does_not_pass(fixtur
     }
 }
 
-pub(crate) async fn structural_writes_every_field_and_frees_the_mutex(fixture: &Backend) {
+pub(crate) async fn full_write_sets_all_fields_and_unlocks(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let (token, _) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
@@ -124,7 +124,7 @@ pub(crate) async fn structural_writes_every_field_and_frees_the_mutex(fixture: &
     assert!(is_unlocked(&*fixture.store, &group).await);
 }
 
-pub(crate) async fn lease_only_leaves_aggregate_and_revision_alone(fixture: &Backend) {
+pub(crate) async fn lease_write_keeps_snapshot_and_revision(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.metadata(&group);
@@ -150,7 +150,7 @@ pub(crate) async fn lease_only_leaves_aggregate_and_revision_alone(fixture: &Bac
     assert_eq!(third.live_revision, after.live_revision + 1);
 }
 
-pub(crate) async fn partial_writes_lie_over_the_aggregate_until_it_is_written(fixture: &Backend) {
+pub(crate) async fn full_write_replaces_deltas(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.metadata(&group);
@@ -178,7 +178,7 @@ pub(crate) async fn partial_writes_lie_over_the_aggregate_until_it_is_written(fi
     assert_eq!(fixture.field(&key, "layoutVersion").as_deref(), Some("2"));
 }
 
-pub(crate) async fn who_remembers_a_late_state_is_told_what_was_written_since(fixture: &Backend) {
+pub(crate) async fn returns_changes_since_recent_version(fixture: &Backend) {
     let group = group("orders");
     let first = create_group(&*fixture.store, &group).await;
     let commit = async |expected: &StoreVersion, write: Write| {
@@ -227,7 +227,7 @@ pub(crate) async fn who_remembers_a_late_state_is_told_what_was_written_since(fi
     assert_eq!(changes(&cached).await, None, "older than the changelog");
 }
 
-pub(crate) async fn a_lost_mutex_writes_nothing(fixture: &Backend) {
+pub(crate) async fn rejects_commit_after_losing_mutex(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
@@ -240,7 +240,7 @@ pub(crate) async fn a_lost_mutex_writes_nothing(fixture: &Backend) {
     assert!(fixture.store.extend_lock(&group, &second).await.unwrap());
 }
 
-pub(crate) async fn a_vanished_key_is_never_created_again(fixture: &Backend) {
+pub(crate) async fn does_not_recreate_missing_key(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.metadata(&group);
@@ -255,7 +255,7 @@ pub(crate) async fn a_vanished_key_is_never_created_again(fixture: &Backend) {
     assert!(matches!(lock_result, LockResult::Missing { tombstone: None, .. }), "{lock_result:?}");
 }
 
-pub(crate) async fn a_key_of_another_type_is_never_touched(fixture: &Backend) {
+pub(crate) async fn preserves_key_of_wrong_type(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.metadata(&group);
@@ -275,7 +275,7 @@ pub(crate) async fn a_key_of_another_type_is_never_touched(fixture: &Backend) {
     assert!(is_unlocked(&*fixture.store, &group).await);
 }
 
-pub(crate) async fn a_ttl_is_reported_and_removed(fixture: &Backend) {
+pub(crate) async fn reports_and_removes_ttl(fixture: &Backend) {
     let group = group("orders");
     let mut version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.metadata(&group);
@@ -293,7 +293,7 @@ pub(crate) async fn a_ttl_is_reported_and_removed(fixture: &Backend) {
     assert!(matches!(lock_result, LockResult::Loaded { has_ttl: false, .. }), "{lock_result:?}");
 }
 
-pub(crate) async fn ten_thousand_live_fields_in_one_commit(fixture: &Backend) {
+pub(crate) async fn commits_ten_thousand_leases(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
@@ -317,7 +317,7 @@ pub(crate) async fn ten_thousand_live_fields_in_one_commit(fixture: &Backend) {
     );
 }
 
-pub(crate) async fn numbers_keep_every_digit(fixture: &Backend) {
+pub(crate) async fn preserves_large_revisions(fixture: &Backend) {
     let group = group("orders");
     let key = fixture.keys.metadata(&group);
     let big = (1_u64 << 53) + 1;
@@ -349,7 +349,7 @@ pub(crate) async fn numbers_keep_every_digit(fixture: &Backend) {
     assert_eq!(fixture.field(&key, "liveRevision").as_deref(), Some("9007199254740994"));
 }
 
-pub(crate) async fn bytes_survive(fixture: &Backend) {
+pub(crate) async fn loads_binary_values(fixture: &Backend) {
     let group = group("orders");
     let bytes: Vec<u8> = (0..=255).collect();
     fixture.put_hash(&fixture.keys.metadata(&group), &[("aggregate", &bytes), ("revision", b"1")]);
@@ -373,7 +373,7 @@ pub(crate) async fn history_grows_and_is_capped(fixture: &Backend) {
     assert_eq!(entries.last().map(String::as_str), Some("{\"n\":1299}"));
 }
 
-pub(crate) async fn a_history_of_another_type_fails_nothing(fixture: &Backend) {
+pub(crate) async fn tolerates_history_of_wrong_type(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.history(&group);

@@ -9,7 +9,7 @@ fn coordinated() -> [String; 1] {
     ["billing".to_owned()]
 }
 
-pub(crate) async fn what_does_not_exist_is_proven_and_absent(fixture: &Backend) {
+pub(crate) async fn missing_shard_is_drained(fixture: &Backend) {
     let shards = ShardSet::from([2, 5, 700]);
     let checks = fixture.store.check_drained("orders", &shards, &coordinated()).await.unwrap();
     assert_eq!(checks.keys().copied().collect::<ShardSet>(), shards);
@@ -26,7 +26,7 @@ pub(crate) async fn what_does_not_exist_is_proven_and_absent(fixture: &Backend) 
     assert_eq!(deletion, ShardDeletion::Absent);
 }
 
-pub(crate) async fn what_was_only_provisioned_is_proven_and_deleted(fixture: &Backend) {
+pub(crate) async fn deletes_empty_shard_before_deadline(fixture: &Backend) {
     let shards = ShardSet::from([0, 3]);
     fixture.store.provision("orders", "billing", &shards).await.unwrap();
     let exists = fixture.server().is_some();

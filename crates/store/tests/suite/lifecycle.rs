@@ -67,7 +67,7 @@ pub(crate) async fn create_keeps_the_mutex(fixture: &Backend) {
     assert!(matches!(lock_result, LockResult::Unchanged { has_ttl: false, .. }), "{lock_result:?}");
 }
 
-pub(crate) async fn create_refuses_what_is_there_already(fixture: &Backend) {
+pub(crate) async fn create_rejects_existing_group(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let again = fixture.store.create(&group, &token(), None, &full_write("{\"second\":1}", 1)).await;
@@ -81,7 +81,7 @@ pub(crate) async fn create_refuses_what_is_there_already(fixture: &Backend) {
     assert_eq!(fixture.field(&fixture.keys.metadata(&group), "writeId"), Some(version.write_id));
 }
 
-pub(crate) async fn create_refuses_a_mutex_of_another(fixture: &Backend) {
+pub(crate) async fn create_respects_held_mutex(fixture: &Backend) {
     let group = group("orders");
     let (holder, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
     assert!(matches!(lock_result, LockResult::Missing { .. }), "{lock_result:?}");
@@ -92,7 +92,7 @@ pub(crate) async fn create_refuses_a_mutex_of_another(fixture: &Backend) {
     expect_applied(fixture.store.create(&group, &holder, None, &full_write("{}", 1)).await);
 }
 
-pub(crate) async fn create_wants_the_tombstone_that_was_read(fixture: &Backend) {
+pub(crate) async fn create_requires_matching_tombstone(fixture: &Backend) {
     let group = group("orders");
     let left = tombstone(&group);
     let write = full_write("{}", 1);
@@ -118,7 +118,7 @@ pub(crate) async fn create_wants_the_tombstone_that_was_read(fixture: &Backend) 
     assert_eq!(fixture.key_type(&fixture.keys.tombstone(&group)), "hash");
 }
 
-pub(crate) async fn create_removes_the_tombstone_and_goes_on_above_it(fixture: &Backend) {
+pub(crate) async fn create_continues_revisions_from_tombstone(fixture: &Backend) {
     let group = group("orders");
     deleted(fixture, &group, &tombstone(&group)).await;
     let (token, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
@@ -130,7 +130,7 @@ pub(crate) async fn create_removes_the_tombstone_and_goes_on_above_it(fixture: &
     assert_eq!(fixture.key_type(&fixture.keys.tombstone(&group)), "none");
 }
 
-pub(crate) async fn a_commit_to_a_restored_group_removes_its_tombstone(fixture: &Backend) {
+pub(crate) async fn commit_removes_tombstone_of_restored_group(fixture: &Backend) {
     let group = group("orders");
     deleted(fixture, &group, &tombstone(&group)).await;
     let restored: &[(&str, &[u8])] = &[("aggregate", b"{}"), ("revision", b"7")];
@@ -145,7 +145,7 @@ pub(crate) async fn a_commit_to_a_restored_group_removes_its_tombstone(fixture: 
     );
 }
 
-pub(crate) async fn create_by_a_lease_only_write_is_refused(fixture: &Backend) {
+pub(crate) async fn create_rejects_lease_only_write(fixture: &Backend) {
     let group = group("orders");
     let outcome = fixture.store.create(&group, &token(), None, &lease_write(&[("m", "{}")])).await;
     assert!(matches!(outcome, WriteOutcome::NotApplied(_)), "{outcome:?}");
@@ -153,7 +153,7 @@ pub(crate) async fn create_by_a_lease_only_write_is_refused(fixture: &Backend) {
     assert!(is_unlocked(&*fixture.store, &group).await);
 }
 
-pub(crate) async fn a_damaged_or_foreign_tombstone_stops_nobody(fixture: &Backend) {
+pub(crate) async fn invalid_tombstone_does_not_block_creation(fixture: &Backend) {
     let damaged = group("damaged");
     let key = fixture.keys.tombstone(&damaged);
     fixture.put_hash(&key, &[("groupEpoch", b"007"), ("metadataVersion", b"5"), ("liveRevision", b"x")]);
@@ -198,7 +198,7 @@ fn assert_wrong_type(outcome: &WriteOutcome, key: &str, expected: &str) {
     }
 }
 
-pub(crate) async fn a_foreign_history_is_not_deleted_with_its_group(fixture: &Backend) {
+pub(crate) async fn delete_preserves_history_of_wrong_type(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.history(&group);
@@ -217,7 +217,7 @@ pub(crate) async fn a_foreign_history_is_not_deleted_with_its_group(fixture: &Ba
     fixture.store.unlock(&group, &token).await.unwrap();
 }
 
-pub(crate) async fn delete_leaves_a_tombstone_for_a_day_and_frees_the_mutex(fixture: &Backend) {
+pub(crate) async fn delete_leaves_expiring_tombstone_and_unlocks(fixture: &Backend) {
     let group = group("orders");
     let creator = token();
     let mut write = full_write("{}", 1);
@@ -235,7 +235,7 @@ pub(crate) async fn delete_leaves_a_tombstone_for_a_day_and_frees_the_mutex(fixt
     assert!(is_unlocked(&*fixture.store, &group).await);
 }
 
-pub(crate) async fn delete_with_a_stale_stamp_is_refused(fixture: &Backend) {
+pub(crate) async fn delete_rejects_stale_version(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let stale = StoreVersion { write_id: "stale".into(), ..version.clone() };
@@ -257,7 +257,7 @@ pub(crate) async fn delete_with_a_stale_stamp_is_refused(fixture: &Backend) {
     assert!(is_unlocked(&*fixture.store, &group).await);
 }
 
-pub(crate) async fn delete_without_a_stamp_takes_whatever_is_there(fixture: &Backend) {
+pub(crate) async fn delete_without_version_is_unconditional(fixture: &Backend) {
     let group = group("orders");
     let key = fixture.keys.metadata(&group);
     let left = tombstone(&group);

@@ -10,7 +10,7 @@ use crate::support::{
     token,
 };
 
-pub(crate) async fn busy_names_the_holder_and_takes_nothing(fixture: &Backend) {
+pub(crate) async fn busy_mutex_reports_holder(fixture: &Backend) {
     let group = group("orders");
     create_group(&*fixture.store, &group).await;
     let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
@@ -21,7 +21,7 @@ pub(crate) async fn busy_names_the_holder_and_takes_nothing(fixture: &Backend) {
     assert!(!fixture.store.extend_lock(&group, &second).await.unwrap());
 }
 
-pub(crate) async fn the_same_token_takes_it_again(fixture: &Backend) {
+pub(crate) async fn is_reentrant_for_same_token(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
@@ -29,7 +29,7 @@ pub(crate) async fn the_same_token_takes_it_again(fixture: &Backend) {
     assert!(matches!(again, LockResult::Unchanged { .. }), "{again:?}");
 }
 
-pub(crate) async fn a_token_may_be_taken_over_and_no_other(fixture: &Backend) {
+pub(crate) async fn takeover_requires_holder_token(fixture: &Backend) {
     let group = group("orders");
     create_group(&*fixture.store, &group).await;
     let (earlier, _) = lock_and_load(&*fixture.store, &group, None).await;
@@ -41,7 +41,7 @@ pub(crate) async fn a_token_may_be_taken_over_and_no_other(fixture: &Backend) {
     assert!(fixture.store.extend_lock(&group, &fresh).await.unwrap());
 }
 
-pub(crate) async fn the_taken_over_token_can_no_longer_commit(fixture: &Backend) {
+pub(crate) async fn takeover_fences_old_token(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let (earlier, _) = lock_and_load(&*fixture.store, &group, None).await;
@@ -52,7 +52,7 @@ pub(crate) async fn the_taken_over_token_can_no_longer_commit(fixture: &Backend)
     expect_applied(fixture.store.commit(&group, &fresh, &version, &full_write("{}", 2)).await);
 }
 
-pub(crate) async fn it_expires_by_itself(fixture: &Backend) {
+pub(crate) async fn expires_after_ttl(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
@@ -69,7 +69,7 @@ pub(crate) async fn it_expires_by_itself(fixture: &Backend) {
 }
 
 /// A mutex set by hand, or before Redis time jumped back, would otherwise block the group.
-pub(crate) async fn one_without_an_end_or_with_one_too_far_away_ends_in_time(fixture: &Backend) {
+pub(crate) async fn caps_missing_or_excessive_ttl(fixture: &Backend) {
     let group = group("orders");
     create_group(&*fixture.store, &group).await;
     let (of_group, of_stream) = (fixture.keys.mutex(&group), fixture.keys.stream_mutex("orders"));
@@ -99,7 +99,7 @@ pub(crate) async fn one_without_an_end_or_with_one_too_far_away_ends_in_time(fix
     }
 }
 
-pub(crate) async fn taking_it_again_starts_its_ttl_anew(fixture: &Backend) {
+pub(crate) async fn relocking_resets_ttl(fixture: &Backend) {
     let group = group("orders");
     create_group(&*fixture.store, &group).await;
     let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
@@ -119,7 +119,7 @@ fn is_long(ttl_ms: Option<i64>) -> bool {
     ttl_ms.is_some_and(|ttl_ms| ttl_ms > 300_000)
 }
 
-pub(crate) async fn a_stranger_releases_nothing(fixture: &Backend) {
+pub(crate) async fn only_holder_can_unlock(fixture: &Backend) {
     let group = group("orders");
     create_group(&*fixture.store, &group).await;
     let (holder, _) = lock_and_load(&*fixture.store, &group, None).await;
@@ -130,7 +130,7 @@ pub(crate) async fn a_stranger_releases_nothing(fixture: &Backend) {
     fixture.store.unlock(&group, &holder).await.unwrap();
 }
 
-pub(crate) async fn renew_extends_only_the_holders(fixture: &Backend) {
+pub(crate) async fn only_holder_can_extend(fixture: &Backend) {
     let group = group("orders");
     create_group(&*fixture.store, &group).await;
     assert!(!fixture.store.extend_lock(&group, &token()).await.unwrap());
@@ -147,7 +147,7 @@ pub(crate) async fn renew_extends_only_the_holders(fixture: &Backend) {
     assert_eq!(fixture.key_type(&key), "none");
 }
 
-pub(crate) async fn a_key_of_another_type_is_refused_by_name(fixture: &Backend) {
+pub(crate) async fn reports_wrong_key_type(fixture: &Backend) {
     let group = group("orders");
     let version = create_group(&*fixture.store, &group).await;
     let key = fixture.keys.mutex(&group);
@@ -175,7 +175,7 @@ pub(crate) async fn a_key_of_another_type_is_refused_by_name(fixture: &Backend) 
     assert_eq!(fixture.field(&fixture.keys.metadata(&group), "writeId"), Some(version.write_id));
 }
 
-pub(crate) async fn the_stream_mutex_is_one_per_prefix(fixture: &Backend) {
+pub(crate) async fn stream_mutex_is_per_prefix(fixture: &Backend) {
     let (first, second) = (token(), token());
     assert_eq!(fixture.store.lock_stream("orders", &first).await.unwrap(), None);
     assert_eq!(fixture.store.lock_stream("orders", &first).await.unwrap(), None);
@@ -187,7 +187,7 @@ pub(crate) async fn the_stream_mutex_is_one_per_prefix(fixture: &Backend) {
     assert!(error.to_string().contains(&fixture.keys.stream_mutex("parcels")), "{error}");
 }
 
-pub(crate) async fn the_stream_mutex_is_renewed_and_given_back(fixture: &Backend) {
+pub(crate) async fn extends_and_unlocks_stream_mutex(fixture: &Backend) {
     let (first, second) = (token(), token());
     assert_eq!(fixture.store.lock_stream("orders", &first).await.unwrap(), None);
     let key = fixture.keys.stream_mutex("orders");

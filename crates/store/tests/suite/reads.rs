@@ -7,7 +7,7 @@ use rsc_store::{MessagePage, MessageRange, ShardView, StoreError};
 use crate::support::hands::Backend;
 use crate::support::{create_group, expect_applied, full_write, group, lock_and_load};
 
-pub(crate) async fn what_does_not_exist_is_shown_as_absent(fixture: &Backend) {
+pub(crate) async fn reports_missing_streams_as_absent(fixture: &Backend) {
     let shards = ShardSet::from([1, 700]);
     let views = fixture.store.shard_views("orders", "billing", &shards, &shards).await.unwrap();
     assert_eq!(views.into_iter().collect::<Vec<_>>(), [(1, ShardView::Absent), (700, ShardView::Absent)]);
@@ -19,7 +19,7 @@ pub(crate) async fn what_does_not_exist_is_shown_as_absent(fixture: &Backend) {
     assert_eq!(fixture.store.messages("orders", 1, &everything).await.unwrap(), MessagePage::default());
 }
 
-pub(crate) async fn a_history_is_paged_downwards(fixture: &Backend) {
+pub(crate) async fn pages_history_newest_first(fixture: &Backend) {
     let group = group("orders");
     assert!(fixture.store.history(&group, None, 10).await.unwrap().entries.is_empty());
     let mut version = create_group(&*fixture.store, &group).await;
