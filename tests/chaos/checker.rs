@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::lineage::{History, Loss, Term};
 use super::log::{Acknowledged, Observations, ReadInterval, Transition};
 use super::plan::LEASE;
+use crate::history::{History, Loss, Term};
 
 /// Tolerance for the millisecond resolution of Redis timestamps.
 const TOLERATED_US: u64 = 1_000;
@@ -243,9 +243,9 @@ fn fencing_token_regressions(observations: &Observations) -> Vec<String> {
 mod tests {
     use std::sync::Arc;
 
-    use super::super::lineage::Correction;
     use super::super::log::Grant;
     use super::*;
+    use crate::history::Correction;
 
     const LOST: Loss = Loss::NotReplicated { term: 1 };
 

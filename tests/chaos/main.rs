@@ -8,23 +8,23 @@
 
 mod checker;
 mod clients;
-mod killer;
-mod lineage;
+mod faults;
+mod history;
 mod log;
 mod plan;
 mod recovery;
 mod report;
-mod roles;
+mod role_monitor;
 #[path = "../support/mod.rs"]
 mod support;
-mod witness;
 mod world;
+mod write_monitor;
 
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use killer::FaultInjector;
-use lineage::History;
+use faults::FaultInjector;
+use history::History;
 use plan::Plan;
 use report::Outcome;
 use serde_json::json;

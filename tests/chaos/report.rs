@@ -5,12 +5,12 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::checker::{Exemption, Verdict};
-use super::killer::{Fault, FaultLog, Injection};
-use super::lineage::Loss;
 use super::log::Observations;
 use super::plan::{CLIENTS, DOWN_AFTER, HEARTBEAT, LEASE, MUTEX_TTL, Plan, SHARDS};
 use super::recovery::Recovery;
 use super::world::{DAEMONS, World};
+use crate::faults::{Fault, FaultLog, Injection};
+use crate::history::Loss;
 
 pub(crate) struct Outcome<'o> {
     pub(crate) plan: &'o Plan,

@@ -12,7 +12,7 @@ use super::log::Log;
 use super::plan::{DOWN_AFTER, HEARTBEAT, LEASE, MUTEX_TTL, Plan, SHARDS};
 use super::support::redis_topologies::{RedisSentinel, SentinelSettings};
 use super::support::{Api, Daemon, LoadBalancer, group_path, monitoring_path};
-use super::witness::WriteMonitor;
+use crate::write_monitor::WriteMonitor;
 
 /// Number of coordinators.
 pub(crate) const DAEMONS: usize = 2;

@@ -5,11 +5,11 @@
 use anyhow::Result;
 
 use crate::Program;
+use crate::deployment::Server;
 use crate::load::{self, LoadConnection};
 use crate::member::Member;
-use crate::place::Server;
 use crate::process::total_cpu;
-use crate::shapes::{Shape, Testbed};
+use crate::throughput::{Shape, Testbed};
 
 const MEMBERS: usize = 1_000;
 const SHARDS: usize = 10_000;

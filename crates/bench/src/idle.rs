@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::Program;
-use crate::place::{Deployment, Server};
+use crate::deployment::{Deployment, Server};
 use crate::process::{cpu, memory};
-use crate::shapes::prepare;
+use crate::throughput::prepare;
 
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
 

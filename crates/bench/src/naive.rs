@@ -12,7 +12,7 @@ use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use crate::{ServerArgs, wire};
+use crate::{ServerArgs, http_only};
 
 const LOCK: &str = "naive:lock";
 const LOCK_TTL_MS: u64 = 5_000;
@@ -89,8 +89,9 @@ pub(crate) fn serve(args: &ServerArgs, redis_port: u16, members: u32) -> Result<
         let client = redis::Client::open(("127.0.0.1", redis_port))?;
         let redis = Mutex::new(client.get_multiplexed_async_connection().await?);
         let coordinator = Data::new(Coordinator { redis, members });
-        let app =
-            move || App::new().app_data(coordinator.clone()).route(wire::ROUTE, web::post().to(heartbeat));
+        let app = move || {
+            App::new().app_data(coordinator.clone()).route(http_only::ROUTE, web::post().to(heartbeat))
+        };
         HttpServer::new(app).bind(("127.0.0.1", args.port))?.run().await?;
         Ok(())
     })

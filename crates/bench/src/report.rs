@@ -8,7 +8,7 @@ use anyhow::Result;
 use serde::Serialize;
 
 use crate::load::Outcome;
-use crate::shapes::Shape;
+use crate::throughput::Shape;
 
 /// The result of a saturating load. CPU times are microseconds per heartbeat.
 #[derive(Clone, Copy, Debug, Serialize)]

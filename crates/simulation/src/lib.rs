@@ -1,25 +1,14 @@
 //! Deterministic simulation of the coordinator protocol.
 //!
-//! Time, network, Redis, crashes and clocks are modelled; what decides is the code that ships:
-//! [`rsc_core::decide()`] and [`rsc_core::load`] on the coordinators' side, [`rsc_client::decision`] on the
-//! consumers'. After every step every invariant is checked, above all that no shard is read by two processes
-//! that believe in their lease. `docs/simulation.md` says how to use it.
+//! The production engine (`rsc-core`) and client state machines run against a simulated network,
+//! clock and Redis. A seed determines every delay and fault, so any failure can be replayed. See
+//! `docs/simulation.md`.
+//!
+//! There are two independent scenarios, called worlds. Both build on [`common`]:
+//!
+//! - [`group`] checks shard ownership in one group.
+//! - [`stream`] checks that resharding a stream with several groups loses no messages.
 
-mod belief;
-mod check;
-mod coordinator;
-mod dice;
-mod disrupt;
-mod messages;
-mod old_client;
-pub mod plan;
-mod process;
-mod processes;
-mod redis;
-pub mod report;
-pub mod run;
+pub mod common;
+pub mod group;
 pub mod stream;
-mod trips;
-mod waits;
-mod watch;
-mod world;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use rsc_simulation::plan::{ClientMix, FaultMix, Mutant, Plan};
-use rsc_simulation::report::{Summary, table};
-use rsc_simulation::run::run;
+use rsc_simulation::group::plan::{ClientMix, FaultMix, Mutant, Plan};
+use rsc_simulation::group::report::{Summary, table};
+use rsc_simulation::group::run::run;
 use rsc_simulation::stream::plan::{StreamMutant, StreamPlan};
 use rsc_simulation::stream::report::{StreamSummary, stream_table};
 use rsc_simulation::stream::run::run_stream;

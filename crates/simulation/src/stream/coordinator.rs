@@ -8,8 +8,8 @@ use rsc_protocol::{HeartbeatRequest, Timestamp};
 
 use super::driver::Driver;
 use super::world::GROUPS;
-use crate::plan::Timing;
-use crate::watch::GraceTracker;
+use crate::common::grace::GraceTracker;
+use crate::group::plan::Timing;
 
 /// A request to a group actor. `call_id` matches a reply to the driver's call.
 #[derive(Clone, Debug)]

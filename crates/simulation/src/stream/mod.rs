@@ -4,18 +4,18 @@
 //! code. Redis (including the shard streams), the network and operators are modelled. The main
 //! invariants are that no message is lost and that every migration finishes.
 
+mod consumers;
 mod coordinator;
-mod disrupt;
 mod driver;
+mod faults;
 mod ledger;
 mod losses;
 mod operator;
 pub mod plan;
 mod producers;
-mod readers;
+mod redis_ops;
 pub mod report;
 pub mod run;
-mod server;
 mod streams;
-mod turns;
+mod txn;
 mod world;

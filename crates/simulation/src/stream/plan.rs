@@ -2,8 +2,8 @@
 
 use rsc_core::fault::Mutant as CoreFault;
 
-use crate::dice::Rng;
-use crate::plan::{FaultMix, Timing};
+use crate::common::rng::Rng;
+use crate::group::plan::{FaultMix, Timing};
 
 /// A disabled safety rule in the simulated driver, store or producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

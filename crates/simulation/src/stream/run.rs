@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::{StreamMutant, StreamPlan};
 use super::world::{GROUPS, StreamWorld};
-use crate::plan::FaultMix;
+use crate::group::plan::FaultMix;
 
 /// Event counts of one or more runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,15 +9,15 @@ use rsc_core::{Command, Context, Loaded, decide, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Timestamp};
 
+use super::consumers::Reader;
 use super::coordinator::{Coordinator, PendingCommit, Step};
 use super::ledger::Ledger;
 use super::plan::{Parameters, StreamModelMutant, StreamPlan};
 use super::producers::ProducerProcess;
-use super::readers::Reader;
 use super::streams::{DrainCheckRules, Streams};
-use crate::dice::Rng;
-use crate::process::Process;
-use crate::redis::{CommitResult, LockResult, Redis, Snapshot};
+use crate::common::consumer::Process;
+use crate::common::redis::{CommitResult, LockResult, Redis, Snapshot};
+use crate::common::rng::Rng;
 
 /// The stream's groups. The last one is created during the run.
 pub(crate) const GROUPS: [&str; 3] = ["billing", "audit", "search"];

@@ -7,22 +7,22 @@
     reason = "test helpers may panic"
 )]
 
-mod at_once;
-mod behaviour;
 mod cluster;
 mod connection;
-mod drain;
-mod drain_long;
+mod contract;
+mod drain_check;
+mod fast_path;
 mod metrics;
-mod outcomes;
 mod permissions;
+mod preflight;
 #[path = "../../../../tests/support/redis_topologies/mod.rs"]
 mod redis_topologies;
 mod scripts;
 mod sentinel;
-mod start_check;
+mod shard_deletion;
 mod stream_reads;
 #[path = "../suite/mod.rs"]
 mod suite;
 #[path = "../support/mod.rs"]
 mod support;
+mod write_outcomes;

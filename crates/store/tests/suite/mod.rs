@@ -1,6 +1,6 @@
 //! Contract tests that every store implementation must pass.
 
-pub(crate) mod around;
+pub(crate) mod basics;
 pub(crate) mod commit;
 pub(crate) mod drain;
 pub(crate) mod lifecycle;

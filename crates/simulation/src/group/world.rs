@@ -7,12 +7,12 @@ use std::rc::Rc;
 use rsc_core::{Command, Context, Loaded, decide, lifecycle};
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
 
-use crate::check::{AllowedOverlap, ClockJump, Grant, WriteLoss};
-use crate::coordinator::{Coordinator, PendingCommit};
-use crate::dice::Rng;
-use crate::plan::{ClientMix, Plan, Timing};
-use crate::process::{ClientKind, Effect, Process};
-use crate::redis::{CommitResult, LockResult, Redis, Snapshot};
+use crate::common::consumer::{ClientKind, Effect, Process};
+use crate::common::redis::{CommitResult, LockResult, Redis, Snapshot};
+use crate::common::rng::Rng;
+use crate::group::coordinator::{Coordinator, PendingCommit};
+use crate::group::invariants::{AllowedOverlap, ClockJump, Grant, WriteLoss};
+use crate::group::plan::{ClientMix, Plan, Timing};
 
 pub(crate) const MEMBERS: [&str; 4] = ["a", "b", "c", "d"];
 pub(crate) const SHARDS: u32 = 4;

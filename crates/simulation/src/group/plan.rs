@@ -5,7 +5,7 @@ use rsc_core::Settings;
 use rsc_core::fault::Mutant as CoreFault;
 use rsc_core::settings::PartialWrites;
 
-use crate::dice::Rng;
+use crate::common::rng::Rng;
 
 /// The kinds of client in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]

@@ -1,8 +1,8 @@
 //! Runs the group world: inject faults, wait for convergence, then check the steady state.
 
-use crate::check::has_converged;
-use crate::plan::{FaultMix, Plan};
-use crate::world::World;
+use crate::group::invariants::has_converged;
+use crate::group::plan::{FaultMix, Plan};
+use crate::group::world::World;
 
 /// The result of a run.
 #[derive(Clone, Debug)]

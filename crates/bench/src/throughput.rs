@@ -7,10 +7,10 @@ use rsc_protocol::auth::LoginResponse;
 use serde_json::json;
 
 use crate::Run;
+use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::load::{self, LoadConnection, Outcome, Pace};
 use crate::member::Member;
-use crate::place::{Deployment, Server};
 use crate::process::{cpu, total_cpu};
 use crate::report::{Latencies, Measurement, Report, Row};
 

@@ -9,8 +9,8 @@ use rsc_protocol::resharding::MigrationState;
 use super::coordinator::{Job, PendingCommit};
 use super::plan::StreamModelMutant;
 use super::world::{Event, Op, RedisReply, StreamWorld};
-use crate::check;
-use crate::redis::CommitResult;
+use crate::common::redis::CommitResult;
+use crate::group::invariants;
 
 impl StreamWorld {
     pub(crate) fn execute(&mut self, coordinator: usize, generation: u64, op: Op) -> RedisReply {
@@ -131,11 +131,15 @@ impl StreamWorld {
         let committed = storage.redis.commit(at, token, &pending.expected, write, decided, true, true);
         let (CommitResult::Applied(_), Some(before)) = (&committed, before) else { return committed };
         storage.replaced_at.push(at);
-        let mut violations = check::commit(&before.group, &pending.decision, pending.now, lease);
+        let mut violations = invariants::commit(&before.group, &pending.decision, pending.now, lease);
         if write.kind != WriteKind::LeaseOnly
             && let Some(stored) = &self.groups[group].redis.stored
         {
-            violations.extend(check::stored(&pending.decision, &stored.fields, &self.params.timing.core));
+            violations.extend(invariants::stored(
+                &pending.decision,
+                &stored.fields,
+                &self.params.timing.core,
+            ));
         }
         self.log(|world| format_commit(world.name(group), pending));
         violations.extend(self.check_steps(group, &before.group, decided));
@@ -211,7 +215,7 @@ impl StreamWorld {
     }
 
     /// Returns the metadata of every group whose key exists.
-    pub(crate) fn stored(&self) -> Vec<Rc<crate::redis::Snapshot>> {
+    pub(crate) fn stored(&self) -> Vec<Rc<crate::common::redis::Snapshot>> {
         self.groups.iter().filter_map(|group| group.redis.stored.clone()).collect()
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
 
-use crate::plan::{ModelMutant, Plan, Timing};
+use crate::group::plan::{ModelMutant, Plan, Timing};
 
 /// Times are microseconds on the client's own clock.
 #[derive(Debug)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
 
-use crate::old_client::LegacyClient;
-use crate::plan::{Plan, Timing};
+use crate::common::legacy_client::LegacyClient;
+use crate::group::plan::{Plan, Timing};
 
 /// The protocol extensions that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -321,8 +321,8 @@ impl Process {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dice::Rng;
-    use crate::plan::{ClientMix, FaultMix};
+    use crate::common::rng::Rng;
+    use crate::group::plan::{ClientMix, FaultMix};
 
     #[test]
     fn never_wakes_before_timer_is_due() {

@@ -1,7 +1,7 @@
 //! Runs fixed seeds of the stream world, and checks that each mutant causes a violation in a run
 //! that passes without it.
 
-use rsc_simulation::plan::FaultMix;
+use rsc_simulation::group::plan::FaultMix;
 use rsc_simulation::stream::plan::{StreamMutant, StreamPlan};
 use rsc_simulation::stream::run::run_stream;
 

@@ -1,8 +1,8 @@
 //! Crashes, restarts and pauses of coordinators.
 
-use crate::coordinator::Coordinator;
-use crate::plan::{ModelMutant, Mutant};
-use crate::world::{Event, World};
+use crate::group::coordinator::Coordinator;
+use crate::group::plan::{ModelMutant, Mutant};
+use crate::group::world::{Event, World};
 
 impl World {
     /// Crashes a coordinator, dropping its work, and schedules its restart.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::log::Transition;
-use super::witness::Commit;
+use crate::write_monitor::Commit;
 
 /// The period in which one server was master. Times are Unix microseconds.
 #[derive(Clone, Debug)]
@@ -143,8 +143,8 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use super::super::witness::MetadataChange;
     use super::*;
+    use crate::write_monitor::MetadataChange;
 
     fn commit(server: usize, at_us: u64, live_revision: u64, version: u64, token: &str) -> Commit {
         let transition = Transition { version, token: token.to_owned() };

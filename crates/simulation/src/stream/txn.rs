@@ -7,7 +7,7 @@ use rsc_protocol::Timestamp;
 
 use super::coordinator::{Job, PendingCommit, Stage, Step, Txn};
 use super::world::{Caller, Event, Op, RedisReply, StreamWorld};
-use crate::redis::{CommitResult, LockResult};
+use crate::common::redis::{CommitResult, LockResult};
 
 const MAX_RETRIES: u32 = 5;
 

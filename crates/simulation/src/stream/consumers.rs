@@ -8,8 +8,8 @@ use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 
 use super::coordinator::Job;
 use super::world::{Event, MEMBERS, StreamWorld};
-use crate::plan::{ClientMix, Plan};
-use crate::process::{ClientKind, Effect, Process};
+use crate::common::consumer::{ClientKind, Effect, Process};
+use crate::group::plan::{ClientMix, Plan};
 
 /// Maximum in-flight messages per shard.
 const MAX_IN_FLIGHT: usize = 4;

@@ -57,7 +57,7 @@ impl Deployment {
             Server::HttpOnly => deployment.start_baseline(&current_exe, &["wire"])?,
             Server::PersistOnly => {
                 deployment.start_baseline(
-                    &current_exe.with_file_name("rsc-floor"),
+                    &current_exe.with_file_name("rsc-persist-only"),
                     &["--redis-port", &redis_port],
                 )?;
             }

@@ -6,12 +6,13 @@ use std::rc::Rc;
 
 use rsc_core::{Context, Loaded, WriteKind, decide_with_long_polls};
 
-use crate::check::{self, Grant};
-use crate::coordinator::{Job, PendingCommit, Stage, Txn, is_stored, keep_newest_of_each_member};
-use crate::messages::format_commit;
-use crate::plan::ModelMutant;
-use crate::redis::{CommitResult, LockResult};
-use crate::world::{Event, Step, World};
+use crate::common::redis::{CommitResult, LockResult};
+use crate::group::coordinator::{Job, PendingCommit, Stage, Txn, is_stored, keep_newest_of_each_member};
+use crate::group::invariants;
+use crate::group::invariants::Grant;
+use crate::group::network::format_commit;
+use crate::group::plan::ModelMutant;
+use crate::group::world::{Event, Step, World};
 
 const MAX_CONFLICT_RETRIES: u32 = 5;
 const MAX_TIMEOUT_RETRIES: u32 = 3;
@@ -168,7 +169,9 @@ impl World {
 
     /// Decides whether a Redis request or reply is lost or delayed.
     fn connection_fails(&mut self) -> bool {
-        self.faults_enabled && self.plan.faults != crate::plan::FaultMix::None && self.rng.chance(0.012)
+        self.faults_enabled
+            && self.plan.faults != crate::group::plan::FaultMix::None
+            && self.rng.chance(0.012)
     }
 
     fn send_redis_reply(&mut self, _coordinator: usize, event: impl FnOnce(i64) -> (i64, Event)) {
@@ -237,16 +240,17 @@ impl World {
         let committed =
             self.redis.commit(self.now, token, &pending.expected, write, decided, compare, checked);
         let (CommitResult::Applied(_), Some(before)) = (&committed, before) else { return committed };
-        let mut violations = check::commit(&before.group, &pending.decision, pending.now, self.timing.lease);
+        let mut violations =
+            invariants::commit(&before.group, &pending.decision, pending.now, self.timing.lease);
         if (write.kind != WriteKind::LeaseOnly || self.plan.seed.is_multiple_of(8))
             && let Some(stored) = &self.redis.stored
         {
-            violations.extend(check::stored(&pending.decision, &stored.fields, &self.timing.core));
+            violations.extend(invariants::stored(&pending.decision, &stored.fields, &self.timing.core));
         }
         for message in violations {
             self.report_violation(message);
         }
-        for (shard, member) in check::new_grants(&before.group, decided) {
+        for (shard, member) in invariants::new_grants(&before.group, decided) {
             self.grants.push(Grant {
                 shard,
                 member,
@@ -254,7 +258,7 @@ impl World {
                 missed_clock_jump: pending.missed_clock_jump,
             });
         }
-        if check::starts_correction(&pending.decision.stats) {
+        if invariants::starts_correction(&pending.decision.stats) {
             let at = self.now;
             self.losses.iter_mut().for_each(|loss| loss.detected_at = loss.detected_at.or(Some(at)));
         }
@@ -360,13 +364,13 @@ impl World {
         let violations: Vec<String> = match (jobs.as_slice(), heartbeats.last()) {
             ([job], Some(reply)) => {
                 let has_lost = !self.losses.is_empty();
-                check::heartbeat(&before, &decision.group, &job.request, reply, decided_on, has_lost)
+                invariants::heartbeat(&before, &decision.group, &job.request, reply, decided_on, has_lost)
             }
             _ => Vec::new(),
         };
         let in_grace_period = detected_at.is_some_and(|at| now < at + self.timing.lease);
         let violations =
-            violations.into_iter().chain(in_grace_period.then(|| check::no_expiry(&decision)).flatten());
+            violations.into_iter().chain(in_grace_period.then(|| invariants::no_expiry(&decision)).flatten());
         for message in violations.collect::<Vec<_>>() {
             self.report_violation(message);
         }

@@ -10,7 +10,7 @@ use rsc_core::{Hold, Member};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
-use crate::process::Process;
+use crate::common::consumer::Process;
 
 /// A rollback or key loss in Redis.
 #[derive(Clone, Debug)]

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use rsc_core::{Command, Decision, Group, Loaded, StoreVersion};
 use rsc_protocol::HeartbeatRequest;
 
-use crate::plan::Timing;
-use crate::waits::LongPolls;
-use crate::watch::GraceTracker;
+use crate::common::grace::GraceTracker;
+use crate::group::long_poll::LongPolls;
+use crate::group::plan::Timing;
 
 /// A queued heartbeat.
 #[derive(Clone, Debug)]

@@ -11,10 +11,10 @@ use tokio::time::sleep;
 
 use super::plan::{DOWN_AFTER, LEASE, MUTEX_TTL, Plan};
 use super::recovery::Recovery;
-use super::roles::RoleMonitor;
 use super::support::monotonic_us;
 use super::support::redis_topologies::RedisSentinel;
 use super::world::World;
+use crate::role_monitor::RoleMonitor;
 
 /// Recovery deadline after any fault. Allows for several leases, a failover and a slow machine.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use rsc_core::{Reply, view};
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 
-use crate::coordinator::{Job, PendingCommit};
-use crate::world::{Event, World};
+use crate::group::coordinator::{Job, PendingCommit};
+use crate::group::world::{Event, World};
 
 impl World {
     fn network_delay(&mut self) -> i64 {

@@ -3,15 +3,16 @@
 //! The specification lists a few cases in which a bounded overlap cannot be prevented (protocol:
 //! "Metadata correction"). This module recognises them and checks the bounds.
 
-use crate::check::{self, AllowedOverlap, Grant, WriteLoss};
-use crate::coordinator::Job;
-use crate::process::Process;
-use crate::world::World;
+use crate::common::consumer::Process;
+use crate::group::coordinator::Job;
+use crate::group::invariants;
+use crate::group::invariants::{AllowedOverlap, Grant, WriteLoss};
+use crate::group::world::World;
 
 impl World {
     /// Reports any new overlap that is not one of the documented cases.
     pub(crate) fn check_single_reader(&mut self) {
-        for (shard, one, other, _) in check::overlaps(&self.processes, self.now) {
+        for (shard, one, other, _) in invariants::overlaps(&self.processes, self.now) {
             let is_allowed = self
                 .allowed_overlaps
                 .iter()
@@ -132,7 +133,7 @@ impl World {
         if self.allowed_overlaps.is_empty() {
             return;
         }
-        let now = check::overlaps(&self.processes, self.now);
+        let now = invariants::overlaps(&self.processes, self.now);
         // Another loss during an overlap extends its deadline.
         let lease = self.timing.lease;
         for overlap in &mut self.allowed_overlaps {

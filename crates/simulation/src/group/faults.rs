@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use crate::check::{ClockJump, WriteLoss};
-use crate::process::ClientKind;
-use crate::redis::Snapshot;
-use crate::world::{Event, MEMBERS, World};
+use crate::common::consumer::ClientKind;
+use crate::common::redis::Snapshot;
+use crate::group::invariants::{ClockJump, WriteLoss};
+use crate::group::world::{Event, MEMBERS, World};
 
 #[derive(Clone, Copy, Debug)]
 enum Disruption {
@@ -307,14 +307,14 @@ impl World {
     /// Returns whether a process was started.
     pub(crate) fn restart_members(&mut self) -> bool {
         let mut starts = false;
-        let stays = |process: &crate::process::Process| {
+        let stays = |process: &crate::common::consumer::Process| {
             !process.is_stopped() && !process.is_leaving && process.kind != ClientKind::Broken
         };
         if !self.processes.iter().any(stays) {
             starts = self.start_missing_member();
         }
         for (member, id) in MEMBERS.iter().enumerate() {
-            let of_id = |process: &&crate::process::Process| process.member == *id;
+            let of_id = |process: &&crate::common::consumer::Process| process.member == *id;
             let runs = self.processes.iter().filter(of_id).any(|process| !process.is_stopped());
             let refused = self.processes.iter().rfind(of_id).is_some_and(|process| process.rejected);
             if !runs && refused {

@@ -1,13 +1,13 @@
 //! Runs every contract test against both `RedisStore` and `MemoryStore`.
 
-macro_rules! behaviour {
+macro_rules! contract_tests {
     ($($module:ident { $($case:ident $(with $mutex_ttl_ms:literal)?),* $(,)? })*) => {
         mod memory {
             $(mod $module {$(
                 #[tokio::test]
                 async fn $case() {
                     let ttl = std::time::Duration::from_millis(0 $(+ $mutex_ttl_ms)?);
-                    let world = crate::support::hands::Backend::memory(crate::behaviour::or_long(ttl));
+                    let world = crate::support::hands::Backend::memory(crate::contract::or_long(ttl));
                     crate::suite::$module::$case(&world).await;
                 }
             )*})*
@@ -17,7 +17,7 @@ macro_rules! behaviour {
                 #[tokio::test]
                 async fn $case() {
                     let ttl = std::time::Duration::from_millis(0 $(+ $mutex_ttl_ms)?);
-                    let world = crate::support::hands::Backend::redis(crate::behaviour::or_long(ttl));
+                    let world = crate::support::hands::Backend::redis(crate::contract::or_long(ttl));
                     crate::suite::$module::$case(&world).await;
                 }
             )*})*
@@ -30,7 +30,7 @@ fn or_long(mutex_ttl: std::time::Duration) -> std::time::Duration {
     if mutex_ttl.is_zero() { std::time::Duration::from_secs(600) } else { mutex_ttl }
 }
 
-behaviour! {
+contract_tests! {
     mutex {
         busy_mutex_reports_holder,
         is_reentrant_for_same_token,
@@ -79,7 +79,7 @@ behaviour! {
         delete_without_a_tombstone_leaves_none,
         delete_needs_the_mutex,
     }
-    around {
+    basics {
         read_takes_no_mutex,
         index_updates_are_idempotent,
         reports_index_of_wrong_type,
