@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use rsc_simulation::group::plan::{ClientMix, FaultMix, Mutant, Plan};
+use rsc_simulation::common::plan::FaultMix;
+use rsc_simulation::group::plan::{ClientMix, Mutant, Plan};
 use rsc_simulation::group::report::{Summary, table};
 use rsc_simulation::group::run::run;
 use rsc_simulation::stream::plan::{StreamMutant, StreamPlan};
@@ -102,10 +103,8 @@ fn seeds(text: &str) -> Result<(u64, u64), String> {
 struct Progress {
     next: u64,
     seconds: f64,
-    #[serde(default)]
-    figures: BTreeMap<String, Summary>,
-    #[serde(default)]
-    of_streams: BTreeMap<String, StreamSummary>,
+    summaries: BTreeMap<String, Summary>,
+    stream_summaries: BTreeMap<String, StreamSummary>,
     violations: Vec<String>,
 }
 
@@ -172,14 +171,14 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
                 let outcome = run(Plan { seed, mix, faults, mutant: None }, false);
                 if outcome.violation.is_none() {
                     let kind = format!("{}/{}", name(mix), name(faults));
-                    progress.figures.entry(kind).or_default().add(&outcome);
+                    progress.summaries.entry(kind).or_default().add(&outcome);
                 }
                 (outcome.violation, format!("--seed {seed} --mix {} --faults {}", name(mix), name(faults)))
             }
             World::Stream => {
                 let outcome = run_stream(StreamPlan { seed, faults, mutant: None }, false);
                 if outcome.violation.is_none() {
-                    progress.of_streams.entry(name(faults)).or_default().add(&outcome);
+                    progress.stream_summaries.entry(name(faults)).or_default().add(&outcome);
                 }
                 (outcome.violation, format!("--world stream --seed {seed} --faults {}", name(faults)))
             }
@@ -204,11 +203,11 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
     let (runs, took) = (progress.next - first, started.elapsed().as_secs_f64());
     #[expect(clippy::cast_precision_loss, reason = "display only")]
     let rate = runs as f64 / took.max(0.001);
-    let figures = match arguments.world {
-        World::Group => table(&progress.figures),
-        World::Stream => stream_table(&progress.of_streams),
+    let summaries = match arguments.world {
+        World::Group => table(&progress.summaries),
+        World::Stream => stream_table(&progress.stream_summaries),
     };
-    println!("{runs} runs in {took:.1} s: {rate:.0} runs/s\n\n{figures}");
+    println!("{runs} runs in {took:.1} s: {rate:.0} runs/s\n\n{summaries}");
     if progress.violations.is_empty() {
         return Ok(());
     }

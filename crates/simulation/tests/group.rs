@@ -2,7 +2,8 @@
 //! that passes without it.
 #![expect(clippy::panic, reason = "test helpers may panic")]
 
-use rsc_simulation::group::plan::{ClientMix, FaultMix, Mutant, Plan};
+use rsc_simulation::common::plan::FaultMix;
+use rsc_simulation::group::plan::{ClientMix, Mutant, Plan};
 use rsc_simulation::group::run::run;
 
 const MIXES: [ClientMix; 3] = [ClientMix::Modern, ClientMix::Old, ClientMix::Mixed];

@@ -1,7 +1,7 @@
 //! Runs fixed seeds of the stream world, and checks that each mutant causes a violation in a run
 //! that passes without it.
 
-use rsc_simulation::group::plan::FaultMix;
+use rsc_simulation::common::plan::FaultMix;
 use rsc_simulation::stream::plan::{StreamMutant, StreamPlan};
 use rsc_simulation::stream::run::run_stream;
 
@@ -56,7 +56,7 @@ fn runs_exercise_resharding() {
     }
     for (label, count) in [
         ("migrations started", sum.scales),
-        ("requests rejected", sum.refused),
+        ("requests rejected", sum.rejected),
         ("migrations finished", sum.finished),
         ("rollbacks", sum.rolled_back),
         ("keys deleted", sum.deletions),
@@ -66,7 +66,7 @@ fn runs_exercise_resharding() {
         assert!(count >= SEEDS / 4, "{label}: {count} in {sum:?}");
     }
     // Few seeds lose an activation, so any count will do.
-    assert!(sum.forgotten > 0, "no lost activation in {sum:?}");
+    assert!(sum.stranded > 0, "no lost activation in {sum:?}");
 }
 
 #[test]

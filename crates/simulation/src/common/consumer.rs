@@ -6,8 +6,8 @@ use std::time::Duration;
 use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
 
-use crate::common::legacy_client::LegacyClient;
-use crate::group::plan::{Plan, Timing};
+use super::legacy_client::{ClientMutants, LegacyClient};
+use super::plan::Timing;
 
 /// The protocol extensions that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,12 +95,12 @@ impl Process {
         wall_ahead: i64,
         fast_ppm: i64,
         timing: &Timing,
-        plan: &Plan,
+        mutants: ClientMutants,
     ) -> Self {
         let instance = format!("i{number}");
         let millis = |millis: i64| Duration::from_millis(u64::try_from(millis).unwrap_or(0));
         let machine = if kind == ClientKind::Old {
-            Machine::Legacy(Box::new(LegacyClient::new(member, instance.clone(), timing, plan)))
+            Machine::Legacy(Box::new(LegacyClient::new(member, instance.clone(), timing, mutants)))
         } else {
             let identity = Identity {
                 member_id: member.to_owned(),
@@ -322,14 +322,13 @@ impl Process {
 mod tests {
     use super::*;
     use crate::common::rng::Rng;
-    use crate::group::plan::{ClientMix, FaultMix};
 
     #[test]
     fn never_wakes_before_timer_is_due() {
-        let plan = Plan { seed: 1, mix: ClientMix::Modern, faults: FaultMix::None, mutant: None };
         let timing = Timing::random(&mut Rng::new(1));
         for fast_ppm in -50..5_000 {
-            let process = Process::new("a", ClientKind::Full, 0, 7, 0, fast_ppm, &timing, &plan);
+            let process =
+                Process::new("a", ClientKind::Full, 0, 7, 0, fast_ppm, &timing, ClientMutants::default());
             for at in (1_000..1_100).map(|at| process.duration(at)) {
                 for due in [at, at + Duration::from_nanos(1), at + Duration::from_nanos(999)] {
                     assert!(process.duration(process.reaches(due)) >= due, "{fast_ppm} ppm, {due:?}");

@@ -8,7 +8,14 @@ use std::collections::BTreeSet;
 
 use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
 
-use crate::group::plan::{ModelMutant, Plan, Timing};
+use super::plan::Timing;
+
+/// Client rules that a mutant disables.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ClientMutants {
+    pub(crate) lease_from_receipt: bool,
+    pub(crate) ignores_lease_end: bool,
+}
 
 /// Times are microseconds on the client's own clock.
 #[derive(Debug)]
@@ -27,14 +34,13 @@ pub(crate) struct LegacyClient {
     heartbeat: i64,
     timeout: i64,
     lease: i64,
-    from_receipt: bool,
-    ignores_lease_end: bool,
+    mutants: ClientMutants,
 }
 
 impl LegacyClient {
     /// `name` must be unique per process; it prefixes the request IDs.
     #[must_use]
-    pub(crate) fn new(member_id: &str, name: String, timing: &Timing, plan: &Plan) -> Self {
+    pub(crate) fn new(member_id: &str, name: String, timing: &Timing, mutants: ClientMutants) -> Self {
         LegacyClient {
             member_id: member_id.to_owned(),
             name,
@@ -50,14 +56,13 @@ impl LegacyClient {
             heartbeat: timing.heartbeat * 1_000,
             timeout: timing.request_timeout * 1_000,
             lease: timing.lease * 1_000,
-            from_receipt: plan.has_mutant(ModelMutant::LeaseFromReceipt),
-            ignores_lease_end: plan.has_mutant(ModelMutant::OldClientIgnoresLeaseEnd),
+            mutants,
         }
     }
 
     /// Returns the shards that the client reads at `now`.
     pub(crate) fn reads(&self, now: i64) -> impl Iterator<Item = u32> + '_ {
-        let runs = self.lease_until.is_some_and(|until| now < until) || self.ignores_lease_end;
+        let runs = self.lease_until.is_some_and(|until| now < until) || self.mutants.ignores_lease_end;
         self.reading.iter().copied().filter(move |_| runs && !self.ended)
     }
 
@@ -72,12 +77,12 @@ impl LegacyClient {
             return None;
         }
         let next = self.in_flight.as_ref().map_or(self.due_at, |(_, sent)| sent + self.timeout);
-        let lease_end = self.lease_until.filter(|_| !self.ignores_lease_end);
+        let lease_end = self.lease_until.filter(|_| !self.mutants.ignores_lease_end);
         Some(lease_end.map_or(next, |until| next.min(until)))
     }
 
     fn check_lease(&mut self, now: i64) {
-        if self.lease_until.is_some_and(|until| now >= until) && !self.ignores_lease_end {
+        if self.lease_until.is_some_and(|until| now >= until) && !self.mutants.ignores_lease_end {
             self.reset(now);
         }
     }
@@ -186,7 +191,7 @@ impl LegacyClient {
     }
 
     fn adopt(&mut self, now: i64, sent_at: i64, response: &HeartbeatResponse) {
-        let from = if self.from_receipt { now } else { sent_at };
+        let from = if self.mutants.lease_from_receipt { now } else { sent_at };
         self.lease_until = self.lease_until.max(Some(from + self.lease));
         self.version = response.metadata_version;
         self.epoch = response.member_epoch;

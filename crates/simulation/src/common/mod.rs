@@ -2,6 +2,9 @@
 
 pub(crate) mod consumer;
 pub(crate) mod grace;
+pub(crate) mod invariants;
 pub(crate) mod legacy_client;
+pub mod plan;
+pub(crate) mod queue;
 pub(crate) mod redis;
 pub(crate) mod rng;

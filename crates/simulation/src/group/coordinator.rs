@@ -7,8 +7,8 @@ use rsc_core::{Command, Decision, Group, Loaded, StoreVersion};
 use rsc_protocol::HeartbeatRequest;
 
 use crate::common::grace::GraceTracker;
+use crate::common::plan::Timing;
 use crate::group::long_poll::LongPolls;
-use crate::group::plan::Timing;
 
 /// A queued heartbeat.
 #[derive(Clone, Debug)]

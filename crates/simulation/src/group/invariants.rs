@@ -1,192 +1,13 @@
-//! Invariants checked on every commit and heartbeat response.
+//! Invariants checked on heartbeat responses and at the end of a run.
 //!
 //! Each violation message starts with the name of the invariant.
 
-use rsc_core::group::Correction;
 use rsc_core::member::Termination;
-use rsc_core::validate::validate_transition;
-use rsc_core::{Decision, DecisionStats, Group, RawFields, Reply, Transition};
-use rsc_core::{Hold, Member};
+use rsc_core::{Decision, Group, Member, Reply, Transition};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
 use crate::common::consumer::Process;
-
-/// A rollback or key loss in Redis.
-#[derive(Clone, Debug)]
-pub(crate) struct WriteLoss {
-    pub(crate) at: i64,
-    /// When a metadata correction next started or restarted.
-    pub(crate) detected_at: Option<i64>,
-}
-
-/// A forward jump of Redis time.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ClockJump {
-    pub(crate) at: i64,
-    /// Size of the jump in milliseconds.
-    pub(crate) by: i64,
-}
-
-/// A committed grant.
-#[derive(Clone, Debug)]
-pub(crate) struct Grant {
-    pub(crate) shard: u32,
-    pub(crate) member: String,
-    pub(crate) at: i64,
-    /// The granting instance could not have detected a recent clock jump.
-    pub(crate) missed_clock_jump: bool,
-}
-
-/// Two processes reading one shard in a case that the specification allows.
-#[derive(Clone, Debug)]
-pub(crate) struct AllowedOverlap {
-    pub(crate) shard: u32,
-    /// The process indexes.
-    pub(crate) pair: (usize, usize),
-    pub(crate) since: i64,
-    /// The time by which the overlap must end.
-    pub(crate) until: i64,
-}
-
-/// Checks the committed state and the transition from `before`.
-#[must_use]
-pub(crate) fn commit(before: &Group, decision: &Decision, now: Timestamp, lease: i64) -> Vec<String> {
-    let after = &decision.group;
-    let mut violations: Vec<String> = after.validate().iter().map(ToString::to_string).collect();
-    violations.extend(validate_transition(before, after, now).iter().map(ToString::to_string));
-    drain_deadline_is_fixed(before, after, &mut violations);
-    grace_period_suspends_expiry(before, after, now, lease, &mut violations);
-    superseded_stays_fenced(before, decision, &mut violations);
-    correction_ends_synchronised(before, decision, &mut violations);
-    claims_stay_on_hold(before, after, now.max(before.updated_at), &mut violations);
-    let now = now.max(before.updated_at);
-    // Adopting a shard that the member already owns or reports does not count as a new grant.
-    let is_new = |(shard, id): &(u32, String)| {
-        let owned = before.members.get(id).is_some_and(|former| former.is_live() && former.owns(*shard));
-        let claims = |member: &rsc_core::Member| {
-            member.current.contains(*shard) || member.revoking.contains_key(shard)
-        };
-        !owned && !after.members.get(id).is_some_and(claims)
-    };
-    if in_grace_period(before.metadata_correction.as_ref(), now, lease)
-        && new_grants(before, after).iter().any(is_new)
-    {
-        violations
-            .push("no-grant-in-grace-period: shard granted in the first lease of a correction".to_owned());
-    }
-    violations
-}
-
-/// Returns the (shard, member) grants that are in `after` but not in `before`.
-#[must_use]
-pub(crate) fn new_grants(before: &Group, after: &Group) -> Vec<(u32, String)> {
-    let mut grants = Vec::new();
-    for (id, member) in after.live_members() {
-        for (shard, grant) in &member.granted {
-            let former = before.members.get(id).and_then(|former| former.granted.get(shard));
-            if former.is_none_or(|former| former.metadata_version != grant.metadata_version) {
-                grants.push((*shard, id.clone()));
-            }
-        }
-    }
-    grants
-}
-
-/// A new target assignment does not restart the rebalance timeout (protocol: "Shard handoff").
-fn drain_deadline_is_fixed(before: &Group, after: &Group, violations: &mut Vec<String>) {
-    for (id, member) in after.live_members() {
-        let same = before.members.get(id).filter(|former| {
-            former.is_live() && former.join_metadata_version == member.join_metadata_version
-        });
-        if let Some(former) = same
-            && let (Some(then), Some(now)) = (former.rebalance_deadline_at, member.rebalance_deadline_at)
-            && then != now
-        {
-            violations.push(format!("fixed-drain-deadline: the deadline of {id} moved from {then} to {now}"));
-        }
-    }
-}
-
-fn in_grace_period(correction: Option<&Correction>, now: Timestamp, lease: i64) -> bool {
-    correction.is_some_and(|correction| correction.requested_at.plus(lease) > now)
-}
-
-/// A correction lasts at least one lease, during which no member expires (protocol: "Metadata
-/// correction").
-fn grace_period_suspends_expiry(
-    before: &Group,
-    after: &Group,
-    now: Timestamp,
-    lease: i64,
-    violations: &mut Vec<String>,
-) {
-    let now = now.max(before.updated_at);
-    if !in_grace_period(before.metadata_correction.as_ref(), now, lease) {
-        return;
-    }
-    if after.metadata_correction.is_none() {
-        violations.push("correction-lasts-one-lease: a correction ended early".to_owned());
-    }
-    for (id, _) in before.live_members() {
-        let expired = after
-            .members
-            .get(id)
-            .is_none_or(|later| later.termination == Some(Termination::LeaseExpired) && !later.is_live());
-        if expired {
-            violations
-                .push(format!("no-expiry-in-grace-period: {id} expired in the first lease of a correction"));
-        }
-    }
-}
-
-/// A correction ends only after every active member has synchronised (protocol: "Metadata
-/// correction").
-fn correction_ends_synchronised(before: &Group, decision: &Decision, violations: &mut Vec<String>) {
-    let Some(correction) = &before.metadata_correction else { return };
-    if decision.group.metadata_correction.is_some() || decision.stats.corrections_started > 0 {
-        return;
-    }
-    for (id, member) in decision.group.live_members() {
-        let joined_since = before.members.get(id).is_none_or(|former| {
-            !former.is_live() || former.join_metadata_version != member.join_metadata_version
-        });
-        if !joined_since && member.lease.synchronised_at_round != Some(correction.requested_at) {
-            violations.push(format!("correction-ends-synchronised: {id} has not synchronised"));
-        }
-    }
-}
-
-/// A superseded incarnation never replaces its active successor.
-fn superseded_stays_fenced(before: &Group, decision: &Decision, violations: &mut Vec<String>) {
-    let after = &decision.group;
-    let was_terminated = |id: &str| {
-        let is_termination = |transition: &Transition| matches!(transition, Transition::MemberGone { member_id, .. } if member_id == id);
-        decision.transitions.iter().any(is_termination)
-    };
-    for (id, member) in before.live_members().filter(|(id, _)| !was_terminated(id)) {
-        let Some(later) = after.members.get(id).filter(|later| later.is_live()) else { continue };
-        let back =
-            member.superseded.iter().any(|former| Some(&former.instance_id) == later.instance_id.as_ref());
-        if back && later.instance_id != member.instance_id {
-            violations.push(format!("superseded-stays-fenced: {id} is {:?} again", later.instance_id));
-        }
-    }
-}
-
-/// Checks that the stored fields load as the group that was decided.
-#[must_use]
-pub(crate) fn stored(
-    decision: &Decision,
-    fields: &RawFields,
-    settings: &rsc_core::Settings,
-) -> Option<String> {
-    match rsc_core::load(&decision.group.key, fields, settings) {
-        Ok(loaded) if loaded.group == decision.group => None,
-        Ok(_) => Some("storage-round-trip: the loaded group differs from the committed one".to_owned()),
-        Err(error) => Some(format!("storage-round-trip: failed to load the metadata: {error}")),
-    }
-}
 
 /// Checks the response to a single heartbeat against the states before and after it.
 #[must_use]
@@ -375,21 +196,6 @@ fn stale_heartbeat_is_ignored(
     Some(format!("stale-heartbeat-is-ignored: {} lifts {lifted:?}", request.request_id))
 }
 
-/// While a member reports a shard whose grant was lost, the hold covers the member's lease
-/// (protocol: "Holds").
-fn claims_stay_on_hold(before: &Group, after: &Group, now: Timestamp, violations: &mut Vec<String>) {
-    for (id, member) in after.live_members() {
-        for shard in member.lease.lost_claims.iter() {
-            let mine = |hold: &&Hold| hold.shard_index == shard && hold.member_id == *id && hold.moves;
-            let covers = |hold: &Hold| after.hold_end(hold) >= member.lease.member_lease_expires_at;
-            let was = before.holds.iter().any(|hold| mine(&hold) && before.hold_end(hold) > now);
-            if was && after.holds.iter().filter(mine).any(|hold| !covers(hold)) {
-                violations.push(format!("claims-stay-on-hold: {id} still reports shard {shard}"));
-            }
-        }
-    }
-}
-
 /// A correction lets a member keep a reported shard that is in its target and has no other owner or
 /// hold (protocol: "Metadata correction").
 fn correction_keeps_owned_shard(
@@ -428,24 +234,6 @@ pub(crate) fn no_expiry(decision: &Decision) -> Option<String> {
     })
 }
 
-/// Returns (shard, process, process, neither is draining) for each shard in use by two processes.
-#[must_use]
-pub(crate) fn overlaps(processes: &[Process], at: i64) -> Vec<(u32, usize, usize, bool)> {
-    let mut readers: Vec<(u32, usize, bool)> = Vec::new();
-    let mut overlaps = Vec::new();
-    for (index, process) in processes.iter().enumerate() {
-        for (shard, reading) in process.active_shards(at) {
-            for (other_shard, other, other_reading) in &readers {
-                if *other_shard == shard {
-                    overlaps.push((shard, *other, index, reading && *other_reading));
-                }
-            }
-            readers.push((shard, index, reading));
-        }
-    }
-    overlaps
-}
-
 /// Whether the group is stable, has no correction, and each shard is read only by its target
 /// member.
 #[must_use]
@@ -467,9 +255,4 @@ pub(crate) fn has_converged(group: &Group, processes: &[Process], at: i64) -> bo
         })
         .collect();
     readers == wanted && wanted.len() == group.read_set().len()
-}
-
-#[must_use]
-pub(crate) fn starts_correction(counts: &DecisionStats) -> bool {
-    counts.corrections_started > 0
 }

@@ -34,16 +34,6 @@ impl Summary {
         self.excused += outcome.allowed_overlaps;
         self.longest_healing_ms = self.longest_healing_ms.max(outcome.convergence_ms);
     }
-
-    /// Adds another summary.
-    pub fn merge(&mut self, other: &Summary) {
-        self.runs += other.runs;
-        self.simulated_ms += other.simulated_ms;
-        self.decisions += other.decisions;
-        self.losses += other.losses;
-        self.excused += other.excused;
-        self.longest_healing_ms = self.longest_healing_ms.max(other.longest_healing_ms);
-    }
 }
 
 /// Formats a Markdown table with one row per client mix and fault mix.

@@ -1,7 +1,8 @@
 //! Runs the group world: inject faults, wait for convergence, then check the steady state.
 
+use crate::common::plan::FaultMix;
 use crate::group::invariants::has_converged;
-use crate::group::plan::{FaultMix, Plan};
+use crate::group::plan::Plan;
 use crate::group::world::World;
 
 /// The result of a run.
@@ -29,7 +30,7 @@ pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     let mut world = World::new(plan, with_trace);
     rsc_core::fault::activate(world.core_mutant());
     let faults_end = world.timing.fault_period;
-    advance(&mut world, faults_end);
+    world.run_until(faults_end);
     let mut convergence_ms = 0;
     if world.violation.is_none() {
         world.now = faults_end;
@@ -51,13 +52,6 @@ pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     }
 }
 
-/// Processes all events before `until`.
-fn advance(world: &mut World, until: i64) {
-    while world.violation.is_none() && world.next_at().is_some_and(|at| at < until) {
-        world.step();
-    }
-}
-
 /// Runs until the group converges or exceeds its bound. Returns the elapsed time.
 fn converge(world: &mut World, started: i64) -> i64 {
     // Delayed messages can arrive up to two leases after the faults stop.
@@ -72,7 +66,7 @@ fn converge(world: &mut World, started: i64) -> i64 {
     let step = world.timing.heartbeat / 2;
     while world.violation.is_none() {
         let until = world.now + step;
-        advance(world, until);
+        world.run_until(until);
         world.now = until;
         let starts = world.restart_members();
         let converged = world
@@ -100,11 +94,11 @@ fn converge(world: &mut World, started: i64) -> i64 {
 fn check_steady_state(world: &mut World) {
     // After a correction, the next heartbeat may still grant shards again.
     let settled = world.now + 2 * world.timing.heartbeat + world.timing.request_timeout;
-    advance(world, settled);
+    world.run_until(settled);
     world.now = settled;
     let version = world.redis.stored.as_ref().map(|stored| stored.group.metadata_version);
     let until = world.now + world.timing.lease;
-    advance(world, until);
+    world.run_until(until);
     let stored = world.redis.stored.as_ref().map(|stored| stored.group.metadata_version);
     if world.violation.is_none() && stored != version {
         world.report_violation(format!("steady-state: the version changed from {version:?} to {stored:?}"));

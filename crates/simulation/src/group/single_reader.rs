@@ -6,13 +6,68 @@
 use crate::common::consumer::Process;
 use crate::group::coordinator::Job;
 use crate::group::invariants;
-use crate::group::invariants::{AllowedOverlap, Grant, WriteLoss};
 use crate::group::world::World;
+use crate::group::{AllowedOverlap, Grant, WriteLoss};
+
+/// A rollback or key loss in Redis.
+#[derive(Clone, Debug)]
+pub(crate) struct WriteLoss {
+    pub(crate) at: i64,
+    /// When a metadata correction next started or restarted.
+    pub(crate) detected_at: Option<i64>,
+}
+
+/// A forward jump of Redis time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClockJump {
+    pub(crate) at: i64,
+    /// Size of the jump in milliseconds.
+    pub(crate) by: i64,
+}
+
+/// A committed grant.
+#[derive(Clone, Debug)]
+pub(crate) struct Grant {
+    pub(crate) shard: u32,
+    pub(crate) member: String,
+    pub(crate) at: i64,
+    /// The granting instance could not have detected a recent clock jump.
+    pub(crate) missed_clock_jump: bool,
+}
+
+/// Two processes reading one shard in a case that the specification allows.
+#[derive(Clone, Debug)]
+pub(crate) struct AllowedOverlap {
+    pub(crate) shard: u32,
+    /// The process indexes.
+    pub(crate) pair: (usize, usize),
+    pub(crate) since: i64,
+    /// The time by which the overlap must end.
+    pub(crate) until: i64,
+}
+
+/// Returns (shard, process, process, neither is draining) for each shard in use by two processes.
+#[must_use]
+fn overlaps(processes: &[Process], at: i64) -> Vec<(u32, usize, usize, bool)> {
+    let mut readers: Vec<(u32, usize, bool)> = Vec::new();
+    let mut overlaps = Vec::new();
+    for (index, process) in processes.iter().enumerate() {
+        for (shard, reading) in process.active_shards(at) {
+            for (other_shard, other, other_reading) in &readers {
+                if *other_shard == shard {
+                    overlaps.push((shard, *other, index, reading && *other_reading));
+                }
+            }
+            readers.push((shard, index, reading));
+        }
+    }
+    overlaps
+}
 
 impl World {
     /// Reports any new overlap that is not one of the documented cases.
     pub(crate) fn check_single_reader(&mut self) {
-        for (shard, one, other, _) in invariants::overlaps(&self.processes, self.now) {
+        for (shard, one, other, _) in overlaps(&self.processes, self.now) {
             let is_allowed = self
                 .allowed_overlaps
                 .iter()
@@ -133,7 +188,7 @@ impl World {
         if self.allowed_overlaps.is_empty() {
             return;
         }
-        let now = invariants::overlaps(&self.processes, self.now);
+        let now = overlaps(&self.processes, self.now);
         // Another loss during an overlap extends its deadline.
         let lease = self.timing.lease;
         for overlap in &mut self.allowed_overlaps {

@@ -64,7 +64,7 @@ impl World {
 
     pub(crate) fn handle_txn_event(&mut self, event: Event) {
         match event {
-            Event::LockAndLoad { coordinator, generation, rpc, token, sent_at } => {
+            Event::LockAndLoad { coordinator, generation, rpc, token } => {
                 let is_mine = self.coordinators[coordinator].generation == generation;
                 let (takeover, cached_version) = if is_mine {
                     let coordinator = &self.coordinators[coordinator];
@@ -83,16 +83,17 @@ impl World {
                     compare,
                 );
                 let redis_time = self.redis.time(self.now);
-                let _ = sent_at;
-                self.send_redis_reply(coordinator, |arrives| {
-                    (arrives, Event::Locked { coordinator, generation, rpc, redis_time, lock_result })
+                self.send_redis_reply(Event::Locked {
+                    coordinator,
+                    generation,
+                    rpc,
+                    redis_time,
+                    lock_result,
                 });
             }
             Event::Commit { coordinator, generation, rpc, token, pending } => {
                 let committed = self.apply(&token, &pending);
-                self.send_redis_reply(coordinator, |arrives| {
-                    (arrives, Event::Committed { coordinator, generation, rpc, committed })
-                });
+                self.send_redis_reply(Event::Committed { coordinator, generation, rpc, committed });
             }
             Event::Release { token } => self.redis.release(&token),
             Event::Locked { coordinator, generation, rpc, redis_time, lock_result }
@@ -170,17 +171,16 @@ impl World {
     /// Decides whether a Redis request or reply is lost or delayed.
     fn connection_fails(&mut self) -> bool {
         self.faults_enabled
-            && self.plan.faults != crate::group::plan::FaultMix::None
+            && self.plan.faults != crate::common::plan::FaultMix::None
             && self.rng.chance(0.012)
     }
 
-    fn send_redis_reply(&mut self, _coordinator: usize, event: impl FnOnce(i64) -> (i64, Event)) {
+    fn send_redis_reply(&mut self, event: Event) {
         if self.connection_fails() {
             self.log(|_| "         the Redis reply is lost".to_owned());
             return;
         }
         let arrives = self.now + self.rng.between(0, 4);
-        let (arrives, event) = event(arrives);
         self.schedule(arrives, event);
     }
 
@@ -210,10 +210,7 @@ impl World {
         txn.rpc = rpc;
         txn.token.clone_from(&token);
         txn.stage = Stage::Locking { sent_at: now };
-        self.send_to_redis(
-            index,
-            Event::LockAndLoad { coordinator: index, generation, rpc, token, sent_at: now },
-        );
+        self.send_to_redis(index, Event::LockAndLoad { coordinator: index, generation, rpc, token });
     }
 
     fn send_commit(&mut self, index: usize, pending: PendingCommit) {
@@ -240,17 +237,16 @@ impl World {
         let committed =
             self.redis.commit(self.now, token, &pending.expected, write, decided, compare, checked);
         let (CommitResult::Applied(_), Some(before)) = (&committed, before) else { return committed };
-        let mut violations =
-            invariants::commit(&before.group, &pending.decision, pending.now, self.timing.lease);
+        let mut violations = check_commit(&before.group, &pending.decision, pending.now, self.timing.lease);
         if (write.kind != WriteKind::LeaseOnly || self.plan.seed.is_multiple_of(8))
             && let Some(stored) = &self.redis.stored
         {
-            violations.extend(invariants::stored(&pending.decision, &stored.fields, &self.timing.core));
+            violations.extend(check_round_trip(&pending.decision, &stored.fields, &self.timing.core));
         }
         for message in violations {
             self.report_violation(message);
         }
-        for (shard, member) in invariants::new_grants(&before.group, decided) {
+        for (shard, member) in new_grants(&before.group, decided) {
             self.grants.push(Grant {
                 shard,
                 member,
@@ -258,7 +254,7 @@ impl World {
                 missed_clock_jump: pending.missed_clock_jump,
             });
         }
-        if invariants::starts_correction(&pending.decision.stats) {
+        if pending.decision.stats.corrections_started > 0 {
             let at = self.now;
             self.losses.iter_mut().for_each(|loss| loss.detected_at = loss.detected_at.or(Some(at)));
         }

@@ -1,18 +1,19 @@
 //! The state and event loop of the group world.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::rc::Rc;
 
 use rsc_core::{Command, Context, Loaded, decide, lifecycle};
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
 
 use crate::common::consumer::{ClientKind, Effect, Process};
+use crate::common::legacy_client::ClientMutants;
+use crate::common::plan::Timing;
+use crate::common::queue::EventQueue;
 use crate::common::redis::{CommitResult, LockResult, Redis, Snapshot};
 use crate::common::rng::Rng;
 use crate::group::coordinator::{Coordinator, PendingCommit};
 use crate::group::invariants::{AllowedOverlap, ClockJump, Grant, WriteLoss};
-use crate::group::plan::{ClientMix, Plan, Timing};
+use crate::group::plan::{ClientMix, ModelMutant, Plan};
 
 pub(crate) const MEMBERS: [&str; 4] = ["a", "b", "c", "d"];
 pub(crate) const SHARDS: u32 = 4;
@@ -28,7 +29,7 @@ pub(crate) enum Event {
     /// A process finishes its in-flight work on a shard.
     Drained { process: usize, shard: u32 },
     /// A lock-and-load call reaches Redis.
-    LockAndLoad { coordinator: usize, generation: u64, rpc: u64, token: String, sent_at: i64 },
+    LockAndLoad { coordinator: usize, generation: u64, rpc: u64, token: String },
     /// The lock-and-load reply reaches the coordinator.
     Locked { coordinator: usize, generation: u64, rpc: u64, redis_time: i64, lock_result: LockResult },
     /// A commit reaches Redis.
@@ -70,9 +71,7 @@ pub(crate) struct World {
     pub(crate) rng: Rng,
     /// Simulated time in milliseconds.
     pub(crate) now: i64,
-    queue: BinaryHeap<Reverse<(i64, u64)>>,
-    events: std::collections::HashMap<u64, Event>,
-    event_count: u64,
+    events: EventQueue<Event>,
     pub(crate) key: GroupKey,
     pub(crate) redis: Redis,
     pub(crate) coordinators: Vec<Coordinator>,
@@ -117,9 +116,7 @@ impl World {
             timing,
             rng,
             now: 0,
-            queue: BinaryHeap::new(),
-            events: std::collections::HashMap::new(),
-            event_count: 0,
+            events: EventQueue::new(),
             key,
             redis: Redis::default(),
             coordinators: Vec::new(),
@@ -191,9 +188,7 @@ impl World {
     }
 
     pub(crate) fn schedule(&mut self, at: i64, event: Event) {
-        self.event_count += 1;
-        self.queue.push(Reverse((at.max(self.now), self.event_count)));
-        self.events.insert(self.event_count, event);
+        self.events.push(at.max(self.now), event);
     }
 
     /// Adds a line to the trace.
@@ -232,26 +227,21 @@ impl World {
     }
 
     pub(crate) fn cancel_starts(&mut self) {
-        self.events.retain(|_, event| !matches!(event, Event::StartProcess { .. }));
+        self.events.retain(|event| !matches!(event, Event::StartProcess { .. }));
     }
 
-    #[must_use]
-    pub(crate) fn next_at(&self) -> Option<i64> {
-        self.queue.peek().map(|Reverse((at, _))| *at)
-    }
-
-    /// Processes the next event.
-    pub(crate) fn step(&mut self) -> bool {
-        let Some(Reverse((at, number))) = self.queue.pop() else { return false };
-        let Some(event) = self.events.remove(&number) else { return true };
-        self.now = at;
-        self.check_overlap_deadlines();
-        if let Some(later) = self.resume_time(&event) {
-            self.schedule(later, event);
-            return true;
+    /// Processes all events before `until`, stopping at the first violation.
+    pub(crate) fn run_until(&mut self, until: i64) {
+        while self.violation.is_none()
+            && let Some((at, event)) = self.events.pop_before(until)
+        {
+            self.now = at;
+            self.check_overlap_deadlines();
+            match self.resume_time(&event) {
+                Some(later) => self.schedule(later, event),
+                None => self.dispatch(event),
+            }
         }
-        self.dispatch(event);
-        true
     }
 
     /// If the event's target is paused, returns when it resumes.
@@ -308,8 +298,12 @@ impl World {
         let wall = self.rng.between(-60_000, 60_000);
         // The protocol's guarantees do not cover clocks that run much slower.
         let fast = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
+        let mutants = ClientMutants {
+            lease_from_receipt: self.plan.has_mutant(ModelMutant::LeaseFromReceipt),
+            ignores_lease_end: self.plan.has_mutant(ModelMutant::OldClientIgnoresLeaseEnd),
+        };
         let mut process =
-            Process::new(MEMBERS[member], kind, number, self.now, wall, fast, &self.timing, &self.plan);
+            Process::new(MEMBERS[member], kind, number, self.now, wall, fast, &self.timing, mutants);
         process.never_drains = self.faults_enabled && self.rng.chance(0.1);
         self.log(|_| format!("process {number} of {} starts, {kind:?}", MEMBERS[member]));
         self.processes.push(process);

@@ -9,7 +9,7 @@ use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 use super::coordinator::Job;
 use super::world::{Event, MEMBERS, StreamWorld};
 use crate::common::consumer::{ClientKind, Effect, Process};
-use crate::group::plan::{ClientMix, Plan};
+use crate::common::legacy_client::ClientMutants;
 
 /// Maximum in-flight messages per shard.
 const MAX_IN_FLIGHT: usize = 4;
@@ -80,10 +80,10 @@ impl StreamWorld {
         let number = self.processes.len();
         let wall = self.rng.between(-60_000, 60_000);
         let fast = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
-        let plan = Plan { seed: 0, mix: ClientMix::Modern, faults: self.plan.faults, mutant: None };
+        let mutants = ClientMutants::default();
         let (at, timing) = (self.now, &self.params.timing);
         let mut process =
-            Process::new(MEMBERS[member], ClientKind::Full, number, at, wall, fast, timing, &plan);
+            Process::new(MEMBERS[member], ClientKind::Full, number, at, wall, fast, timing, mutants);
         process.never_drains = self.faults_enabled && self.rng.chance(0.05);
         let slowest =
             if self.rng.chance(0.2) { self.params.timing.rebalance / 2 } else { NORMAL_PROCESSING_MS };

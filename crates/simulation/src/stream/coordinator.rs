@@ -9,7 +9,7 @@ use rsc_protocol::{HeartbeatRequest, Timestamp};
 use super::driver::Driver;
 use super::world::GROUPS;
 use crate::common::grace::GraceTracker;
-use crate::group::plan::Timing;
+use crate::common::plan::Timing;
 
 /// A request to a group actor. `call_id` matches a reply to the driver's call.
 #[derive(Clone, Debug)]

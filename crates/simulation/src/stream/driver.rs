@@ -227,7 +227,7 @@ impl StreamWorld {
                     (driver.is_preparing, driver.prepared_id) = (is_new, id);
                 }
                 Err(reason) => {
-                    self.counts.refused += 1;
+                    self.counts.rejected += 1;
                     self.log(|_| format!("operator: {request:?} is rejected: {reason}"));
                 }
             }
@@ -384,7 +384,7 @@ impl StreamWorld {
             };
             driver.actions = driver.groups.iter().map(rollback_step).collect();
             driver.is_aborting = true;
-            self.counts.refused += 1;
+            self.counts.rejected += 1;
             self.renew_before_action(index);
             return;
         }

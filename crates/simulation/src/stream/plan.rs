@@ -1,9 +1,9 @@
 //! The inputs of a run of the stream world.
 
-use rsc_core::fault::Mutant as CoreFault;
+use rsc_core::fault::Mutant as CoreMutant;
 
+use crate::common::plan::{FaultMix, RESHARDING_MUTANTS, Timing};
 use crate::common::rng::Rng;
-use crate::group::plan::{FaultMix, Timing};
 
 /// A disabled safety rule in the simulated driver, store or producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,21 +50,13 @@ impl StreamModelMutant {
         StreamModelMutant::StaleDrainCheckUsed,
         StreamModelMutant::MissingMetadataIgnored,
     ];
-
-    /// The `rsc-core` mutants that only resharding exposes.
-    pub const CORE_MUTANTS: &[CoreFault] = &[
-        CoreFault::RemovedShardsNotDrained,
-        CoreFault::ActivatedUnprovisioned,
-        CoreFault::CacheLeaseIgnored,
-        CoreFault::CountsNotCompared,
-    ];
 }
 
 /// A deliberately disabled safety rule that the stream world must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamMutant {
     /// A rule in `rsc-core`.
-    Core(CoreFault),
+    Core(CoreMutant),
     /// A rule in a simulated component.
     Model(StreamModelMutant),
 }
@@ -73,7 +65,7 @@ impl StreamMutant {
     /// Returns all mutants of the stream world.
     #[must_use]
     pub fn all() -> Vec<StreamMutant> {
-        let core = StreamModelMutant::CORE_MUTANTS.iter().copied().map(StreamMutant::Core);
+        let core = RESHARDING_MUTANTS.iter().copied().map(StreamMutant::Core);
         core.chain(StreamModelMutant::ALL.iter().copied().map(StreamMutant::Model)).collect()
     }
 

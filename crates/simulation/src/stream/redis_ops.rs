@@ -9,8 +9,8 @@ use rsc_protocol::resharding::MigrationState;
 use super::coordinator::{Job, PendingCommit};
 use super::plan::StreamModelMutant;
 use super::world::{Event, Op, RedisReply, StreamWorld};
+use crate::common::invariants::{check_commit, check_round_trip};
 use crate::common::redis::CommitResult;
-use crate::group::invariants;
 
 impl StreamWorld {
     pub(crate) fn execute(&mut self, coordinator: usize, generation: u64, op: Op) -> RedisReply {
@@ -131,15 +131,11 @@ impl StreamWorld {
         let committed = storage.redis.commit(at, token, &pending.expected, write, decided, true, true);
         let (CommitResult::Applied(_), Some(before)) = (&committed, before) else { return committed };
         storage.replaced_at.push(at);
-        let mut violations = invariants::commit(&before.group, &pending.decision, pending.now, lease);
+        let mut violations = check_commit(&before.group, &pending.decision, pending.now, lease);
         if write.kind != WriteKind::LeaseOnly
             && let Some(stored) = &self.groups[group].redis.stored
         {
-            violations.extend(invariants::stored(
-                &pending.decision,
-                &stored.fields,
-                &self.params.timing.core,
-            ));
+            violations.extend(check_round_trip(&pending.decision, &stored.fields, &self.params.timing.core));
         }
         self.log(|world| format_commit(world.name(group), pending));
         violations.extend(self.check_steps(group, &before.group, decided));

@@ -51,7 +51,7 @@ pub fn stream_table(figures: &BTreeMap<String, StreamSummary>) -> String {
             counts.deletions,
             counts.published,
             counts.losses,
-            counts.forgotten,
+            counts.stranded,
             sum.longest_healing_ms / 1_000,
             sum.longest_healing_ms % 1_000 / 100,
         );

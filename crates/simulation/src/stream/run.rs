@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::{StreamMutant, StreamPlan};
 use super::world::{GROUPS, StreamWorld};
-use crate::group::plan::FaultMix;
+use crate::common::plan::FaultMix;
 
 /// Event counts of one or more runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,7 +17,7 @@ pub struct Counters {
     /// Migrations started.
     pub scales: u64,
     /// Operator requests rejected.
-    pub refused: u64,
+    pub rejected: u64,
     /// Migrations finished, counted once per group.
     pub finished: u64,
     /// Finished migrations that were rolled back.
@@ -33,7 +33,7 @@ pub struct Counters {
     /// Times Redis lost writes.
     pub losses: u64,
     /// Messages left unread because every group lost a migration's activation.
-    pub forgotten: u64,
+    pub stranded: u64,
 }
 
 impl Counters {
@@ -41,7 +41,7 @@ impl Counters {
     pub fn add(&mut self, other: &Counters) {
         self.decisions += other.decisions;
         self.scales += other.scales;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
         self.finished += other.finished;
         self.rolled_back += other.rolled_back;
         self.deletions += other.deletions;
@@ -49,7 +49,7 @@ impl Counters {
         self.not_published += other.not_published;
         self.crashes += other.crashes;
         self.losses += other.losses;
-        self.forgotten += other.forgotten;
+        self.stranded += other.stranded;
     }
 }
 
@@ -78,7 +78,7 @@ pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
     };
     rsc_core::fault::activate(mutant);
     let faults_end = world.params.timing.fault_period;
-    advance(&mut world, faults_end);
+    world.run_until(faults_end);
     let mut convergence_ms = 0;
     if world.violation.is_none() {
         world.now = faults_end;
@@ -97,13 +97,6 @@ pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
     }
 }
 
-/// Processes all events before `until`.
-fn advance(world: &mut StreamWorld, until: i64) {
-    while world.violation.is_none() && world.next_at().is_some_and(|at| at < until) {
-        world.step();
-    }
-}
-
 /// Runs until all migrations have finished and all messages are read. Returns the elapsed time.
 fn converge(world: &mut StreamWorld, started: i64) -> i64 {
     let params = &world.params;
@@ -119,7 +112,7 @@ fn converge(world: &mut StreamWorld, started: i64) -> i64 {
     let step = params.timing.heartbeat / 2;
     while world.violation.is_none() {
         let until = world.now + step;
-        advance(world, until);
+        world.run_until(until);
         world.now = until;
         let starts = restart_members(world);
         world.repair_streams();
@@ -138,7 +131,7 @@ fn converge(world: &mut StreamWorld, started: i64) -> i64 {
         }
     }
     if world.violation.is_none() {
-        world.counts.forgotten = u64::try_from(world.ledger.unacknowledged().count()).unwrap_or(0);
+        world.counts.stranded = u64::try_from(world.ledger.unacknowledged().count()).unwrap_or(0);
     }
     world.now - started
 }

@@ -1,7 +1,6 @@
 //! The state and event loop of the stream world.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, HashMap};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use rsc_core::migration::stream::DrainCheck;
@@ -16,6 +15,7 @@ use super::plan::{Parameters, StreamModelMutant, StreamPlan};
 use super::producers::ProducerProcess;
 use super::streams::{DrainCheckRules, Streams};
 use crate::common::consumer::Process;
+use crate::common::queue::EventQueue;
 use crate::common::redis::{CommitResult, LockResult, Redis, Snapshot};
 use crate::common::rng::Rng;
 
@@ -153,9 +153,7 @@ pub(crate) struct StreamWorld {
     pub(crate) rng: Rng,
     /// Simulated time in milliseconds.
     pub(crate) now: i64,
-    queue: BinaryHeap<Reverse<(i64, u64)>>,
-    events: HashMap<u64, Event>,
-    event_count: u64,
+    events: EventQueue<Event>,
     /// Indexed like [`GROUPS`].
     pub(crate) groups: Vec<GroupStorage>,
     pub(crate) streams: Streams,
@@ -197,9 +195,7 @@ impl StreamWorld {
             params,
             rng,
             now: 0,
-            queue: BinaryHeap::new(),
-            events: HashMap::new(),
-            event_count: 0,
+            events: EventQueue::new(),
             groups: Vec::new(),
             streams: Streams::default(),
             ledger: Ledger::default(),
@@ -296,9 +292,7 @@ impl StreamWorld {
     }
 
     pub(crate) fn schedule(&mut self, at: i64, event: Event) {
-        self.event_count += 1;
-        self.queue.push(Reverse((at.max(self.now), self.event_count)));
-        self.events.insert(self.event_count, event);
+        self.events.push(at.max(self.now), event);
     }
 
     /// Adds a line to the trace.
@@ -341,7 +335,7 @@ impl StreamWorld {
 
     /// Cancels scheduled member starts, operator requests, faults and publishing.
     pub(crate) fn cancel_starts(&mut self) {
-        self.events.retain(|_, event| {
+        self.events.retain(|event| {
             !matches!(
                 event,
                 Event::StartMember { .. } | Event::Operate | Event::Disrupt | Event::Publish { .. }
@@ -349,19 +343,16 @@ impl StreamWorld {
         });
     }
 
-    #[must_use]
-    pub(crate) fn next_at(&self) -> Option<i64> {
-        self.queue.peek().map(|Reverse((at, _))| *at)
-    }
-
-    /// Processes the next event.
-    pub(crate) fn step(&mut self) {
-        let Some(Reverse((at, number))) = self.queue.pop() else { return };
-        let Some(event) = self.events.remove(&number) else { return };
-        self.now = at;
-        match self.resume_time(&event) {
-            Some(later) => self.schedule(later, event),
-            None => self.dispatch(event),
+    /// Processes all events before `until`, stopping at the first violation.
+    pub(crate) fn run_until(&mut self, until: i64) {
+        while self.violation.is_none()
+            && let Some((at, event)) = self.events.pop_before(until)
+        {
+            self.now = at;
+            match self.resume_time(&event) {
+                Some(later) => self.schedule(later, event),
+                None => self.dispatch(event),
+            }
         }
     }
 
