@@ -54,7 +54,7 @@ impl Deployment {
                     deployment.start_coordinator(rsc)?;
                 }
             }
-            Server::HttpOnly => deployment.start_baseline(&current_exe, &["wire"])?,
+            Server::HttpOnly => deployment.start_baseline(&current_exe, &["http-only"])?,
             Server::PersistOnly => {
                 deployment.start_baseline(
                     &current_exe.with_file_name("rsc-persist-only"),

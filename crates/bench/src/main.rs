@@ -16,7 +16,7 @@ mod place;
 mod process;
 mod report;
 mod shapes;
-mod wire;
+mod http_only;
 
 use std::path::PathBuf;
 
@@ -26,7 +26,7 @@ use clap::{Parser, Subcommand};
 #[command(about, version)]
 struct Arguments {
     #[command(subcommand)]
-    what: Command,
+    command: Command,
 }
 
 #[derive(Subcommand)]
@@ -52,11 +52,11 @@ enum Command {
         times: usize,
     },
     /// Serve the HTTP-only baseline. Started by `run`.
-    Wire(ServerArgs),
+    HttpOnly(ServerArgs),
     /// Serve the naive baseline. Started by `run`.
     Naive {
         #[command(flatten)]
-        served: ServerArgs,
+        args: ServerArgs,
         /// The Redis port.
         #[arg(long)]
         redis_port: u16,
@@ -106,17 +106,17 @@ pub(crate) struct ServerArgs {
     #[arg(long)]
     pub(crate) port: u16,
     /// Worker threads of the HTTP-only baseline [default: one per core]
-    #[arg(long, env = "WIRE_WORKERS")]
+    #[arg(long, env = "HTTP_ONLY_WORKERS")]
     pub(crate) workers: Option<std::num::NonZeroUsize>,
 }
 
 fn main() -> anyhow::Result<()> {
-    match Arguments::parse().what {
+    match Arguments::parse().command {
         Command::Run(run) => shapes::run(&run),
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Count { work, times } => count::run(work, times),
-        Command::Wire(args) => wire::serve(&args),
-        Command::Naive { served: args, redis_port, members } => naive::serve(&args, redis_port, members),
+        Command::HttpOnly(args) => http_only::serve(&args),
+        Command::Naive { args, redis_port, members } => naive::serve(&args, redis_port, members),
     }
 }

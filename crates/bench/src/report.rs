@@ -53,7 +53,7 @@ pub(crate) struct Latencies {
     pub(crate) per_second: f64,
     pub(crate) p50_us: u64,
     pub(crate) p99_us: u64,
-    pub(crate) longest_us: u64,
+    pub(crate) max_us: u64,
 }
 
 impl Latencies {
@@ -62,7 +62,7 @@ impl Latencies {
             per_second: outcome.heartbeats as f64 / outcome.elapsed.as_secs_f64(),
             p50_us: outcome.latency.value_at_quantile(0.5),
             p99_us: outcome.latency.value_at_quantile(0.99),
-            longest_us: outcome.latency.max(),
+            max_us: outcome.latency.max(),
         }
     }
 }
@@ -75,15 +75,15 @@ pub(crate) struct Row {
     pub(crate) steady: Measurement,
     /// With 1% and 5% of heartbeats changing metadata.
     pub(crate) changing: Vec<Measurement>,
-    pub(crate) wire: Option<Measurement>,
-    pub(crate) floor: Option<Measurement>,
+    pub(crate) http_only: Option<Measurement>,
+    pub(crate) persist_only: Option<Measurement>,
     /// The `--baseline` build, in steady state and with 5% changes.
     pub(crate) baseline: Vec<Measurement>,
     pub(crate) naive: Option<Measurement>,
     pub(crate) two_coordinators: Option<Measurement>,
     /// At half of the steady rate.
     pub(crate) latencies: Option<Latencies>,
-    pub(crate) wire_latencies: Option<Latencies>,
+    pub(crate) http_only_latencies: Option<Latencies>,
 }
 
 impl Row {
@@ -92,21 +92,21 @@ impl Row {
             shape: shape.to_string(),
             steady,
             changing: Vec::new(),
-            wire: None,
-            floor: None,
+            http_only: None,
+            persist_only: None,
             baseline: Vec::new(),
             naive: None,
             two_coordinators: None,
             latencies: None,
-            wire_latencies: None,
+            http_only_latencies: None,
         }
     }
 
     /// The cost of the HTTP-only baseline as a percentage of the given cost.
     fn efficiency(&self, measurement: Option<&Measurement>) -> String {
-        match (&self.wire, measurement) {
-            (Some(wire), Some(measurement)) => {
-                format!("{:.1} %", wire.total_us() / measurement.total_us() * 100.0)
+        match (&self.http_only, measurement) {
+            (Some(http_only), Some(measurement)) => {
+                format!("{:.1} %", http_only.total_us() / measurement.total_us() * 100.0)
             }
             _ => "-".to_owned(),
         }
@@ -156,7 +156,7 @@ impl Report {
                 row.changing.first(),
                 row.changing.get(1),
                 row.two_coordinators.as_ref(),
-                row.floor.as_ref(),
+                row.persist_only.as_ref(),
                 row.naive.as_ref(),
             ];
             let cells = cells.map(|measurement| row.efficiency(measurement)).join(" | ");
@@ -171,10 +171,10 @@ impl Report {
                 ("1 % change", row.changing.first()),
                 ("5 % change", row.changing.get(1)),
                 ("two coordinators", row.two_coordinators.as_ref()),
-                ("HTTP-only", row.wire.as_ref()),
+                ("HTTP-only", row.http_only.as_ref()),
                 ("baseline, steady", row.baseline.first()),
                 ("baseline, 5 % change", row.baseline.get(1)),
-                ("persist-only", row.floor.as_ref()),
+                ("persist-only", row.persist_only.as_ref()),
                 ("naive", row.naive.as_ref()),
             ];
             for (name, measurement) in measured {
@@ -196,9 +196,11 @@ impl Report {
                  | groups x members | per second | median | 99 % | max | HTTP-only: median | 99 % | max |\n\
                  | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n";
         for row in &self.rows {
-            let (Some(coordinator), Some(wire)) = (&row.latencies, &row.wire_latencies) else { continue };
+            let (Some(coordinator), Some(http_only)) = (&row.latencies, &row.http_only_latencies) else {
+                continue;
+            };
             let cells =
-                [coordinator, wire].map(|it| [it.p50_us, it.p99_us, it.longest_us].map(ms).join(" | "));
+                [coordinator, http_only].map(|it| [it.p50_us, it.p99_us, it.max_us].map(ms).join(" | "));
             text += &format!("| {} | {:.0} | {} |\n", row.shape, coordinator.per_second, cells.join(" | "));
         }
         text

@@ -95,16 +95,16 @@ async fn measure(run: &Run, shape: Shape) -> Result<Row> {
     }
     let usage = measure_interleaved(&mut testbeds, &loads, seconds).await?;
     let mut row = Row::new(shape, usage[0].measurement());
-    row.wire = Some(usage[1].measurement());
+    row.http_only = Some(usage[1].measurement());
     row.changing = vec![usage[2].measurement(), usage[3].measurement()];
     row.two_coordinators = Some(usage[4].measurement());
-    row.floor = Some(usage[5].measurement());
+    row.persist_only = Some(usage[5].measurement());
     row.baseline = usage[6..].iter().map(Usage::measurement).collect();
 
     testbeds.truncate(2);
     let half = Pace::PerSecond(row.steady.per_second / 2.0);
     row.latencies = Some(testbeds.remove(0).latencies(seconds, half).await?);
-    row.wire_latencies = Some(testbeds.remove(0).latencies(seconds, half).await?);
+    row.http_only_latencies = Some(testbeds.remove(0).latencies(seconds, half).await?);
 
     // Not interleaved, because one response can take longer than a slice.
     let mut naive = Testbed::open(Server::Naive(u32::try_from(shape.members)?), shape, header).await?;
