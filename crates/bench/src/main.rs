@@ -6,17 +6,17 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints benchmark results")]
 
 mod count;
+mod deployment;
 mod growth;
 mod http;
+mod http_only;
 mod idle;
 mod load;
 mod member;
 mod naive;
-mod place;
 mod process;
 mod report;
-mod shapes;
-mod http_only;
+mod throughput;
 
 use std::path::PathBuf;
 
@@ -112,7 +112,7 @@ pub(crate) struct ServerArgs {
 
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
-        Command::Run(run) => shapes::run(&run),
+        Command::Run(run) => throughput::run(&run),
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Count { work, times } => count::run(work, times),

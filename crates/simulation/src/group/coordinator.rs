@@ -6,9 +6,9 @@ use std::rc::Rc;
 use rsc_core::{Command, Decision, Group, Loaded, StoreVersion};
 use rsc_protocol::HeartbeatRequest;
 
+use super::long_poll::LongPolls;
 use crate::common::grace::GraceTracker;
 use crate::common::plan::Timing;
-use crate::group::long_poll::LongPolls;
 
 /// A queued heartbeat.
 #[derive(Clone, Debug)]

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
+use super::single_reader::{ClockJump, WriteLoss};
+use super::world::{Event, MEMBERS, World};
 use crate::common::consumer::ClientKind;
 use crate::common::redis::Snapshot;
-use crate::group::invariants::{ClockJump, WriteLoss};
-use crate::group::world::{Event, MEMBERS, World};
 
 #[derive(Clone, Copy, Debug)]
 enum Disruption {

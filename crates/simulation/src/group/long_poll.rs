@@ -6,8 +6,8 @@ use rsc_core::waiting::max_wait_ms;
 use rsc_core::{ParkedHeartbeat, Reply};
 use rsc_protocol::HeartbeatResponse;
 
-use crate::group::coordinator::{Job, PendingCommit};
-use crate::group::world::World;
+use super::coordinator::{Job, PendingCommit};
+use super::world::World;
 
 /// The parked heartbeats of one coordinator.
 #[derive(Debug, Default)]

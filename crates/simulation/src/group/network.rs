@@ -5,8 +5,8 @@ use std::rc::Rc;
 use rsc_core::{Reply, view};
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 
-use crate::group::coordinator::{Job, PendingCommit};
-use crate::group::world::{Event, World};
+use super::coordinator::{Job, PendingCommit};
+use super::world::{Event, World};
 
 impl World {
     fn network_delay(&mut self) -> i64 {

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
 
-use crate::group::run::Outcome;
+use super::run::Outcome;
 
 /// Sums over the runs of one kind.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

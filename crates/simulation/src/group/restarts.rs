@@ -1,8 +1,8 @@
 //! Crashes, restarts and pauses of coordinators.
 
-use crate::group::coordinator::Coordinator;
-use crate::group::plan::{ModelMutant, Mutant};
-use crate::group::world::{Event, World};
+use super::coordinator::Coordinator;
+use super::plan::{ModelMutant, Mutant};
+use super::world::{Event, World};
 
 impl World {
     /// Crashes a coordinator, dropping its work, and schedules its restart.

@@ -1,9 +1,9 @@
 //! Runs the group world: inject faults, wait for convergence, then check the steady state.
 
+use super::invariants::has_converged;
+use super::plan::Plan;
+use super::world::World;
 use crate::common::plan::FaultMix;
-use crate::group::invariants::has_converged;
-use crate::group::plan::Plan;
-use crate::group::world::World;
 
 /// The result of a run.
 #[derive(Clone, Debug)]

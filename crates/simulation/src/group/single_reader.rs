@@ -3,11 +3,9 @@
 //! The specification lists a few cases in which a bounded overlap cannot be prevented (protocol:
 //! "Metadata correction"). This module recognises them and checks the bounds.
 
+use super::coordinator::Job;
+use super::world::World;
 use crate::common::consumer::Process;
-use crate::group::coordinator::Job;
-use crate::group::invariants;
-use crate::group::world::World;
-use crate::group::{AllowedOverlap, Grant, WriteLoss};
 
 /// A rollback or key loss in Redis.
 #[derive(Clone, Debug)]

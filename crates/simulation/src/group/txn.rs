@@ -6,13 +6,14 @@ use std::rc::Rc;
 
 use rsc_core::{Context, Loaded, WriteKind, decide_with_long_polls};
 
+use super::coordinator::{Job, PendingCommit, Stage, Txn, is_stored, keep_newest_of_each_member};
+use super::invariants;
+use super::network::format_commit;
+use super::plan::ModelMutant;
+use super::single_reader::Grant;
+use super::world::{Event, Step, World};
+use crate::common::invariants::{check_commit, check_round_trip, new_grants};
 use crate::common::redis::{CommitResult, LockResult};
-use crate::group::coordinator::{Job, PendingCommit, Stage, Txn, is_stored, keep_newest_of_each_member};
-use crate::group::invariants;
-use crate::group::invariants::Grant;
-use crate::group::network::format_commit;
-use crate::group::plan::ModelMutant;
-use crate::group::world::{Event, Step, World};
 
 const MAX_CONFLICT_RETRIES: u32 = 5;
 const MAX_TIMEOUT_RETRIES: u32 = 3;

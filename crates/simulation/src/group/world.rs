@@ -5,15 +5,15 @@ use std::rc::Rc;
 use rsc_core::{Command, Context, Loaded, decide, lifecycle};
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
 
+use super::coordinator::{Coordinator, PendingCommit};
+use super::plan::{ClientMix, ModelMutant, Plan};
+use super::single_reader::{AllowedOverlap, ClockJump, Grant, WriteLoss};
 use crate::common::consumer::{ClientKind, Effect, Process};
 use crate::common::legacy_client::ClientMutants;
 use crate::common::plan::Timing;
 use crate::common::queue::EventQueue;
 use crate::common::redis::{CommitResult, LockResult, Redis, Snapshot};
 use crate::common::rng::Rng;
-use crate::group::coordinator::{Coordinator, PendingCommit};
-use crate::group::invariants::{AllowedOverlap, ClockJump, Grant, WriteLoss};
-use crate::group::plan::{ClientMix, ModelMutant, Plan};
 
 pub(crate) const MEMBERS: [&str; 4] = ["a", "b", "c", "d"];
 pub(crate) const SHARDS: u32 = 4;
