@@ -3,8 +3,8 @@
 pub(crate) mod connection;
 pub(crate) mod consume;
 pub(crate) mod delivery_log;
+mod message_source;
 pub(crate) mod produce;
-mod record_source;
 
 use rsc_client::StartError;
 

@@ -1,12 +1,12 @@
 //! Tests of the library consumer.
 
-pub(crate) mod doubt;
-pub(crate) mod lease;
-pub(crate) mod life;
-pub(crate) mod link;
-pub(crate) mod long_poll;
-pub(crate) mod reading;
-pub(crate) mod redis;
-pub(crate) mod regrant;
-pub(crate) mod stop;
-pub(crate) mod topologies;
+mod lease;
+mod lifecycle;
+mod long_poll;
+mod network;
+mod races;
+mod reading;
+mod redis_failures;
+mod regrant;
+mod stop;
+mod topologies;

@@ -6,6 +6,11 @@
 //! - `requests`: one heartbeat is in flight, and responses to earlier ones are ignored.
 //! - `shards`: a draining shard is read again only after a later `OK` assigns it.
 
+mod lease;
+mod long_poll;
+mod requests;
+mod shards;
+
 use std::time::Duration;
 
 use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
@@ -13,11 +18,12 @@ use rsc_protocol::{
     AssignedShard, CapacityReport, HeartbeatRequest, HeartbeatResponse, PROTOCOL_VERSION, Status,
 };
 
-use super::exchange::{InFlight, RequestTracker};
+use self::lease::Lease;
+use self::long_poll::LongPoll;
+use self::requests::{InFlight, RequestTracker};
+pub use self::shards::ShardState;
+use self::shards::{Changes, Shards};
 use super::jitter::Jitter;
-use super::lease::Lease;
-use super::shards::{Changes, ShardState, Shards};
-use super::waits::LongPoll;
 
 /// The identity that a member sends in its heartbeats.
 #[derive(Clone, Debug)]

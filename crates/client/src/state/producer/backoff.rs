@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::jitter::Jitter;
-use super::producer::ProducerSettings;
+use super::ProducerSettings;
+use crate::state::jitter::Jitter;
 
 /// Exponential backoff with jitter.
 #[derive(Clone, Debug)]
