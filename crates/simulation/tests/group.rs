@@ -2,8 +2,10 @@
 //! that passes without it.
 #![expect(clippy::panic, reason = "test helpers may panic")]
 
+use rsc_core::fault::Mutant as CoreMutant;
 use rsc_simulation::common::plan::FaultMix;
-use rsc_simulation::group::plan::{ClientMix, Mutant, Plan};
+use rsc_simulation::group::plan::Mutant::{Core, Model};
+use rsc_simulation::group::plan::{ClientMix, ModelMutant, Mutant, Plan};
 use rsc_simulation::group::run::run;
 
 const MIXES: [ClientMix; 3] = [ClientMix::Modern, ClientMix::Old, ClientMix::Mixed];
@@ -82,11 +84,11 @@ fn same_seed_gives_same_trace() {
 
 /// Returns the mixes that are most likely to expose a mutant.
 fn fault_mix_for(mutant: Mutant) -> Vec<(ClientMix, FaultMix)> {
-    match mutant.name().as_str() {
-        "LeaseToldWhole" => vec![(ClientMix::Mixed, FaultMix::All)],
-        "EvictedNotHeld" => MIXES.map(|mix| (mix, FaultMix::Evictions)).to_vec(),
-        "LeaseFromReceipt" => vec![(ClientMix::Old, FaultMix::Network)],
-        "OldReportReleasesNewGrant" => {
+    match mutant {
+        Core(CoreMutant::FullLeaseAdvertised) => vec![(ClientMix::Mixed, FaultMix::All)],
+        Core(CoreMutant::EvictedNotHeld) => MIXES.map(|mix| (mix, FaultMix::Evictions)).to_vec(),
+        Model(ModelMutant::LeaseFromReceipt) => vec![(ClientMix::Old, FaultMix::Network)],
+        Core(CoreMutant::OldReportReleasesNewGrant) => {
             vec![(ClientMix::Mixed, FaultMix::All), (ClientMix::Mixed, FaultMix::Network)]
         }
         _ => FAULTS.iter().flat_map(|faults| MIXES.map(|mix| (mix, *faults))).collect(),
@@ -95,26 +97,27 @@ fn fault_mix_for(mutant: Mutant) -> Vec<(ClientMix, FaultMix)> {
 
 /// Returns a run known to catch a rare mutant. It is tried first to save time.
 fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
-    Some(match mutant.name().as_str() {
-        "LeaseToldWhole" => (ClientMix::Mixed, FaultMix::All, 386),
-        "SameJoinRenewsNothing" => (ClientMix::Mixed, FaultMix::Evictions, 13),
-        "LeaveNotCut" => (ClientMix::Modern, FaultMix::Network, 13),
-        "NoGracePeriodAfterLoss" => (ClientMix::Old, FaultMix::All, 12),
-        "HoldOnlyWhatWasToBeDrained" => (ClientMix::Modern, FaultMix::Crash, 9),
-        "OldReportReleasesNewGrant" => (ClientMix::Mixed, FaultMix::Network, 56),
-        "TimeJumpUnnoticed" => (ClientMix::Modern, FaultMix::Evictions, 6),
-        "StartersForgotten" => (ClientMix::Mixed, FaultMix::Network, 4),
-        "LeaseFromReceipt" => (ClientMix::Old, FaultMix::Network, 52),
+    Some(match mutant {
+        Core(CoreMutant::FullLeaseAdvertised) => (ClientMix::Mixed, FaultMix::All, 386),
+        Core(CoreMutant::DuplicateJoinSkipsRenewal) => (ClientMix::Mixed, FaultMix::Evictions, 13),
+        Core(CoreMutant::LeaveReportUnfiltered) => (ClientMix::Modern, FaultMix::Network, 13),
+        Model(ModelMutant::NoGracePeriodAfterLoss) => (ClientMix::Old, FaultMix::All, 12),
+        Core(CoreMutant::HoldOnlyRevokedShards) => (ClientMix::Modern, FaultMix::Crash, 9),
+        Core(CoreMutant::OldReportReleasesNewGrant) => (ClientMix::Mixed, FaultMix::Network, 56),
+        Model(ModelMutant::TimeJumpUnnoticed) => (ClientMix::Modern, FaultMix::Evictions, 6),
+        Core(CoreMutant::StartersForgotten) => (ClientMix::Mixed, FaultMix::Network, 4),
+        Model(ModelMutant::LeaseFromReceipt) => (ClientMix::Old, FaultMix::Network, 52),
         _ => return None,
     })
 }
 
 /// Mutants that these tests do not catch; see `docs/simulation.md`.
-const SURVIVING_MUTANTS: [&str; 2] = ["LeftOutGrantKeepsItsStamp", "OnlyOwnCommitsSeen"];
+const SURVIVING_MUTANTS: [Mutant; 2] =
+    [Core(CoreMutant::RevokedGrantKeepsVersion), Model(ModelMutant::OnlyOwnCommitsSeen)];
 
 fn find(part: usize, parts: usize) {
     let all = Mutant::all();
-    let wanted = all.iter().filter(|mutant| !SURVIVING_MUTANTS.contains(&mutant.name().as_str()));
+    let wanted = all.iter().filter(|mutant| !SURVIVING_MUTANTS.contains(mutant));
     for mutant in wanted.skip(part).step_by(parts) {
         let kinds = fault_mix_for(*mutant);
         let seeds = 0..MAX_SEEDS * 18 / u64::try_from(kinds.len()).unwrap_or(1);

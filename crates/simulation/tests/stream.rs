@@ -1,8 +1,10 @@
 //! Runs fixed seeds of the stream world, and checks that each mutant causes a violation in a run
 //! that passes without it.
 
+use rsc_core::fault::Mutant as CoreMutant;
 use rsc_simulation::common::plan::FaultMix;
-use rsc_simulation::stream::plan::{StreamMutant, StreamPlan};
+use rsc_simulation::stream::plan::StreamMutant::{Core, Model};
+use rsc_simulation::stream::plan::{StreamModelMutant, StreamMutant, StreamPlan};
 use rsc_simulation::stream::run::run_stream;
 
 /// Seeds per fault mix.
@@ -78,20 +80,23 @@ fn same_seed_gives_same_trace() {
 }
 
 /// Returns the mix that is most likely to expose a mutant.
-fn fault_mix_for(name: &str) -> FaultMix {
-    match name {
-        "CountsNotCompared" | "MissingMetadataIgnored" => FaultMix::Rollback,
-        "ProducerLeaseFromReceipt" | "PublishedAfterLease" | "NoPublishMargin" | "LateDeletion" => {
-            FaultMix::Network
+fn fault_mix_for(mutant: StreamMutant) -> FaultMix {
+    match mutant {
+        Core(CoreMutant::CountsNotCompared) | Model(StreamModelMutant::MissingMetadataIgnored) => {
+            FaultMix::Rollback
         }
-        "DanglingEntriesCounted" => FaultMix::Crash,
+        Model(StreamModelMutant::ProducerLeaseFromReceipt)
+        | Model(StreamModelMutant::PublishedAfterLease)
+        | Model(StreamModelMutant::NoPublishMargin)
+        | Model(StreamModelMutant::LateDeletion) => FaultMix::Network,
+        Model(StreamModelMutant::DanglingEntriesCounted) => FaultMix::Crash,
         _ => FaultMix::None,
     }
 }
 
 fn find(part: usize, parts: usize) {
     for mutant in StreamMutant::all().into_iter().skip(part).step_by(parts) {
-        let faults = fault_mix_for(&mutant.name());
+        let faults = fault_mix_for(mutant);
         let plan = |seed| StreamPlan { seed, faults, mutant: Some(mutant) };
         let found = (0..MAX_SEEDS).find(|seed| run_stream(plan(*seed), false).violation.is_some());
         assert!(found.is_some(), "mutant {} survived", mutant.name());
