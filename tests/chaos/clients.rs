@@ -279,8 +279,8 @@ impl ClientTask {
                     self.drains.remove(&shard);
                 }
                 Action::Terminated(Termination::Left) => {}
-                Action::Terminated(refused) => {
-                    self.log.count_response(&format!("{refused:?} of {}", self.reader))
+                Action::Terminated(rejected) => {
+                    self.log.count_response(&format!("{rejected:?} of {}", self.reader))
                 }
             }
         }

@@ -32,7 +32,7 @@ pub(crate) enum Workload {
     /// Members join a group of 1,000 members and 10,000 shards; prints the bytes written.
     Join,
     /// A group actor processes a steady-state heartbeat against the in-memory store.
-    Turn,
+    Transaction,
 }
 
 pub(crate) fn run(work: Workload, times: usize) -> Result<()> {
@@ -40,7 +40,7 @@ pub(crate) fn run(work: Workload, times: usize) -> Result<()> {
         Workload::Decision => decisions(times),
         Workload::Change => changes(times),
         Workload::Join => joins(times),
-        Workload::Turn => actix_web::rt::System::new().block_on(transactions(times)),
+        Workload::Transaction => actix_web::rt::System::new().block_on(transactions(times)),
     }
 }
 
@@ -74,9 +74,9 @@ impl Fixture {
             idle_until: None,
         };
         let members = (0..members).map(|number| Member::new("s0", &format!("m{number}"))).collect();
-        let stamp = StoreVersion { revision: group.store_revision, ..StoreVersion::default() };
+        let version = StoreVersion { revision: group.store_revision, ..StoreVersion::default() };
         let mut fixture =
-            Fixture { loaded: Loaded::from_snapshot(group, stamp), members, context, written: 0 };
+            Fixture { loaded: Loaded::from_snapshot(group, version), members, context, written: 0 };
         while !fixture.round()? {}
         Ok(fixture)
     }
@@ -107,8 +107,8 @@ impl Fixture {
             self.written += write.group_fields().iter().map(length).sum::<usize>();
             self.written += write.member_fields().map(|field| length(&field)).sum::<usize>();
         }
-        let stamp = StoreVersion { revision: decision.group.store_revision, ..StoreVersion::default() };
-        self.loaded.apply_commit(decision.group, stamp, write);
+        let version = StoreVersion { revision: decision.group.store_revision, ..StoreVersion::default() };
+        self.loaded.apply_commit(decision.group, version, write);
         Ok(is_stable)
     }
 }

@@ -288,8 +288,8 @@ impl Model for World {
                 self.txn(&mut state, command, Some(client));
             }
             Step::Receive(client) => {
-                let answer = state.clients[client].response.take()?;
-                Self::apply_effects(&mut state, client, Event::Response(answer));
+                let response = state.clients[client].response.take()?;
+                Self::apply_effects(&mut state, client, Event::Response(response));
             }
             Step::Drained(client, shard) => {
                 Self::apply_effects(&mut state, client, Event::Drain { shard, in_flight: 0 });

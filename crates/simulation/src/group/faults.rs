@@ -316,8 +316,8 @@ impl World {
         for (member, id) in MEMBERS.iter().enumerate() {
             let of_id = |process: &&crate::common::consumer::Process| process.member == *id;
             let runs = self.processes.iter().filter(of_id).any(|process| !process.is_stopped());
-            let refused = self.processes.iter().rfind(of_id).is_some_and(|process| process.rejected);
-            if !runs && refused {
+            let rejected = self.processes.iter().rfind(of_id).is_some_and(|process| process.rejected);
+            if !runs && rejected {
                 self.schedule(self.now, Event::StartProcess { member, kind: ClientKind::Full });
                 starts = true;
             }

@@ -38,12 +38,12 @@ impl Summary {
 
 /// Formats a Markdown table with one row per client mix and fault mix.
 #[must_use]
-pub fn table(figures: &BTreeMap<String, Summary>) -> String {
+pub fn table(summaries: &BTreeMap<String, Summary>) -> String {
     let mut text = String::from(
         "| clients | faults | runs | simulated hours | decisions | write losses | allowed overlaps | max convergence, s |\n\
          | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",
     );
-    for (kind, sum) in figures {
+    for (kind, sum) in summaries {
         let (mix, faults) = kind.split_once('/').unwrap_or((kind, ""));
         let _ = writeln!(
             text,

@@ -32,13 +32,13 @@ impl StreamSummary {
 
 /// Formats a Markdown table with one row per fault mix.
 #[must_use]
-pub fn stream_table(figures: &BTreeMap<String, StreamSummary>) -> String {
+pub fn stream_table(summaries: &BTreeMap<String, StreamSummary>) -> String {
     let mut text = String::from(
         "| faults | runs | simulated hours | decisions | migrations | rolled back | keys deleted | messages | \
          write losses | unread after lost activation | max convergence, s |\n\
          | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
     );
-    for (faults, sum) in figures {
+    for (faults, sum) in summaries {
         let counts = &sum.counts;
         let _ = writeln!(
             text,

@@ -203,7 +203,7 @@ async fn concurrent_write_is_rejected_or_prevents_deletion() {
             return;
         }
     }
-    panic!("refused {rejected}, seen {seen}");
+    panic!("rejected {rejected}, seen {seen}");
 }
 
 #[tokio::test]
