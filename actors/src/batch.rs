@@ -6,7 +6,7 @@ use rsc_core::{Command, Reply as CoreReply};
 use rsc_protocol::Status;
 
 use crate::inbox::{Envelope, Reply, Request, Response};
-use crate::refusal::{CoordinatorError, TxnError};
+use crate::refusal::TxnError;
 use crate::turn::Bench;
 
 /// A batch on its way: the commands, and who waits for each.

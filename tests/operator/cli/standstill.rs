@@ -93,7 +93,7 @@ async fn reports_stalled_drain() {
     members[0].heartbeat().await;
     let path = format!("{}/migrations", monitoring_path(stream.group()));
     let reported = api.get(&path).await.success()["migrations"][0].clone();
-    assert_eq!(reported["waitsFor"], "shards 2-3 are not proven empty", "{reported}");
+    assert_eq!(reported["waitsFor"], "shards 2-3 are not yet drained", "{reported}");
     let since = |shard: usize| reported["drain"][shard]["waitsFor"][0]["stillSince"].as_str().unwrap();
     assert_eq!(since(0), since(1), "progress is tracked per reader: {reported}");
     // A consumer may read shards sequentially, so progress on one clears the stall on both.

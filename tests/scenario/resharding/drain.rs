@@ -98,7 +98,7 @@ impl Fixture {
         self.wait_for_passes(3).await;
         for row in self.stream.migration(id).await {
             assert_eq!((row.state, row.draining_shards.len()), (MigrationState::Draining, 1), "{row:?}");
-            assert_eq!(row.waits_for, "shard 1 is not proven empty");
+            assert_eq!(row.waits_for, "shard 1 is not yet drained");
         }
     }
 
@@ -311,7 +311,7 @@ async fn reopens_retired_shard_for_late_message() {
         expect_state(&fixture, &id, MigrationState::Draining).await;
         wait_until("the migration waits for deprecatedAfter", async || {
             let rows = fixture.stream.migration(&id).await;
-            rows.iter().all(|row| row.waits_for.starts_with("it was asked to end at"))
+            rows.iter().all(|row| row.waits_for.starts_with("scheduled to finish no earlier than"))
         })
         .await;
         fixture.add().await;
@@ -339,7 +339,7 @@ async fn regrants_revoking_shard_for_late_message() {
     fixture.wait_for_passes(3).await;
     for row in fixture.stream.migration(&id).await {
         assert_eq!(row.state, MigrationState::Draining);
-        assert_eq!(row.waits_for, "shard 1 is empty, and still held by members");
+        assert_eq!(row.waits_for, "shard 1 is drained but not yet released by members");
     }
     fixture.add().await;
     member.finish_drains();

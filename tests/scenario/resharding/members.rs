@@ -111,7 +111,7 @@ async fn migration_blocked_by_owner(
         for member in &mut members {
             member.heartbeat().await;
         }
-        stream.migration(&id).await[0].waits_for == "shard 2 is empty, and still held by members"
+        stream.migration(&id).await[0].waits_for == "shard 2 is drained but not yet released by members"
     })
     .await;
     assert!(stream.shard_keys(redis).await.contains(&2));

@@ -31,7 +31,7 @@ fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
 async fn wait_for_stage(stream: &Stream, id: &str, stage: Stage) {
     let reached = |row: &MigrationResponse| match stage {
         Stage::Active => row.state == MigrationState::Active,
-        Stage::RoutingExpired => row.waits_for.starts_with("it was asked to end at"),
+        Stage::RoutingExpired => row.waits_for.starts_with("scheduled to finish no earlier than"),
         Stage::Draining => row.state == MigrationState::Draining && !row.draining_shards.is_empty(),
         Stage::Retired => !row.retired_shards.is_empty() && row.draining_shards.is_empty(),
     };
@@ -154,7 +154,7 @@ async fn drains_added_shards_before_removing_them() {
     fixture
         .stream
         .wait_until("the pending entries are reported", &id, |row| {
-            row.waits_for == "shards 2-3 are not proven empty"
+            row.waits_for == "shards 2-3 are not yet drained"
                 && row.drain.len() == 2
                 && row.drain.iter().all(|drain| {
                     drain.waits_for.len() == 2

@@ -121,7 +121,7 @@ fn correction_ends_synchronised(before: &Group, decision: &Decision, violations:
         let joined_since = before.members.get(id).is_none_or(|former| {
             !former.is_live() || former.join_metadata_version != member.join_metadata_version
         });
-        if !joined_since && member.lease.synchronised_at_round != Some(correction.requested_at) {
+        if !joined_since && member.lease.synchronised_in_correction != Some(correction.requested_at) {
             violations.push(format!("correction-ends-synchronised: {id} has not synchronised"));
         }
     }
@@ -149,7 +149,8 @@ fn superseded_stays_fenced(before: &Group, decision: &Decision, violations: &mut
 fn claims_stay_on_hold(before: &Group, after: &Group, now: Timestamp, violations: &mut Vec<String>) {
     for (id, member) in after.live_members() {
         for shard in member.lease.lost_claims.iter() {
-            let mine = |hold: &&Hold| hold.shard_index == shard && hold.member_id == *id && hold.moves;
+            let mine =
+                |hold: &&Hold| hold.shard_index == shard && hold.member_id == *id && hold.follows_lease;
             let covers = |hold: &Hold| after.hold_end(hold) >= member.lease.member_lease_expires_at;
             let was = before.holds.iter().any(|hold| mine(&hold) && before.hold_end(hold) > now);
             if was && after.holds.iter().filter(mine).any(|hold| !covers(hold)) {
