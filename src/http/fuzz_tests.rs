@@ -2,9 +2,6 @@
 //!
 //! Inputs are random under `cargo test` and coverage-guided under `cargo bolero test`.
 
-#[path = "../../tests/support/dice.rs"]
-mod dice;
-
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +24,7 @@ use crate::auth::Authenticator;
 use crate::config::Config;
 use crate::server::bootstrap;
 use crate::services::audit::AuditLog;
-use dice::FuzzInput;
+use rsc_testkit::FuzzInput;
 
 /// Duration of each test when no fuzzer drives it.
 const TEST_TIME: Duration = Duration::from_secs(10);

@@ -305,7 +305,7 @@ impl FaultInjector {
         let (world, delay) = (Arc::clone(&self.world), self.ms(0..2_000));
         self.redis_repairs.spawn_blocking(move || {
             std::thread::sleep(delay);
-            world.redis.sentinel(index).start_again_with(&[]);
+            world.redis.sentinel(index).start_again();
         });
     }
 

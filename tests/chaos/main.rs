@@ -20,8 +20,6 @@ mod plan;
 mod recovery;
 mod report;
 mod roles;
-#[path = "../support/mod.rs"]
-mod support;
 mod witness;
 mod world;
 
@@ -32,8 +30,8 @@ use killer::FaultInjector;
 use lineage::History;
 use plan::Plan;
 use report::Outcome;
+use rsc_testkit::{monitoring_path, monotonic_us};
 use serde_json::json;
-use support::{monitoring_path, monotonic_us};
 use world::World;
 
 /// How far the wall clock is ahead of the monotonic one.

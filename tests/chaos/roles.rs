@@ -68,7 +68,7 @@ fn watch(redis: &RedisSentinel, server: usize, stopped: &AtomicBool, promotions:
     while !stopped.load(Ordering::SeqCst) {
         sleep(POLL_INTERVAL);
         if connection.is_none() {
-            connection = redis.server(server).connect().ok();
+            connection = redis.server(server).try_connect().ok();
         }
         let Some(open) = &mut connection else { continue };
         let sent_us = monotonic_us();

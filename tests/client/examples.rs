@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::support::{ChildGuard, Daemon, RedisServer, Stream, wait_until, wait_until_acked};
+use crate::support::wait_until_acked;
+use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -20,5 +20,4 @@ mod producer;
 mod redis_topologies;
 mod server_versions;
 mod sigterm;
-#[path = "../support/mod.rs"]
 mod support;

@@ -5,8 +5,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::support::{ChildGuard, Daemon, RedisServer, Stream, add_messages, wait_until, wait_until_acked};
+use crate::support::{add_messages, wait_until_acked};
 use rsc_protocol::admin::GroupState;
+use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 
 struct Fixture {

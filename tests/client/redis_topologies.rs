@@ -1,9 +1,7 @@
 //! Tests for the Redis Cluster and Sentinel fixtures.
 
-use crate::support::redis_topologies::{
-    Announced, ClusterSettings, RedisCluster, RedisSentinel, SentinelSettings,
-};
 use redis::RedisResult;
+use rsc_testkit::{Announced, ClusterSettings, RedisCluster, RedisSentinel, SentinelSettings};
 
 fn code<T: std::fmt::Debug>(reply: RedisResult<T>) -> String {
     reply.unwrap_err().code().unwrap().to_owned()
@@ -67,7 +65,7 @@ fn slot_migration_runs_in_steps() {
     assert_eq!(redirected_to(get(from, "{orders}a")), format!("127.0.0.1:{}", cluster.node(to).port()));
     assert_eq!(code(both()), "TRYAGAIN");
     assert_eq!(code(get(to, "{orders}a")), "MOVED");
-    let mut connection = cluster.node(to).connect().unwrap();
+    let mut connection = cluster.node(to).try_connect().unwrap();
     let asked: (String, String) =
         redis::pipe().cmd("ASKING").cmd("GET").arg("{orders}a").query(&mut connection).unwrap();
     assert_eq!(asked.1, "{orders}a");
@@ -154,7 +152,7 @@ fn two_of_three_sentinels_are_enough() {
     redis.sentinel(0).kill();
     redis.kill(0);
     let second = redis.wait_for_promotion(0);
-    redis.sentinel(0).start_again_with(&[]);
+    redis.sentinel(0).start_again();
     redis.restart_as_replica(0);
     redis.wait_until_healthy();
     assert_eq!(redis.master(), second);

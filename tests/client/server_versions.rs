@@ -5,11 +5,12 @@
 use std::time::Duration;
 
 use crate::support::{
-    Daemon, EventLog, RedisServer, Stream, add_message, consumer_builder, pending_entries, recording_handler,
-    wait_for_heartbeats, wait_until, wait_until_acked,
+    EventLog, add_message, consumer_builder, pending_entries, recording_handler, wait_for_heartbeats,
+    wait_until_acked,
 };
 use rsc_client::consumer::{AckMode, BoxError, FailureMode, Message};
 use rsc_client::producer::Producer;
+use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 

@@ -1,9 +1,7 @@
 //! `Consumer::run_until_signal`. The test signals its own process.
 
-use crate::support::{
-    Daemon, EventLog, RedisServer, Stream, add_messages, consumer_builder, pending_entries,
-    recording_handler, wait_until,
-};
+use crate::support::{EventLog, add_messages, consumer_builder, pending_entries, recording_handler};
+use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 use rustix::process::{Signal, getpid, kill_process};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

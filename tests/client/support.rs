@@ -5,10 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rsc_client::consumer::{BoxError, Consumer, ConsumerBuilder, Message, Shard};
-
-use super::daemon::Daemon;
-use super::redis_server::RedisServer;
-use super::wait::wait_until;
+use rsc_testkit::{Daemon, RedisServer, wait_until};
 
 /// A callback or handler invocation.
 #[derive(Clone, Debug, PartialEq, Eq)]

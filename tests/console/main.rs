@@ -8,16 +8,13 @@
     reason = "test helpers may panic"
 )]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
-use support::{Daemon, Proxy, RedisServer};
+use rsc_testkit::{Daemon, Proxy, RedisServer};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
@@ -148,7 +145,7 @@ async fn reports_outages_and_reconnects() {
     let redis = RedisServer::start();
     let start = || Daemon::redis(&redis).long_lease().start();
     let mut daemon = Some(start());
-    let address = Proxy::start(daemon.as_ref().unwrap().port()).await;
+    let address = Proxy::start(daemon.as_ref().unwrap().port());
     run("live", &address.http_url(), async |request| match request {
         "kill" => {
             daemon.take().unwrap().kill();

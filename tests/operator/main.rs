@@ -12,5 +12,3 @@ mod api;
 mod cli;
 mod maintenance;
 mod packaging;
-#[path = "../support/mod.rs"]
-mod support;

@@ -13,5 +13,4 @@ mod failover;
 mod rebalance;
 mod recovery;
 mod resharding;
-#[path = "../support/mod.rs"]
 mod support;

@@ -41,38 +41,41 @@ const TRICKY_STRINGS: [&str; 16] = [
 ];
 
 /// The unconsumed bytes of a fuzzer input.
-pub(crate) struct FuzzInput<'b>(pub(crate) &'b [u8]);
+pub struct FuzzInput<'b>(pub &'b [u8]);
 
 impl<'b> FuzzInput<'b> {
     /// Returns whether the input is exhausted.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn byte(&mut self) -> u8 {
+    /// Takes one byte, or returns 0 if the input is exhausted.
+    pub fn byte(&mut self) -> u8 {
         let Some((first, rest)) = self.0.split_first() else { return 0 };
         self.0 = rest;
         *first
     }
 
     /// Returns a number below `count`, which must be in `1..=256`.
-    pub(crate) fn below(&mut self, count: usize) -> usize {
+    pub fn below(&mut self, count: usize) -> usize {
         usize::from(self.byte()) % count
     }
 
-    pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
+    /// Picks one element.
+    pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         from[self.below(from.len())]
     }
 
     /// Takes up to `max_len` bytes.
-    pub(crate) fn bytes(&mut self, max_len: usize) -> &'b [u8] {
+    pub fn bytes(&mut self, max_len: usize) -> &'b [u8] {
         let count = (usize::from(self.byte()) * 4).min(max_len).min(self.0.len());
         let (taken, rest) = self.0.split_at(count);
         self.0 = rest;
         taken
     }
 
-    pub(crate) fn number(&mut self) -> u64 {
+    /// Generates a number, favouring boundary values.
+    pub fn number(&mut self) -> u64 {
         match self.below(4) {
             0 => u64::from(self.byte()),
             1 => BOUNDARY_NUMBERS[self.below(BOUNDARY_NUMBERS.len())]
@@ -83,7 +86,8 @@ impl<'b> FuzzInput<'b> {
         }
     }
 
-    pub(crate) fn text(&mut self) -> String {
+    /// Generates a string, favouring unusual ones.
+    pub fn text(&mut self) -> String {
         match self.below(4) {
             0 => String::from_utf8_lossy(self.bytes(64)).into_owned(),
             1 => "x".repeat(self.below(256) * self.below(8)),
@@ -92,7 +96,7 @@ impl<'b> FuzzInput<'b> {
     }
 
     /// Generates a JSON value nested at most `depth` levels deep.
-    pub(crate) fn value(&mut self, depth: usize) -> Value {
+    pub fn value(&mut self, depth: usize) -> Value {
         match self.below(if depth == 0 { 8 } else { 10 }) {
             0 => Value::Null,
             1 => json!(self.byte() < 128),
@@ -109,7 +113,7 @@ impl<'b> FuzzInput<'b> {
     }
 
     /// Makes one change somewhere in `value`.
-    pub(crate) fn mutate(&mut self, value: &mut Value) {
+    pub fn mutate(&mut self, value: &mut Value) {
         let descend = self.below(8) > 1;
         match value {
             Value::Object(fields) if descend && !fields.is_empty() => {

@@ -1,68 +1,58 @@
-//! Shared by the black-box tests: real `redis-server` processes, the real binary, and clients.
+//! Shared infrastructure for tests and benchmarks. Never a dependency of production code.
 //!
-//! Every test brings its own servers on ports that the system chose, so tests run in parallel and in any
-//! order. Whatever a test starts ends with it, also when it fails.
-#![allow(dead_code, reason = "each test binary uses its part of this module")]
-#![allow(unused_imports, reason = "each test binary uses its part of this module")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::print_stderr,
-    reason = "the helpers of a test fail like the test"
-)]
+//! Each module uses only those listed before it:
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `wait`, `seed`, `fuzz` | Polling with a deadline; random and fuzzer input |
+//! | `os` | Child processes, ports and shifted clocks |
+//! | `proxy` | [`Proxy`], which injects network faults |
+//! | `redis` | [`RedisServer`], [`RedisCluster`] and [`RedisSentinel`] |
+//! | `http` | [`Api`] and other clients of the HTTP API |
+//! | `rsc` | The `rsc` binary: [`Daemon`], [`Cli`] and [`Tool`] |
+//! | `checks` | Checkers for exclusive ownership, delivery and metadata history |
+//! | `clients` | [`Member`], [`Consumer`] and [`Producer`], independent of the client library |
+//!
+//! Every test starts its own servers on loopback ports, so tests can run in parallel. Processes are
+//! killed on drop. Helpers panic on failure unless their name starts with `try_`.
+#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stderr, reason = "test helpers fail by panicking")]
 
-mod ambush;
-mod api;
-mod chance;
-mod child;
-mod cli;
-mod clock;
-mod consumer;
-mod daemon;
-mod deaf;
-mod fleet;
-mod journal;
-mod library;
-mod member;
-mod observer;
-mod old_client;
-mod producer;
+mod checks;
+mod clients;
+mod fuzz;
+mod http;
+mod os;
 mod proxy;
-mod raw;
-mod records;
-mod redis_server;
-pub(crate) mod redis_topologies;
-mod replay;
-mod scene;
-mod stream;
-mod tool;
+mod redis;
+mod rsc;
+mod seed;
 mod wait;
 
-pub(crate) use ambush::{AmbushProxy, Moment, StepFaults};
-pub(crate) use api::{Api, Response, encode, group_path, monitoring_path};
-pub(crate) use chance::seed;
-pub(crate) use child::ChildGuard;
-pub(crate) use cli::Cli;
-pub(crate) use clock::ShiftedClock;
-pub(crate) use consumer::{Consumer, ConsumerFactory, ConsumerStats, LoadBalancer, settle};
-pub(crate) use daemon::{Daemon, DaemonBuilder};
-pub(crate) use deaf::Deaf;
-pub(crate) use fleet::Fleet;
-pub(crate) use journal::{Overlap, OwnershipJournal, ReadInterval, monotonic_us};
-pub(crate) use library::{
-    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, consumer_builder_at,
-    pending_entries, recording_handler, wait_for_heartbeats, wait_for_one_shard_each, wait_until_acked,
-};
-pub(crate) use member::{Member, heartbeat_until_stable, join_request};
-pub(crate) use observer::{Observed, Observer};
-pub(crate) use old_client::LegacyClient;
-pub(crate) use producer::{Producer, ProducerStats, PublishError, Refresh};
-pub(crate) use proxy::{Interception, Proxy};
-pub(crate) use raw::{RawConnection, RawResponse, heartbeat_and_disconnect};
-pub(crate) use records::{MessageLedger, MessageRef, ShardReader};
-pub(crate) use redis_server::RedisServer;
-pub(crate) use replay::{Replay, VersionTokens};
-pub(crate) use scene::StreamFixture;
-pub(crate) use stream::{Stream, scale_body};
-pub(crate) use tool::{CommandOutput, DoctorReport, Finding, Tool};
-pub(crate) use wait::{DEADLINE, wait_until, wait_until_blocking};
+pub use crate::checks::journal::{Overlap, OwnershipJournal, ReadInterval, monotonic_us};
+pub use crate::checks::ledger::{MessageLedger, MessageRef};
+pub use crate::checks::observer::{Observed, Observer};
+pub use crate::checks::replay::{Replay, VersionTokens};
+pub use crate::clients::consumer::{Consumer, ConsumerFactory, ConsumerStats, settle};
+pub use crate::clients::member::{Member, heartbeat_until_stable};
+pub use crate::clients::member_state::{MemberState, join_request};
+pub use crate::clients::producer::{Producer, ProducerHandle, ProducerStats, PublishError, Refresh};
+pub use crate::clients::reader::ShardReader;
+pub use crate::fuzz::FuzzInput;
+pub use crate::http::api::{Api, Response, encode, group_path, monitoring_path};
+pub use crate::http::balancer::LoadBalancer;
+pub use crate::http::raw::{RawConnection, RawResponse, heartbeat_and_disconnect};
+pub use crate::http::stream::{Stream, scale_body};
+pub use crate::os::child::ChildGuard;
+pub use crate::os::clock::ShiftedClock;
+pub use crate::os::ports::free_port;
+pub use crate::proxy::{Hook, Interception, Proxy};
+pub use crate::redis::cluster::{Announced, ClusterSettings, RedisCluster};
+pub use crate::redis::sentinel::{RedisSentinel, SentinelSettings};
+pub use crate::redis::server::RedisServer;
+pub use crate::redis::slot_move::SlotMove;
+pub use crate::rsc::cli::Cli;
+pub use crate::rsc::command::CommandOutput;
+pub use crate::rsc::daemon::{Daemon, DaemonBuilder};
+pub use crate::rsc::tool::{DoctorReport, Finding, Tool};
+pub use crate::seed::seed;
+pub use crate::wait::{DEADLINE, wait_for, wait_until, wait_until_blocking};

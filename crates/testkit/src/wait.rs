@@ -1,30 +1,39 @@
-//! Waiting for conditions, never for time.
+//! Polls conditions with a deadline, so that tests need no fixed sleeps.
 
 use std::time::{Duration, Instant};
 
-/// How long anything may take that a test waits for: much, for slow machines. A test that passes never
-/// waits that long. Shorter than [`long_lease`](super::DaemonBuilder::long_lease): what must happen before a lease is over does not pass by waiting for it.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(55);
+/// The maximum time that a test waits for anything.
+///
+/// It is shorter than [`long_lease`](crate::DaemonBuilder::long_lease), so a test cannot pass
+/// merely because a lease expired.
+pub const DEADLINE: Duration = Duration::from_secs(55);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Asks again and again until the condition holds; fails with `what` after [`DEADLINE`].
-pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+/// Polls `condition` until it holds. Panics after [`DEADLINE`].
+pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let started = Instant::now();
     while !condition().await {
-        assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain until {description}");
+        assert!(started.elapsed() < DEADLINE, "timed out waiting until {description}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The same for code that does not wait asynchronously; returns what was waited for.
-pub(crate) fn wait_until_blocking<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+/// Blocks until `poll` returns a value. Panics after [`DEADLINE`].
+pub fn wait_until_blocking<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    wait_for(description, || poll().ok_or_else(|| "condition not met".to_owned()))
+}
+
+/// Blocks until `poll` succeeds. Panics with its last error after [`DEADLINE`].
+pub fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
     let started = Instant::now();
     loop {
-        if let Some(found) = condition() {
-            return found;
+        match poll() {
+            Ok(value) => return value,
+            Err(error) => {
+                assert!(started.elapsed() < DEADLINE, "timed out waiting until {description}: {error}")
+            }
         }
-        assert!(started.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain until {description}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }

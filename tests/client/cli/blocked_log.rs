@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{ChildGuard, Daemon, RedisServer, Stream, add_messages, pending_entries, wait_until};
+use crate::support::{add_messages, pending_entries};
+use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 
 /// Covers the 5 s stall timeout and leaving the group.

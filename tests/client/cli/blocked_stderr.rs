@@ -5,7 +5,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use super::blocked_log::{Fixture, PAGE, end, nearly_full, wait_until_nearly_full};
-use crate::support::{Api, ChildGuard, RedisServer, add_messages, join_request, wait_until};
+use crate::support::add_messages;
+use rsc_testkit::{Api, ChildGuard, RedisServer, join_request, wait_until};
 use rustix::process::Signal;
 
 /// Less free space than this shows that the process has started logging to the pipe.

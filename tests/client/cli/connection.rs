@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::{ChildGuard, Daemon, RedisServer, Stream, pending_entries, wait_until};
+use crate::support::pending_entries;
+use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 
 struct Fixture {

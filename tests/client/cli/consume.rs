@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::support::{ChildGuard, Daemon, RedisServer, Stream, add_messages, pending_entries, wait_until};
+use crate::support::{add_messages, pending_entries};
+use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 

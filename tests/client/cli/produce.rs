@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use redis::streams::StreamRangeReply;
 use rsc_protocol::hash::shard_of;
+use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 

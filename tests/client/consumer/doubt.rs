@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::{
-    ConsumerEvent, Daemon, EventLog, Proxy, RedisServer, Stream, add_message, add_messages, consumer_builder,
-    pending_entries, recording_handler, wait_until,
+    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, pending_entries, recording_handler,
 };
 use rsc_client::consumer::{BoxError, ConsumerBuilder, Message};
+use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
@@ -18,7 +18,7 @@ async fn setup() -> (RedisServer, Daemon, Stream, EventLog, Proxy) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     (redis, daemon, stream, EventLog::default(), proxy)
 }
 

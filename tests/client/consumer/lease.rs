@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::support::{
-    ConsumerEvent, Daemon, EventLog, Proxy, RedisServer, Stream, add_message, consumer_builder,
-    consumer_builder_at, pending_entries, recording_handler, wait_for_heartbeats, wait_for_one_shard_each,
-    wait_until,
+    ConsumerEvent, EventLog, add_message, consumer_builder, consumer_builder_at, pending_entries,
+    recording_handler, wait_for_heartbeats, wait_for_one_shard_each,
 };
 use rsc_client::consumer::{BoxError, Message};
+use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
@@ -27,7 +27,7 @@ async fn partitioned_consumer_stops_before_new_owner_starts() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(2_000, 2_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let network = Proxy::start(daemon.port()).await;
+    let network = Proxy::start(daemon.port());
     let log = EventLog::default();
     let a = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(recording_handler(&log))
@@ -103,7 +103,7 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
     let seen = log.clone();
     let release = Release(Arc::default());
     let released = Arc::clone(&release.0);
-    let network = Proxy::start(daemon.port()).await;
+    let network = Proxy::start(daemon.port());
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(move |message: Message| {
             let first = message.delivery_count() == 1;
@@ -146,7 +146,7 @@ async fn lost_shard_cancels_handler_and_redelivers() {
     add_message(&redis, 0, 1).await;
     let (seen, ended) = (log.clone(), Arc::new(AtomicBool::new(false)));
     let outlived = Arc::clone(&ended);
-    let network = Proxy::start(daemon.port()).await;
+    let network = Proxy::start(daemon.port());
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(move |message: Message| {
@@ -186,7 +186,7 @@ async fn keeps_shards_across_coordinator_restart() {
     let mut daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let log = EventLog::default();
-    let network = Proxy::start(daemon.port()).await;
+    let network = Proxy::start(daemon.port());
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(recording_handler(&log))
         .await

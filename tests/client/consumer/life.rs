@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    ConsumerEvent, Daemon, EventLog, RedisServer, Stream, add_message, consumer_builder, pending_entries,
-    recording_handler, wait_for_heartbeats, wait_until,
+    ConsumerEvent, EventLog, add_message, consumer_builder, pending_entries, recording_handler,
+    wait_for_heartbeats,
 };
 use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message, Shard};
 use rsc_client::{ConnectionSettings, RedisMode};
+use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
@@ -395,7 +396,7 @@ async fn stops_promptly_if_never_joined() {
     let redis = RedisServer::start();
     let log = EventLog::default();
     let consumer = Consumer::builder()
-        .coordinator(format!("http://127.0.0.1:{}", RedisServer::free_port()))
+        .coordinator(format!("http://127.0.0.1:{}", rsc_testkit::free_port()))
         .redis(redis.url())
         .stream("orders")
         .group("g")
@@ -404,7 +405,7 @@ async fn stops_promptly_if_never_joined() {
         .await
         .unwrap();
     wait_until("a heartbeat fails", async || consumer.health().await.members[0].last_error.is_some()).await;
-    let stopped = tokio::time::timeout(crate::support::DEADLINE, consumer.stop()).await.unwrap();
+    let stopped = tokio::time::timeout(rsc_testkit::DEADLINE, consumer.stop()).await.unwrap();
     assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (0, 0));
 }
 
@@ -433,7 +434,7 @@ async fn drain_times_out_without_xack_permission() {
 async fn errors_omit_url_credentials() {
     let (redis, log) = (RedisServer::start(), EventLog::default());
     let secret = Consumer::builder()
-        .coordinator(format!("http://user:geheim@127.0.0.1:{}/?token=geheim", RedisServer::free_port()))
+        .coordinator(format!("http://user:geheim@127.0.0.1:{}/?token=geheim", rsc_testkit::free_port()))
         .redis(redis.url())
         .stream("orders")
         .group("g")

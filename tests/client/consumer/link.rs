@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::{
-    ConsumerEvent, Daemon, EventLog, Proxy, RedisServer, Stream, add_message, add_messages, consumer_builder,
-    consumer_builder_at, pending_entries, recording_handler, wait_for_heartbeats, wait_until,
-    wait_until_acked,
+    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, consumer_builder_at,
+    pending_entries, recording_handler, wait_for_heartbeats, wait_until_acked,
 };
 use rsc_client::ConnectionSettings;
 use rsc_client::consumer::{BoxError, Message, Shard};
+use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
@@ -21,7 +21,7 @@ async fn shrinks_batches_on_slow_network() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let log = EventLog::default();
     let payload = "x".repeat(8 * 1024);
     for number in 0..60 {
@@ -60,7 +60,7 @@ async fn keeps_claimed_messages_in_order_across_disconnect() {
     add_messages(&redis, 1, 0..5).await;
     let read = ["XREADGROUP", "GROUP", "g", "dead", "COUNT", "5", "STREAMS", "orders:0", ">"];
     redis.command::<redis::Value>(&read).await;
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
     let (seen, gated) = (log.clone(), Arc::clone(&gate));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
@@ -97,7 +97,7 @@ async fn does_not_ack_after_lease_expiry() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let (network, proxy) = (Proxy::start(daemon.port()).await, Proxy::start(redis.port()).await);
+    let (network, proxy) = (Proxy::start(daemon.port()), Proxy::start(redis.port()));
     let log = EventLog::default();
     add_message(&redis, 0, 1).await;
     let gate = Arc::new(Semaphore::new(0));
@@ -139,7 +139,7 @@ async fn read_ends_before_lease_without_client_unblock() {
     let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
-    let network = Proxy::start(daemon.port()).await;
+    let network = Proxy::start(daemon.port());
     let log = EventLog::default();
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
@@ -194,7 +194,7 @@ async fn reassignment_waits_for_on_lost() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let network = Proxy::start(daemon.port()).await;
+    let network = Proxy::start(daemon.port());
     let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
     let (reported, gated) = (log.clone(), Arc::clone(&gate));
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")

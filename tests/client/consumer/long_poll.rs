@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::support::{
-    Api, Daemon, DaemonBuilder, EventLog, Proxy, RedisServer, Stream, add_messages, consumer_builder,
-    consumer_builder_at, recording_handler, wait_for_heartbeats, wait_until,
+    EventLog, add_messages, consumer_builder, consumer_builder_at, recording_handler, wait_for_heartbeats,
 };
+use rsc_testkit::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, Stream, wait_until};
 
 /// The lease is long enough that no member expires.
 fn with_interval(redis: &RedisServer, interval: &str) -> DaemonBuilder {
@@ -60,7 +60,7 @@ async fn keeps_shards_behind_proxy_with_short_timeout() {
     let daemon =
         Daemon::redis(&redis).lease(30_000, 60_000).set("coordination", "heartbeat-interval", "1s").start();
     Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let proxy = Proxy::start(daemon.port()).await;
+    let proxy = Proxy::start(daemon.port());
     proxy.set_idle_timeout(Duration::from_millis(400));
     let log = EventLog::default();
     let consumer = consumer_builder_at(proxy.http_url(), &redis, &log, "a")

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::support::{
-    ConsumerEvent, Daemon, EventLog, RedisServer, Stream, add_message, add_messages, consumer_builder,
-    pending_entries, recording_handler, wait_until, wait_until_acked,
+    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, pending_entries, recording_handler,
+    wait_until_acked,
 };
 use rsc_client::consumer::{BoxError, DecodeError, Message};
+use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 

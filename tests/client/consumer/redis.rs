@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::support::{
-    Daemon, EventLog, Proxy, RedisServer, Stream, add_message, add_messages, consumer_builder,
-    pending_entries, recording_handler, wait_for_heartbeats, wait_until,
+    EventLog, add_message, add_messages, consumer_builder, pending_entries, recording_handler,
+    wait_for_heartbeats,
 };
+use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
@@ -20,7 +21,7 @@ async fn calls(redis: &RedisServer, command: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survives_redis_restart() {
-    let mut redis = RedisServer::start_durable();
+    let redis = RedisServer::start_durable();
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let log = EventLog::default();
@@ -46,7 +47,7 @@ async fn survives_redis_restart() {
 /// The configured backoff exceeds the lease, so the remaining lease has to cap it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keeps_shards_through_outage_shorter_than_lease() {
-    let mut redis = RedisServer::start_durable();
+    let redis = RedisServer::start_durable();
     let daemon =
         Daemon::redis(&redis).lease(20_000, 20_000).set("coordination", "heartbeat-interval", "10s").start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -106,7 +107,7 @@ async fn recovers_delayed_reads() {
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     let log = EventLog::default();
-    let network = Proxy::start(redis.port()).await;
+    let network = Proxy::start(redis.port());
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(network.redis_url())
         .command_timeout(MS(300))
@@ -163,7 +164,7 @@ async fn backs_off_while_redis_group_is_missing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn starts_before_redis() {
-    let port = RedisServer::free_port();
+    let port = rsc_testkit::free_port();
     let log = EventLog::default();
     let elsewhere = RedisServer::start();
     let daemon = Daemon::redis(&elsewhere).lease(20_000, 20_000).start();

@@ -4,11 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Daemon, EventLog, RedisServer, Stream, add_message, consumer_builder, pending_entries, recording_handler,
-    wait_until,
-};
+use crate::support::{EventLog, add_message, consumer_builder, pending_entries, recording_handler};
 use rsc_client::consumer::{BoxError, Consumer, Message};
+use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
@@ -111,7 +109,7 @@ async fn resumes_after_drain_timeout() {
                 // Let the spawned task start before this thread blocks.
                 tokio::task::yield_now().await;
                 let since = Instant::now();
-                while !held.load(Ordering::Relaxed) && since.elapsed() < crate::support::DEADLINE * 2 {
+                while !held.load(Ordering::Relaxed) && since.elapsed() < rsc_testkit::DEADLINE * 2 {
                     std::thread::sleep(MS(10));
                 }
                 // Yield, so that a cancelled handler is dropped before it completes.

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Daemon, EventLog, RedisServer, Stream, add_messages, consumer_builder, pending_entries,
-    recording_handler, wait_for_one_shard_each, wait_until,
+    EventLog, add_messages, consumer_builder, pending_entries, recording_handler, wait_for_one_shard_each,
 };
 use rsc_client::consumer::{BoxError, ConsumerBuilder, Message, Shard, StopReport};
+use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 /// The drain timeout plus the ten seconds of `stop()`, with 50% slack.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::redis_topologies::{RedisCluster, RedisSentinel};
-use crate::support::{Daemon, EventLog, Stream, wait_until};
+use crate::support::EventLog;
 use rsc_client::consumer::{Consumer, ConsumerBuilder, Message};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::keys::shard_key;
+use rsc_testkit::{Daemon, RedisCluster, RedisSentinel, Stream, wait_until};
 
 fn consumer(daemon: &Daemon, redis: ConnectionSettings) -> ConsumerBuilder {
     Consumer::builder()

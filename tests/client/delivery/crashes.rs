@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::delivery::harness::{Deployment, FaultInjector, Load, Report, check};
-use crate::support::{DaemonBuilder, seed};
+use rsc_testkit::{DaemonBuilder, seed};
 
 /// The members' lease.
 const LEASE: Duration = Duration::from_secs(2);

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::delivery::harness::{Deployment, Load, ProcessExit, check};
-use crate::support::{DaemonBuilder, wait_until};
+use rsc_testkit::{DaemonBuilder, wait_until};
 
 const CONSUMERS: usize = 3;
 

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crate::support::{DEADLINE, Daemon, Proxy, RedisServer, Stream, group_path, wait_until};
 use redis::streams::StreamRangeReply;
 use rsc_client::StartError;
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
 use rsc_protocol::hash::shard_of;
+use rsc_testkit::{DEADLINE, Daemon, Proxy, RedisServer, Stream, group_path, wait_until};
 use serde_json::json;
 
 fn builder(coordinator: &str, redis: &RedisServer) -> ProducerBuilder {
@@ -147,10 +147,10 @@ async fn resharding_loses_and_misroutes_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_until_routing_expires_without_coordinator() {
     let redis = RedisServer::start();
-    let configure = |daemon: crate::support::DaemonBuilder| daemon.set("producer", "routing-cache-ttl", "2s");
+    let configure = |daemon: rsc_testkit::DaemonBuilder| daemon.set("producer", "routing-cache-ttl", "2s");
     let mut daemon = configure(Daemon::redis(&redis)).start();
     stream(&daemon, 4).await;
-    let proxy = Proxy::start(daemon.port()).await;
+    let proxy = Proxy::start(daemon.port());
     let producer = builder(&format!("http://127.0.0.1:{}", proxy.port()), &redis)
         .publish_timeout(Duration::from_secs(1))
         .start()
@@ -267,7 +267,7 @@ async fn starts_before_coordinator() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     stream(&daemon, 2).await;
-    let proxy = Proxy::start(daemon.port()).await;
+    let proxy = Proxy::start(daemon.port());
     proxy.set_upstream(None);
     let producer = builder(&format!("http://127.0.0.1:{}", proxy.port()), &redis)
         .request_timeout(Duration::from_millis(300))

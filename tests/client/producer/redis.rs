@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::redis_topologies::RedisCluster;
-use crate::support::{DEADLINE, Daemon, Proxy, RedisServer, Stream, wait_until};
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Trim};
 use rsc_client::{ConnectionSettings, RedisMode, StartError};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
+use rsc_testkit::{DEADLINE, Daemon, Proxy, RedisCluster, RedisServer, Stream, wait_until};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -108,7 +107,7 @@ async fn hung_redis_yields_indeterminate_outcome() {
 #[tokio::test]
 async fn does_not_send_after_route_expires() {
     let mut fixture = Fixture::new(RedisServer::start(), "3s").await;
-    let redis = Proxy::start(fixture.redis.port()).await;
+    let redis = Proxy::start(fixture.redis.port());
     // Block the first connection, so that nothing can be in flight.
     redis.set_upstream(None);
     let producer = fixture.builder_at(&redis.redis_url()).publish_timeout(DEADLINE).start().await.unwrap();

@@ -5,13 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::support::redis_topologies::{RedisCluster, RedisSentinel};
-use crate::support::{DEADLINE, Daemon, Stream, wait_until};
 use redis::streams::StreamRangeReply;
 use rsc_client::producer::{Producer, ProducerBuilder, PublishError};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
+use rsc_testkit::{DEADLINE, Daemon, RedisCluster, RedisSentinel, Stream, wait_until};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);

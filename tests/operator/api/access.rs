@@ -1,10 +1,10 @@
 //! Authentication, roles, rate limits and security headers.
 
-use crate::support::{
-    Api, DEADLINE, Daemon, RawConnection, Response, group_path, join_request, monitoring_path,
-};
 use reqwest::{Method, StatusCode};
 use rsc_protocol::ErrorCode;
+use rsc_testkit::{
+    Api, DEADLINE, Daemon, RawConnection, Response, group_path, join_request, monitoring_path,
+};
 use serde_json::{Value, json};
 
 /// Configures one user per role, plus `hashed`, whose password comes from `rsc hash-password`.

@@ -1,13 +1,13 @@
 //! The audit log, with both sinks.
 
-use crate::support::{
-    Api, Daemon, Member, RawConnection, RedisServer, Stream, group_path, heartbeat_until_stable,
-    monitoring_path, wait_until,
-};
 use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, Status};
+use rsc_testkit::{
+    Api, Daemon, Member, RawConnection, RedisServer, Stream, group_path, heartbeat_until_stable,
+    monitoring_path, wait_until,
+};
 use serde_json::{Value, json};
 
 const USERS: &str = "[security]\nusers = [\n\

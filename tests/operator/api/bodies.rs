@@ -1,7 +1,7 @@
 //! Request body limits and framing.
 
-use crate::support::{Daemon, RawConnection, RawResponse, wait_until};
 use rsc_protocol::ErrorCode;
+use rsc_testkit::{Daemon, RawConnection, RawResponse, wait_until};
 use serde_json::json;
 
 const LIMIT: usize = 4096;

@@ -1,8 +1,8 @@
 //! Serving of the console's static files. Browser tests are in `tests/console`.
 
-use crate::support::{Api, Daemon, Response};
 use reqwest::{Method, StatusCode};
 use rsc_protocol::ErrorCode;
+use rsc_testkit::{Api, Daemon, Response};
 
 async fn get_if_none_match(api: &Api, path: &str, etag: &str) -> Response {
     api.send(api.request(Method::GET, path).header("if-none-match", etag)).await

@@ -3,11 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::redis_topologies::RedisCluster;
-use crate::support::{Api, Daemon, Proxy, RedisServer, group_path, wait_until};
 use reqwest::StatusCode;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse};
 use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{Api, Daemon, Proxy, RedisCluster, RedisServer, group_path, wait_until};
 use serde_json::json;
 
 /// A key suffix that appears only in scripts that write group metadata.
@@ -28,7 +27,7 @@ async fn health_reason(api: &Api) -> String {
 #[tokio::test]
 async fn delete_with_lost_reply_is_in_doubt() {
     let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 1).await;
@@ -58,7 +57,7 @@ async fn delete_with_lost_reply_is_in_doubt() {
 #[tokio::test]
 async fn create_times_out_and_completes_after_redis_resumes() {
     let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).start();
     let api = daemon.api();
     let group = GroupKey::new("orders", "orders").unwrap();

@@ -1,8 +1,8 @@
 //! Status codes, error codes and headers for invalid requests.
 
-use crate::support::{Api, Daemon, DaemonBuilder, RawConnection, group_path, join_request, monitoring_path};
 use reqwest::Method;
 use rsc_protocol::{ErrorCode, GroupKey, ShardRef};
+use rsc_testkit::{Api, Daemon, DaemonBuilder, RawConnection, group_path, join_request, monitoring_path};
 use serde_json::{Value, json};
 
 const INVALID: ErrorCode = ErrorCode::InvalidRequest;

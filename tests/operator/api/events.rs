@@ -1,13 +1,13 @@
 //! Server-sent events from `GET /monitoring/events`.
 
-use crate::support::{
-    Api, DEADLINE, Daemon, Member, Proxy, RawConnection, RedisServer, Stream, group_path, monitoring_path,
-    wait_until,
-};
 use reqwest::Method;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{
+    Api, DEADLINE, Daemon, Member, Proxy, RawConnection, RedisServer, Stream, group_path, monitoring_path,
+    wait_until,
+};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -305,7 +305,7 @@ async fn head_does_not_subscribe() {
 #[tokio::test]
 async fn delivers_events_after_redis_outage() {
     let redis = RedisServer::start();
-    let line = Proxy::start(redis.port()).await;
+    let line = Proxy::start(redis.port());
     let one = Daemon::redis(&redis).long_lease().start();
     let other = Daemon::builder(&["--redis-url", &line.redis_url()]).long_lease().start();
     let mut subscriber = Subscriber::open(&other.api(), "", None).await;

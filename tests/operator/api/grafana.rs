@@ -1,7 +1,7 @@
 //! `GET /monitoring/grafana/…` and `/monitoring/compatibility`.
 
-use crate::support::{Api, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{Api, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 use serde_json::{Value, json};
 
 async fn rows(api: &Api, what: &str) -> Vec<Value> {

@@ -1,10 +1,8 @@
 //! Group and member series in `/metrics`.
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, Stream, group_path, heartbeat_until_stable, wait_until,
-};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{Api, Daemon, Member, RedisServer, Stream, group_path, heartbeat_until_stable, wait_until};
 use serde_json::json;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -114,7 +112,7 @@ async fn member_series_can_be_disabled() {
 
 #[tokio::test]
 async fn reports_corrupt_group_and_redis_outage() {
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     let api = daemon.api();
     let (fine, broken) = (api.create_stream("fine", 1).await, api.create_stream("broken", 1).await);

@@ -4,11 +4,11 @@ use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Api, Daemon, DaemonBuilder, RawConnection, RedisServer, group_path, join_request, wait_until,
-};
 use reqwest::StatusCode;
 use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{
+    Api, Daemon, DaemonBuilder, RawConnection, RedisServer, group_path, join_request, wait_until,
+};
 use serde_json::json;
 
 const HEALTH: &str = "/coord/v1/monitoring/health";
@@ -31,7 +31,7 @@ fn with_long_redis_timeout(daemon: DaemonBuilder) -> DaemonBuilder {
 
 #[tokio::test]
 async fn starts_without_redis_and_recovers() {
-    let port = RedisServer::free_port();
+    let port = rsc_testkit::free_port();
     let daemon = Daemon::builder(&["--redis-url", &format!("redis://127.0.0.1:{port}")]).fast().start();
     let api = daemon.api();
     assert_eq!(api.get("/livez").await.success()["status"], "UP");
@@ -96,7 +96,7 @@ async fn stays_live_but_not_ready_while_redis_hangs() {
 
 #[tokio::test]
 async fn readiness_follows_redis_restart() {
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().start();
     let api = daemon.api();
     wait_until_ready(&api).await;

@@ -1,8 +1,8 @@
 //! Monitoring endpoints and process metrics.
 
-use crate::support::{Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, RevokingState};
+use rsc_testkit::{Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path};
 use serde_json::{Value, json};
 
 async fn view(api: &Api, group: &GroupKey, what: &str) -> Value {

@@ -1,9 +1,9 @@
 //! Percent-encoding and validation of names in paths.
 
-use crate::support::{Daemon, RawConnection, RedisServer, encode, group_path, join_request, monitoring_path};
 use rsc_protocol::keys::{Keys, shard_key};
 use rsc_protocol::names::MAX_NAME_BYTES;
 use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{Daemon, RawConnection, RedisServer, encode, group_path, join_request, monitoring_path};
 use serde_json::json;
 
 #[tokio::test]

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, Response, Stream, heartbeat_until_stable, scale_body, wait_until,
-};
 use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::AuditOutcome;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::MigrationState;
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, HeartbeatRequest};
+use rsc_testkit::{
+    Api, Daemon, Member, RedisServer, Response, Stream, heartbeat_until_stable, scale_body, wait_until,
+};
 use serde_json::{Value, json};
 
 async fn document(api: &Api) -> Value {
@@ -146,7 +146,7 @@ async fn documented_routes_exist_with_documented_security() {
 
 #[tokio::test]
 async fn responses_match_schemas() {
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().set("audit", "sink", "redis").start();
     let api = daemon.api();
     let mut contract = Contract::of(&api).await;
@@ -170,7 +170,7 @@ async fn responses_match_schemas() {
         let request = members[member].request();
         let response = api.try_heartbeat(&group, &request).await;
         contract.check_as("heartbeat", 200, &response);
-        members[member].apply(&request, &response.parse());
+        members[member].apply(&response.parse());
         contract.read_everything(&api, "p", "g", "none").await;
     }
     let unknown_member = Member::new(&api, &group, "x").request();
@@ -222,7 +222,7 @@ async fn responses_match_schemas() {
         redis.command::<i64>(command).await;
         contract.read_everything(&api, name, name, "none").await;
         if name == "gone" {
-            let beat = crate::support::join_request("m");
+            let beat = rsc_testkit::join_request("m");
             contract.check_as("heartbeat", 503, &api.try_heartbeat(&group, &beat).await);
         }
     }

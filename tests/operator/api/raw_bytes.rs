@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::support::{Daemon, seed};
+use rsc_testkit::{Daemon, seed};
 
 /// Concurrent connections.
 const TASKS: u64 = 16;

@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{Api, Daemon, RedisServer, join_request, monitoring_path, wait_until};
 use reqwest::StatusCode;
 use rsc_protocol::ErrorCode;
+use rsc_testkit::{Api, Daemon, RedisServer, join_request, monitoring_path, wait_until};
 
 /// Asserts that `rsc serve` fails to start, and returns its error line.
 fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
@@ -21,7 +21,7 @@ fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
         .spawn()
         .unwrap();
     // Kill the server if it starts unexpectedly.
-    let deadline = Instant::now() + crate::support::DEADLINE;
+    let deadline = Instant::now() + rsc_testkit::DEADLINE;
     while child.try_wait().unwrap().is_none() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -128,7 +128,7 @@ async fn reports_missing_redis_commands() {
     let output = startup_error(&["--redis-url", &redis.url()], &variables);
     assert!(output.contains("has no command EVALSHA:"), "{output}");
     // At runtime, after Redis restarts without the command.
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     wait_until("the server is healthy", async || api.metric("rsc_degraded").await == 0.0).await;
@@ -337,23 +337,13 @@ async fn health_tracks_revoked_permissions() {
     assert!(!daemon.log().contains("Redis permissions are missing"));
 }
 
-/// Kills the process when dropped.
-struct ReplacementServer(std::process::Child);
-
-impl Drop for ReplacementServer {
-    fn drop(&mut self) {
-        let _ended_already = self.0.kill();
-        let _reaped = self.0.wait();
-    }
-}
-
 #[tokio::test]
 async fn health_reports_wrong_server_on_redis_port() {
     for output in [
         "SSH-2.0-OpenSSH_9.2p1 Debian\r\n",
         "-DENIED Redis is running in protected mode because protected mode is enabled\r\n",
     ] {
-        let mut redis = RedisServer::start();
+        let redis = RedisServer::start();
         let daemon = Daemon::redis(&redis).long_lease().start();
         let api = daemon.api();
         api.create_stream("orders", 1).await;
@@ -372,19 +362,12 @@ async fn health_reports_wrong_server_on_redis_port() {
         })
         .await;
     }
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     api.create_stream("orders", 1).await;
     redis.kill();
-    let directory = tempfile::tempdir().unwrap();
-    let child = Command::new("redis-server")
-        .args(["--port", &redis.port().to_string(), "--save", "", "--cluster-enabled", "yes"])
-        .current_dir(directory.path())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
-    let _successor = ReplacementServer(child);
+    redis.start_again_with(&["--cluster-enabled", "yes"]);
     wait_until("health reports the cluster node", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
         health["reason"]
@@ -429,13 +412,13 @@ async fn warns_about_writable_replica() {
         let daemon = Daemon::redis(redis).fast().start();
         assert_eq!(daemon.log().contains("a replica that takes writes"), is_replica, "{}", daemon.log());
     }
-    let report = crate::support::Tool::on(&replica).doctor().await;
+    let report = rsc_testkit::Tool::on(&replica).doctor().await;
     report.expect("role", "error", "replica-read-only no");
 }
 
 #[tokio::test]
 async fn waits_for_redis_at_startup() {
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     redis.kill();
     let daemon = Daemon::redis(&redis).fast().start();
     let api = daemon.api();

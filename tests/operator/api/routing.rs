@@ -1,10 +1,10 @@
 //! Producer routing and its ETag (protocol: "Producer routing").
 
-use crate::support::{Api, Daemon, Member, RedisServer, Response, group_path};
 use reqwest::Method;
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{Api, Daemon, Member, RedisServer, Response, group_path};
 use serde_json::json;
 
 async fn routing(api: &Api, group: &GroupKey, if_none_match: &[&str]) -> Response {
@@ -80,7 +80,7 @@ async fn etag_is_consistent_across_instances() {
 
 #[tokio::test]
 async fn never_returns_304_while_redis_is_unavailable() {
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).fast().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 3).await;

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, Response, Stream, group_path, heartbeat_until_stable, monitoring_path,
-    scale_body, wait_until,
-};
 use reqwest::{Method, StatusCode};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::{MigrationResponse, MigrationState, Retire, ScalePlan, ScaleResponse};
 use rsc_protocol::{ErrorCode, GroupKey, ShardRef};
+use rsc_testkit::{
+    Api, Daemon, Member, RedisServer, Response, Stream, group_path, heartbeat_until_stable, monitoring_path,
+    scale_body, wait_until,
+};
 use serde_json::{Value, json};
 
 const INVALID: ErrorCode = ErrorCode::InvalidRequest;

@@ -1,14 +1,14 @@
 //! The offsets, consumption, messages and history endpoints.
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, encode, heartbeat_until_stable, monitoring_path, wait_until,
-};
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::monitoring::{
     ConsumptionResponse, ConsumptionTotals, HistoryResponse, MessagesResponse, OffsetsResponse, ShardOffsets,
 };
 use rsc_protocol::{ErrorCode, GroupKey, ShardProgress, ShardRef};
+use rsc_testkit::{
+    Api, Daemon, Member, RedisServer, encode, heartbeat_until_stable, monitoring_path, wait_until,
+};
 use serde_json::{Value, json};
 
 const INVALID: ErrorCode = ErrorCode::InvalidRequest;
@@ -236,7 +236,7 @@ async fn consumption_combines_member_and_redis_progress() {
         updated_at: None,
     }];
     let response = api.heartbeat(&group, &request).await;
-    busy.apply(&request, &response);
+    busy.apply(&response);
 
     let fresh = async || {
         let shown: ConsumptionResponse = api.get(&path).await.parse();
@@ -449,7 +449,7 @@ async fn memory_store_reports_no_stream_data() {
 
 #[tokio::test]
 async fn reads_neither_lock_nor_write() {
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 2).await;
     add(&redis, 0, 1..=3).await;
     let keys = Keys::default();

@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::support::{Daemon, Member, RedisServer, join_request, wait_until};
 use actix_web::web::{Bytes, Data};
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
@@ -10,6 +9,7 @@ use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message;
 use reqwest::Method;
+use rsc_testkit::{Daemon, Member, RedisServer, join_request, wait_until};
 
 /// The data received by the test's OTLP collector.
 #[derive(Default)]
@@ -73,7 +73,7 @@ async fn exports_request_transaction_and_redis_spans() {
     let mut daemon = Daemon::redis(&redis).long_lease().set("telemetry", "otlp-endpoint", &endpoint).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
-    let path = format!("{}/members/m/heartbeat", crate::support::group_path(&group));
+    let path = format!("{}/members/m/heartbeat", rsc_testkit::group_path(&group));
     let caller = ("4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7");
     let request = api
         .request(Method::POST, &path)

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::support::{
-    Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, join_request, monitoring_path,
-    wait_until,
-};
 use redis::Value;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{
+    Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, join_request, monitoring_path,
+    wait_until,
+};
 
 const HEALTH: &str = "/coord/v1/monitoring/health";
 

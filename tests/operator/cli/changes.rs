@@ -1,9 +1,9 @@
 //! `rsc create`, `delete`, `evict` and `rollback`, with and without `--dry-run`.
 
-use crate::support::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 
 #[tokio::test]
 async fn dry_run_changes_nothing() {

@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use crate::support::wait_until_blocking;
+use rsc_testkit::wait_until_blocking;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 

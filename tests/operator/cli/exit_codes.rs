@@ -1,6 +1,6 @@
 //! Exit codes, coordinator failover and shell completions.
 
-use crate::support::{Cli, DEADLINE, Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::{Cli, DEADLINE, Daemon, RedisServer, Stream, wait_until};
 
 const UNREACHABLE: &str = "http://127.0.0.1:9";
 

@@ -1,7 +1,7 @@
 //! `rsc explain`.
 
-use crate::support::{Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 use rsc_protocol::{GroupKey, Timestamp};
+use rsc_testkit::{Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 
 async fn group(api: &Api, shards: u32) -> GroupKey {
     Stream::create(api, "orders", shards, &["g"]).await.group().clone()
@@ -65,7 +65,7 @@ async fn explains_stuck_drain() {
     stubborn.heartbeat().await;
     let shards: Vec<u32> = stubborn.draining.keys().copied().collect();
     let shard = shards[0].to_string();
-    let view = api.get(&format!("{}/assignments", crate::support::monitoring_path(&group))).await.success();
+    let view = api.get(&format!("{}/assignments", rsc_testkit::monitoring_path(&group))).await.success();
     let deadline = view["revokeProgress"][0]["deadline"].as_str().unwrap().to_owned();
     let named = format!("shards {}-{}", shards[0], shards[1]);
     let free = view["revokeProgress"][0]["until"].as_str().unwrap().to_owned();
@@ -147,7 +147,7 @@ async fn explains_expiry_delayed_by_grace_period() {
     expect(&cli, &[], &["is stable: 1 member reads 2 shards", silent, "later than usual"]).await;
     expect(&cli, &["--member", "alone"], &["no heartbeat has come from it since 20", "later than usual"])
         .await;
-    let view = daemon.api().get(&format!("{}/assignments", crate::support::monitoring_path(&group))).await;
+    let view = daemon.api().get(&format!("{}/assignments", rsc_testkit::monitoring_path(&group))).await;
     let until: Timestamp = serde_json::from_value(view.success()["reasons"][0]["until"].clone()).unwrap();
     assert!(until >= restarted_at.plus(LEASE_MS), "{until} {restarted_at}");
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;

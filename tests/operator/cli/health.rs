@@ -1,13 +1,13 @@
 //! `rsc health`: the health check of the container image (docs/command-line.md).
 
-use crate::support::{Cli, Daemon, Proxy, RedisServer, wait_until};
+use rsc_testkit::{Cli, Daemon, Proxy, RedisServer, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 #[tokio::test]
 async fn reports_readiness_and_liveness() {
     let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let builder = Daemon::builder(&["--redis-url", &proxy.redis_url()]).fast();
     let daemon = tokio::task::spawn_blocking(|| builder.start()).await.unwrap();
     let cli = Cli::for_daemon(&daemon);

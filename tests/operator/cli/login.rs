@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use crate::support::{Cli, Daemon};
+use rsc_testkit::{Cli, Daemon};
 
 const USERS: &str = "[security]\nusers = [\n\
     { username = 'ops', password = 'pw ops', roles = ['WRITE'] },\n\

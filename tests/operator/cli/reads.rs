@@ -1,6 +1,6 @@
 //! Text and JSON output of the read-only commands.
 
-use crate::support::{
+use rsc_testkit::{
     Cli, Daemon, Member, RedisServer, Stream, group_path, heartbeat_until_stable, join_request,
     monitoring_path, wait_until,
 };

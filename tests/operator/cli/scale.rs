@@ -1,6 +1,6 @@
 //! `rsc scale --wait` and reports about blocked migrations.
 
-use crate::support::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
+use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 
 fn daemon(redis: &RedisServer) -> Daemon {
     Daemon::redis(redis).long_lease().short_routing_ttl().start()

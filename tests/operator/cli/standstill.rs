@@ -1,6 +1,6 @@
 //! Reports about stalled consumers and about groups served by another coordinator.
 
-use crate::support::{
+use rsc_testkit::{
     Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, monitoring_path, wait_until,
 };
 use serde_json::Value;

@@ -13,9 +13,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 
 use rsc_protocol::resharding::MigrationState;
 
-use crate::support::{
-    ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, heartbeat_until_stable,
-};
+use rsc_testkit::{ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 
 /// A command running on a pseudo-terminal.
 struct PtyCommand {

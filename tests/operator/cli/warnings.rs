@@ -1,6 +1,6 @@
 //! Warnings about consumers that violate the protocol (ADR 0030).
 
-use crate::support::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
+use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 
 /// Sends a heartbeat that claims all shards, regardless of the assignment.
 async fn report_all_shards(member: &mut Member) {

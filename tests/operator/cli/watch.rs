@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::sync::mpsc::{Receiver, channel};
 
-use crate::support::{ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, wait_until};
+use rsc_testkit::{ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, wait_until};
 use serde_json::Value;
 
 /// A running `rsc watch` and its output lines.

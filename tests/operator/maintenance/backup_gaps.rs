@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::{Daemon, Member, RedisServer, Tool, wait_until};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};
+use rsc_testkit::{Daemon, Member, RedisServer, Tool, wait_until};
 use serde_json::Value;
 
 /// Starts Redis with one group and no running coordinator.

@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    CommandOutput, Daemon, Deaf, Member, Proxy, RedisServer, Tool, group_path, heartbeat_until_stable,
-    wait_until,
-};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{
+    CommandOutput, Daemon, Member, Proxy, RedisServer, Tool, group_path, heartbeat_until_stable, wait_until,
+};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -207,7 +206,7 @@ async fn backup_is_atomic_and_overwrites_only_with_force() {
     assert_eq!(lines[3], json!({"type": "end", "groups": 2, "tombstones": 0}));
 
     // If Redis hangs during the backup, no file is left behind.
-    let proxy = Proxy::start(fixture.redis.port()).await;
+    let proxy = Proxy::start(fixture.redis.port());
     let _held = proxy.delay_next(&Keys::default().metadata(&fixture.b));
     let tool =
         Tool::at(&format!("redis://127.0.0.1:{}", proxy.port())).set("redis", "command-timeout", "300ms");
@@ -466,9 +465,9 @@ async fn restore_is_applied_once_despite_lost_reply() {
     fixture.backup("b", &["--consumer-group", "b"]).await.expect_success();
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
     // The script runs, but its reply is dropped.
-    let blackhole = Deaf::to(&fixture.redis, "'restored'").await;
-    blackhole.release();
-    let tool = Tool::at(&blackhole.url).set("redis", "command-timeout", "500ms").set(
+    let lossy = Proxy::start(fixture.redis.port());
+    lossy.lose_replies_to("'restored'").release();
+    let tool = Tool::at(&lossy.redis_url()).set("redis", "command-timeout", "500ms").set(
         "coordination",
         "mutex-ttl",
         "5s",
@@ -483,7 +482,7 @@ async fn restore_is_applied_once_despite_lost_reply() {
 
     // The script is delayed and arrives after the retry has succeeded.
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
-    let proxy = Proxy::start(fixture.redis.port()).await;
+    let proxy = Proxy::start(fixture.redis.port());
     let mut held = proxy.delay_next("'restored'");
     let tool = Tool::at(&format!("redis://127.0.0.1:{}", proxy.port()));
     let tool = tool.set("redis", "command-timeout", "500ms").set("coordination", "mutex-ttl", "5s");

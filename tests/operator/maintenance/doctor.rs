@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::{Daemon, Proxy, RedisServer, Tool, wait_until};
+use rsc_testkit::{Daemon, Proxy, RedisServer, Tool, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -57,7 +57,7 @@ async fn healthy_deployment_has_no_problems() {
 
 #[tokio::test]
 async fn connection_failure_is_the_only_finding() {
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     redis.command::<()>(&["ACL", "SETUSER", "anna", "on", ">right", "~*", "+@all"]).await;
     let only = async |url: &str, part: &str| {
         let report = Tool::at(url).set("redis", "command-timeout", "300ms").doctor().await;
@@ -110,7 +110,7 @@ async fn wrong_mode_skips_key_checks() {
 #[tokio::test]
 async fn reports_unresponsive_server() {
     let redis = healthy().await;
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let _held = proxy.delay_next("PING");
     let url = format!("redis://127.0.0.1:{}", proxy.port());
     let report = Tool::at(&url).set("redis", "command-timeout", "500ms").doctor().await;

@@ -1,8 +1,7 @@
 //! `rsc doctor` with failed cluster nodes and sentinels.
 
-use crate::support::redis_topologies::{RedisCluster, RedisSentinel};
-use crate::support::{DoctorReport, Tool, wait_until};
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{DoctorReport, RedisCluster, RedisSentinel, Tool, wait_until};
 
 fn in_cluster(urls: &[String]) -> Tool {
     Tool::at_all(urls).set("redis", "mode", "cluster").set("redis", "command-timeout", "1s")

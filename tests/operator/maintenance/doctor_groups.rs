@@ -1,11 +1,11 @@
 //! `rsc doctor` checks of the index, metadata, mutexes and shards.
 
-use crate::support::{
+use rsc_protocol::GroupKey;
+use rsc_protocol::keys::Keys;
+use rsc_testkit::{
     Daemon, DoctorReport, Member, Proxy, RedisServer, Stream, Tool, group_path, heartbeat_until_stable,
     wait_until,
 };
-use rsc_protocol::GroupKey;
-use rsc_protocol::keys::Keys;
 use serde_json::{Value, json};
 
 /// A four-shard stream with groups `a` (two members) and `b`, and no running coordinator.
@@ -116,7 +116,7 @@ async fn ignores_group_that_is_being_created() {
     let (key, index) = (fixture.key(), Keys::default().groups());
     fixture.run(&["SREM", &index, &key]).await;
     // The entry is missing at the first read and present at the recheck.
-    let proxy = Proxy::start(fixture.redis.port()).await;
+    let proxy = Proxy::start(fixture.redis.port());
     let mut scan = proxy.delay_next("SCAN");
     let tool =
         Tool::at(&format!("redis://127.0.0.1:{}", proxy.port())).set("producer", "publish-margin", "7s");

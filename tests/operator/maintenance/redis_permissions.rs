@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use crate::support::{
+use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
     Api, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, heartbeat_until_stable, monitoring_path,
     wait_until,
 };
-use rsc_protocol::resharding::MigrationState;
 use serde_json::json;
 
 const PASSWORD: &str = "COORDINATOR_PASSWORD";
@@ -89,8 +89,8 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     let (group, members) = &mut memberships[0];
     members.remove(0).leave().await;
     let change = json!({"requestedBy": "test", "reason": "test", "force": true});
-    api.delete(&format!("{}/members/b", crate::support::group_path(group)), &change).await.success();
-    api.delete(&crate::support::group_path(group), &change).await.success();
+    api.delete(&format!("{}/members/b", rsc_testkit::group_path(group)), &change).await.success();
+    api.delete(&rsc_testkit::group_path(group), &change).await.success();
     let audit = api.get("/coord/v1/monitoring/audit").await.success();
     assert!(audit["entries"].as_array().unwrap().len() >= 6, "{audit}");
     assert_eq!(api.get("/coord/v1/monitoring/health").await.success()["status"], "UP");

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{Api, Daemon, RedisServer, Tool, group_path, join_request, wait_until};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{Api, Daemon, RedisServer, Tool, group_path, join_request, wait_until};
 use serde_json::{Value, json};
 
 fn key_of(group: &GroupKey) -> String {

@@ -1,7 +1,7 @@
 //! Validation of edited backups and of the maintenance commands' configuration.
 
-use crate::support::{CommandOutput, Daemon, Member, RedisServer, Tool, heartbeat_until_stable};
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{CommandOutput, Daemon, Member, RedisServer, Tool, heartbeat_until_stable};
 use serde_json::{Value, json};
 
 /// A backup of `orders:orders`, with four shards and one member.

@@ -2,17 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::support::redis_topologies::{Announced, ClusterSettings, RedisCluster, RedisSentinel};
-use crate::support::{Daemon, RedisServer, Tool, wait_until};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::{Keys, shard_key};
+use rsc_testkit::{
+    Announced, ClusterSettings, Daemon, RedisCluster, RedisSentinel, RedisServer, Tool, wait_until,
+};
 
 fn tool(cluster: &RedisCluster) -> Tool {
     Tool::at(&cluster.urls()[0]).set("redis", "mode", "cluster").set("redis", "command-timeout", "1s")
 }
 
 /// Returns the problems other than `persistence`, which the test servers disable.
-fn problems(report: &crate::support::DoctorReport) -> BTreeSet<&str> {
+fn problems(report: &rsc_testkit::DoctorReport) -> BTreeSet<&str> {
     report.problems().into_iter().filter(|id| *id != "persistence").collect()
 }
 

@@ -1,9 +1,9 @@
 //! How the API, `rsc doctor` and `rsc restore` report coordinator keys of the wrong Redis type.
 
-use crate::support::{Daemon, RedisServer, Tool, monitoring_path};
 use reqwest::StatusCode;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{Daemon, RedisServer, Tool, monitoring_path};
 use serde_json::json;
 
 async fn run(redis: &RedisServer, command: &[&str]) {

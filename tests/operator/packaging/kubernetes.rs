@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{Daemon, RedisServer};
+use rsc_testkit::{Daemon, RedisServer};
 
 const BASE: &str = "deploy/kubernetes/base";
 const PAGE: &str = "deploy/kubernetes/README.md";

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
-};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status, Timestamp};
+use rsc_testkit::{
+    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
+};
 use serde_json::{Value, json};
 
 const EPOCH: i64 = 12;

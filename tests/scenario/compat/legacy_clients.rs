@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{
-    Api, Consumer, ConsumerFactory, Daemon, LegacyClient, LoadBalancer, RedisServer, group_path, wait_until,
-};
+use crate::support::LegacyClient;
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, RedisServer, group_path, wait_until,
+};
 
 const LEASE_MS: u64 = 1_500;
 const SHARDS: usize = 12;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{
-    Api, Daemon, LegacyClient, Member, OwnershipJournal, Proxy, RedisServer, group_path, monitoring_path,
-    wait_until,
-};
+use crate::support::LegacyClient;
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{
+    Api, Daemon, Member, OwnershipJournal, Proxy, RedisServer, group_path, monitoring_path, wait_until,
+};
 use serde_json::json;
 
 /// Lease for tests that wait for expiry.
@@ -43,7 +43,7 @@ impl Fixture {
         let daemon = daemon(url, lease_ms);
         let api = daemon.api();
         let group = api.create_stream("orders", shards as u32).await;
-        let front = Proxy::start(daemon.port()).await;
+        let front = Proxy::start(daemon.port());
         Fixture { redis, daemon, api, front, group, lease_ms }
     }
 
@@ -323,7 +323,7 @@ async fn clients_rejoin_recreated_group() {
             !newcomer.owned.is_empty()
         })
         .await;
-        crate::support::monotonic_us()
+        rsc_testkit::monotonic_us()
     }
     .await;
     newcomer.leave().await;
@@ -331,7 +331,7 @@ async fn clients_rejoin_recreated_group() {
     fixture.settle(&[&o0, &o1], SHARDS).await;
     assert_eq!(fixture.metric("rsc_correction_begun_total").await, 0.0);
     let journal = OwnershipJournal::default();
-    journal.record(crate::support::ReadInterval {
+    journal.record(rsc_testkit::ReadInterval {
         shard: 0,
         reader: "newcomer".to_owned(),
         from_us: granted_at,
@@ -368,7 +368,7 @@ async fn missing_metadata_stops_clients_until_restored() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn brief_metadata_loss_does_not_interrupt_reads() {
     let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let url = format!("redis://127.0.0.1:{}", proxy.port());
     let fixture = Fixture::on(redis, &url, SHARDS, LONG_MS).await;
     let o0 = fixture.client("o0");

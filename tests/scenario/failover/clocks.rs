@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Observer, Proxy, RedisServer, ShiftedClock,
-    Stream, group_path, heartbeat_and_disconnect, monitoring_path, scale_body, seed, settle, wait_until,
-};
 use reqwest::StatusCode;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status, Timestamp};
+use rsc_testkit::{
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Observer, Proxy, RedisServer, ShiftedClock,
+    Stream, group_path, heartbeat_and_disconnect, monitoring_path, scale_body, seed, settle, wait_until,
+};
 use serde_json::{Value, json};
 
 const SHARDS: usize = 12;
@@ -166,7 +166,7 @@ async fn backward_redis_jump_suspends_expiry() {
 async fn backward_redis_jump_does_not_prolong_orphaned_mutex() {
     let clock = ShiftedClock::with_offset_secs(0);
     let redis = RedisServer::start_with_clock(&clock);
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let mut killed = tokio::task::block_in_place(|| {
         Daemon::builder(&["--redis-url", &proxy.redis_url()]).lease(3_000, 30_000).start()
     });

@@ -1,9 +1,10 @@
 //! Failover and slot migration on Redis Cluster.
 
-use crate::support::redis_topologies::RedisCluster;
-use crate::support::{ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Stream, settle, wait_until};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
+    ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, RedisCluster, Stream, settle, wait_until,
+};
 use serde_json::json;
 
 const LEASE_MS: u64 = 6_000;

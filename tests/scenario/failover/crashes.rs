@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, settle};
 use rand::RngExt;
 use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
+use rsc_testkit::{ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, settle};
 use serde_json::Value;
 
 /// Returns the counters that must never decrease.

@@ -3,13 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Api, DEADLINE, Daemon, DaemonBuilder, Member, Observer, Proxy, RedisServer, heartbeat_until_stable,
-    monitoring_path, wait_until,
-};
 use reqwest::StatusCode;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
+use rsc_testkit::{
+    Api, DEADLINE, Daemon, DaemonBuilder, Member, Observer, Proxy, RedisServer, heartbeat_until_stable,
+    monitoring_path, wait_until,
+};
 use tokio::task::JoinHandle;
 
 /// Uses long leases and a short mutex TTL.
@@ -35,7 +35,7 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let redis = RedisServer::start();
-        let proxies = [Proxy::start(redis.port()).await, Proxy::start(redis.port()).await];
+        let proxies = [Proxy::start(redis.port()), Proxy::start(redis.port())];
         let start = |proxy: &Proxy| configure(Daemon::builder(&["--redis-url", &proxy.redis_url()])).start();
         let daemons = tokio::task::block_in_place(|| [start(&proxies[0]), start(&proxies[1])]);
         let api = daemons[0].api();
@@ -71,7 +71,7 @@ impl Fixture {
                     let response: HeartbeatResponse = http.parse();
                     assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
                     if response.status == Status::Ok {
-                        member.apply(&request, &response);
+                        member.apply(&response);
                         return member;
                     }
                 } else {
@@ -143,7 +143,7 @@ async fn paused_coordinator_does_not_overwrite_newer_commit() {
         fixture.daemons[0].pause();
         let mut in_flight = Some(delayed);
         if at == PausePoint::BeforeLoad {
-            in_flight.take().into_iter().for_each(crate::support::Interception::release);
+            in_flight.take().into_iter().for_each(rsc_testkit::Interception::release);
             wait_until("the mutex is acquired", async || fixture.mutex().await.is_some()).await;
         }
         wait_until("the mutex expires", async || fixture.mutex().await.is_none()).await;
@@ -211,7 +211,7 @@ async fn serializes_concurrent_transactions() {
         let mut commits = [Some(delayed), Some(second_commit)];
         for index in [first, 1 - first] {
             let run_before = fixture.scripts_run().await;
-            commits[index].take().into_iter().for_each(crate::support::Interception::release);
+            commits[index].take().into_iter().for_each(rsc_testkit::Interception::release);
             wait_until("the commit reaches Redis", async || fixture.scripts_run().await > run_before).await;
         }
         for response in responses.into_iter().flatten() {

@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use rsc_testkit::{
     Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Observer, RedisServer, monitoring_path, seed,
     settle,
 };
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 const SHARDS: u32 = 30;

@@ -3,14 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{
+use reqwest::{Method, StatusCode};
+use rsc_protocol::keys::Keys;
+use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_testkit::{
     Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Proxy, RawConnection, RedisServer, Replay,
     group_path, heartbeat_until_stable, join_request, monitoring_path, monotonic_us, seed, settle,
     wait_until,
 };
-use reqwest::{Method, StatusCode};
-use rsc_protocol::keys::Keys;
-use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Status};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ async fn wait_for_heartbeats(consumers: &[Consumer]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_restarts_move_no_shard() {
     const SHARDS: usize = 24;
-    let mut redis = RedisServer::start_durable();
+    let redis = RedisServer::start_durable();
     let daemons = [(); 2].map(|()| {
         Daemon::redis(&redis).lease(6_000, 60_000).set("redis", "command-timeout", "600ms").start()
     });
@@ -78,7 +78,7 @@ async fn repeated_restarts_move_no_shard() {
     let mut rejected = 0;
     for consumer in consumers.into_iter().chain(churn_consumers) {
         let stats = consumer.crash().await;
-        assert!(!stats.responses.contains_key("lease over"), "{stats:?}");
+        assert!(!stats.responses.contains_key("lease expired"), "{stats:?}");
         rejected += stats.responses.get("REDIS_UNAVAILABLE").copied().unwrap_or(0);
     }
     assert!(rejected > 10, "too few heartbeats hit an outage: {rejected}");
@@ -89,8 +89,8 @@ async fn repeated_restarts_move_no_shard() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn releases_mutex_that_survives_restart() {
-    let mut redis = RedisServer::start_durable();
-    let proxy = Proxy::start(redis.port()).await;
+    let redis = RedisServer::start_durable();
+    let proxy = Proxy::start(redis.port());
     // The mutex TTL is two minutes, so the test cannot pass by waiting for it.
     let start = |url: &str| {
         let builder = Daemon::builder(&["--redis-url", url]).lease(300_000, 300_000);
@@ -147,7 +147,7 @@ async fn responds_in_time_during_network_partition() {
 
 async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl Fn(&RedisServer, &Proxy)) {
     let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let url = proxy.redis_url();
     let daemon = tokio::task::block_in_place(|| {
         Daemon::builder(&["--redis-url", &url])
@@ -213,7 +213,7 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
                 return false;
             }
             let response = http.parse();
-            member.apply(&request, &response);
+            member.apply(&response);
             response.status == Status::Ok
         })
         .await;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::support::{
+use rsc_protocol::keys::Keys;
+use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
+use rsc_testkit::{
     Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Observer, Proxy, RedisServer,
     heartbeat_until_stable, monitoring_path, seed, settle, wait_until,
 };
-use rsc_protocol::keys::Keys;
-use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
 use tokio::task::JoinSet;
 
 const TERMINATING: &str = "COORDINATOR_TERMINATING";
@@ -30,7 +30,7 @@ async fn heartbeat_through_update(
         if http.status == 200 {
             let response: HeartbeatResponse = http.parse();
             assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
-            member.apply(&request, &response);
+            member.apply(&response);
         } else {
             assert_eq!((http.status.as_u16(), &http.json()["errorCode"]), (503, &TERMINATING.into()));
             assert!(!terminating, "the new coordinator is terminating");
@@ -119,7 +119,7 @@ async fn rolling_update_moves_no_shard() {
     const SHARDS: usize = 24;
     let redis = RedisServer::start();
     let port = redis.port();
-    let proxies = [Proxy::start(port).await, Proxy::start(port).await, Proxy::start(port).await];
+    let proxies = [Proxy::start(port), Proxy::start(port), Proxy::start(port)];
     let start = |proxy: &Proxy| {
         let builder = Daemon::builder(&["--redis-url", &proxy.redis_url()]).lease(4_000, 40_000);
         tokio::task::block_in_place(|| builder.set("server", "shutdown-drain-delay", "500ms").start())

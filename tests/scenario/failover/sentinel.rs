@@ -1,7 +1,8 @@
 //! Sentinel failover under load, with and without lost writes.
 
-use crate::support::redis_topologies::{RedisSentinel, SentinelSettings};
-use crate::support::{ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, settle, wait_until};
+use rsc_testkit::{
+    ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, RedisSentinel, SentinelSettings, settle, wait_until,
+};
 
 const LEASE_MS: u64 = 6_000;
 
@@ -74,7 +75,7 @@ async fn lossy_failover_starts_correction() {
     .unwrap();
 
     wait_until("the loss is detected", async || {
-        let view = one.api().get(&crate::support::monitoring_path(&group)).await;
+        let view = one.api().get(&rsc_testkit::monitoring_path(&group)).await;
         view.status.is_success() && view.json()["metadataSyncInProgress"] == true
     })
     .await;

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::{
+use reqwest::StatusCode;
+use rsc_protocol::{ErrorCode, GroupKey, Status};
+use rsc_testkit::{
     Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, heartbeat_until_stable, monitoring_path,
     settle, wait_until,
 };
-use reqwest::StatusCode;
-use rsc_protocol::{ErrorCode, GroupKey, Status};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -168,7 +168,7 @@ async fn paused_redis_fails_fast_and_expires_no_members() {
             let http = api.try_heartbeat(&group, &request).await;
             if http.status == StatusCode::OK {
                 let response = http.parse();
-                member.apply(&request, &response);
+                member.apply(&response);
                 assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
             }
         }

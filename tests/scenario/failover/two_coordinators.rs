@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-use crate::support::{
-    Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, group_path, heartbeat_until_stable,
-    join_request, monitoring_path, settle, wait_until,
-};
 use reqwest::StatusCode;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};
+use rsc_testkit::{
+    Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, group_path, heartbeat_until_stable,
+    join_request, monitoring_path, settle, wait_until,
+};
 use serde_json::json;
 
 /// Returns whether the group's actor is running, or `None` if the group is unknown.

@@ -1,8 +1,9 @@
 //! With `redis.wait-replicas`, unreplicated grants are withheld while current owners keep reading.
 
-use crate::support::redis_topologies::{RedisSentinel, SentinelSettings};
-use crate::support::{Api, Daemon, DaemonBuilder, Member, heartbeat_until_stable, wait_until};
 use rsc_protocol::Status;
+use rsc_testkit::{
+    Api, Daemon, DaemonBuilder, Member, RedisSentinel, SentinelSettings, heartbeat_until_stable, wait_until,
+};
 
 fn daemon(redis: &RedisSentinel) -> DaemonBuilder {
     let urls = redis.sentinel_urls().join(",");
@@ -115,7 +116,7 @@ async fn dead_replica_does_not_delay_renewals() {
     }
     // Reporting ownership in a join does not bypass the check.
     let group = rsc_protocol::GroupKey::new("orders0", "orders0").unwrap();
-    let mut claims = crate::support::join_request("c");
+    let mut claims = rsc_testkit::join_request("c");
     claims.owned_shards = (0..4).map(|shard_index| rsc_protocol::ShardRef { shard_index }).collect();
     let response = api.heartbeat(&group, &claims).await;
     assert!(response.assignment.assigned_shards.is_empty(), "{response:?}");
@@ -123,7 +124,7 @@ async fn dead_replica_does_not_delay_renewals() {
     for number in 0..24 {
         let group =
             rsc_protocol::GroupKey::new(format!("orders{number}"), format!("orders{number}")).unwrap();
-        api.delete(&crate::support::group_path(&group), &body).await.success();
+        api.delete(&rsc_testkit::group_path(&group), &body).await.success();
     }
     assert_eq!(health(&api).await["unreplicatedGroups"], 0, "deleted groups are not counted");
 }

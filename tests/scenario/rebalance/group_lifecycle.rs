@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, Response, group_path, heartbeat_until_stable, monitoring_path,
-    wait_until,
-};
 use reqwest::StatusCode;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
+use rsc_testkit::{
+    Api, Daemon, Member, RedisServer, Response, group_path, heartbeat_until_stable, monitoring_path,
+    wait_until,
+};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, heartbeat_and_disconnect, monitoring_path, wait_until,
-};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::{GroupKey, HeartbeatResponse, RevokingState, Status};
+use rsc_testkit::{Api, Daemon, Member, RedisServer, heartbeat_and_disconnect, monitoring_path, wait_until};
 use serde_json::{Value, json};
 
 fn assigned(response: &HeartbeatResponse) -> BTreeSet<u32> {

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::{
+use rsc_protocol::{ErrorCode, GroupKey, HeartbeatRequest, HeartbeatResponse, RevokingState, Status};
+use rsc_testkit::{
     Api, Daemon, DaemonBuilder, Member, RawConnection, RedisServer, group_path, heartbeat_and_disconnect,
     heartbeat_until_stable, wait_until,
 };
-use rsc_protocol::{ErrorCode, GroupKey, HeartbeatRequest, HeartbeatResponse, RevokingState, Status};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 

@@ -1,11 +1,11 @@
 //! Large groups, whose changes are stored as deltas (protocol: "Redis layout", layout 3).
 
-use crate::support::{
+use rsc_protocol::keys::Keys;
+use rsc_protocol::{GroupKey, Status};
+use rsc_testkit::{
     Api, Daemon, DaemonBuilder, Member, RedisServer, Tool, heartbeat_until_stable, monitoring_path,
     wait_until,
 };
-use rsc_protocol::keys::Keys;
-use rsc_protocol::{GroupKey, Status};
 use serde_json::json;
 
 fn daemon(redis: &RedisServer) -> DaemonBuilder {

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::{
+use rsc_protocol::keys::Keys;
+use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
+use rsc_testkit::{
     Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, encode, group_path,
     heartbeat_until_stable, monitoring_path, settle, wait_until,
 };
-use rsc_protocol::keys::Keys;
-use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
 use serde_json::{Value, json};
 
 const LEASE: Duration = Duration::from_secs(3);

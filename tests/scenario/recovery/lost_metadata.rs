@@ -3,14 +3,14 @@
 
 use std::time::Instant;
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, join_request, monitoring_path,
-    wait_until,
-};
 use reqwest::StatusCode;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
+use rsc_testkit::{
+    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, join_request, monitoring_path,
+    wait_until,
+};
 use serde_json::{Value, json};
 
 const GROUPS: &str = "/coord/v1/monitoring/groups";
@@ -96,7 +96,7 @@ async fn deleted_metadata_fails_closed_until_restored() {
 
 #[tokio::test]
 async fn empty_redis_fails_closed_until_group_is_deleted() {
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     // Use a short lease, because the recreated group waits for the old members' leases.
     let daemon = Daemon::redis(&redis).lease(3_000, 6_000).start();
     let api = daemon.api();

@@ -4,13 +4,13 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Api, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, RedisServer, Tool, group_path,
-    heartbeat_until_stable, monitoring_path, settle, wait_until,
-};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
+use rsc_testkit::{
+    Api, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, RedisServer, Tool, group_path,
+    heartbeat_until_stable, monitoring_path, settle, wait_until,
+};
 use serde_json::json;
 use tempfile::TempDir;
 

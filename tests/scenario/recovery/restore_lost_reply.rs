@@ -3,11 +3,11 @@
 
 use std::path::PathBuf;
 
-use crate::support::{
-    CommandOutput, Daemon, Deaf, Member, RedisServer, Tool, heartbeat_until_stable, wait_until,
-};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{
+    CommandOutput, Daemon, Member, Proxy, RedisServer, Tool, heartbeat_until_stable, wait_until,
+};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -42,8 +42,8 @@ impl Fixture {
     }
 
     /// Runs a forced restore through the proxy.
-    async fn restore_through(&self, lost_reply: &Deaf) -> CommandOutput {
-        let tool = Tool::at(&lost_reply.url).set("redis", "command-timeout", "4s");
+    async fn restore_through(&self, proxy: &Proxy) -> CommandOutput {
+        let tool = Tool::at(&proxy.redis_url()).set("redis", "command-timeout", "4s");
         let file = self.file();
         tool.run(&["restore", file.to_str().unwrap(), "--force", "--output", "json"]).await
     }
@@ -69,7 +69,8 @@ fn outcome(run: &CommandOutput) -> (String, String) {
 #[tokio::test]
 async fn recognizes_applied_restore_after_later_commits() {
     let mut fixture = Fixture::new().await;
-    let lost_reply = Deaf::to(&fixture.redis, "'restored'").await;
+    let proxy = Proxy::start(fixture.redis.port());
+    let mut lost_reply = proxy.lose_replies_to("'restored'");
     let api = fixture.daemon.api();
     let mut members = std::mem::take(&mut fixture.members);
     let meanwhile = async {
@@ -91,7 +92,7 @@ async fn recognizes_applied_restore_after_later_commits() {
         lost_reply.release();
         correction_start
     };
-    let (run, correction_start) = tokio::join!(fixture.restore_through(&lost_reply), meanwhile);
+    let (run, correction_start) = tokio::join!(fixture.restore_through(&proxy), meanwhile);
     let (outcome, message) = outcome(&run);
     assert_eq!((run.code, outcome.as_str()), (0, "restored"), "{run:?}");
     assert!(message.contains("its answer was lost"), "{run:?}");
@@ -103,7 +104,8 @@ async fn recognizes_applied_restore_after_later_commits() {
 #[tokio::test]
 async fn does_not_repeat_restore_with_unknown_outcome() {
     let fixture = Fixture::new().await;
-    let lost_reply = Deaf::to(&fixture.redis, "'restored'").await;
+    let proxy = Proxy::start(fixture.redis.port());
+    let mut lost_reply = proxy.lose_replies_to("'restored'");
     let metadata = Keys::default().metadata(&fixture.group);
     let meanwhile = async {
         lost_reply.reached().await;
@@ -114,7 +116,7 @@ async fn does_not_repeat_restore_with_unknown_outcome() {
         lost_reply.release();
         stored
     };
-    let (run, stored) = tokio::join!(fixture.restore_through(&lost_reply), meanwhile);
+    let (run, stored) = tokio::join!(fixture.restore_through(&proxy), meanwhile);
     let (outcome, message) = outcome(&run);
     assert_eq!((run.code, outcome.as_str()), (1, "failed"), "{run:?}");
     assert!(message.contains("may have been restored") && message.contains("rsc doctor"), "{run:?}");
@@ -125,9 +127,10 @@ async fn does_not_repeat_restore_with_unknown_outcome() {
 #[tokio::test]
 async fn reports_unknown_outcome_when_redis_is_unreachable() {
     let fixture = Fixture::new().await;
-    let lost_reply = Deaf::to(&fixture.redis, "'restored'").await;
+    let proxy = Proxy::start(fixture.redis.port());
+    let _lost_reply = proxy.lose_replies_to("'restored'");
     let file = fixture.file();
-    let tool = Tool::at(&lost_reply.url).set("redis", "command-timeout", "300ms").set(
+    let tool = Tool::at(&proxy.redis_url()).set("redis", "command-timeout", "300ms").set(
         "redis",
         "connect-timeout",
         "300ms",

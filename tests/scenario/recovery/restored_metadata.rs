@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Api, Daemon, Member, Proxy, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
-};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
+use rsc_testkit::{
+    Api, Daemon, Member, Proxy, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
+};
 use serde_json::json;
 
 const LEASE: Duration = Duration::from_secs(2);
@@ -38,7 +38,7 @@ async fn expect_recovery(redis: &RedisServer, api: &Api, group: &GroupKey, membe
 #[tokio::test]
 async fn commit_does_not_recreate_deleted_key() {
     let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let url = format!("redis://127.0.0.1:{}", proxy.port());
     let daemon = Daemon::builder(&["--redis-url", &url]).long_lease().start();
     let api = daemon.api();
@@ -85,7 +85,7 @@ async fn commit_does_not_recreate_deleted_key() {
 #[tokio::test]
 async fn commit_does_not_overwrite_older_metadata() {
     let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let url = format!("redis://127.0.0.1:{}", proxy.port());
     let daemon = Daemon::builder(&["--redis-url", &url]).lease(lease_ms(), 8_000).start();
     let api = daemon.api();

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{
-    AmbushProxy, Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, RedisServer,
-    ShardReader, StepFaults, Stream,
-};
+use crate::support::StepFaults;
 use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
+    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Proxy, RedisServer,
+    ShardReader, Stream,
+};
 use serde_json::json;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
@@ -15,21 +16,21 @@ fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
 }
 
 /// Creates a stream with three shards and a coordinator behind a fault proxy.
-async fn fixture() -> (RedisServer, Daemon, StepFaults, Stream, MessageLedger, Vec<Consumer>) {
+async fn fixture() -> (RedisServer, (Daemon, Proxy), StepFaults, Stream, MessageLedger, Vec<Consumer>) {
     let redis = RedisServer::start();
     let mut creator = configure(Daemon::redis(&redis)).start();
     let mut stream = Stream::create(&creator.api(), "orders", 3, &["a", "b"]).await;
     creator.kill();
     let faults = StepFaults::new(&stream.groups);
-    let proxy = AmbushProxy::start(redis.port(), &faults);
-    let daemon = configure(Daemon::builder(&["--redis-url", &proxy.url()])).start();
+    let proxy = faults.proxy(&redis, Default::default());
+    let daemon = configure(Daemon::builder(&["--redis-url", &proxy.redis_url()])).start();
     stream.connect_to(&daemon.api());
     let ledger = MessageLedger::default();
     let reader = ShardReader::new(&redis, &ledger).await;
     let balancer = LoadBalancer::new(&[&daemon.api()]);
     let factories = stream.groups.iter().map(|group| ConsumerFactory::with_reader(group, &balancer, &reader));
     let consumers = factories.map(|factory| factory.start("m")).collect();
-    (redis, daemon, faults, stream, ledger, consumers)
+    (redis, (daemon, proxy), faults, stream, ledger, consumers)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{
+use rsc_protocol::GroupKey;
+use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationState};
+use rsc_testkit::{
     Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, MessageLedger, Producer, RedisServer,
     Refresh, ShardReader, Stream, heartbeat_until_stable, settle, wait_until,
 };
-use rsc_protocol::GroupKey;
-use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationState};
 use serde_json::json;
 
 /// A stream with two shards and no producer. Each test fills shard 1 and then removes it.

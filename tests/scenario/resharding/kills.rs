@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{
-    Consumer, ConsumerFactory, Daemon, DaemonBuilder, Fleet, LoadBalancer, MessageLedger, Observer, Producer,
-    RedisServer, Refresh, ShardReader, StepFaults, Stream, encode, group_path, scale_body, settle,
-    wait_until,
-};
+use crate::support::{Fleet, StepFaults};
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
+    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Observer, Producer,
+    RedisServer, Refresh, ShardReader, Stream, encode, group_path, scale_body, settle, wait_until,
+};
 use serde_json::{Value, json};
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::{
-    Daemon, DaemonBuilder, Member, Producer, RedisServer, Refresh, Stream, StreamFixture, encode, group_path,
-    monitoring_path, scale_body, wait_until,
-};
+use crate::support::StreamFixture;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::MigrationState;
 use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{
+    Daemon, DaemonBuilder, Member, Producer, RedisServer, Refresh, Stream, encode, group_path,
+    monitoring_path, scale_body, wait_until,
+};
 use serde_json::json;
 
 type Dumps = BTreeMap<GroupKey, Vec<u8>>;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, MessageLedger, Producer,
-    RedisServer, Refresh, ShardReader, Stream, heartbeat_until_stable, monitoring_path, settle, wait_until,
-};
 use rand::RngExt;
 use rsc_protocol::Status;
 use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
+    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, MessageLedger, Producer,
+    RedisServer, Refresh, ShardReader, Stream, heartbeat_until_stable, monitoring_path, settle, wait_until,
+};
 use serde_json::json;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{
-    Consumer, ConsumerFactory, Daemon, DaemonBuilder, Fleet, LoadBalancer, MessageLedger, RedisServer,
-    Refresh, ShardReader, StepFaults, Stream, StreamFixture, scale_body, wait_until,
-};
+use crate::support::{Fleet, StepFaults, StreamFixture};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationResponse, MigrationState};
+use rsc_testkit::{
+    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, RedisServer, Refresh,
+    ShardReader, Stream, scale_body, wait_until,
+};
 use serde_json::json;
 
 /// The stage at which a migration is rolled back.

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{
-    Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Producer, PublishError, RedisServer, Refresh, Stream,
-    StreamFixture, scale_body, wait_until,
-};
+use crate::support::StreamFixture;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
+    Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Producer, PublishError, RedisServer, Refresh, Stream,
+    scale_body, wait_until,
+};
 use serde_json::json;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {

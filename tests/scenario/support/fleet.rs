@@ -1,26 +1,31 @@
 //! Coordinators that are killed by [`StepFaults`] and then restarted.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use reqwest::StatusCode;
+use rsc_testkit::{Api, Daemon, DaemonBuilder, LoadBalancer, Proxy, RedisServer, encode, wait_until};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::ambush::{AmbushProxy, StepFaults};
-use super::api::{Api, encode};
-use super::consumer::LoadBalancer;
-use super::daemon::{Daemon, DaemonBuilder};
-use super::redis_server::RedisServer;
-use super::wait::wait_until;
+use super::StepFaults;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Coordinators that share one Redis server, each behind its own proxy.
 pub(crate) struct Fleet {
     configure: fn(DaemonBuilder) -> DaemonBuilder,
-    instances: Vec<(AmbushProxy, Daemon)>,
+    instances: Vec<Instance>,
     balancer: LoadBalancer,
     pub(crate) restarts: usize,
+}
+
+struct Instance {
+    daemon: Daemon,
+    proxy: Proxy,
+    /// The process that the proxy kills.
+    pid: Arc<AtomicU32>,
 }
 
 async fn start(configure: fn(DaemonBuilder) -> DaemonBuilder, url: String) -> Daemon {
@@ -41,10 +46,11 @@ impl Fleet {
     ) -> Self {
         let mut instances = Vec::new();
         for _ in 0..count {
-            let proxy = AmbushProxy::start(redis.port(), faults);
-            let daemon = start(configure, proxy.url()).await;
-            proxy.aim_at(daemon.pid());
-            instances.push((proxy, daemon));
+            let pid = Arc::new(AtomicU32::new(0));
+            let proxy = faults.proxy(redis, Arc::clone(&pid));
+            let daemon = start(configure, proxy.redis_url()).await;
+            pid.store(daemon.pid(), Ordering::SeqCst);
+            instances.push(Instance { daemon, proxy, pid });
         }
         let fleet = Fleet { configure, instances, balancer: balancer.clone(), restarts: 0 };
         fleet.update_balancer();
@@ -52,7 +58,7 @@ impl Fleet {
     }
 
     fn update_balancer(&self) {
-        let apis: Vec<Api> = self.instances.iter().map(|(_, daemon)| daemon.api()).collect();
+        let apis: Vec<Api> = self.instances.iter().map(|instance| instance.daemon.api()).collect();
         self.balancer.set_backends(&apis.iter().collect::<Vec<_>>());
     }
 
@@ -63,13 +69,10 @@ impl Fleet {
 
     pub(crate) async fn restart_crashed(&mut self) {
         for index in 0..self.instances.len() {
-            let (proxy, daemon) = &mut self.instances[index];
+            let Instance { daemon, proxy, pid } = &mut self.instances[index];
             if daemon.has_exited() {
-                let url = proxy.url();
-                let successor = start(self.configure, url).await;
-                let (proxy, daemon) = &mut self.instances[index];
-                *daemon = successor;
-                proxy.aim_at(daemon.pid());
+                *daemon = start(self.configure, proxy.redis_url()).await;
+                pid.store(daemon.pid(), Ordering::SeqCst);
                 self.restarts += 1;
                 self.update_balancer();
             }

@@ -6,12 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use rsc_protocol::GroupKey;
+use rsc_testkit::{OwnershipJournal, ReadInterval, wait_until_blocking};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tempfile::TempDir;
-
-use super::journal::{OwnershipJournal, ReadInterval};
-use super::wait::wait_until_blocking;
 
 /// A running legacy client, killed on drop.
 pub(crate) struct LegacyClient {
@@ -36,7 +34,7 @@ impl LegacyClient {
     pub(crate) fn start(url: &str, group: &GroupKey, member_id: &str, lease_seconds: f64) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/old_client.py");
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenario/support/legacy_client.py");
         let child = Command::new("python3")
             .arg(script)
             .args(["--url", url, "--stream", group.stream_prefix(), "--group", group.consumer_group()])

@@ -1,293 +1,219 @@
-//! A proxy between a daemon and its Redis that knows the commits of migration steps when they come by, and kills the
-//! daemon there: right before the commit reaches Redis, or right after, its answer swallowed. Or it lets a record slip in.
+//! A proxy hook that recognizes the commit of a migration step and injects a fault there.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
-use std::thread;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+use redis::Commands;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{Hook, Proxy, RedisServer};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// How long a commit that was passed on may take.
-const COMMIT_TAKES: Duration = Duration::from_secs(5);
+/// How long to wait for a forwarded commit to appear in the history.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Which side of a commit a daemon died on.
+/// A group and the name of a migration step, as in the group's history.
+type Step = (GroupKey, String);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Moment {
-    /// Redis has not seen it.
-    Before,
-    /// It stands, and nobody was told.
-    After,
+pub(crate) enum CrashPoint {
+    /// The commit does not reach Redis.
+    BeforeCommit,
+    /// The commit is applied, but the coordinator does not get the reply.
+    AfterCommit,
 }
 
-/// Group, step and moment of a kill.
-pub(crate) type Kill = (String, String, Moment);
-
-/// The kills of one test: for each group and each of some steps one before and one after. Clones are the same.
+/// The faults to inject into the migrations of one stream. Clones share state.
 #[derive(Clone)]
 pub(crate) struct StepFaults {
-    groups: Arc<Vec<GroupKey>>,
-    steps: Arc<Mutex<Vec<String>>>,
-    crashes: Arc<Mutex<Vec<Kill>>>,
-    slip: Arc<Mutex<Option<Slip>>>,
+    groups: Vec<GroupKey>,
+    plan: Arc<Mutex<Plan>>,
 }
 
-/// A record that is added between two commands of the coordinator.
-struct Slip {
-    group: GroupKey,
-    step: String,
+#[derive(Default)]
+struct Plan {
+    planned: BTreeSet<(Step, CrashPoint)>,
+    crashes: BTreeSet<(Step, CrashPoint)>,
+    injection: Option<Injection>,
+    injected_id: Option<String>,
+}
+
+struct Injection {
+    /// Cleared once the step has been seen.
+    after: Option<Step>,
     key: String,
-    /// The step has come by.
-    armed: bool,
-    /// Commands that concern the key and are let pass first.
-    passes: usize,
-    /// Its id, once it is added.
-    id: Option<String>,
+    skip: usize,
 }
 
 impl StepFaults {
-    /// Nobody is killed before [`Ambush::lay`].
     pub(crate) fn new(groups: &[GroupKey]) -> Self {
-        StepFaults {
-            groups: Arc::new(groups.to_vec()),
-            steps: Arc::default(),
-            crashes: Arc::default(),
-            slip: Arc::default(),
-        }
+        StepFaults { groups: groups.to_vec(), plan: Arc::default() }
     }
 
-    /// When this group's step has come by, and then so many commands that concern `key`, a record is added to it right
-    /// before the next one.
-    pub(crate) fn inject_message(&self, group: &GroupKey, step: &str, key: &str, passes: usize) {
-        let (group, step, key) = (group.clone(), step.to_owned(), key.to_owned());
-        *self.slip.lock().unwrap() = Some(Slip { group, step, key, armed: false, passes, id: None });
+    /// Starts a proxy for one coordinator. `pid` holds the process to kill, or 0 for none.
+    pub(crate) fn proxy(&self, redis: &RedisServer, pid: Arc<AtomicU32>) -> Proxy {
+        let client = redis::Client::open(redis.url()).unwrap();
+        let hook = StepHook { faults: self.clone(), redis: client, pid, buffer: Vec::new(), in_flight: None };
+        Proxy::with_hook(Some(redis.port()), hook)
     }
 
-    /// The id of the record that was added.
-    pub(crate) fn injected_id(&self) -> Option<String> {
-        self.slip.lock().unwrap().as_ref()?.id.clone()
-    }
-
-    /// From now on whoever records one of these steps is killed, twice for each group.
+    /// Plans one crash before and one after each of `steps`, in every group.
     pub(crate) fn crash_at(&self, steps: &[&str]) {
-        self.crashes.lock().unwrap().clear();
-        *self.steps.lock().unwrap() = steps.iter().map(|&step| step.to_owned()).collect();
-    }
-
-    /// Every kill so far.
-    pub(crate) fn crashes(&self) -> BTreeSet<Kill> {
-        self.crashes.lock().unwrap().iter().cloned().collect()
-    }
-
-    /// Every kill there is to be.
-    pub(crate) fn planned_crashes(&self) -> BTreeSet<Kill> {
-        let steps = self.steps.lock().unwrap().clone();
-        let kills = |group: &GroupKey, step: &String| {
-            [Moment::Before, Moment::After].map(|at| (group.consumer_group().to_owned(), step.clone(), at))
-        };
-        self.groups.iter().flat_map(|group| steps.iter().flat_map(move |step| kills(group, step))).collect()
-    }
-
-    fn next(&self, group: &str, step: &str) -> Option<Moment> {
-        if !self.steps.lock().unwrap().iter().any(|wanted| wanted == step) {
-            return None;
-        }
-        let kills = self.crashes.lock().unwrap();
-        match kills.iter().filter(|(of, at, _)| of == group && at == step).count() {
-            0 => Some(Moment::Before),
-            1 => Some(Moment::After),
-            _ => None,
+        let mut plan = self.plan.lock();
+        *plan = Plan::default();
+        for group in &self.groups {
+            for &step in steps {
+                let points = [CrashPoint::BeforeCommit, CrashPoint::AfterCommit];
+                plan.planned.extend(points.map(|point| ((group.clone(), step.to_owned()), point)));
+            }
         }
     }
 
-    fn note(&self, group: &str, step: &str, moment: Moment) {
-        self.crashes.lock().unwrap().push((group.to_owned(), step.to_owned(), moment));
+    pub(crate) fn planned_crashes(&self) -> BTreeSet<(Step, CrashPoint)> {
+        self.plan.lock().planned.clone()
+    }
+
+    pub(crate) fn crashes(&self) -> BTreeSet<(Step, CrashPoint)> {
+        self.plan.lock().crashes.clone()
+    }
+
+    /// After `step`, lets `skip` commands on `key` pass and adds a message just before the next.
+    pub(crate) fn inject_message(&self, group: &GroupKey, step: &str, key: &str, skip: usize) {
+        let after = Some((group.clone(), step.to_owned()));
+        self.plan.lock().injection = Some(Injection { after, key: key.to_owned(), skip });
+    }
+
+    pub(crate) fn injected_id(&self) -> Option<String> {
+        self.plan.lock().injected_id.clone()
     }
 }
 
-/// A listening proxy of one daemon.
 #[derive(Clone)]
-pub(crate) struct AmbushProxy {
-    port: u16,
-    post: Arc<Post>,
+struct Commit {
+    step: Step,
+    history_entry: String,
 }
 
-struct Post {
-    redis: u16,
+#[derive(Clone)]
+struct StepHook {
     faults: StepFaults,
-    /// The daemon's process; 0 while there is none to kill.
-    victim: AtomicU32,
+    redis: redis::Client,
+    pid: Arc<AtomicU32>,
+    /// Request bytes that have not been forwarded.
+    buffer: Vec<u8>,
+    /// A forwarded commit after which the coordinator is to be killed.
+    in_flight: Option<Commit>,
 }
 
-impl AmbushProxy {
-    /// Listens for a daemon; `redis`: the server's port.
-    pub(crate) fn start(redis: u16, faults: &StepFaults) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let post = Arc::new(Post { redis, faults: faults.clone(), victim: AtomicU32::new(0) });
-        let shared = post.clone();
-        thread::spawn(move || {
-            for daemon in listener.incoming().map_while(Result::ok) {
-                let post = shared.clone();
-                thread::spawn(move || pass_on(&post, daemon));
+impl Hook for StepHook {
+    fn on_request(&mut self, bytes: &mut Vec<u8>) -> ControlFlow<()> {
+        self.buffer.append(bytes);
+        while self.in_flight.is_none()
+            && let Some((command, length)) = parse_command(&self.buffer)
+        {
+            let commit = self.parse_commit(&command);
+            self.inject_if_due(&command, commit.as_ref());
+            if let Some(commit) = commit {
+                match self.next_crash(&commit.step) {
+                    Some(CrashPoint::BeforeCommit) => {
+                        self.crash(commit.step, CrashPoint::BeforeCommit);
+                        return ControlFlow::Break(());
+                    }
+                    Some(CrashPoint::AfterCommit) => self.in_flight = Some(commit),
+                    None => {}
+                }
             }
-        });
-        AmbushProxy { port, post }
-    }
-
-    /// What follows `--redis-url`.
-    pub(crate) fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}", self.port)
-    }
-
-    /// The daemon to kill from now on; 0: none.
-    pub(crate) fn aim_at(&self, process: u32) {
-        self.post.victim.store(process, Ordering::SeqCst);
-    }
-}
-
-impl Post {
-    /// Whose step it is, which step, and the history entry, if this command is the commit of one.
-    fn step_of<'c>(&self, command: &'c [Vec<u8>]) -> Option<(&GroupKey, &'c str, &'c [u8])> {
-        const MARK: &str = "\"step\":\"";
-        let entry =
-            command.iter().find(|argument| argument.starts_with(b"{\"") && contains(argument, MARK))?;
-        let text = std::str::from_utf8(entry).ok()?;
-        let step = text.split_once(MARK)?.1.split('"').next()?;
-        let group = self.faults.groups.iter().find(|group| {
-            let key = Keys::default().metadata(group);
-            command.iter().any(|argument| argument == key.as_bytes())
-        })?;
-        Some((group, step, entry))
-    }
-
-    /// Adds the record that is to slip in, if this is its moment.
-    fn slip(&self, command: &[Vec<u8>]) {
-        let mut slip = self.faults.slip.lock().unwrap();
-        let Some(slip) = slip.as_mut() else { return };
-        if self.step_of(command).is_some_and(|(group, step, _)| *group == slip.group && step == slip.step) {
-            slip.armed = true;
-        } else if slip.armed && slip.id.is_none() && command.iter().any(|it| it == slip.key.as_bytes()) {
-            if slip.passes > 0 {
-                slip.passes -= 1;
-                return;
-            }
-            let mut add = redis::cmd("XADD");
-            add.arg(&slip.key).arg("NOMKSTREAM").arg("*").arg("k").arg("v");
-            slip.id = add.query(&mut self.connection()).unwrap();
+            bytes.extend(self.buffer.drain(..length));
         }
+        ControlFlow::Continue(())
     }
 
-    fn connection(&self) -> redis::Connection {
-        let client = redis::Client::open(format!("redis://127.0.0.1:{}", self.redis)).unwrap();
-        client.get_connection().unwrap()
+    fn on_reply(&mut self, _bytes: &mut Vec<u8>) -> ControlFlow<()> {
+        let Some(commit) = &self.in_flight else { return ControlFlow::Continue(()) };
+        // The reply may belong to an earlier command, and the commit may be rejected.
+        if self.wait_until_applied(commit) {
+            self.crash(commit.step.clone(), CrashPoint::AfterCommit);
+        }
+        ControlFlow::Break(())
+    }
+}
+
+impl StepHook {
+    fn parse_commit(&self, command: &[String]) -> Option<Commit> {
+        const MARKER: &str = r#""step":""#;
+        let entry =
+            command.iter().find(|argument| argument.starts_with("{\"") && argument.contains(MARKER))?;
+        let step = entry.split_once(MARKER)?.1.split('"').next()?;
+        let group =
+            self.faults.groups.iter().find(|group| command.contains(&Keys::default().metadata(group)))?;
+        Some(Commit { step: (group.clone(), step.to_owned()), history_entry: entry.clone() })
     }
 
-    fn kill(&self) {
-        let victim = self.victim.swap(0, Ordering::SeqCst);
-        if let Some(pid) = i32::try_from(victim).ok().and_then(Pid::from_raw) {
-            // It may be gone already.
+    fn next_crash(&self, step: &Step) -> Option<CrashPoint> {
+        let plan = self.faults.plan.lock();
+        let (_, point) = plan.planned.difference(&plan.crashes).find(|(planned, _)| planned == step)?;
+        (self.pid.load(Ordering::SeqCst) != 0).then_some(*point)
+    }
+
+    fn crash(&self, step: Step, point: CrashPoint) {
+        self.faults.plan.lock().crashes.insert((step, point));
+        if let Some(pid) = Pid::from_raw(self.pid.swap(0, Ordering::SeqCst).cast_signed()) {
+            // The process may have exited already.
             let _ = kill_process(pid, Signal::KILL);
         }
     }
 
-    /// Waits until this entry stands in the group's history; `false` if it does not come.
-    fn has_committed(&self, group: &GroupKey, entry: &[u8]) -> bool {
-        let mut connection = self.connection();
-        let (key, sent_at) = (Keys::default().history(group), Instant::now());
-        let entry = redis::Value::BulkString(entry.to_vec());
-        while sent_at.elapsed() < COMMIT_TAKES {
-            let mut newest = redis::cmd("XREVRANGE");
-            newest.arg(&key).arg("+").arg("-").arg("COUNT").arg(5);
-            let found: Vec<(String, Vec<redis::Value>)> = newest.query(&mut connection).unwrap();
-            if found.iter().any(|(_, fields)| fields.contains(&entry)) {
+    fn inject_if_due(&self, command: &[String], commit: Option<&Commit>) {
+        let mut plan = self.faults.plan.lock();
+        let Some(injection) = &mut plan.injection else { return };
+        if let Some(commit) = commit {
+            injection.after.take_if(|step| *step == commit.step);
+        } else if injection.after.is_none() && command.contains(&injection.key) {
+            if injection.skip > 0 {
+                injection.skip -= 1;
+                return;
+            }
+            let mut add = redis::cmd("XADD");
+            add.arg(&injection.key).arg(&["NOMKSTREAM", "*", "k", "v"]);
+            plan.injected_id = add.query(&mut self.redis.get_connection().unwrap()).unwrap();
+            plan.injection = None;
+        }
+    }
+
+    fn wait_until_applied(&self, commit: &Commit) -> bool {
+        let mut connection = self.redis.get_connection().unwrap();
+        let (key, started) = (Keys::default().history(&commit.step.0), Instant::now());
+        while started.elapsed() < COMMIT_TIMEOUT {
+            let newest: Vec<(String, Vec<String>)> = connection.xrevrange_count(&key, "+", "-", 5).unwrap();
+            if newest.iter().any(|(_, fields)| fields.contains(&commit.history_entry)) {
                 return true;
             }
-            thread::sleep(Duration::from_millis(1));
+            std::thread::sleep(Duration::from_millis(1));
         }
         false
     }
 }
 
-fn contains(text: &[u8], wanted: &str) -> bool {
-    text.windows(wanted.len()).any(|window| window == wanted.as_bytes())
-}
-
-fn pass_on(post: &Post, mut daemon: TcpStream) {
-    let Ok(mut redis) = TcpStream::connect(("127.0.0.1", post.redis)) else { return };
-    let muted = Arc::new(AtomicBool::new(false));
-    let (mut responses, mut to_daemon) = (redis.try_clone().unwrap(), daemon.try_clone().unwrap());
-    let is_muted = muted.clone();
-    thread::spawn(move || {
-        let mut bytes = [0; 65_536];
-        while let Ok(count) = responses.read(&mut bytes) {
-            if count == 0
-                || (!is_muted.load(Ordering::SeqCst) && to_daemon.write_all(&bytes[..count]).is_err())
-            {
-                break;
-            }
-        }
-        let _ = to_daemon.shutdown(Shutdown::Both);
-    });
-    let (mut unread, mut bytes) = (Vec::new(), [0; 65_536]);
-    'open: while let Ok(count) = daemon.read(&mut bytes) {
-        if count == 0 {
-            break;
-        }
-        unread.extend_from_slice(&bytes[..count]);
-        while let Some((command, length)) = parse(&unread) {
-            let is_deadly = post.step_of(&command).and_then(|(group, step, entry)| {
-                if post.victim.load(Ordering::SeqCst) == 0 {
-                    return None;
-                }
-                Some((group, step, entry, post.faults.next(group.consumer_group(), step)?))
-            });
-            if let Some((group, step, _, Moment::Before)) = is_deadly {
-                post.faults.note(group.consumer_group(), step, Moment::Before);
-                post.kill();
-                break 'open;
-            }
-            post.slip(&command);
-            muted.store(is_deadly.is_some(), Ordering::SeqCst);
-            if redis.write_all(&unread[..length]).is_err() {
-                break 'open;
-            }
-            if let Some((group, step, entry, Moment::After)) = is_deadly {
-                if post.has_committed(group, entry) {
-                    post.faults.note(group.consumer_group(), step, Moment::After);
-                    post.kill();
-                }
-                break 'open;
-            }
-            unread.drain(..length);
-        }
+/// Parses the first RESP command. Returns its arguments and length, or `None` if it is incomplete.
+fn parse_command(bytes: &[u8]) -> Option<(Vec<String>, usize)> {
+    let mut offset = 0;
+    let mut arguments = Vec::new();
+    for _ in 0..parse_length(bytes, &mut offset)? {
+        let length = parse_length(bytes, &mut offset)?;
+        arguments.push(String::from_utf8_lossy(bytes.get(offset..offset + length)?).into_owned());
+        offset += length + 2;
     }
-    let _ = redis.shutdown(Shutdown::Both);
-    let _ = daemon.shutdown(Shutdown::Both);
+    (offset <= bytes.len()).then_some((arguments, offset))
 }
 
-/// The first whole command of the bytes, and its length.
-fn parse(bytes: &[u8]) -> Option<(Vec<Vec<u8>>, usize)> {
-    let mut at = 0;
-    let count = number(bytes, &mut at, b'*')?;
-    let mut arguments = Vec::with_capacity(count);
-    for _ in 0..count {
-        let length = number(bytes, &mut at, b'$')?;
-        arguments.push(bytes.get(at..at + length)?.to_vec());
-        at += length + 2;
-    }
-    (at <= bytes.len()).then_some((arguments, at))
-}
-
-fn number(bytes: &[u8], at: &mut usize, kind: u8) -> Option<usize> {
-    let line = bytes.get(*at..)?;
+/// Parses a `*3` or `$3` header line and advances `offset` past it.
+fn parse_length(bytes: &[u8], offset: &mut usize) -> Option<usize> {
+    let line = bytes.get(*offset..)?;
     let end = line.windows(2).position(|window| window == b"\r\n")?;
-    assert_eq!(line.first(), Some(&kind), "{}", String::from_utf8_lossy(&line[..end]));
-    *at += end + 2;
-    std::str::from_utf8(&line[1..end]).unwrap().parse().ok()
+    *offset += end + 2;
+    Some(std::str::from_utf8(&line[1..end]).unwrap().parse().unwrap())
 }

@@ -1,16 +1,14 @@
 //! The default setup of the resharding tests.
 
-use super::consumer::{Consumer, ConsumerFactory, LoadBalancer, settle};
-use super::daemon::{Daemon, DaemonBuilder};
-use super::producer::{Producer, Refresh};
-use super::records::{MessageLedger, ShardReader};
-use super::redis_server::RedisServer;
-use super::stream::Stream;
+use rsc_testkit::{
+    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Producer, RedisServer,
+    Refresh, ShardReader, Stream, settle,
+};
 
 /// A stream with groups `a` and `b`, one coordinator, and consumers that read messages.
 pub(crate) struct StreamFixture {
     pub(crate) redis: RedisServer,
-    pub(crate) daemon: Daemon,
+    _daemon: Daemon,
     pub(crate) stream: Stream,
     pub(crate) balancer: LoadBalancer,
     pub(crate) ledger: MessageLedger,
@@ -38,7 +36,7 @@ impl StreamFixture {
             settle(&daemon.api(), group, &consumers, shards as usize).await;
             factories.push((factory, consumers));
         }
-        StreamFixture { redis, daemon, stream, balancer, ledger, reader, factories }
+        StreamFixture { redis, _daemon: daemon, stream, balancer, ledger, reader, factories }
     }
 
     pub(crate) async fn producer(&self, refresh: Refresh) -> Producer {

@@ -2,18 +2,14 @@
 //!
 //! Runs on random input by default, and coverage-guided under `cargo bolero test`.
 
-#[path = "../../../../tests/support/dice.rs"]
-#[allow(dead_code, reason = "other tests use the rest")]
-mod dice;
-
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use crate::support::{Fixture, RequestExt, START, heartbeat};
-use dice::FuzzInput;
 use rsc_core::settings::PartialWrites;
 use rsc_core::write::RawFields;
 use rsc_core::{Command, Context, decide, load};
+use rsc_testkit::FuzzInput;
 use serde_json::Value;
 
 /// The time limit without a fuzzer.

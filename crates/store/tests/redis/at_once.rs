@@ -6,9 +6,9 @@ use rsc_core::StoreVersion;
 use rsc_protocol::Timestamp;
 use rsc_store::{GroupStore, RedisStore, RenewOutcome};
 
-use crate::support::server::RedisServer;
 use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, store, stored_fields};
 use crate::support::{create_group, expect_applied, full_write, group, lease_write, lock_and_load};
+use rsc_testkit::RedisServer;
 
 async fn around_now(store: &RedisStore) -> RangeInclusive<Timestamp> {
     let now = store.ping().await.unwrap();

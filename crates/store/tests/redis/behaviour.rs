@@ -7,7 +7,7 @@ macro_rules! behaviour {
                 #[tokio::test]
                 async fn $case() {
                     let ttl = std::time::Duration::from_millis(0 $(+ $mutex_ttl_ms)?);
-                    let world = crate::support::hands::Backend::memory(crate::behaviour::or_long(ttl));
+                    let world = crate::support::backend::Backend::memory(crate::behaviour::or_long(ttl));
                     crate::suite::$room::$case(&world).await;
                 }
             )*})*
@@ -17,7 +17,7 @@ macro_rules! behaviour {
                 #[tokio::test]
                 async fn $case() {
                     let ttl = std::time::Duration::from_millis(0 $(+ $mutex_ttl_ms)?);
-                    let world = crate::support::hands::Backend::redis(crate::behaviour::or_long(ttl));
+                    let world = crate::support::backend::Backend::redis(crate::behaviour::or_long(ttl));
                     crate::suite::$room::$case(&world).await;
                 }
             )*})*

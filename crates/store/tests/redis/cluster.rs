@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::redis_topologies::{Announced, ClusterSettings, RedisCluster};
 use crate::support::stores::settings;
 use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
 use rsc_core::ShardSet;
@@ -11,6 +10,7 @@ use rsc_store::{
     Conflict, DrainStatus, GroupStore, LockResult, ReadResult, RedisMode, RedisSettings, RedisStore,
     ShardDeletion, StoreError, StreamReads, WriteOutcome,
 };
+use rsc_testkit::{Announced, ClusterSettings, RedisCluster};
 
 /// Cluster settings with generous timeouts.
 fn cluster_settings(urls: Vec<String>) -> RedisSettings {

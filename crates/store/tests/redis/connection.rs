@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::support::proxy::Proxy;
-use crate::support::server::{RedisServer, free_port};
 use crate::support::stores::{settings, store};
 use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
 use rsc_protocol::GroupKey;
 use rsc_store::{GroupStore, LockResult, ReadResult, RedisSettings, RedisStore, StoreError};
+use rsc_testkit::{Proxy, RedisServer, free_port};
 
 /// Waits out the reconnect backoff.
 async fn wait_for_reconnect(store: &RedisStore) {
@@ -43,7 +42,7 @@ async fn backs_off_after_failed_connect() {
 
 #[tokio::test]
 async fn connects_once_redis_becomes_available() {
-    let mut server = RedisServer::start();
+    let server = RedisServer::start();
     server.kill();
     let store = store(server.url());
     let error = store.ping().await.unwrap_err();
@@ -56,7 +55,7 @@ async fn connects_once_redis_becomes_available() {
 
 #[tokio::test]
 async fn reconnects_after_redis_restart() {
-    let mut server = RedisServer::start();
+    let server = RedisServer::start();
     let mut settings = settings(server.url());
     settings.connection.connections = 3;
     let store = RedisStore::new(&settings).unwrap();
@@ -99,13 +98,13 @@ async fn retries_authentication() {
 
 #[tokio::test]
 async fn reports_missing_password() {
-    let server = RedisServer::start_with(&["--requirepass", "geheim"]);
+    let server = RedisServer::start_with_password("geheim");
     let error = store(server.url()).ping().await.unwrap_err();
     assert!(matches!(&error, StoreError::Misconfigured(text) if text.contains("NOAUTH")), "{error:?}");
     let with_password = format!("redis://:geheim@127.0.0.1:{}/5", server.port());
     let store = store(with_password);
     store.index_add(&group("orders")).await.unwrap();
-    let mut connection = server.connection_with("geheim");
+    let mut connection = server.blocking_connection();
     let keyspace: String = redis::cmd("INFO").arg("keyspace").query(&mut connection).unwrap();
     assert!(keyspace.contains("db5:keys=1"), "{keyspace}");
 }
@@ -127,7 +126,7 @@ async fn retries_after_max_clients_error() {
 #[tokio::test]
 async fn replaces_unresponsive_connection() {
     let server = RedisServer::start();
-    let proxy = Proxy::start(server.port()).await;
+    let proxy = Proxy::start(server.port());
     let mut settings = settings(proxy.redis_url());
     settings.command_timeout = Duration::from_secs(2);
     let store = RedisStore::new(&settings).unwrap();
@@ -167,7 +166,7 @@ async fn concurrent_callers_share_one_connect_attempt() {
 #[tokio::test]
 async fn connect_attempt_outlives_timed_out_caller() {
     let server = RedisServer::start();
-    let proxy = Proxy::start(server.port()).await;
+    let proxy = Proxy::start(server.port());
     proxy.discard_replies(true);
     let mut settings = settings(proxy.redis_url());
     settings.command_timeout = Duration::from_millis(100);

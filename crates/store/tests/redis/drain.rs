@@ -1,11 +1,11 @@
 //! The drain check on real streams, including deleted, trimmed and claimed entries (protocol:
 //! "Resharding").
 
-use crate::support::server::{RedisServer, free_port};
 use crate::support::stores::store;
 use rsc_core::ShardSet;
 use rsc_store::BlockReason::{GroupMissing, Pending, Undelivered, WrongType};
 use rsc_store::{BlockReason, DrainBlocker, DrainStatus, GroupStore, RedisStore, StoreError};
+use rsc_testkit::{RedisServer, free_port};
 
 const KEY: &str = "orders:0";
 

@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use crate::support::proxy::Proxy;
-use crate::support::server::RedisServer;
 use crate::support::stores::{store, store_with_timeout};
 use rsc_core::ShardSet;
 use rsc_store::{BlockReason, DrainBlocker, DrainStatus, GroupStore, RedisStore, ShardDeletion, StoreError};
+use rsc_testkit::{Proxy, RedisServer};
 
 const KEY: &str = "orders:0";
 
@@ -210,7 +209,7 @@ async fn concurrent_write_is_rejected_or_prevents_deletion() {
 async fn deletion_can_be_retried_after_lost_reply() {
     let server = RedisServer::start();
     let direct_store = provisioned(&server, &["billing"]).await;
-    let proxy = Proxy::start(server.port()).await;
+    let proxy = Proxy::start(server.port());
     let store = store_with_timeout(proxy.redis_url(), Duration::from_secs(10));
     store.ping().await.unwrap();
     proxy.disconnect_on_next_reply();

@@ -16,13 +16,9 @@ mod drain_long;
 mod metrics;
 mod outcomes;
 mod permissions;
-#[path = "../../../../tests/support/redis_topologies/mod.rs"]
-mod redis_topologies;
 mod scripts;
 mod sentinel;
 mod start_check;
 mod stream_reads;
-#[path = "../suite/mod.rs"]
 mod suite;
-#[path = "../support/mod.rs"]
 mod support;

@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use crate::support::proxy::Proxy;
-use crate::support::server::{RedisServer, free_port};
 use crate::support::stores::{
     METADATA, MUTEX, TOMBSTONE, largest_write, store, store_with_timeout, stored_fields,
 };
@@ -12,6 +10,7 @@ use crate::support::{create_group, eventually, expect_applied, group, lock_and_l
 use rsc_core::{StoreVersion, Tombstone};
 use rsc_protocol::GroupKey;
 use rsc_store::{Conflict, GroupStore, LockResult, MutexToken, RedisStore, StoreError, WriteOutcome};
+use rsc_testkit::{Proxy, RedisServer, free_port};
 
 #[track_caller]
 fn assert_rejected(outcome: &WriteOutcome, code: &str) {
@@ -51,7 +50,7 @@ async fn replica_rejects_commit() {
 #[tokio::test]
 async fn reconnects_after_readonly_error() {
     let server = RedisServer::start();
-    let proxy = Proxy::start(server.port()).await;
+    let proxy = Proxy::start(server.port());
     let store = store(proxy.redis_url());
     create_group(&store, &group("orders")).await;
     server.exec(&["REPLICAOF", "127.0.0.1", "1"]);
@@ -141,7 +140,7 @@ async fn unreachable_server_yields_not_applied() {
 
 #[tokio::test]
 async fn commit_fails_if_server_dies_after_lock() {
-    let mut server = RedisServer::start();
+    let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
     let version = create_group(&store, &group).await;
@@ -231,7 +230,7 @@ async fn eventually_created(store: &RedisStore, group: &GroupKey) -> StoreVersio
 #[tokio::test]
 async fn lost_reply_yields_unknown() {
     let server = RedisServer::start();
-    let proxy = Proxy::start(server.port()).await;
+    let proxy = Proxy::start(server.port());
     let store = store_with_timeout(proxy.redis_url(), Duration::from_secs(2));
     let group = group("orders");
     let version = create_group(&store, &group).await;
@@ -249,7 +248,7 @@ async fn lost_reply_yields_unknown() {
 #[tokio::test]
 async fn disconnect_before_reply_yields_unknown() {
     let server = RedisServer::start();
-    let proxy = Proxy::start(server.port()).await;
+    let proxy = Proxy::start(server.port());
     let store = store(proxy.redis_url());
     let group = group("orders");
 

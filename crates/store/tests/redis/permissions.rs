@@ -1,6 +1,5 @@
 //! Writes stay atomic and report the correct outcome when an ACL permission is missing.
 
-use crate::support::server::RedisServer;
 use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields};
 use crate::support::{create_group, expect_applied, group, lock_and_load, token};
 use rsc_core::{ShardSet, Tombstone};
@@ -8,6 +7,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
     GroupStore, MessageRange, RedisStore, ShardDeletion, ShardView, StoreError, StreamReads, WriteOutcome,
 };
+use rsc_testkit::RedisServer;
 
 /// The commands that the scripts use.
 const COMMANDS: [&str; 15] = [

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::server::RedisServer;
 use crate::support::stores::{settings, store};
 use crate::support::{
     create_group, eventually, expect_applied, full_write, group, lease_write, lock_and_load, token,
@@ -14,6 +13,7 @@ use rsc_store::{
     DrainStatus, GroupStore, LockResult, ProvisionError, RedisMode, RedisStore, ShardDeletion, StoreError,
     StreamReads,
 };
+use rsc_testkit::RedisServer;
 
 #[tokio::test]
 async fn locked_transaction_takes_two_script_calls() {
@@ -41,7 +41,7 @@ fn received(server: &RedisServer) -> u64 {
 
 #[tokio::test]
 async fn sends_large_snapshot_once_after_restart() {
-    let mut server = RedisServer::start();
+    let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
     let big = "x".repeat(4_000_000);
@@ -227,7 +227,7 @@ async fn provisioning_starts_at_first_message_and_keeps_cursor() {
 
 #[tokio::test]
 async fn provisioning_reports_redis_errors() {
-    let mut server = RedisServer::start();
+    let server = RedisServer::start();
     let store = store(server.url());
     store.ping().await.unwrap();
     server.exec(&["ACL", "SETUSER", "default", "-xgroup"]);

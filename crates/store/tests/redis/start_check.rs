@@ -1,10 +1,10 @@
 //! Preflight checks: server mode, authentication, permissions and TLS.
 
-use crate::support::server::RedisServer;
 use crate::support::stores::{settings, store};
 use crate::support::{create_group, group};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rsc_store::{GroupStore, RedisMode, RedisSettings, RedisStore, StoreError, TlsSettings};
+use rsc_testkit::RedisServer;
 use tempfile::TempDir;
 
 async fn assert_misconfigured(settings: &RedisSettings, parts: &[&str]) {
@@ -141,7 +141,7 @@ impl Certificates {
     fn server(&self, name: &str, auth_clients: &str) -> RedisServer {
         let (certificate, key) = (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));
         // The plain port stays open for the test's own commands.
-        let port = crate::support::server::free_port().to_string();
+        let port = rsc_testkit::free_port().to_string();
         RedisServer::start_with(&[
             "--tls-port",
             &port,

@@ -1,6 +1,5 @@
 //! Monitoring reads of shard streams.
 
-use crate::support::server::RedisServer;
 use crate::support::stores::store;
 use rsc_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
@@ -8,6 +7,7 @@ use rsc_store::{
     BlockReason, GroupStore, MessagePage, MessageRange, RedisStore, ShardView, StoreError, StreamReads,
     StreamView, Undelivered,
 };
+use rsc_testkit::RedisServer;
 
 const KEY: &str = "orders:0";
 

@@ -1,55 +1,64 @@
 //! Checks that no two consumers read a shard at the same time.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Returns the system's monotonic time in microseconds, which is comparable across processes.
-pub(crate) fn monotonic_us() -> u64 {
+pub fn monotonic_us() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     u64::try_from(now.tv_sec).unwrap() * 1_000_000 + u64::try_from(now.tv_nsec).unwrap() / 1_000
 }
 
 /// A period during which one consumer read one shard.
 #[derive(Clone, Debug)]
-pub(crate) struct ReadInterval {
-    pub(crate) shard: u32,
+pub struct ReadInterval {
+    /// The shard index.
+    pub shard: u32,
     /// Member id and incarnation. A restarted consumer is a different reader.
-    pub(crate) reader: String,
-    pub(crate) from_us: u64,
-    pub(crate) until_us: u64,
+    pub reader: String,
+    /// Start time, from [`monotonic_us`].
+    pub from_us: u64,
+    /// End time, from [`monotonic_us`].
+    pub until_us: u64,
 }
 
 /// Two consumers reading the same shard at the same time.
 #[derive(Clone, Debug)]
-pub(crate) struct Overlap {
-    pub(crate) first: ReadInterval,
-    pub(crate) second: ReadInterval,
-    pub(crate) overlap_us: u64,
+pub struct Overlap {
+    /// The interval that started first.
+    pub first: ReadInterval,
+    /// The interval that started second.
+    pub second: ReadInterval,
+    /// Duration of the overlap.
+    pub overlap_us: u64,
 }
 
 /// The read intervals of one group. Clones share state.
 #[derive(Clone, Default)]
-pub(crate) struct OwnershipJournal(Arc<Mutex<Vec<ReadInterval>>>);
+pub struct OwnershipJournal(Arc<Mutex<Vec<ReadInterval>>>);
 
 impl OwnershipJournal {
     fn intervals(&self) -> MutexGuard<'_, Vec<ReadInterval>> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     /// Records a completed interval.
-    pub(crate) fn record(&self, interval: ReadInterval) {
+    pub fn record(&self, interval: ReadInterval) {
         if interval.until_us > interval.from_us {
             self.intervals().push(interval);
         }
     }
 
     /// Returns the number of recorded intervals.
-    pub(crate) fn len(&self) -> usize {
+    #[expect(clippy::len_without_is_empty, reason = "tests only compare counts")]
+    pub fn len(&self) -> usize {
         self.intervals().len()
     }
 
     /// Returns all overlaps longer than `tolerated_us`.
-    pub(crate) fn overlaps(&self, tolerated_us: u64) -> Vec<Overlap> {
+    pub fn overlaps(&self, tolerated_us: u64) -> Vec<Overlap> {
         let mut by_shard: BTreeMap<u32, Vec<ReadInterval>> = BTreeMap::new();
         for interval in self.intervals().iter() {
             by_shard.entry(interval.shard).or_default().push(interval.clone());
@@ -73,7 +82,7 @@ impl OwnershipJournal {
     }
 
     /// Asserts that no overlap exceeds 1 ms, the resolution of the coordinator's deadlines.
-    pub(crate) fn expect_no_overlap(&self) {
+    pub fn expect_no_overlap(&self) {
         let found = self.overlaps(1_000);
         assert!(found.is_empty(), "{} overlapping reads: {found:#?}", found.len());
     }

@@ -10,8 +10,8 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::redis_server::RedisServer;
-use super::replay::{Entries, Replay, ReplayedMember, VersionTokens, entry};
+use crate::checks::replay::{Entries, Replay, ReplayedMember, VersionTokens, entry};
+use crate::redis::server::RedisServer;
 
 /// The client-visible state. Any change to it must increase `metadataVersion` (protocol:
 /// "Terminology").
@@ -92,17 +92,17 @@ impl Sample {
 
 /// The result of an [`Observer`] run.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Observed {
+pub struct Observed {
     /// Number of samples taken.
-    pub(crate) reads: usize,
+    pub reads: usize,
     /// Number of history entries appended.
-    pub(crate) changes: usize,
+    pub changes: usize,
     /// The replay of those entries.
-    pub(crate) replay: Replay,
+    pub replay: Replay,
 }
 
 /// Watches one group until it is stopped.
-pub(crate) struct Observer {
+pub struct Observer {
     stop: watch::Sender<bool>,
     versions: VersionTokens,
     task: JoinHandle<Observed>,
@@ -110,7 +110,7 @@ pub(crate) struct Observer {
 
 impl Observer {
     /// Starts polling in the background.
-    pub(crate) async fn start(redis: &RedisServer, group: &GroupKey) -> Self {
+    pub async fn start(redis: &RedisServer, group: &GroupKey) -> Self {
         let (stop, stopped) = watch::channel(false);
         let versions = VersionTokens::default();
         let connection = redis.connection().await;
@@ -119,12 +119,12 @@ impl Observer {
     }
 
     /// Returns the observed versions, for comparison with those in heartbeat responses.
-    pub(crate) fn versions(&self) -> VersionTokens {
+    pub fn versions(&self) -> VersionTokens {
         self.versions.clone()
     }
 
     /// Stops polling. Panics if an invariant was violated.
-    pub(crate) async fn stop(self) -> Observed {
+    pub async fn stop(self) -> Observed {
         // Sending fails only if the task panicked, which the join reports.
         let _ = self.stop.send(true);
         self.task.await.unwrap()

@@ -1,19 +1,20 @@
 //! Replays a group's history and checks that it reproduces the stored metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use serde_json::Value;
 
-use super::redis_server::RedisServer;
+use crate::redis::server::RedisServer;
 
 /// An active member, as reconstructed from the history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReplayedMember {
-    pub(crate) is_leaving: bool,
-    pub(crate) shards: BTreeSet<u64>,
+pub(super) struct ReplayedMember {
+    pub(super) is_leaving: bool,
+    pub(super) shards: BTreeSet<u64>,
 }
 
 /// Group state reconstructed from history entries.
@@ -21,17 +22,17 @@ pub(crate) struct ReplayedMember {
 /// Replaying panics on an entry that is missing, duplicated or based on stale state. Shards revoked
 /// by a metadata correction are not supported.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Replay {
-    pub(crate) version: u64,
-    pub(crate) group_epoch: u64,
-    pub(crate) members: BTreeMap<String, ReplayedMember>,
+pub struct Replay {
+    pub(super) version: u64,
+    pub(super) group_epoch: u64,
+    pub(super) members: BTreeMap<String, ReplayedMember>,
     /// Counts by transition type and cause, such as `GRANTED` or `MEMBER_GONE LEASE_EXPIRED`.
-    pub(crate) counts: BTreeMap<String, usize>,
+    pub counts: BTreeMap<String, usize>,
 }
 
 impl Replay {
     /// Starts from a stored snapshot.
-    pub(crate) fn from_snapshot(snapshot: &Value) -> Self {
+    pub fn from_snapshot(snapshot: &Value) -> Self {
         let number = |field: &str| snapshot[field].as_u64().unwrap();
         Replay {
             version: number("metadataVersion"),
@@ -42,7 +43,7 @@ impl Replay {
     }
 
     /// Replays the full, untrimmed history and asserts that it matches the stored snapshot.
-    pub(crate) async fn from_history(redis: &RedisServer, group: &GroupKey) -> Self {
+    pub async fn from_history(redis: &RedisServer, group: &GroupKey) -> Self {
         let keys = Keys::default();
         let (metadata, history) = (keys.metadata(group), keys.history(group));
         let mut pipeline = redis::pipe();
@@ -59,12 +60,12 @@ impl Replay {
     }
 
     /// Returns how often `transition` occurred.
-    pub(crate) fn count(&self, transition: &str) -> usize {
+    pub fn count(&self, transition: &str) -> usize {
         self.counts.get(transition).copied().unwrap_or(0)
     }
 
     /// Counts the members that were removed without leaving voluntarily, by cause.
-    pub(crate) fn forced_removals(&self) -> BTreeMap<&str, usize> {
+    pub fn forced_removals(&self) -> BTreeMap<&str, usize> {
         let removed = self.counts.iter().filter(|(name, _)| {
             (name.starts_with("MEMBER_GONE") && *name != "MEMBER_GONE LEFT") || *name == "MEMBER_SUPERSEDED"
         });
@@ -72,7 +73,7 @@ impl Replay {
     }
 
     /// Applies the next history entry.
-    pub(crate) fn apply(&mut self, entry: &Value) {
+    pub fn apply(&mut self, entry: &Value) {
         let number = |field: &str| entry[field].as_u64().unwrap();
         let transitions = entry["transitions"].as_array().unwrap();
         // These transitions do not increase the version by themselves.
@@ -145,7 +146,7 @@ impl Replay {
     }
 
     /// Asserts that the replayed state matches `snapshot`.
-    pub(crate) fn expect_matches(&self, snapshot: &Value) {
+    pub fn expect_matches(&self, snapshot: &Value) {
         let stored = Replay::from_snapshot(snapshot);
         assert_eq!(
             (self.version, self.group_epoch, &self.members),
@@ -156,10 +157,10 @@ impl Replay {
 }
 
 /// An `XRANGE` reply.
-pub(crate) type Entries = Vec<(String, BTreeMap<String, String>)>;
+pub(super) type Entries = Vec<(String, BTreeMap<String, String>)>;
 
 /// The JSON of an entry.
-pub(crate) fn entry(fields: &BTreeMap<String, String>) -> Value {
+pub(super) fn entry(fields: &BTreeMap<String, String>) -> Value {
     serde_json::from_str(&fields["entry"]).unwrap()
 }
 
@@ -192,17 +193,17 @@ fn shards(ranges: &str) -> BTreeSet<u64> {
 /// The token seen with each metadata version. Two tokens for one version mean that the history has
 /// diverged. Clones share state.
 #[derive(Clone, Default)]
-pub(crate) struct VersionTokens(Arc<Mutex<BTreeMap<u64, String>>>);
+pub struct VersionTokens(Arc<Mutex<BTreeMap<u64, String>>>);
 
 impl VersionTokens {
     /// Records a version, asserting that its token has not changed.
-    pub(crate) fn record(&self, version: u64, token: &str) {
-        let first = self.0.lock().unwrap().entry(version).or_insert_with(|| token.to_owned()).clone();
+    pub fn record(&self, version: u64, token: &str) {
+        let first = self.0.lock().entry(version).or_insert_with(|| token.to_owned()).clone();
         assert_eq!(first, token, "version {version} has two tokens");
     }
 
     /// Returns the highest recorded version, or 0.
-    pub(crate) fn highest(&self) -> u64 {
-        self.0.lock().unwrap().keys().next_back().copied().unwrap_or(0)
+    pub fn highest(&self) -> u64 {
+        self.0.lock().keys().next_back().copied().unwrap_or(0)
     }
 }

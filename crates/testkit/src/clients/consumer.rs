@@ -3,75 +3,48 @@
 //! It implements protocol: "Client requirements" independently of the client library.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rand::SeedableRng;
-use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use parking_lot::Mutex;
 use reqwest::{Method, StatusCode};
 use rsc_protocol::admin::{GroupResponse, GroupState};
-use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, RevokingState, Status};
+use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Status};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::api::{Api, encode, group_path, monitoring_path};
-use super::journal::{OwnershipJournal, ReadInterval, monotonic_us};
-use super::member::Member;
-use super::records::ShardReader;
-use super::replay::VersionTokens;
-use super::wait::wait_until;
-
-/// Picks a random coordinator for each request. Clones share state.
-#[derive(Clone)]
-pub(crate) struct LoadBalancer(Arc<Mutex<(Vec<Api>, StdRng)>>);
-
-impl LoadBalancer {
-    /// Creates a balancer with a random seed.
-    pub(crate) fn new(apis: &[&Api]) -> Self {
-        LoadBalancer::seeded(apis, rand::random())
-    }
-
-    /// Creates a balancer with reproducible choices.
-    pub(crate) fn seeded(apis: &[&Api], seed: u64) -> Self {
-        let balancer = LoadBalancer(Arc::new(Mutex::new((Vec::new(), StdRng::seed_from_u64(seed)))));
-        balancer.set_backends(apis);
-        balancer
-    }
-
-    /// Replaces the set of coordinators.
-    pub(crate) fn set_backends(&self, apis: &[&Api]) {
-        self.0.lock().unwrap().0 = apis.iter().map(|&api| api.clone()).collect();
-    }
-
-    /// Returns a random coordinator.
-    pub(crate) fn pick(&self) -> Api {
-        let (apis, rng) = &mut *self.0.lock().unwrap();
-        apis.choose(rng).unwrap().clone()
-    }
-}
+use crate::checks::journal::{OwnershipJournal, ReadInterval, monotonic_us};
+use crate::checks::replay::VersionTokens;
+use crate::clients::member_state::MemberState;
+use crate::clients::reader::ShardReader;
+use crate::http::api::{Api, encode, group_path, monitoring_path};
+use crate::http::balancer::LoadBalancer;
+use crate::wait::wait_until;
 
 /// Starts consumers of one group that share settings and a journal.
 #[derive(Clone)]
-pub(crate) struct ConsumerFactory {
-    pub(crate) group: GroupKey,
-    pub(crate) balancer: LoadBalancer,
-    pub(crate) journal: OwnershipJournal,
+pub struct ConsumerFactory {
+    /// The group to join.
+    pub group: GroupKey,
+    /// The coordinators to send heartbeats to.
+    pub balancer: LoadBalancer,
+    /// The read intervals of all consumers.
+    pub journal: OwnershipJournal,
     /// Delay between a response and the next heartbeat.
-    pub(crate) interval: Duration,
+    pub interval: Duration,
     /// Timeout of each heartbeat.
-    pub(crate) request_timeout: Duration,
+    pub request_timeout: Duration,
     /// Reads messages between heartbeats. Without it, consumers only report ownership.
-    pub(crate) reader: Option<ShardReader>,
+    pub reader: Option<ShardReader>,
     /// Checks the versions in responses. Leave unset if the test makes Redis lose writes.
-    pub(crate) versions: Option<VersionTokens>,
+    pub versions: Option<VersionTokens>,
 }
 
 impl ConsumerFactory {
     /// Creates a factory for consumers that heartbeat every 100 ms.
-    pub(crate) fn new(group: &GroupKey, balancer: &LoadBalancer) -> Self {
+    pub fn new(group: &GroupKey, balancer: &LoadBalancer) -> Self {
         ConsumerFactory {
             group: group.clone(),
             balancer: balancer.clone(),
@@ -84,15 +57,15 @@ impl ConsumerFactory {
     }
 
     /// Creates a factory for consumers that also read messages.
-    pub(crate) fn with_reader(group: &GroupKey, balancer: &LoadBalancer, reader: &ShardReader) -> Self {
+    pub fn with_reader(group: &GroupKey, balancer: &LoadBalancer, reader: &ShardReader) -> Self {
         ConsumerFactory { reader: Some(reader.clone()), ..ConsumerFactory::new(group, balancer) }
     }
 
     /// Starts a consumer with the given member id.
-    pub(crate) fn start(&self, id: &str) -> Consumer {
+    pub fn start(&self, id: &str) -> Consumer {
         let (commands, receiver) = watch::channel(Command::Run);
         let stats = Arc::new(Mutex::new(ConsumerStats::default()));
-        let member = Member::new(&self.balancer.pick(), &self.group, id);
+        let member = MemberState::new(id);
         let instance_id = member.instance_id.clone().unwrap_or_default();
         let consumer = ConsumerTask {
             factory: self.clone(),
@@ -107,7 +80,7 @@ impl ConsumerFactory {
     }
 
     /// Starts consumers named `m0`, `m1` and so on.
-    pub(crate) fn start_many(&self, count: usize) -> Vec<Consumer> {
+    pub fn start_many(&self, count: usize) -> Vec<Consumer> {
         (0..count).map(|index| self.start(&format!("m{index}"))).collect()
     }
 }
@@ -121,21 +94,21 @@ enum Command {
 
 /// The state and counters of a consumer.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ConsumerStats {
+pub struct ConsumerStats {
     /// Shards that the consumer is reading or draining.
-    pub(crate) reading: BTreeSet<u32>,
+    pub reading: BTreeSet<u32>,
     /// Counts by heartbeat status, error code, `none` (no response) or `lease expired`.
-    pub(crate) responses: BTreeMap<String, u64>,
+    pub responses: BTreeMap<String, u64>,
     /// The highest heartbeat latency.
-    pub(crate) slowest: Duration,
+    pub slowest: Duration,
     /// Time of the last failed heartbeat, from [`monotonic_us`].
-    pub(crate) last_failure_us: u64,
+    pub last_failure_us: u64,
     /// Whether the last status was `OK` and no shard is draining.
-    pub(crate) settled: bool,
+    pub settled: bool,
 }
 
 /// A handle to a running consumer.
-pub(crate) struct Consumer {
+pub struct Consumer {
     id: String,
     commands: watch::Sender<Command>,
     stats: Arc<Mutex<ConsumerStats>>,
@@ -144,28 +117,28 @@ pub(crate) struct Consumer {
 
 impl Consumer {
     /// Returns the member id.
-    pub(crate) fn id(&self) -> &str {
+    pub fn id(&self) -> &str {
         &self.id
     }
 
     /// Returns the current state and counters.
-    pub(crate) fn stats(&self) -> ConsumerStats {
-        self.stats.lock().unwrap().clone()
+    pub fn stats(&self) -> ConsumerStats {
+        self.stats.lock().clone()
     }
 
     /// Returns one counter of [`ConsumerStats::responses`].
-    pub(crate) fn response_count(&self, name: &str) -> u64 {
-        self.stats.lock().unwrap().responses.get(name).copied().unwrap_or(0)
+    pub fn response_count(&self, name: &str) -> u64 {
+        self.stats.lock().responses.get(name).copied().unwrap_or(0)
     }
 
     /// Stops reading and leaves the group.
-    pub(crate) async fn leave(self) -> ConsumerStats {
+    pub async fn leave(self) -> ConsumerStats {
         self.stop(Command::Leave).await
     }
 
     /// Stops heartbeating. The journal counts its shards as read until the lease expires, as in a
     /// network partition.
-    pub(crate) async fn crash(self) -> ConsumerStats {
+    pub async fn crash(self) -> ConsumerStats {
         self.stop(Command::Crash).await
     }
 
@@ -173,13 +146,13 @@ impl Consumer {
         // Sending fails only if the task panicked, which the join reports.
         let _ = self.commands.send(command);
         self.task.await.unwrap();
-        self.stats.lock().unwrap().clone()
+        self.stats.lock().clone()
     }
 }
 
 /// Waits until the group is `STABLE` with exactly these consumers, and each of its `shards` shards
 /// has one reader.
-pub(crate) async fn settle(api: &Api, group: &GroupKey, consumers: &[Consumer], shards: usize) {
+pub async fn settle(api: &Api, group: &GroupKey, consumers: &[Consumer], shards: usize) {
     wait_until("the consumers have settled", async || {
         let response = api.get(&group_path(group)).await;
         if response.status != StatusCode::OK {
@@ -202,7 +175,7 @@ pub(crate) async fn settle(api: &Api, group: &GroupKey, consumers: &[Consumer], 
 struct ConsumerTask {
     factory: ConsumerFactory,
     session_id: String,
-    member: Member,
+    member: MemberState,
     /// Local lease deadline, from [`monotonic_us`].
     lease_until_us: u64,
     /// Start time of each shard being read.
@@ -252,10 +225,10 @@ impl ConsumerTask {
         if matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending) {
             self.lease_until_us = sent_us + response.assignment_lease_ms * 1_000;
         }
-        self.member.apply(&request, &response);
+        self.member.apply(&response);
         self.update_journal();
         let settled = response.status == Status::Ok && self.member.draining.is_empty();
-        self.stats.lock().unwrap().settled = settled;
+        self.stats.lock().settled = settled;
     }
 
     /// Reads one batch from each owned shard while the lease is valid.
@@ -267,7 +240,7 @@ impl ConsumerTask {
                 return;
             }
             let claim_pending = !self.claimed.contains(&shard);
-            if reader.read(&self.factory.group, shard, self.member.id(), claim_pending).await {
+            if reader.read(&self.factory.group, shard, &self.member.id, claim_pending).await {
                 self.claimed.insert(shard);
             }
         }
@@ -275,10 +248,8 @@ impl ConsumerTask {
 
     async fn leave(mut self) {
         self.stop_all(monotonic_us());
-        self.member.draining.extend(self.member.owned.iter().map(|&shard| (shard, RevokingState::Revoked)));
         self.member.finish_drains();
-        self.member.owned.clear();
-        self.member.epoch = rsc_protocol::heartbeat::EPOCH_LEAVE;
+        self.member.start_leaving();
         while monotonic_us() < self.lease_until_us {
             let request = self.member.request();
             if self.send(&request).await.is_some_and(|response| response.status != Status::Retry) {
@@ -292,7 +263,7 @@ impl ConsumerTask {
     async fn send(&mut self, request: &HeartbeatRequest) -> Option<HeartbeatResponse> {
         let api = self.factory.balancer.pick();
         let path =
-            format!("{}/members/{}/heartbeat", group_path(&self.factory.group), encode(self.member.id()));
+            format!("{}/members/{}/heartbeat", group_path(&self.factory.group), encode(&self.member.id));
         let sent_at = Instant::now();
         let sending = api.try_send(api.request(Method::POST, &path).json(request));
         let outcome = timeout(self.factory.request_timeout, sending).await.ok().and_then(Result::ok);
@@ -312,7 +283,7 @@ impl ConsumerTask {
         if let (Some(versions), Some(accepted)) = (&self.factory.versions, accepted) {
             versions.record(accepted.metadata_version, &accepted.metadata_token);
         }
-        let mut stats = self.stats.lock().unwrap();
+        let mut stats = self.stats.lock();
         *stats.responses.entry(name).or_default() += 1;
         stats.slowest = stats.slowest.max(sent_at.elapsed());
         if response.is_none() {
@@ -328,10 +299,8 @@ impl ConsumerTask {
             return false;
         }
         self.stop_all(self.lease_until_us);
-        self.member.owned.clear();
-        self.member.draining.clear();
-        self.member.epoch = 0;
-        let mut stats = self.stats.lock().unwrap();
+        self.member.reset();
+        let mut stats = self.stats.lock();
         *stats.responses.entry("lease expired".to_owned()).or_default() += 1;
         stats.settled = false;
         true
@@ -340,9 +309,7 @@ impl ConsumerTask {
     /// Opens and closes read intervals to match the member's current shards.
     fn update_journal(&mut self) {
         let now = monotonic_us();
-        let draining = self.member.draining.iter().filter(|(_, state)| **state != RevokingState::Revoked);
-        let reads: BTreeSet<u32> =
-            self.member.owned.iter().copied().chain(draining.map(|(&shard, _)| shard)).collect();
+        let reads = self.member.active_shards();
         let stopped: Vec<u32> = self.reading.keys().copied().filter(|shard| !reads.contains(shard)).collect();
         for shard in stopped {
             self.stop(shard, now);
@@ -350,7 +317,7 @@ impl ConsumerTask {
         for &shard in &reads {
             self.reading.entry(shard).or_insert(now);
         }
-        self.stats.lock().unwrap().reading = reads;
+        self.stats.lock().reading = reads;
     }
 
     fn stop(&mut self, shard: u32, at_us: u64) {
@@ -369,6 +336,6 @@ impl ConsumerTask {
         for shard in self.reading.keys().copied().collect::<Vec<_>>() {
             self.stop(shard, at_us);
         }
-        self.stats.lock().unwrap().reading.clear();
+        self.stats.lock().reading.clear();
     }
 }

@@ -14,10 +14,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::api::group_path;
-use super::consumer::LoadBalancer;
-use super::records::{MessageLedger, MessageRef};
-use super::redis_server::RedisServer;
+use crate::checks::ledger::{MessageLedger, MessageRef};
+use crate::http::api::group_path;
+use crate::http::balancer::LoadBalancer;
+use crate::redis::server::RedisServer;
 
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a background producer retries one message.
@@ -31,7 +31,7 @@ const FOREVER: Duration = Duration::from_secs(3_600);
 
 /// When the cache is refreshed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refresh {
+pub enum Refresh {
     /// Halfway through the routing lease.
     Early,
     /// When the lease expires, so the cache is as stale as the protocol allows.
@@ -42,7 +42,7 @@ pub(crate) enum Refresh {
 
 /// The reason a message was not published.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PublishError {
+pub enum PublishError {
     /// No valid routing.
     NoRouting,
     /// The stream has no shards.
@@ -53,15 +53,15 @@ pub(crate) enum PublishError {
 
 /// Counters of a producer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ProducerStats {
+pub struct ProducerStats {
     /// Messages that Redis accepted.
-    pub(crate) acknowledged: usize,
+    pub acknowledged: usize,
     /// `XADD` calls rejected because of `NOMKSTREAM`.
-    pub(crate) rejected: usize,
+    pub rejected: usize,
     /// Messages that could not be published.
-    pub(crate) failed: usize,
+    pub failed: usize,
     /// Messages omitted from the ledger because they exceeded the publish margin.
-    pub(crate) stalled: usize,
+    pub stalled: usize,
 }
 
 struct Cached {
@@ -71,19 +71,20 @@ struct Cached {
 }
 
 /// A producer that records its messages in a [`MessageLedger`].
-pub(crate) struct Producer {
+pub struct Producer {
     group: GroupKey,
     balancer: LoadBalancer,
     redis: MultiplexedConnection,
     ledger: MessageLedger,
     refresh: Refresh,
     cached: Option<Cached>,
-    pub(crate) stats: ProducerStats,
+    /// The counters so far.
+    pub stats: ProducerStats,
 }
 
 impl Producer {
     /// Creates a producer with an empty routing cache.
-    pub(crate) async fn new(
+    pub async fn new(
         redis: &RedisServer,
         group: &GroupKey,
         balancer: &LoadBalancer,
@@ -102,18 +103,18 @@ impl Producer {
     }
 
     /// Returns the cached shard count, or `None` if the routing has expired.
-    pub(crate) fn shard_count(&self) -> Option<u32> {
+    pub fn shard_count(&self) -> Option<u32> {
         self.cached.as_ref().filter(|cached| Instant::now() < cached.until).map(|it| it.routing.shard_count)
     }
 
     /// Returns the remaining validity of the cached routing.
-    pub(crate) fn lease_remaining(&self) -> Duration {
+    pub fn lease_remaining(&self) -> Duration {
         let until = self.cached.as_ref().map(|cached| cached.until);
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
     /// Publishes one message.
-    pub(crate) async fn publish(&mut self, partition_key: &str) -> Result<MessageRef, PublishError> {
+    pub async fn publish(&mut self, partition_key: &str) -> Result<MessageRef, PublishError> {
         let result = self.try_publish(partition_key).await;
         match &result {
             Ok(_) => self.stats.acknowledged += 1,
@@ -191,7 +192,7 @@ impl Producer {
     /// Publishes messages with distinct keys in the background until stopped.
     ///
     /// A message counts as failed only after its retries have timed out.
-    pub(crate) fn run(mut self, interval: Duration) -> ProducerHandle {
+    pub fn run(mut self, interval: Duration) -> ProducerHandle {
         let (stop, stopped) = watch::channel(false);
         let task = tokio::spawn(async move {
             let mut number = 0_u64;
@@ -216,14 +217,14 @@ impl Producer {
 }
 
 /// A handle to a background producer.
-pub(crate) struct ProducerHandle {
+pub struct ProducerHandle {
     stop: watch::Sender<bool>,
     task: JoinHandle<ProducerStats>,
 }
 
 impl ProducerHandle {
     /// Stops the producer and returns its counters.
-    pub(crate) async fn stop(self) -> ProducerStats {
+    pub async fn stop(self) -> ProducerStats {
         let _ = self.stop.send(true);
         self.task.await.unwrap()
     }

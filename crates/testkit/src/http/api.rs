@@ -8,69 +8,72 @@ use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, HeartbeatRequest, HeartbeatRe
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::wait::DEADLINE;
+use crate::wait::DEADLINE;
 
 /// Percent-encodes `name` as one path segment.
 ///
 /// reqwest resolves `.` and `..` even when they are encoded; send those with
 /// [`RawConnection`](crate::RawConnection).
-pub(crate) fn encode(name: &str) -> String {
+pub fn encode(name: &str) -> String {
     utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
 }
 
 /// `/coord/v1/streams/{p}/groups/{g}`.
-pub(crate) fn group_path(group: &GroupKey) -> String {
+pub fn group_path(group: &GroupKey) -> String {
     let (prefix, name) = (encode(group.stream_prefix()), encode(group.consumer_group()));
     format!("/coord/v1/streams/{prefix}/groups/{name}")
 }
 
 /// `/coord/v1/monitoring/streams/{p}/groups/{g}`.
-pub(crate) fn monitoring_path(group: &GroupKey) -> String {
+pub fn monitoring_path(group: &GroupKey) -> String {
     group_path(group).replace("/coord/v1/", "/coord/v1/monitoring/")
 }
 
 /// An HTTP client for one coordinator.
 #[derive(Clone)]
-pub(crate) struct Api {
+pub struct Api {
     client: reqwest::Client,
     base: String,
 }
 
 /// A fully buffered HTTP response.
 #[derive(Clone, Debug)]
-pub(crate) struct Response {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Vec<u8>,
+pub struct Response {
+    /// The status code.
+    pub status: StatusCode,
+    /// The response headers.
+    pub headers: HeaderMap,
+    /// The response body.
+    pub body: Vec<u8>,
 }
 
 impl Response {
     /// Parses the body as untyped JSON.
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         self.parse()
     }
 
     /// Deserializes the JSON body.
-    pub(crate) fn parse<T: DeserializeOwned>(&self) -> T {
+    pub fn parse<T: DeserializeOwned>(&self) -> T {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| {
             panic!("{error}: {} {}", self.status, String::from_utf8_lossy(&self.body))
         })
     }
 
     /// Returns a header value, or an empty string if it is absent.
-    pub(crate) fn header(&self, name: &str) -> &str {
+    pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
     /// Asserts a 2xx status and returns the JSON body.
-    pub(crate) fn success(&self) -> Value {
+    pub fn success(&self) -> Value {
         assert!(self.status.is_success(), "{} {}", self.status, String::from_utf8_lossy(&self.body));
         self.json()
     }
 
     /// Asserts that this is a well-formed `code` error and returns its message (protocol: "HTTP
     /// API").
-    pub(crate) fn expect_error(&self, code: ErrorCode) -> String {
+    pub fn expect_error(&self, code: ErrorCode) -> String {
         let body: ErrorBody = self.parse();
         assert_eq!(body.error_code, code, "{}", body.message);
         assert_eq!(self.status.as_u16(), code.http_status());
@@ -89,52 +92,53 @@ impl Response {
 
 impl Api {
     /// Creates a client with its own connection pool for `host:port`.
-    pub(crate) fn new(address: &str) -> Self {
-        rsc_client::install_crypto_provider();
+    pub fn new(address: &str) -> Self {
+        // reqwest needs a crypto provider if another crate enables its TLS support.
+        let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder().timeout(DEADLINE).no_proxy().build().unwrap();
         Api { client, base: format!("http://{address}") }
     }
 
     /// Starts a request to a path that is already encoded.
-    pub(crate) fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
+    pub fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
         self.client.request(method, format!("{}{path}", self.base))
     }
 
     /// Sends a request, returning transport errors.
-    pub(crate) async fn try_send(&self, request: reqwest::RequestBuilder) -> reqwest::Result<Response> {
+    pub async fn try_send(&self, request: reqwest::RequestBuilder) -> reqwest::Result<Response> {
         let response = request.send().await?;
         let (status, headers) = (response.status(), response.headers().clone());
         Ok(Response { status, headers, body: response.bytes().await?.to_vec() })
     }
 
     /// Sends a request, panicking on transport errors.
-    pub(crate) async fn send(&self, request: reqwest::RequestBuilder) -> Response {
+    pub async fn send(&self, request: reqwest::RequestBuilder) -> Response {
         self.try_send(request).await.unwrap()
     }
 
     /// Sends a GET request.
-    pub(crate) async fn get(&self, path: &str) -> Response {
+    pub async fn get(&self, path: &str) -> Response {
         self.send(self.request(Method::GET, path)).await
     }
 
     /// Sends a POST request with a JSON body.
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Response {
+    pub async fn post(&self, path: &str, body: &Value) -> Response {
         self.send(self.request(Method::POST, path).json(body)).await
     }
 
     /// Sends a POST request with arbitrary bytes labelled as JSON.
-    pub(crate) async fn post_bytes(&self, path: &str, body: impl Into<reqwest::Body>) -> Response {
+    pub async fn post_bytes(&self, path: &str, body: impl Into<reqwest::Body>) -> Response {
         let request = self.request(Method::POST, path).header("content-type", "application/json");
         self.send(request.body(body)).await
     }
 
     /// Sends a DELETE request with a JSON body.
-    pub(crate) async fn delete(&self, path: &str, body: &Value) -> Response {
+    pub async fn delete(&self, path: &str, body: &Value) -> Response {
         self.send(self.request(Method::DELETE, path).json(body)).await
     }
 
     /// Creates a stream and one group with the same name.
-    pub(crate) async fn create_stream(&self, stream_prefix: &str, shards: u32) -> GroupKey {
+    pub async fn create_stream(&self, stream_prefix: &str, shards: u32) -> GroupKey {
         let body = json!({"initialShardCount": shards, "requestedBy": "test"});
         let response = self.post(&format!("/coord/v1/streams/{}", encode(stream_prefix)), &body).await;
         response.success();
@@ -143,7 +147,7 @@ impl Api {
     }
 
     /// Creates a group.
-    pub(crate) async fn create_group(&self, group: &GroupKey, shards: u32) -> GroupResponse {
+    pub async fn create_group(&self, group: &GroupKey, shards: u32) -> GroupResponse {
         let body = json!({"initialShardCount": shards, "requestedBy": "test"});
         let response = self.post(&group_path(group), &body).await;
         response.success();
@@ -152,14 +156,14 @@ impl Api {
     }
 
     /// Fetches a group's summary.
-    pub(crate) async fn group(&self, group: &GroupKey) -> GroupResponse {
+    pub async fn group(&self, group: &GroupKey) -> GroupResponse {
         let response = self.get(&group_path(group)).await;
         response.success();
         response.parse()
     }
 
     /// Sums a metric over all label values. Returns 0 if it is absent.
-    pub(crate) async fn metric(&self, name: &str) -> f64 {
+    pub async fn metric(&self, name: &str) -> f64 {
         let text = String::from_utf8(self.get("/metrics").await.body).unwrap();
         let samples = text.lines().filter_map(|line| line.rsplit_once(' '));
         let matches_name = |sample: &str| sample.split('{').next() == Some(name);
@@ -170,13 +174,13 @@ impl Api {
     }
 
     /// Sends a heartbeat without checking the HTTP status.
-    pub(crate) async fn try_heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> Response {
+    pub async fn try_heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> Response {
         let path = format!("{}/members/{}/heartbeat", group_path(group), encode(&request.member_id));
         self.send(self.request(Method::POST, &path).json(request)).await
     }
 
     /// Sends a heartbeat and asserts HTTP 200.
-    pub(crate) async fn heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> HeartbeatResponse {
+    pub async fn heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> HeartbeatResponse {
         let response = self.try_heartbeat(group, request).await;
         assert_eq!(response.status, StatusCode::OK, "{}", String::from_utf8_lossy(&response.body));
         response.parse()

@@ -6,17 +6,17 @@ use tokio::time::timeout;
 
 use rsc_protocol::{GroupKey, HeartbeatRequest};
 
-use super::api::{encode, group_path};
-use super::wait::DEADLINE;
+use crate::http::api::{encode, group_path};
+use crate::wait::DEADLINE;
 
 /// A TCP connection to an HTTP server.
-pub(crate) struct RawConnection {
+pub struct RawConnection {
     stream: TcpStream,
     buffer: Vec<u8>,
 }
 
 /// Sends a heartbeat and closes the connection without reading the response.
-pub(crate) async fn heartbeat_and_disconnect(address: &str, group: &GroupKey, request: &HeartbeatRequest) {
+pub async fn heartbeat_and_disconnect(address: &str, group: &GroupKey, request: &HeartbeatRequest) {
     let path = format!("{}/members/{}/heartbeat", group_path(group), encode(&request.member_id));
     let body = serde_json::to_string(request).unwrap();
     let head = format!(
@@ -28,49 +28,51 @@ pub(crate) async fn heartbeat_and_disconnect(address: &str, group: &GroupKey, re
 
 /// A response read from a [`RawConnection`].
 #[derive(Debug)]
-pub(crate) struct RawResponse {
-    pub(crate) status: u16,
+pub struct RawResponse {
+    /// The status code.
+    pub status: u16,
     /// Status line and headers, in lower case.
-    pub(crate) head: String,
-    pub(crate) body: Vec<u8>,
+    pub head: String,
+    /// The response body.
+    pub body: Vec<u8>,
 }
 
 impl RawResponse {
     /// Returns a header value, or an empty string if it is absent.
-    pub(crate) fn header(&self, name: &str) -> &str {
+    pub fn header(&self, name: &str) -> &str {
         let mut headers = self.head.lines().skip(1).filter_map(|line| line.split_once(':'));
         headers.find(|(found, _)| *found == name).map_or("", |(_, value)| value.trim())
     }
 
     /// Parses the body as JSON.
-    pub(crate) fn json(&self) -> serde_json::Value {
+    pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
 impl RawConnection {
     /// Connects to a daemon.
-    pub(crate) async fn open(address: &str) -> Self {
+    pub async fn open(address: &str) -> Self {
         RawConnection { stream: TcpStream::connect(address).await.unwrap(), buffer: Vec::new() }
     }
 
     /// Sends `bytes` unchanged.
-    pub(crate) async fn send(&mut self, bytes: &[u8]) {
+    pub async fn send(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).await.unwrap();
     }
 
     /// Sends `bytes`. Returns `false` if the server has closed the connection.
-    pub(crate) async fn try_send(&mut self, bytes: &[u8]) -> bool {
+    pub async fn try_send(&mut self, bytes: &[u8]) -> bool {
         self.stream.write_all(bytes).await.is_ok()
     }
 
     /// Shuts down the write half of the connection.
-    pub(crate) async fn finish_sending(&mut self) {
+    pub async fn finish_sending(&mut self) {
         self.stream.shutdown().await.unwrap();
     }
 
     /// Sends a request with minimal headers and reads the response.
-    pub(crate) async fn request(&mut self, method: &str, target: &str, body: &str) -> RawResponse {
+    pub async fn request(&mut self, method: &str, target: &str, body: &str) -> RawResponse {
         let mut request = format!("{method} {target} HTTP/1.1\r\nhost: test\r\n");
         if !body.is_empty() {
             request += &format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
@@ -80,7 +82,7 @@ impl RawConnection {
     }
 
     /// Reads one response. Set `head_only` if the request was HEAD.
-    pub(crate) async fn read_response(&mut self, head_only: bool) -> RawResponse {
+    pub async fn read_response(&mut self, head_only: bool) -> RawResponse {
         loop {
             let head = loop {
                 if let Some(at) = find(&self.buffer, b"\r\n\r\n") {
@@ -110,12 +112,12 @@ impl RawConnection {
     }
 
     /// Asserts that the server closes the connection without sending more data.
-    pub(crate) async fn expect_closed(&mut self) {
+    pub async fn expect_closed(&mut self) {
         assert_eq!(self.read().await, 0, "{}", String::from_utf8_lossy(&self.buffer));
     }
 
     /// Discards data until the server closes the connection.
-    pub(crate) async fn discard_until_closed(&mut self) {
+    pub async fn discard_until_closed(&mut self) {
         while self.read().await > 0 {
             self.buffer.clear();
         }

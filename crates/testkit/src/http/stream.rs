@@ -10,27 +10,29 @@ use rsc_protocol::resharding::{
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::{Value, json};
 
-use super::api::{Api, Response, encode, group_path, monitoring_path};
-use super::redis_server::RedisServer;
-use super::wait::wait_until;
+use crate::http::api::{Api, Response, encode, group_path, monitoring_path};
+use crate::redis::server::RedisServer;
+use crate::wait::wait_until;
 
 /// The body of a scale request.
-pub(crate) fn scale_body(target: i64) -> Value {
+pub fn scale_body(target: i64) -> Value {
     json!({"targetShardCount": target, "requestedBy": "test", "reason": "load has changed"})
 }
 
 /// A stream and the coordinator through which the test manages it.
 #[derive(Clone)]
-pub(crate) struct Stream {
-    pub(crate) api: Api,
-    pub(crate) prefix: String,
+pub struct Stream {
+    /// The coordinator that receives the requests.
+    pub api: Api,
+    /// The stream prefix.
+    pub prefix: String,
     /// The stream's groups, sorted by name.
-    pub(crate) groups: Vec<GroupKey>,
+    pub groups: Vec<GroupKey>,
 }
 
 impl Stream {
     /// Creates a stream with these groups.
-    pub(crate) async fn create(api: &Api, prefix: &str, shards: u32, groups: &[&str]) -> Self {
+    pub async fn create(api: &Api, prefix: &str, shards: u32, groups: &[&str]) -> Self {
         let body = json!({"initialShardCount": shards, "requestedBy": "test", "consumerGroups": groups});
         api.post(&format!("/coord/v1/streams/{}", encode(prefix)), &body).await.success();
         let names: BTreeSet<&str> = groups.iter().copied().collect();
@@ -39,22 +41,22 @@ impl Stream {
     }
 
     /// Sends future requests to another coordinator.
-    pub(crate) fn connect_to(&mut self, api: &Api) {
+    pub fn connect_to(&mut self, api: &Api) {
         self.api = api.clone();
     }
 
     /// Returns the first group.
-    pub(crate) fn group(&self) -> &GroupKey {
+    pub fn group(&self) -> &GroupKey {
         &self.groups[0]
     }
 
     /// Sends a scale request without checking the response.
-    pub(crate) async fn try_scale(&self, body: &Value) -> Response {
+    pub async fn try_scale(&self, body: &Value) -> Response {
         self.api.post(&format!("/coord/v1/streams/{}/scale", encode(&self.prefix)), body).await
     }
 
     /// Starts a migration to `target` shards, adding the fields of `extra` to the request.
-    pub(crate) async fn scale_with(&self, target: i64, extra: &Value) -> ScaleResponse {
+    pub async fn scale_with(&self, target: i64, extra: &Value) -> ScaleResponse {
         let mut body = scale_body(target);
         for (field, value) in extra.as_object().unwrap() {
             body[field] = value.clone();
@@ -82,12 +84,12 @@ impl Stream {
     }
 
     /// Starts a migration to `target` shards and returns its id.
-    pub(crate) async fn scale(&self, target: i64) -> String {
+    pub async fn scale(&self, target: i64) -> String {
         self.scale_with(target, &json!({})).await.resharding_id
     }
 
     /// Requests a dry run of a migration.
-    pub(crate) async fn plan(&self, target: i64) -> ScalePlan {
+    pub async fn plan(&self, target: i64) -> ScalePlan {
         let mut body = scale_body(target);
         body["dryRun"] = json!(true);
         let response = self.try_scale(&body).await;
@@ -96,25 +98,25 @@ impl Stream {
     }
 
     /// Sends a rollback request without checking the response.
-    pub(crate) async fn try_roll_back(&self, id: &str) -> Response {
+    pub async fn try_roll_back(&self, id: &str) -> Response {
         let path = format!("{}/migrations/{}/rollback", group_path(self.group()), encode(id));
         self.api.post(&path, &json!({"requestedBy": "test", "reason": "thought better of it"})).await
     }
 
     /// Starts rolling back a migration.
-    pub(crate) async fn roll_back(&self, id: &str) -> MigrationResponse {
+    pub async fn roll_back(&self, id: &str) -> MigrationResponse {
         self.retry_until_accepted(async || self.try_roll_back(id).await).await.parse()
     }
 
     /// Lists the migrations of `group`.
-    pub(crate) async fn migrations_of(&self, group: &GroupKey) -> MigrationsResponse {
+    pub async fn migrations_of(&self, group: &GroupKey) -> MigrationsResponse {
         let response = self.api.get(&format!("{}/migrations", monitoring_path(group))).await;
         response.success();
         response.parse()
     }
 
     /// Fetches a migration from every group that has it.
-    pub(crate) async fn migration(&self, id: &str) -> Vec<MigrationResponse> {
+    pub async fn migration(&self, id: &str) -> Vec<MigrationResponse> {
         let mut rows = Vec::new();
         for group in &self.groups {
             let response = self.api.get(&format!("{}/migrations/{}", group_path(group), encode(id))).await;
@@ -127,12 +129,12 @@ impl Stream {
     }
 
     /// Waits until the migration is in `state` in every group.
-    pub(crate) async fn wait_for(&self, id: &str, state: MigrationState) {
+    pub async fn wait_for(&self, id: &str, state: MigrationState) {
         self.wait_until(&format!("{id} is {state:?}"), id, |row| row.state == state).await;
     }
 
     /// Waits until the migration satisfies `condition` in every group.
-    pub(crate) async fn wait_until(
+    pub async fn wait_until(
         &self,
         description: &str,
         id: &str,
@@ -147,7 +149,7 @@ impl Stream {
     }
 
     /// Returns each group's shard count and active migration id.
-    pub(crate) async fn counts(&self) -> Vec<(u32, Option<String>)> {
+    pub async fn counts(&self) -> Vec<(u32, Option<String>)> {
         let mut counts = Vec::new();
         for group in &self.groups {
             let view = self.api.group(group).await;
@@ -157,14 +159,14 @@ impl Stream {
     }
 
     /// Asserts that every group has `count` shards and no active migration.
-    pub(crate) async fn expect_settled_at(&self, count: u32) {
+    pub async fn expect_settled_at(&self, count: u32) {
         for (group, (view, running)) in self.groups.iter().zip(self.counts().await) {
             assert_eq!((view, running), (count, None), "{group}");
         }
     }
 
     /// Waits until every group has `count` shards and no active migration.
-    pub(crate) async fn settle_at(&self, count: u32) {
+    pub async fn settle_at(&self, count: u32) {
         wait_until("the stream has settled", async || {
             self.counts().await.iter().all(|view| *view == (count, None))
         })
@@ -172,18 +174,18 @@ impl Stream {
     }
 
     /// The indices of the shard keys that exist.
-    pub(crate) async fn shard_keys(&self, redis: &RedisServer) -> BTreeSet<u32> {
+    pub async fn shard_keys(&self, redis: &RedisServer) -> BTreeSet<u32> {
         let keys: Vec<String> = redis.command(&["KEYS", &format!("{}:*", self.prefix)]).await;
         keys.iter().map(|key| key[self.prefix.len() + 1..].parse().unwrap()).collect()
     }
 
     /// The key of a shard.
-    pub(crate) fn key(&self, shard: u32) -> String {
+    pub fn key(&self, shard: u32) -> String {
         shard_key(&self.prefix, shard)
     }
 
     /// Asserts that scaling to `target` is rejected because the migration `id` is active.
-    pub(crate) async fn expect_blocked_by(&self, target: i64, id: &str) {
+    pub async fn expect_blocked_by(&self, target: i64, id: &str) {
         let message =
             self.try_scale(&scale_body(target)).await.expect_error(ErrorCode::ActiveMigrationExists);
         assert!(message.contains(id), "{message}");

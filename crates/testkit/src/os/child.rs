@@ -4,14 +4,14 @@ use std::process::{Child, ChildStdin, Output};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::wait::wait_until;
+use crate::wait::wait_until;
 
 /// A child process that is killed on drop.
-pub(crate) struct ChildGuard(Option<Child>);
+pub struct ChildGuard(Option<Child>);
 
 impl ChildGuard {
     /// Takes ownership of `child`.
-    pub(crate) fn new(child: Child) -> Self {
+    pub fn new(child: Child) -> Self {
         ChildGuard(Some(child))
     }
 
@@ -20,17 +20,18 @@ impl ChildGuard {
     }
 
     /// Takes the child's standard input.
-    pub(crate) fn stdin(&mut self) -> ChildStdin {
+    pub fn stdin(&mut self) -> ChildStdin {
         self.child().stdin.take().unwrap()
     }
 
-    pub(crate) fn signal(&mut self, signal: Signal) {
+    /// Sends a signal.
+    pub fn signal(&mut self, signal: Signal) {
         let id = i32::try_from(self.child().id()).unwrap();
         kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
     }
 
     /// Checks `/proc` for an installed handler of the given signal number.
-    pub(crate) fn handles_signal(&mut self, number: u32) -> bool {
+    pub fn handles_signal(&mut self, number: u32) -> bool {
         let path = format!("/proc/{}/status", self.child().id());
         let status = std::fs::read_to_string(path).unwrap_or_default();
         let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
@@ -39,22 +40,23 @@ impl ChildGuard {
     }
 
     /// Returns the process id.
-    pub(crate) fn id(&mut self) -> u32 {
+    pub fn id(&mut self) -> u32 {
         self.child().id()
     }
 
-    pub(crate) fn has_exited(&mut self) -> bool {
+    /// Returns whether the child has exited.
+    pub fn has_exited(&mut self) -> bool {
         self.child().try_wait().unwrap().is_some()
     }
 
     /// Waits for the child to exit. Its output must fit in the pipe buffer.
-    pub(crate) async fn wait(mut self) -> Output {
+    pub async fn wait(mut self) -> Output {
         wait_until("the process exits", async || self.has_exited()).await;
         self.output()
     }
 
     /// Blocks until the child exits, collecting its output.
-    pub(crate) fn output(mut self) -> Output {
+    pub fn output(mut self) -> Output {
         self.0.take().unwrap().wait_with_output().unwrap()
     }
 }

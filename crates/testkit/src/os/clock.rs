@@ -8,7 +8,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// A wall clock whose offset can change while the processes that use it are running.
-pub(crate) struct ShiftedClock {
+pub struct ShiftedClock {
     /// Holds the offset in nanoseconds.
     shift: File,
     directory: TempDir,
@@ -16,9 +16,9 @@ pub(crate) struct ShiftedClock {
 
 impl ShiftedClock {
     /// Creates a clock that is `seconds` ahead of the system clock.
-    pub(crate) fn with_offset_secs(seconds: i64) -> Self {
+    pub fn with_offset_secs(seconds: i64) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/shifted_clock.c");
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/os/shifted_clock.c");
         let compiled = Command::new("cc")
             .args(["-shared", "-fPIC", "-O2", "-o"])
             .arg(directory.path().join("clock.so"))
@@ -33,13 +33,13 @@ impl ShiftedClock {
     }
 
     /// Changes the offset from the system clock.
-    pub(crate) fn set_offset_ms(&self, ms: i64) {
+    pub fn set_offset_ms(&self, ms: i64) {
         // Write in place, because the processes have the file mapped.
         self.shift.write_all_at(&(ms * 1_000_000).to_ne_bytes(), 0).unwrap();
     }
 
     /// Returns the environment variables that make a process use this clock.
-    pub(crate) fn environment(&self) -> Vec<(String, String)> {
+    pub fn environment(&self) -> Vec<(String, String)> {
         let path = |name: &str| self.directory.path().join(name).to_str().unwrap().to_owned();
         vec![("LD_PRELOAD".to_owned(), path("clock.so")), ("SHIFTED_CLOCK_FILE".to_owned(), path("shift"))]
     }

@@ -1,208 +1,152 @@
-//! A TCP proxy: before coordinators a load balancer that a test can point elsewhere, before Redis a way to do
-//! something between two commands, or a network that swallows everything.
+//! A TCP proxy that injects network faults.
+//!
+//! Common faults are methods of [`Proxy`]; protocol-specific ones implement [`Hook`]. The proxy
+//! uses its own threads, so it keeps forwarding while the test blocks.
 
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+mod relay;
+
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::OwnedReadHalf;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::wait::DEADLINE;
+pub use self::relay::Hook;
+use self::relay::{Action, Rule, Shared};
+use crate::wait::DEADLINE;
 
-/// Passes bytes on to a port of this machine. It ends with the test's runtime.
-pub(crate) struct Proxy {
+/// Forwards connections to a loopback port. Dropping it closes the listener and all connections.
+pub struct Proxy {
     port: u16,
-    target: watch::Sender<Option<u16>>,
-    black_hole: watch::Sender<bool>,
-    line: Arc<Line>,
-    traps: Arc<Mutex<Vec<Trap>>>,
-}
-
-/// What all answers share.
-#[derive(Default)]
-struct Line {
-    /// Bytes in a second; 0: as many as go.
-    rate: AtomicU32,
-    /// How long an answer is waited for, in milliseconds; 0: for ever.
-    patience_ms: AtomicU32,
-    busy: tokio::sync::Mutex<()>,
-}
-
-impl Line {
-    /// Reads what the server says; nothing, as at its end, when that takes too long.
-    async fn hear(&self, server: &mut OwnedReadHalf, buffer: &mut [u8]) -> std::io::Result<usize> {
-        match self.patience_ms.load(Ordering::Relaxed) {
-            0 => server.read(buffer).await,
-            ms => timeout(Duration::from_millis(ms.into()), server.read(buffer)).await.unwrap_or(Ok(0)),
-        }
-    }
-
-    /// Waits until so many bytes are through.
-    async fn carry(&self, bytes: usize) {
-        let rate = self.rate.load(Ordering::Relaxed);
-        if rate > 0 {
-            let _busy = self.busy.lock().await;
-            tokio::time::sleep(Duration::from_secs(1) * u32::try_from(bytes).unwrap() / rate).await;
-        }
-    }
-}
-
-/// What a slow line carries at once, in bytes.
-const PIECE: usize = 2 * 1024;
-
-struct Trap {
-    pattern: Vec<u8>,
-    reached: oneshot::Sender<()>,
-    release: oneshot::Receiver<()>,
-}
-
-/// A message to come that is held back until [`Held::let_go`].
-pub(crate) struct Interception {
-    reached: oneshot::Receiver<()>,
-    release: oneshot::Sender<()>,
-}
-
-impl Interception {
-    /// Waits until the message is there.
-    pub(crate) async fn reached(&mut self) {
-        timeout(DEADLINE, &mut self.reached).await.unwrap().unwrap();
-    }
-
-    /// It goes on.
-    pub(crate) fn release(self) {
-        let _ = self.release.send(());
-    }
+    shared: Arc<Shared>,
 }
 
 impl Proxy {
-    /// One that leads to `port`.
-    pub(crate) async fn start(port: u16) -> Self {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let own_port = listener.local_addr().unwrap().port();
-        let (target, leads_to) = watch::channel(Some(port));
-        let (black_hole, is_black_hole) = watch::channel(false);
-        let traps = Arc::<Mutex<Vec<Trap>>>::default();
-        let set = Arc::clone(&traps);
-        let line = Arc::<Line>::default();
-        let slow = Arc::clone(&line);
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                let (slow, set) = (Arc::clone(&slow), Arc::clone(&set));
-                tokio::spawn(pass(client, leads_to.clone(), is_black_hole.clone(), slow, set));
-            }
-        });
-        Proxy { port: own_port, target, black_hole, line, traps }
+    /// Starts a proxy to the port `upstream`.
+    pub fn start(upstream: u16) -> Self {
+        Self::with_hook(Some(upstream), ())
     }
 
-    /// The port to come to.
-    pub(crate) fn port(&self) -> u16 {
+    /// Starts a proxy that gives each connection its own clone of `hook`.
+    pub fn with_hook(upstream: Option<u16>, hook: impl Hook + Clone + 'static) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let proxy = Proxy { port: listener.local_addr().unwrap().port(), shared: Arc::default() };
+        proxy.set_upstream(upstream);
+        let shared = Arc::clone(&proxy.shared);
+        thread::spawn(move || relay::listen(&listener, &shared, &hook));
+        proxy
+    }
+
+    /// Returns the listen port.
+    pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// What follows `--redis-url`.
-    pub(crate) fn redis_url(&self) -> String {
+    /// Returns the proxy's address as a `redis://` URL.
+    pub fn redis_url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// Where a coordinator behind it is.
-    pub(crate) fn http_url(&self) -> String {
+    /// Returns the proxy's address as an `http://` URL.
+    pub fn http_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// Leads to another port from now on, or nowhere; present connections end.
-    pub(crate) fn set_upstream(&self, port: Option<u16>) {
-        self.target.send_replace(port);
+    /// Returns the number of connections accepted so far.
+    pub fn accepted_connections(&self) -> u64 {
+        self.shared.state.lock().accepted
     }
 
-    /// From now on every connection is accepted and kept, and nothing comes through; or again as usual, and what was
-    /// under way comes late, as with a network that was cut.
-    pub(crate) fn set_partitioned(&self, swallows: bool) {
-        self.black_hole.send_replace(swallows);
+    /// Closes all connections and sends new ones to `port`. With `None`, new ones are closed too.
+    pub fn set_upstream(&self, port: Option<u16>) {
+        self.shared.update(|state| {
+            state.upstream = port;
+            state.close_connections();
+        });
     }
 
-    /// From now on answers share a line that carries so many bytes in a second; 0 for as many as go.
-    pub(crate) fn limit_bandwidth(&self, bytes_per_second: u32) {
-        self.line.rate.store(bytes_per_second, Ordering::Relaxed);
+    /// Starts or ends a network partition. Connections stay open, and data arrives when it ends.
+    pub fn set_partitioned(&self, partitioned: bool) {
+        self.shared.update(|state| state.partitioned = partitioned);
     }
 
-    /// From now on a connection ends on which the server has said nothing for so long.
-    pub(crate) fn set_idle_timeout(&self, duration: Duration) {
-        self.line.patience_ms.store(u32::try_from(duration.as_millis()).unwrap(), Ordering::Relaxed);
+    /// Limits the total bandwidth of replies. Zero removes the limit.
+    pub fn limit_bandwidth(&self, bytes_per_second: u32) {
+        self.shared.update(|state| state.bytes_per_second = bytes_per_second);
     }
 
-    /// The next message of a client that contains `needle` is held back.
-    pub(crate) fn delay_next(&self, pattern: &str) -> Interception {
-        let (reached, is_reached) = oneshot::channel();
-        let (release, is_let_go) = oneshot::channel();
-        let trap = Trap { pattern: pattern.as_bytes().to_vec(), reached, release: is_let_go };
-        self.traps.lock().unwrap().push(trap);
-        Interception { reached: is_reached, release }
+    /// Closes connections on which the server sends nothing for `duration`. Zero disables this.
+    pub fn set_idle_timeout(&self, duration: Duration) {
+        self.shared.update(|state| state.idle_timeout = (!duration.is_zero()).then_some(duration));
+    }
+
+    /// Sets whether replies are discarded on all connections. Requests still reach the server.
+    pub fn discard_replies(&self, discard: bool) {
+        self.shared.update(|state| state.muted_below = if discard { u64::MAX } else { 0 });
+    }
+
+    /// Discards replies on the current connections, but not on new ones.
+    pub fn mute_open_connections(&self) {
+        self.shared.update(|state| state.muted_below = state.accepted);
+    }
+
+    /// Drops the next reply and closes its connection.
+    pub fn disconnect_on_next_reply(&self) {
+        self.shared.update(|state| state.disconnect_on_reply = true);
+    }
+
+    /// Delays the next request that contains `pattern` until the interception is released.
+    pub fn delay_next(&self, pattern: &str) -> Interception {
+        self.intercept(pattern, Action::Delay)
+    }
+
+    /// Forwards requests that contain `pattern`, but closes the connection instead of replying.
+    ///
+    /// After the first lost reply, all traffic waits until the interception is released. This lets
+    /// the test change the server's state before the client can check the outcome.
+    pub fn lose_replies_to(&self, pattern: &str) -> Interception {
+        self.intercept(pattern, Action::LoseReply)
+    }
+
+    fn intercept(&self, pattern: &str, action: Action) -> Interception {
+        let reached = Arc::new(Notify::new());
+        let mut state = self.shared.state.lock();
+        state.rules.push(Rule::new(pattern, action, Arc::clone(&reached)));
+        Interception { shared: Arc::clone(&self.shared), rule: state.rules.len() - 1, reached }
     }
 }
 
-async fn pass(
-    client: TcpStream,
-    mut leads_to: watch::Receiver<Option<u16>>,
-    mut black_hole: watch::Receiver<bool>,
-    line: Arc<Line>,
-    traps: Arc<Mutex<Vec<Trap>>>,
-) {
-    let mut answers_hole = black_hole.clone();
-    // The proxy itself is gone with the test.
-    let Ok(_) = black_hole.wait_for(|swallows| !swallows).await else { return };
-    let target = *leads_to.borrow_and_update();
-    let Some(port) = target else { return };
-    let Ok(server) = TcpStream::connect(("127.0.0.1", port)).await else { return };
-    let (mut from_client, mut to_client) = client.into_split();
-    let (mut from_server, mut to_server) = server.into_split();
-    let requests = async {
-        let mut seen: Vec<u8> = Vec::new();
-        let mut buffer = vec![0; 64 * 1024];
-        while let Ok(count @ 1..) = from_client.read(&mut buffer).await {
-            let trap = sprung(&mut traps.lock().unwrap(), &mut seen, &buffer[..count]);
-            if let Some(trap) = trap {
-                let _ = trap.reached.send(());
-                let _ = trap.release.await;
-            }
-            let Ok(_) = black_hole.wait_for(|swallows| !swallows).await else { return };
-            if to_server.write_all(&buffer[..count]).await.is_err() {
-                return;
-            }
-        }
-    };
-    let responses = async {
-        // A slow line reads on when it has written: what is under way waits at the server.
-        let mut buffer = vec![0; 64 * 1024];
-        while let Ok(count @ 1..) = line.hear(&mut from_server, &mut buffer).await {
-            let Ok(_) = answers_hole.wait_for(|swallows| !swallows).await else { return };
-            for piece in buffer[..count].chunks(PIECE) {
-                line.carry(piece.len()).await;
-                if to_client.write_all(piece).await.is_err() {
-                    return;
-                }
-            }
-        }
-    };
-    tokio::select! {
-        () = requests => {}
-        () = responses => {}
-        _ = leads_to.changed() => {}
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.set_upstream(None);
+        self.shared.update(|state| state.stopped = true);
+        // Wake the thread that is blocked in `accept`.
+        let _ = TcpStream::connect(("127.0.0.1", self.port));
     }
 }
 
-/// The trap that waits for what these bytes complete. `seen`: what has come since one was set, as far as it matters.
-fn sprung(traps: &mut Vec<Trap>, seen: &mut Vec<u8>, bytes: &[u8]) -> Option<Trap> {
-    seen.extend(bytes);
-    let is_seen = |trap: &Trap| seen.windows(trap.pattern.len()).any(|part| part == trap.pattern);
-    let trap = traps.iter().position(is_seen).map(|at| traps.remove(at));
-    if trap.is_some() || traps.is_empty() {
-        seen.clear();
+/// A fault that is triggered by a matching request. Dropping it releases the delayed traffic.
+#[must_use]
+pub struct Interception {
+    shared: Arc<Shared>,
+    rule: usize,
+    reached: Arc<Notify>,
+}
+
+impl Interception {
+    /// Waits until the fault has been triggered.
+    pub async fn reached(&mut self) {
+        assert!(timeout(DEADLINE, self.reached.notified()).await.is_ok(), "no request matched the pattern");
     }
-    // A needle may come in two pieces.
-    seen.drain(..seen.len().saturating_sub(128));
-    trap
+
+    /// Lets the delayed traffic continue.
+    pub fn release(self) {}
+}
+
+impl Drop for Interception {
+    fn drop(&mut self) {
+        self.shared.update(|state| state.rules[self.rule].released = true);
+    }
 }

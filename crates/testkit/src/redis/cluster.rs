@@ -1,20 +1,23 @@
 //! A Redis Cluster: three masters, each with one replica.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::net::SocketAddr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use redis::{FromRedisValue, RedisResult};
 
-use super::doors::Door;
-use super::node::{RedisNode, fields};
+use super::commands::parse_info;
+use super::server::{Options, RedisServer};
 use super::slot_move::SlotMove;
-use super::wait_for;
+use crate::os::ports::BUS_OFFSET;
+use crate::proxy::{Hook, Proxy};
+use crate::wait::wait_for;
 
 /// The addresses that nodes announce to clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Announced {
+pub enum Announced {
     /// Their real addresses.
     #[default]
     Reachable,
@@ -26,24 +29,25 @@ pub(crate) enum Announced {
 
 /// Options of a [`RedisCluster`].
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterSettings {
-    pub(crate) announced: Announced,
+pub struct ClusterSettings {
+    /// The addresses that nodes announce.
+    pub announced: Announced,
     /// `requirepass` of all nodes.
-    pub(crate) password: Option<String>,
+    pub password: Option<String>,
     /// Extra `redis-server` arguments. Without `--appendonly yes`, a master that restarts before
     /// failover comes back empty.
-    pub(crate) arguments: Vec<String>,
+    pub arguments: Vec<String>,
 }
 
 /// A running cluster, killed on drop. Nodes are identified by index, 0 to 5.
-pub(crate) struct RedisCluster {
-    nodes: Vec<RedisNode>,
+pub struct RedisCluster {
+    nodes: Vec<RedisServer>,
     /// The `host:port` that each node announces.
     announced: Vec<String>,
     settings: ClusterSettings,
     /// Time of each node's last observed election.
     elections: Mutex<BTreeMap<usize, Instant>>,
-    _proxies: Vec<Door>,
+    _proxies: Vec<Proxy>,
 }
 
 const NODES: usize = 6;
@@ -53,12 +57,12 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RedisCluster {
     /// Starts a cluster and waits until it is healthy.
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         Self::start_with(ClusterSettings::default())
     }
 
     /// Like [`Self::start`], with custom settings.
-    pub(crate) fn start_with(settings: ClusterSettings) -> Self {
+    pub fn start_with(settings: ClusterSettings) -> Self {
         let (mut nodes, mut announced, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
         for index in 0..NODES {
             let (proxy, node) = start_node(index, &settings);
@@ -68,7 +72,7 @@ impl RedisCluster {
                 Announced::HostNames => format!("{}:{}", host_name(index), node.port()),
             });
             if let Some(proxy) = &proxy {
-                proxy.lead_to(node.port());
+                proxy.set_upstream(Some(node.port()));
             }
             nodes.push(node);
             proxies.extend(proxy);
@@ -81,53 +85,53 @@ impl RedisCluster {
     }
 
     /// Returns the real URLs of the nodes, without credentials.
-    pub(crate) fn urls(&self) -> Vec<String> {
-        self.nodes.iter().map(RedisNode::url).collect()
+    pub fn urls(&self) -> Vec<String> {
+        self.nodes.iter().map(RedisServer::url).collect()
     }
 
     /// Maps each announced `host:port` to the real one.
-    pub(crate) fn mappings(&self) -> BTreeMap<String, String> {
+    pub fn mappings(&self) -> BTreeMap<String, String> {
         let real = self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port()));
         self.announced.iter().cloned().zip(real).collect()
     }
 
     /// Returns the node at `index`.
-    pub(crate) fn node(&self, index: usize) -> &RedisNode {
+    pub fn node(&self, index: usize) -> &RedisServer {
         &self.nodes[index]
     }
 
     /// Indices of all nodes.
-    pub(crate) fn indices(&self) -> std::ops::Range<usize> {
+    pub fn indices(&self) -> std::ops::Range<usize> {
         0..self.nodes.len()
     }
 
     /// Runs a command on one node without following redirections.
-    pub(crate) fn try_command<T: FromRedisValue>(&self, index: usize, args: &[&str]) -> RedisResult<T> {
+    pub fn try_command<T: FromRedisValue>(&self, index: usize, args: &[&str]) -> RedisResult<T> {
         self.nodes[index].try_query(args)
     }
 
     /// Like [`Self::try_command`], but panics on error.
-    pub(crate) fn command<T: FromRedisValue>(&self, index: usize, args: &[&str]) -> T {
+    pub fn command<T: FromRedisValue>(&self, index: usize, args: &[&str]) -> T {
         self.nodes[index].query(args)
     }
 
     /// Runs a command on the master of `key`.
-    pub(crate) fn command_for<T: FromRedisValue>(&self, key: &str, args: &[&str]) -> T {
+    pub fn command_for<T: FromRedisValue>(&self, key: &str, args: &[&str]) -> T {
         self.command(self.master_of(key), args)
     }
 
     /// Returns the hash slot of `key`.
-    pub(crate) fn slot_of(&self, key: &str) -> u16 {
+    pub fn slot_of(&self, key: &str) -> u16 {
         self.command(self.reachable_node(), &["CLUSTER", "KEYSLOT", key])
     }
 
     /// Returns the master of `key`, once all running nodes agree.
-    pub(crate) fn master_of(&self, key: &str) -> usize {
+    pub fn master_of(&self, key: &str) -> usize {
         self.master_of_slot(self.slot_of(key))
     }
 
     /// Returns the master of `slot`, once all running nodes agree.
-    pub(crate) fn master_of_slot(&self, slot: u16) -> usize {
+    pub fn master_of_slot(&self, slot: u16) -> usize {
         wait_for(&format!("the nodes agree on the master of slot {slot}"), || {
             let mut masters = self.views()?.into_iter().map(|view| view.master_of_slot(slot));
             let first = masters.next().ok_or("no node is running")?.ok_or("slot is unassigned")?;
@@ -140,12 +144,12 @@ impl RedisCluster {
     }
 
     /// Returns the running masters in ascending order.
-    pub(crate) fn masters(&self) -> Vec<usize> {
+    pub fn masters(&self) -> Vec<usize> {
         self.indices().filter(|&index| self.nodes[index].is_master()).collect()
     }
 
     /// Returns a running replica of `master`, which may itself be down.
-    pub(crate) fn replica_of(&self, master: usize) -> usize {
+    pub fn replica_of(&self, master: usize) -> usize {
         let id = self.id(master);
         wait_for(&format!("node {master} has a replica"), || {
             let view = View::of(&self.nodes[self.reachable_node()])?;
@@ -159,31 +163,31 @@ impl RedisCluster {
     }
 
     /// Kills a node.
-    pub(crate) fn kill(&self, index: usize) {
+    pub fn kill(&self, index: usize) {
         self.wait_for_successor_vote_expiry(index);
         self.nodes[index].kill();
     }
 
     /// Restarts a killed node, which rejoins the cluster.
-    pub(crate) fn restart(&self, index: usize) {
-        self.nodes[index].start_again_with(&[]);
-        self.elections.lock().unwrap().remove(&index);
+    pub fn restart(&self, index: usize) {
+        self.nodes[index].start_again();
+        self.elections.lock().remove(&index);
     }
 
     /// Sends SIGSTOP to a node.
-    pub(crate) fn pause(&self, index: usize) {
+    pub fn pause(&self, index: usize) {
         self.wait_for_successor_vote_expiry(index);
         self.nodes[index].pause();
     }
 
     /// Sends SIGCONT to a node.
-    pub(crate) fn resume(&self, index: usize) {
+    pub fn resume(&self, index: usize) {
         self.nodes[index].resume();
     }
 
     /// Promotes `replica` without data loss (`CLUSTER FAILOVER`) and waits until the cluster is
     /// healthy.
-    pub(crate) fn take_over(&self, replica: usize) {
+    pub fn take_over(&self, replica: usize) {
         let (id, master) = (self.id(replica), self.master_of_replica(replica));
         let slot = self.first_slot_of(master);
         self.wait_for_vote_expiry(replica);
@@ -207,7 +211,7 @@ impl RedisCluster {
     }
 
     /// Waits until `slot` has failed over from the node `from`, and returns the new master.
-    pub(crate) fn wait_for_failover(&self, slot: u16, from: usize) -> usize {
+    pub fn wait_for_failover(&self, slot: u16, from: usize) -> usize {
         let former = self.id(from);
         let successor = wait_for(&format!("slot {slot} fails over from node {from}"), || {
             let views = self.views_except(from)?;
@@ -225,13 +229,13 @@ impl RedisCluster {
     }
 
     /// Waits until all running nodes report `cluster_state:ok` and agree on the slot map.
-    pub(crate) fn wait_until_serving(&self) {
+    pub fn wait_until_serving(&self) {
         wait_for("the cluster serves all slots", || self.is_serving(&self.views()?));
     }
 
     /// Waits until all nodes are up and agree on the topology, and all replicas are in sync.
     /// Failover needs this state.
-    pub(crate) fn wait_until_healthy(&self) {
+    pub fn wait_until_healthy(&self) {
         wait_for("the cluster is healthy", || {
             let views = self.views()?;
             if views.len() < NODES || views.iter().any(|view| view.rows.len() < NODES) {
@@ -249,13 +253,13 @@ impl RedisCluster {
                 return Err(format!("nodes disagree on the replicas: {views:?}"));
             }
             let replicas = self.nodes.iter().filter(|node| !node.is_master());
-            replicas.map(RedisNode::is_synced_replica).collect::<Result<Vec<_>, _>>().map(drop)
+            replicas.map(RedisServer::check_synced).collect::<Result<Vec<_>, _>>().map(drop)
         });
     }
 
     /// Starts migrating `slot` to the master `to`. Keys move only through the returned
     /// [`SlotMove`].
-    pub(crate) fn start_slot_move(&self, slot: u16, to: usize) -> SlotMove<'_> {
+    pub fn start_slot_move(&self, slot: u16, to: usize) -> SlotMove<'_> {
         SlotMove::begin(self, slot, to)
     }
 
@@ -278,7 +282,7 @@ impl RedisCluster {
     }
 
     fn record_election(&self, index: usize) {
-        self.elections.lock().unwrap().insert(index, Instant::now());
+        self.elections.lock().insert(index, Instant::now());
     }
 
     /// Keeps two elections of the same node apart.
@@ -287,7 +291,7 @@ impl RedisCluster {
     /// that runs again sooner counts its old votes and claims the slots with an epoch that the
     /// others ignore.
     fn wait_for_vote_expiry(&self, candidate: usize) {
-        let elected = self.elections.lock().unwrap().get(&candidate).copied();
+        let elected = self.elections.lock().get(&candidate).copied();
         let wait = elected.map(|at| (NODE_TIMEOUT * 4 + NODE_TIMEOUT / 2).saturating_sub(at.elapsed()));
         sleep(wait.unwrap_or_default());
     }
@@ -368,7 +372,7 @@ impl RedisCluster {
                 let slots = slots.iter().map(String::as_str);
                 node.query::<()>(&["CLUSTER", "ADDSLOTS"].into_iter().chain(slots).collect::<Vec<_>>());
             }
-            let bus = (self.nodes[0].port() + 10_000).to_string();
+            let bus = (self.nodes[0].port() + BUS_OFFSET).to_string();
             node.query::<()>(&["CLUSTER", "MEET", "127.0.0.1", &self.announced_port(0), &bus]);
         }
         wait_for("all nodes have met", || {
@@ -390,39 +394,39 @@ fn host_name(index: usize) -> String {
 /// Source address of node-to-node connections, which distinguishes them from clients.
 const NODE_SOURCE_IP: &str = "127.0.0.86";
 
-fn start_node(index: usize, settings: &ClusterSettings) -> (Option<Door>, RedisNode) {
-    let proxy = (settings.announced == Announced::Ports).then(|| Door::open_to(NODE_SOURCE_IP));
-    let node = RedisNode::start(settings.password.as_deref(), |port, _| {
-        let mut arguments = split_args(&["--cluster-enabled yes --repl-diskless-sync-delay 0"]);
-        arguments.extend(["--cluster-node-timeout".to_owned(), NODE_TIMEOUT.as_millis().to_string()]);
-        arguments.extend(split_args(&["--cluster-announce-ip 127.0.0.1"]));
-        // Replicas that were away for long may take over too: tests kill in quick succession.
-        arguments.extend(split_args(&["--cluster-replica-validity-factor 0"]));
-        arguments.extend(["--save".to_owned(), String::new()]);
-        arguments.extend(split_args(&["--appendonly no"]));
-        if let Some(password) = &settings.password {
-            arguments.extend(split_args(&[&format!("--requirepass {password} --masterauth {password}")]));
-        }
-        match &proxy {
-            Some(proxy) => arguments.extend(split_args(&[&format!(
-                "--cluster-announce-port {} --cluster-announce-bus-port {} --bind-source-addr {NODE_SOURCE_IP}",
-                proxy.port(),
-                port + 10_000
-            )])),
-            None if settings.announced == Announced::HostNames => arguments.extend(split_args(&[&format!(
-                "--cluster-announce-hostname {} --cluster-preferred-endpoint-type hostname",
-                host_name(index)
-            )])),
-            None => {}
-        }
-        arguments.extend(settings.arguments.iter().cloned());
-        arguments
-    });
-    (proxy, node)
+/// Rejects connections that do not come from another node.
+#[derive(Clone)]
+struct NodesOnly;
+
+impl Hook for NodesOnly {
+    fn accept(&self, peer: SocketAddr) -> bool {
+        peer.ip().to_string() == NODE_SOURCE_IP
+    }
 }
 
-fn split_args(lines: &[&str]) -> Vec<String> {
-    lines.iter().flat_map(|line| line.split(' ')).map(str::to_owned).collect()
+fn start_node(index: usize, settings: &ClusterSettings) -> (Option<Proxy>, RedisServer) {
+    let proxy = (settings.announced == Announced::Ports).then(|| Proxy::with_hook(None, NodesOnly));
+    let node = RedisServer::launch(|port| {
+        let mut arguments = Vec::new();
+        let mut set =
+            |name: &str, value: &dyn ToString| arguments.extend([format!("--{name}"), value.to_string()]);
+        set("cluster-enabled", &"yes");
+        set("cluster-node-timeout", &NODE_TIMEOUT.as_millis());
+        set("cluster-announce-ip", &"127.0.0.1");
+        // Let stale replicas take over, because tests kill nodes in quick succession.
+        set("cluster-replica-validity-factor", &0);
+        if let Some(proxy) = &proxy {
+            set("cluster-announce-port", &proxy.port());
+            set("cluster-announce-bus-port", &(port + BUS_OFFSET));
+            set("bind-source-addr", &NODE_SOURCE_IP);
+        } else if settings.announced == Announced::HostNames {
+            set("cluster-announce-hostname", &host_name(index));
+            set("cluster-preferred-endpoint-type", &"hostname");
+        }
+        arguments.extend_from_slice(&settings.arguments);
+        Options { arguments, password: settings.password.clone(), ..Options::default() }
+    });
+    (proxy, node)
 }
 
 /// One node's view of the cluster.
@@ -447,11 +451,11 @@ struct Row {
 }
 
 impl View {
-    fn of(node: &RedisNode) -> Result<Self, String> {
+    fn of(node: &RedisServer) -> Result<Self, String> {
         let query = |args: &[&str]| {
             node.try_query::<String>(args).map_err(|error| format!("port {}: {error}", node.port()))
         };
-        let state = fields(&query(&["CLUSTER", "INFO"])?).remove("cluster_state").unwrap_or_default();
+        let state = parse_info(&query(&["CLUSTER", "INFO"])?).remove("cluster_state").unwrap_or_default();
         let rows = query(&["CLUSTER", "NODES"])?.lines().map(Row::parse).collect::<Option<_>>();
         Ok(View { state, rows: rows.ok_or("malformed CLUSTER NODES reply")? })
     }

@@ -1,32 +1,32 @@
 //! A master, replicas, and sentinels that watch them.
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use redis::RedisResult;
 
-use super::node::RedisNode;
-use super::wait_for;
+use super::server::{Options, RedisServer};
+use crate::wait::wait_for;
 
 /// A sentinel's description of one instance.
 type Fields = BTreeMap<String, String>;
 
 /// Options of a [`RedisSentinel`].
 #[derive(Clone, Debug)]
-pub(crate) struct SentinelSettings {
+pub struct SentinelSettings {
     /// The master name.
-    pub(crate) name: String,
+    pub name: String,
     /// Number of replicas.
-    pub(crate) replicas: usize,
-    pub(crate) sentinels: usize,
+    pub replicas: usize,
+    /// Number of sentinels.
+    pub sentinels: usize,
     /// Sentinel's `down-after-milliseconds`.
-    pub(crate) down_after_ms: u64,
+    pub down_after_ms: u64,
     /// Sentinel's `failover-timeout`.
-    pub(crate) failover_timeout_ms: u64,
+    pub failover_timeout_ms: u64,
     /// `requirepass` of the servers. The sentinels have none.
-    pub(crate) password: Option<String>,
+    pub password: Option<String>,
     /// Extra `redis-server` arguments, such as `["--min-replicas-to-write", "1"]`.
-    pub(crate) arguments: Vec<String>,
+    pub arguments: Vec<String>,
 }
 
 impl Default for SentinelSettings {
@@ -48,28 +48,28 @@ impl Default for SentinelSettings {
 /// Persistence is off, so a master that restarts before failover comes back empty and empties its
 /// replicas. If server 0 restarts after failover, it accepts writes for about ten seconds, until
 /// the sentinels demote it.
-pub(crate) struct RedisSentinel {
+pub struct RedisSentinel {
     // Declared first so that the sentinels are dropped before they can start a failover.
-    sentinels: Vec<RedisNode>,
-    servers: Vec<RedisNode>,
+    sentinels: Vec<RedisServer>,
+    servers: Vec<RedisServer>,
     settings: SentinelSettings,
 }
 
 impl RedisSentinel {
     /// Starts a master, two replicas and three sentinels, and waits until they are healthy.
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         Self::start_with(SentinelSettings::default())
     }
 
     /// Like [`Self::start`], with custom settings.
-    pub(crate) fn start_with(settings: SentinelSettings) -> Self {
+    pub fn start_with(settings: SentinelSettings) -> Self {
         let mut servers = vec![start_server(&settings, None)];
         for _ in 0..settings.replicas {
             servers.push(start_server(&settings, Some(servers[0].port())));
         }
         // Sentinels discover replicas only every ten seconds, so attach the replicas first.
         wait_for("the replicas are in sync", || {
-            servers[1..].iter().map(RedisNode::is_synced_replica).collect::<Result<Vec<_>, _>>()?;
+            servers[1..].iter().map(RedisServer::check_synced).collect::<Result<Vec<_>, _>>()?;
             let info = servers[0].info("replication").map_err(|error| error.to_string())?;
             let count = info.get("connected_slaves").and_then(|count| count.parse::<usize>().ok());
             if count == Some(settings.replicas) { Ok(()) } else { Err(format!("{info:?}")) }
@@ -82,47 +82,47 @@ impl RedisSentinel {
     }
 
     /// The name of the master.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.settings.name
     }
 
     /// The password of the servers.
-    pub(crate) fn password(&self) -> Option<&str> {
+    pub fn password(&self) -> Option<&str> {
         self.settings.password.as_deref()
     }
 
     /// Returns the URLs of the sentinels.
-    pub(crate) fn sentinel_urls(&self) -> Vec<String> {
-        self.sentinels.iter().map(RedisNode::url).collect()
+    pub fn sentinel_urls(&self) -> Vec<String> {
+        self.sentinels.iter().map(RedisServer::url).collect()
     }
 
     /// Returns the URLs of the servers, without credentials.
-    pub(crate) fn server_urls(&self) -> Vec<String> {
-        self.servers.iter().map(RedisNode::url).collect()
+    pub fn server_urls(&self) -> Vec<String> {
+        self.servers.iter().map(RedisServer::url).collect()
     }
 
     /// Returns the server at `index`.
-    pub(crate) fn server(&self, index: usize) -> &RedisNode {
+    pub fn server(&self, index: usize) -> &RedisServer {
         &self.servers[index]
     }
 
     /// Indices of the servers.
-    pub(crate) fn servers(&self) -> std::ops::Range<usize> {
+    pub fn servers(&self) -> std::ops::Range<usize> {
         0..self.servers.len()
     }
 
     /// Returns the sentinel at `index`.
-    pub(crate) fn sentinel(&self, index: usize) -> &RedisNode {
+    pub fn sentinel(&self, index: usize) -> &RedisServer {
         &self.sentinels[index]
     }
 
     /// Indices of the sentinels.
-    pub(crate) fn sentinels(&self) -> std::ops::Range<usize> {
+    pub fn sentinels(&self) -> std::ops::Range<usize> {
         0..self.sentinels.len()
     }
 
     /// Returns the master according to the first reachable sentinel. It may be down.
-    pub(crate) fn master(&self) -> usize {
+    pub fn master(&self) -> usize {
         wait_for("a sentinel reports the master", || {
             let reported = self.sentinels.iter().find_map(|sentinel| self.master_reported_by(sentinel).ok());
             reported.ok_or_else(|| "no sentinel is reachable".into())
@@ -130,40 +130,40 @@ impl RedisSentinel {
     }
 
     /// Returns all servers except the master, including those that are down.
-    pub(crate) fn replicas(&self) -> Vec<usize> {
+    pub fn replicas(&self) -> Vec<usize> {
         let master = self.master();
         self.servers().filter(|&index| index != master).collect()
     }
 
     /// Kills a server.
-    pub(crate) fn kill(&self, index: usize) {
+    pub fn kill(&self, index: usize) {
         self.servers[index].kill();
     }
 
     /// Restarts a killed server in its initial role.
-    pub(crate) fn restart(&self, index: usize) {
-        self.servers[index].start_again_with(&[]);
+    pub fn restart(&self, index: usize) {
+        self.servers[index].start_again();
     }
 
     /// Restarts a killed server as a replica of the current master.
-    pub(crate) fn restart_as_replica(&self, index: usize) {
+    pub fn restart_as_replica(&self, index: usize) {
         let port = self.servers[self.master()].port().to_string();
         self.servers[index].start_again_with(&["--replicaof", "127.0.0.1", &port]);
     }
 
     /// Sends SIGSTOP to a server.
-    pub(crate) fn pause(&self, index: usize) {
+    pub fn pause(&self, index: usize) {
         self.servers[index].pause();
     }
 
     /// Sends SIGCONT to a server. A former master keeps its role until the sentinels demote it.
-    pub(crate) fn resume(&self, index: usize) {
+    pub fn resume(&self, index: usize) {
         self.servers[index].resume();
     }
 
     /// Pauses and disconnects all replicas. Later writes are lost if the master is killed before
     /// they resume.
-    pub(crate) fn cut_replication(&self) {
+    pub fn cut_replication(&self) {
         let master = self.master();
         for replica in self.replicas() {
             self.pause(replica);
@@ -174,7 +174,7 @@ impl RedisSentinel {
 
     /// Forces a failover (`SENTINEL FAILOVER`) and returns the new master. Unreplicated writes are
     /// lost.
-    pub(crate) fn fail_over(&self) -> usize {
+    pub fn fail_over(&self) -> usize {
         let from = self.master();
         wait_for(&format!("the forced failover from server {from} completes"), || {
             // A sentinel silently aborts a failover that times out, so retry. Retrying during or
@@ -194,7 +194,7 @@ impl RedisSentinel {
     }
 
     /// Waits for an automatic failover from the server `from`, and returns the new master.
-    pub(crate) fn wait_for_promotion(&self, from: usize) -> usize {
+    pub fn wait_for_promotion(&self, from: usize) -> usize {
         wait_for(&format!("server {from} fails over"), || self.promoted(from))
     }
 
@@ -213,7 +213,7 @@ impl RedisSentinel {
 
     /// Waits until the sentinels have discovered all instances and all replicas are in sync.
     /// Failover needs this state.
-    pub(crate) fn wait_until_healthy(&self) {
+    pub fn wait_until_healthy(&self) {
         wait_for("servers and sentinels agree", || {
             let master = self.master();
             for sentinel in &self.sentinels {
@@ -227,14 +227,14 @@ impl RedisSentinel {
                         return Err(format!("{info:?}"));
                     }
                 } else {
-                    server.is_synced_replica()?;
+                    server.check_synced()?;
                 }
             }
             Ok(())
         });
     }
 
-    fn master_reported_by(&self, sentinel: &RedisNode) -> Result<usize, String> {
+    fn master_reported_by(&self, sentinel: &RedisServer) -> Result<usize, String> {
         let reported: RedisResult<(String, u16)> =
             sentinel.try_query(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name()]);
         let (_, port) = reported.map_err(|error| format!("sentinel on port {}: {error}", sentinel.port()))?;
@@ -242,7 +242,7 @@ impl RedisSentinel {
         server.ok_or_else(|| format!("unexpected port {port}"))
     }
 
-    fn check_discovery(&self, sentinel: &RedisNode, master: usize) -> Result<(), String> {
+    fn check_discovery(&self, sentinel: &RedisServer, master: usize) -> Result<(), String> {
         let describe = |error: redis::RedisError| format!("sentinel on port {}: {error}", sentinel.port());
         if self.master_reported_by(sentinel)? != master {
             return Err(format!("the sentinel on port {} reports another master", sentinel.port()));
@@ -271,25 +271,18 @@ impl RedisSentinel {
     }
 }
 
-fn start_server(settings: &SentinelSettings, replica_of: Option<u16>) -> RedisNode {
-    RedisNode::start(settings.password.as_deref(), |_, _| {
-        let mut arguments: Vec<String> =
-            ["--save", "", "--appendonly", "no", "--repl-diskless-sync-delay", "0"].map(str::to_owned).into();
-        if let Some(password) = &settings.password {
-            arguments.extend(["--requirepass", password, "--masterauth", password].map(str::to_owned));
-        }
-        if let Some(port) = replica_of {
-            arguments.extend(["--replicaof", "127.0.0.1", &port.to_string()].map(str::to_owned));
-        }
-        arguments.extend(settings.arguments.iter().cloned());
-        arguments
-    })
+fn start_server(settings: &SentinelSettings, replica_of: Option<u16>) -> RedisServer {
+    let mut arguments = settings.arguments.clone();
+    if let Some(port) = replica_of {
+        arguments.extend(["--replicaof", "127.0.0.1", &port.to_string()].map(str::to_owned));
+    }
+    let options = Options { arguments, password: settings.password.clone(), ..Options::default() };
+    RedisServer::launch(|_| options.clone())
 }
 
-fn start_sentinel(settings: &SentinelSettings, master: u16) -> RedisNode {
+fn start_sentinel(settings: &SentinelSettings, master: u16) -> RedisServer {
     let (name, quorum) = (&settings.name, settings.sentinels / 2 + 1);
-    RedisNode::start(None, |_, directory| {
-        let file = directory.path().join("sentinel.conf");
+    RedisServer::launch(|_| {
         let mut text = format!(
             "sentinel monitor {name} 127.0.0.1 {master} {quorum}\n\
              sentinel down-after-milliseconds {name} {}\n\
@@ -302,8 +295,6 @@ fn start_sentinel(settings: &SentinelSettings, master: u16) -> RedisNode {
         if let Some(password) = &settings.password {
             text.push_str(&format!("sentinel auth-pass {name} {password}\n"));
         }
-        // The sentinel persists its state in this file across restarts.
-        fs::write(&file, text).unwrap();
-        vec![file.to_str().unwrap().to_owned(), "--sentinel".to_owned()]
+        Options { sentinel_config: Some(text), ..Options::default() }
     })
 }

@@ -1,285 +1,243 @@
-//! A private `redis-server`.
+//! Starts, pauses, kills and restarts `redis-server` processes.
 
-use std::collections::BTreeMap;
-use std::net::TcpListener;
+use std::fs::{self, File};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, FromRedisValue};
-use rsc_protocol::GroupKey;
-use rsc_protocol::keys::Keys;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::clock::ShiftedClock;
-use super::wait::{DEADLINE, wait_until_blocking};
+use crate::os::clock::ShiftedClock;
+use crate::os::ports::free_port;
+use crate::wait::{wait_for, wait_until_blocking};
 
-/// A running server with nothing in it. It is killed, and its directory removed, when this is dropped.
-pub(crate) struct RedisServer {
-    child: Child,
+/// Environment variable with the colon-separated paths of other server versions to test.
+const EXTRA_SERVERS: &str = "RSC_TEST_REDIS_SERVERS";
+
+/// Number of log lines printed when a test fails.
+const LOG_TAIL_LINES: usize = 40;
+
+/// A Redis server or sentinel with its own port and directory, killed on drop.
+pub struct RedisServer {
+    child: Mutex<Child>,
+    paused: AtomicBool,
     directory: TempDir,
     port: u16,
     options: Options,
 }
 
-/// How a server is started, also when it is started again.
+/// Launch options, which also apply to restarts.
 #[derive(Clone, Default)]
-struct Options {
-    /// Nothing is answered before it is on disk.
-    is_durable: bool,
-    environment: Vec<(String, String)>,
-    /// More arguments of the server.
-    arguments: Vec<String>,
-    /// Another server than the one on the `PATH`.
-    program: Option<String>,
+pub(super) struct Options {
+    /// Defaults to the `redis-server` on the `PATH`.
+    pub(super) program: Option<String>,
+    pub(super) arguments: Vec<String>,
+    pub(super) environment: Vec<(String, String)>,
+    pub(super) password: Option<String>,
+    /// Runs a sentinel with this initial configuration.
+    pub(super) sentinel_config: Option<String>,
 }
 
-/// Names servers of other versions, with colons between their paths.
-const SERVERS: &str = "RSC_TEST_REDIS_SERVERS";
-
 impl RedisServer {
-    /// Starts a server on a free port and waits until it answers.
-    pub(crate) fn start() -> Self {
-        RedisServer::start_as(&Options::default())
+    /// Starts an empty server without persistence and waits until it is ready.
+    pub fn start() -> Self {
+        Self::start_with(&[])
     }
 
-    /// One of each version that there is: the server on the `PATH`, and those that `RSC_TEST_REDIS_SERVERS` names.
-    pub(crate) fn start_each_version() -> Vec<Self> {
-        let named = std::env::var(SERVERS).unwrap_or_default();
-        let paths: Vec<&str> = named.split(':').filter(|path| !path.is_empty()).collect();
+    /// Starts a server with extra arguments, such as `["--rename-command", "XACK", ""]`.
+    pub fn start_with(arguments: &[&str]) -> Self {
+        let arguments = || arguments.iter().map(|&argument| argument.to_owned()).collect();
+        Self::launch(|_| Options { arguments: arguments(), ..Options::default() })
+    }
+
+    /// Starts a server that keeps every acknowledged write across restarts.
+    pub fn start_durable() -> Self {
+        Self::start_with(&["--appendonly", "yes", "--appendfsync", "always"])
+    }
+
+    /// Starts a server that requires a password. Only the blocking helpers authenticate.
+    pub fn start_with_password(password: &str) -> Self {
+        Self::launch(|_| Options { password: Some(password.to_owned()), ..Options::default() })
+    }
+
+    /// Starts a server whose `TIME` follows `clock`.
+    pub fn start_with_clock(clock: &ShiftedClock) -> Self {
+        Self::launch(|_| Options { environment: clock.environment(), ..Options::default() })
+    }
+
+    /// Starts the server on the `PATH` and each one listed in `RSC_TEST_REDIS_SERVERS`.
+    pub fn start_each_version() -> Vec<Self> {
+        let paths = std::env::var(EXTRA_SERVERS).unwrap_or_default();
         if paths.is_empty() {
-            eprintln!("skipped but for the redis-server on the PATH: {SERVERS} names no other");
+            eprintln!("{EXTRA_SERVERS} is not set; testing only the redis-server on the PATH");
         }
-        let named =
-            paths.into_iter().map(|path| Options { program: Some(path.to_owned()), ..Options::default() });
-        [Options::default()].into_iter().chain(named).map(|options| RedisServer::start_as(&options)).collect()
+        let extra = paths.split(':').filter(|path| !path.is_empty());
+        let start =
+            |path: &str| Self::launch(|_| Options { program: Some(path.to_owned()), ..Options::default() });
+        std::iter::once(Self::start()).chain(extra.map(start)).collect()
     }
 
-    /// Name and version, for people.
-    pub(crate) async fn version(&self) -> String {
-        let info: String = self.command(&["INFO", "server"]).await;
-        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
-        field("valkey_version:")
-            .map(|version| format!("Valkey {version}"))
-            .unwrap_or_else(|| format!("Redis {}", field("redis_version:").unwrap_or_default()))
+    /// Starts a server on `port`. Returns `None` if the port is in use.
+    pub fn try_start(port: u16) -> Option<Self> {
+        Self::try_launch(port, Options::default()).ok()
     }
 
-    /// Whether it has this command.
-    pub(crate) async fn has_command(&self, command: &str) -> bool {
-        let known: Vec<redis::Value> = self.command(&["COMMAND", "INFO", command]).await;
-        known.first().is_some_and(|known| *known != redis::Value::Nil)
-    }
-
-    /// The same as [`RedisServer::start`] with more arguments, such as `--rename-command XACK ""`.
-    pub(crate) fn start_with(arguments: &[&str]) -> Self {
-        let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
-        RedisServer::start_as(&Options { arguments, ..Options::default() })
-    }
-
-    /// One that has nothing forgotten after [`RedisServer::restart`] of what it has ever answered.
-    pub(crate) fn start_durable() -> Self {
-        RedisServer::start_as(&Options { is_durable: true, ..Options::default() })
-    }
-
-    /// One whose `TIME` is this clock's.
-    pub(crate) fn start_with_clock(clock: &ShiftedClock) -> Self {
-        RedisServer::start_as(&Options { environment: clock.environment(), ..Options::default() })
-    }
-
-    fn start_as(options: &Options) -> Self {
-        // Between asking for a free port and using it somebody else may take it.
-        (0..10).find_map(|_| RedisServer::try_start_as(RedisServer::free_port(), options)).unwrap()
-    }
-
-    /// A port that was free a moment ago.
-    pub(crate) fn free_port() -> u16 {
-        TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-    }
-
-    /// Starts a server on this port, or says that it could not be had.
-    pub(crate) fn try_start(port: u16) -> Option<Self> {
-        RedisServer::try_start_as(port, &Options::default())
-    }
-
-    fn try_start_as(port: u16, options: &Options) -> Option<Self> {
-        let directory = tempfile::tempdir().unwrap();
-        let mut child = spawn(port, &directory, options);
-        let options = options.clone();
-        responses(&mut child, port).then_some(RedisServer { child, directory, port, options })
-    }
-
-    /// What follows `--redis-url`.
-    pub(crate) fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}", self.port)
-    }
-
-    /// The port.
-    pub(crate) fn port(&self) -> u16 {
-        self.port
-    }
-
-    /// A connection of the test's own, to look into keys and to tamper with them.
-    pub(crate) async fn connection(&self) -> MultiplexedConnection {
-        let client = redis::Client::open(self.url()).unwrap();
-        // A slow machine is not what a test is about.
-        let patient = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(DEADLINE))
-            .set_response_timeout(Some(DEADLINE));
-        client.get_multiplexed_async_connection_with_config(&patient).await.unwrap()
-    }
-
-    /// One field of a group's metadata, as stored.
-    pub(crate) async fn metadata_field(&self, group: &GroupKey, field: &str) -> Option<String> {
-        let key = Keys::default().metadata(group);
-        redis::cmd("HGET").arg(key).arg(field).query_async(&mut self.connection().await).await.unwrap()
-    }
-
-    /// A group's aggregate, as stored.
-    pub(crate) async fn snapshot(&self, group: &GroupKey) -> Option<serde_json::Value> {
-        let text = self.metadata_field(group, "aggregate").await?;
-        Some(serde_json::from_str(&text).unwrap())
-    }
-
-    /// One command on a connection of its own.
-    pub(crate) async fn command<T: FromRedisValue>(&self, arguments: &[&str]) -> T {
-        let mut command = redis::cmd(arguments[0]);
-        command.arg(&arguments[1..]);
-        command.query_async(&mut self.connection().await).await.unwrap()
-    }
-
-    /// A key as `DUMP` gives it; `None` when it does not exist.
-    pub(crate) async fn dump(&self, key: &str) -> Option<Vec<u8>> {
-        self.command(&["DUMP", key]).await
-    }
-
-    /// Puts back what [`RedisServer::dump`] gave, over whatever is there.
-    pub(crate) async fn restore(&self, key: &str, dump: &[u8]) {
-        let mut command = redis::cmd("RESTORE");
-        command.arg(key).arg(0).arg(dump).arg("REPLACE");
-        command.exec_async(&mut self.connection().await).await.unwrap();
-    }
-
-    /// Everything it holds, by key, as [`RedisServer::dump`] gives it; but for mutexes, which come and go.
-    pub(crate) async fn dump_all(&self) -> BTreeMap<String, Vec<u8>> {
-        let mut dumps = BTreeMap::new();
-        for key in self.command::<Vec<String>>(&["KEYS", "*"]).await {
-            if !key.ends_with("mutex") {
-                dumps.insert(key.clone(), self.dump(&key).await.unwrap());
-            }
-        }
-        dumps
-    }
-
-    /// The server hangs from now on: connections stay open, nothing is answered.
-    pub(crate) fn pause(&self) {
-        self.signal(Signal::STOP);
-    }
-
-    /// The ports of the clients of this name, as `CLIENT LIST` tells.
-    pub(crate) async fn client_ports(&self, client: &str) -> Vec<u16> {
-        let clients: String = self.command(&["CLIENT", "LIST"]).await;
-        let named = clients.lines().filter(|line| line.contains(&format!(" name={client} ")));
-        let port =
-            |line: &str| line.split(" addr=").nth(1)?.split(' ').next()?.rsplit(':').next()?.parse().ok();
-        named.filter_map(port).collect()
-    }
-
-    /// Whether something that came from this port has not been read by the server yet, as the kernel tells.
-    pub(crate) fn has_unread_bytes(&self, from: u16) -> bool {
-        let ends = format!(":{:04X}", self.port);
-        let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
-        table.lines().any(|line| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            fields.len() > 4
-                && fields[1].ends_with(&ends)
-                && fields[2].ends_with(&format!(":{from:04X}"))
-                && !fields[4].ends_with(":00000000")
+    /// Starts a process on a free port, which is passed to `options`.
+    pub(super) fn launch(options: impl Fn(u16) -> Options) -> Self {
+        // Retry, because another process can take the port before the server binds it.
+        wait_for("redis-server starts", || {
+            let port = free_port();
+            Self::try_launch(port, options(port))
         })
     }
 
-    /// The end of [`RedisServer::pause`].
-    pub(crate) fn resume(&self) {
-        self.signal(Signal::CONT);
+    fn try_launch(port: u16, options: Options) -> Result<Self, String> {
+        let directory = tempfile::tempdir().unwrap();
+        if let Some(config) = &options.sentinel_config {
+            // Written only once: the sentinel persists its state in this file.
+            fs::write(directory.path().join("sentinel.conf"), config).unwrap();
+        }
+        let child = Mutex::new(spawn(port, directory.path(), &options, &[]));
+        let server = RedisServer { child, paused: AtomicBool::new(false), directory, port, options };
+        server.wait_until_ready().map(|()| server)
     }
 
-    /// Kills the server and starts an empty one on the same port.
-    pub(crate) fn restart_empty(&mut self) {
+    /// Waits until this process serves commands. Returns its log as the error if it exits instead.
+    fn wait_until_ready(&self) -> Result<(), String> {
+        wait_for("redis-server is ready", || {
+            if !self.is_alive() {
+                return Ok(Err(self.log()));
+            }
+            let info = self.info("default").map_err(|error| error.to_string())?;
+            if info.get("process_id") != Some(&self.pid().to_string()) {
+                return Err("another server has the port".into());
+            }
+            if info.get("loading").is_some_and(|loading| loading == "1") {
+                return Err("still loading".into());
+            }
+            Ok(Ok(()))
+        })
+    }
+
+    /// Returns the URL, without credentials.
+    pub fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    /// Returns the listen port.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Returns the process id.
+    pub fn pid(&self) -> u32 {
+        self.child.lock().id()
+    }
+
+    pub(super) fn password(&self) -> Option<&str> {
+        self.options.password.as_deref()
+    }
+
+    /// Returns the log since the last start.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
+    }
+
+    /// Returns whether the process exists, even if it is paused.
+    pub fn is_alive(&self) -> bool {
+        self.child.lock().try_wait().unwrap().is_none()
+    }
+
+    /// Returns whether the process exists and is not paused.
+    pub fn is_running(&self) -> bool {
+        self.is_alive() && !self.paused.load(Ordering::SeqCst)
+    }
+
+    /// Sends SIGSTOP. Connections stay open but get no replies.
+    pub fn pause(&self) {
+        self.signal(Signal::STOP);
+        self.paused.store(true, Ordering::SeqCst);
+    }
+
+    /// Sends SIGCONT.
+    pub fn resume(&self) {
+        self.signal(Signal::CONT);
+        self.paused.store(false, Ordering::SeqCst);
+    }
+
+    /// Sends SIGKILL and waits for the process to exit.
+    pub fn kill(&self) {
+        let mut child = self.child.lock();
+        let _ = child.kill();
+        let _ = child.wait();
+    }
+
+    /// Starts a killed server with the same port, directory and arguments.
+    pub fn start_again(&self) {
+        self.start_again_with(&[]);
+    }
+
+    /// Like [`Self::start_again`], with extra arguments for this run only.
+    pub fn start_again_with(&self, arguments: &[&str]) {
+        assert!(!self.is_alive(), "the server on port {} is still running", self.port);
+        self.paused.store(false, Ordering::SeqCst);
+        wait_for("redis-server restarts", || {
+            *self.child.lock() = spawn(self.port, self.directory.path(), &self.options, arguments);
+            self.wait_until_ready()
+        });
+    }
+
+    /// Stops the server with `signal` and starts it again.
+    pub fn restart(&self, signal: Signal) {
+        self.signal(signal);
+        wait_until_blocking("redis-server exits", || self.child.lock().try_wait().unwrap());
+        self.start_again();
+    }
+
+    /// Kills and restarts a server without persistence, which loses all data.
+    pub fn restart_empty(&self) {
         self.kill();
         self.start_again();
     }
 
-    /// Ends the server with this signal and starts it again with what it has on disk; returns once it answers.
-    pub(crate) fn restart(&mut self, signal: Signal) {
-        self.signal(signal);
-        wait_until_blocking("the server ends", || self.child.try_wait().unwrap());
-        self.start_again();
-    }
-
-    /// Starts a server that was killed again, with what it has on disk; returns once it answers.
-    pub(crate) fn start_again(&mut self) {
-        wait_until_blocking("the port of the ended server is free again", || {
-            let mut child = spawn(self.port, &self.directory, &self.options);
-            let up = responses(&mut child, self.port);
-            self.child = child;
-            up.then_some(())
-        });
-    }
-
-    /// The same with other arguments, as after a change of its configuration.
-    pub(crate) fn start_again_with(&mut self, arguments: &[&str]) {
-        self.options.arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        self.start_again();
-    }
-
-    /// Kills the server: its port refuses connections from now on.
-    pub(crate) fn kill(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        kill_process(Pid::from_child(&self.child.lock()), signal).unwrap();
     }
 }
 
 impl Drop for RedisServer {
     fn drop(&mut self) {
         self.kill();
+        if std::thread::panicking() {
+            let log = self.log();
+            let lines: Vec<&str> = log.lines().collect();
+            let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+            eprintln!("log of redis-server on port {}:\n{tail}", self.port);
+        }
     }
 }
 
-fn spawn(port: u16, directory: &TempDir, options: &Options) -> Child {
-    let append_only = if options.is_durable { "yes" } else { "no" };
-    Command::new(options.program.as_deref().unwrap_or("redis-server"))
-        .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""])
-        .args(["--appendonly", append_only, "--appendfsync", "always", "--dir"])
-        .arg(directory.path())
-        .envs(options.environment.iter().cloned())
+fn spawn(port: u16, directory: &Path, options: &Options, extra_arguments: &[&str]) -> Child {
+    let mut command = Command::new(options.program.as_deref().unwrap_or("redis-server"));
+    match options.sentinel_config {
+        Some(_) => command.arg(directory.join("sentinel.conf")).arg("--sentinel"),
+        None => command.args(["--save", "", "--repl-diskless-sync-delay", "0"]),
+    };
+    if let Some(password) = &options.password {
+        command.args(["--requirepass", password, "--masterauth", password]);
+    }
+    let log = File::create(directory.join("log")).unwrap();
+    command
+        .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"])
+        .arg(directory)
         .args(&options.arguments)
+        .args(extra_arguments)
+        .envs(options.environment.iter().cloned())
         .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
         .spawn()
-        .unwrap_or_else(|error| {
-            panic!("redis-server cannot be started ({error}): see scripts/need-test-tools")
-        })
-}
-
-/// Waits until this very child answers on the port; `false` when it ended instead.
-fn responses(child: &mut Child, port: u16) -> bool {
-    let client = redis::Client::open(format!("redis://127.0.0.1:{port}")).unwrap();
-    wait_until_blocking("redis-server answers", || {
-        if child.try_wait().unwrap().is_some() {
-            return Some(false);
-        }
-        let mut connection = client.get_connection().ok()?;
-        let info: String = redis::cmd("INFO").query(&mut connection).ok()?;
-        // It tells about itself while it still reads what it has on disk, and refuses everything else.
-        if info.lines().any(|line| line == "loading:1") {
-            return None;
-        }
-        let is_child = info.lines().any(|line| line == format!("process_id:{}", child.id()));
-        // Somebody else's server on that port: ours will find the port taken and end.
-        is_child.then_some(true)
-    })
+        .unwrap_or_else(|error| panic!("failed to run redis-server; is it installed? {error}"))
 }

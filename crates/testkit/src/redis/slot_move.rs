@@ -1,10 +1,10 @@
 //! Step-by-step migration of a cluster slot.
 
 use super::cluster::RedisCluster;
-use super::wait_for;
+use crate::wait::wait_for;
 
 /// A slot that is `MIGRATING` at one master and `IMPORTING` at another.
-pub(crate) struct SlotMove<'c> {
+pub struct SlotMove<'c> {
     cluster: &'c RedisCluster,
     slot: u16,
     from: usize,
@@ -22,23 +22,23 @@ impl<'c> SlotMove<'c> {
     }
 
     /// Returns the source node.
-    pub(crate) fn from(&self) -> usize {
+    pub fn from(&self) -> usize {
         self.from
     }
 
     /// Returns the target node.
-    pub(crate) fn to(&self) -> usize {
+    pub fn to(&self) -> usize {
         self.to
     }
 
     /// Keys of the slot that have not been moved yet.
-    pub(crate) fn keys(&self) -> Vec<String> {
+    pub fn keys(&self) -> Vec<String> {
         self.cluster.command(self.from, &["CLUSTER", "GETKEYSINSLOT", &self.slot.to_string(), "100000"])
     }
 
     /// Moves one key. The source then replies `ASK` for it, and `TRYAGAIN` to commands that also
     /// use an unmoved key.
-    pub(crate) fn move_key(&self, key: &str) {
+    pub fn move_key(&self, key: &str) {
         // `MIGRATE` connects like a client, so it needs the real port.
         let port = self.cluster.node(self.to).port().to_string();
         let mut args = vec!["MIGRATE", "127.0.0.1", &port, key, "0", "10000"];
@@ -50,14 +50,14 @@ impl<'c> SlotMove<'c> {
     }
 
     /// Moves all keys that are currently on the source.
-    pub(crate) fn move_keys(&self) {
+    pub fn move_keys(&self) {
         for key in self.keys() {
             self.move_key(&key);
         }
     }
 
     /// Moves the remaining keys, reassigns the slot and waits until all nodes agree.
-    pub(crate) fn finish(self) {
+    pub fn finish(self) {
         let (slot, target) = (self.slot.to_string(), self.cluster.id(self.to));
         wait_for("the slot is empty", || {
             self.move_keys();

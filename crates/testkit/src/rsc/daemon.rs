@@ -2,18 +2,19 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::api::Api;
-use super::clock::ShiftedClock;
-use super::redis_server::RedisServer;
-use super::wait::{wait_until, wait_until_blocking};
+use crate::http::api::Api;
+use crate::os::clock::ShiftedClock;
+use crate::redis::server::RedisServer;
+use crate::rsc::command::{config_variable, isolated, rsc_path};
+use crate::wait::{wait_until, wait_until_blocking};
 
 /// The arguments and environment of a [`Daemon`].
-pub(crate) struct DaemonBuilder {
+pub struct DaemonBuilder {
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
     /// Contents of the configuration file. Without one, the daemon runs with `--insecure`.
@@ -22,26 +23,25 @@ pub(crate) struct DaemonBuilder {
 
 impl DaemonBuilder {
     /// Enables authentication and uses `file` as the contents of the configuration file.
-    pub(crate) fn secure(mut self, file: &str) -> Self {
+    pub fn secure(mut self, file: &str) -> Self {
         self.file = Some(file.to_owned());
         self
     }
 
     /// Appends a command-line argument.
-    pub(crate) fn argument(mut self, argument: &str) -> Self {
+    pub fn argument(mut self, argument: &str) -> Self {
         self.arguments.push(argument.to_owned());
         self
     }
 
     /// Sets a configuration key, for example `("coordination", "member-lease-ttl", "3s")`.
-    pub(crate) fn set(mut self, section: &str, key: &str, value: &str) -> Self {
-        let name = format!("RSC_{section}__{key}").to_uppercase().replace('-', "_");
-        self.environment.push((name, value.to_owned()));
+    pub fn set(mut self, section: &str, key: &str, value: &str) -> Self {
+        self.environment.push((config_variable(section, key), value.to_owned()));
         self
     }
 
     /// Timing for tests that wait for leases: heartbeat 200 ms, lease 1 s, rebalance timeout 2 s.
-    pub(crate) fn fast(self) -> Self {
+    pub fn fast(self) -> Self {
         self.set("coordination", "heartbeat-interval", "200ms")
             .set("coordination", "member-lease-ttl", "1s")
             .set("coordination", "rebalance-timeout", "2s")
@@ -55,7 +55,7 @@ impl DaemonBuilder {
     }
 
     /// Like [`Self::fast`], with the other timeouts scaled to the given lease.
-    pub(crate) fn lease(self, lease_ms: u64, rebalance_timeout_ms: u64) -> Self {
+    pub fn lease(self, lease_ms: u64, rebalance_timeout_ms: u64) -> Self {
         let ms = |ms: u64| format!("{ms}ms");
         self.fast()
             .set("coordination", "member-lease-ttl", &ms(lease_ms))
@@ -68,29 +68,26 @@ impl DaemonBuilder {
     }
 
     /// Runs the daemon on a shifted wall clock.
-    pub(crate) fn clock(mut self, clock: &ShiftedClock) -> Self {
+    pub fn clock(mut self, clock: &ShiftedClock) -> Self {
         self.environment.extend(clock.environment());
         self
     }
 
     /// Sets a routing cache TTL of 500 ms and a publish margin of 300 ms.
-    pub(crate) fn short_routing_ttl(self) -> Self {
+    pub fn short_routing_ttl(self) -> Self {
         self.set("producer", "routing-cache-ttl", "500ms").set("producer", "publish-margin", "300ms")
     }
 
     /// Uses timeouts long enough that no member expires, even on a slow machine.
-    pub(crate) fn long_lease(self) -> Self {
+    pub fn long_lease(self) -> Self {
         self.lease(60_000, 60_000)
     }
 
     /// Starts the daemon and waits until it listens.
-    pub(crate) fn start(self) -> Daemon {
+    pub fn start(self) -> Daemon {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("RSC_")) {
-            command.env_remove(name);
-        }
+        let mut command = isolated(&rsc_path());
         command.args(["serve", "--listen", "127.0.0.1:0"]);
         match &self.file {
             None => command.arg("--insecure"),
@@ -116,7 +113,7 @@ impl DaemonBuilder {
 }
 
 /// A running coordinator. Dropping it kills the process, and prints its log if the test failed.
-pub(crate) struct Daemon {
+pub struct Daemon {
     child: Child,
     log: PathBuf,
     _directory: TempDir,
@@ -125,61 +122,61 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     /// Configures a daemon with the given `rsc serve` arguments.
-    pub(crate) fn builder(arguments: &[&str]) -> DaemonBuilder {
+    pub fn builder(arguments: &[&str]) -> DaemonBuilder {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
         DaemonBuilder { arguments, environment: Vec::new(), file: None }
     }
 
     /// Configures a daemon with the in-memory store.
-    pub(crate) fn memory() -> DaemonBuilder {
+    pub fn memory() -> DaemonBuilder {
         Daemon::builder(&["--store", "memory"])
     }
 
     /// Configures a daemon that stores metadata in `redis`.
-    pub(crate) fn redis(redis: &RedisServer) -> DaemonBuilder {
+    pub fn redis(redis: &RedisServer) -> DaemonBuilder {
         Daemon::builder(&["--redis-url", &redis.url()])
     }
 
     /// Returns the listen address as `host:port`.
-    pub(crate) fn address(&self) -> &str {
+    pub fn address(&self) -> &str {
         &self.address
     }
 
     /// Returns the listen port.
-    pub(crate) fn port(&self) -> u16 {
+    pub fn port(&self) -> u16 {
         self.address.rsplit_once(':').unwrap().1.parse().unwrap()
     }
 
     /// Returns the base URL.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
     /// Creates an HTTP client for this daemon.
-    pub(crate) fn api(&self) -> Api {
+    pub fn api(&self) -> Api {
         Api::new(&self.address)
     }
 
     /// Returns the log so far.
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
     /// Waits until the log contains `text` and returns the log.
     ///
     /// Logging is asynchronous, so a line can appear after the response that it describes.
-    pub(crate) async fn wait_for_log(&self, text: &str) -> String {
+    pub async fn wait_for_log(&self, text: &str) -> String {
         wait_until(&format!("{text:?} is logged"), async || self.log().contains(text)).await;
         self.log()
     }
 
     /// Returns the process id.
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Returns a field of the `listening` log line, or `None` if it has not been logged yet.
-    pub(crate) fn ready_field(&mut self, field: &str) -> Option<String> {
+    pub fn ready_field(&mut self, field: &str) -> Option<String> {
         let log = self.log();
         let Some(line) = log.split_inclusive('\n').find(|line| line.contains(": listening ")) else {
             let ended = self.child.try_wait().unwrap();
@@ -191,38 +188,38 @@ impl Daemon {
     }
 
     /// Sends SIGTERM.
-    pub(crate) fn terminate(&self) {
+    pub fn terminate(&self) {
         self.signal(Signal::TERM);
     }
 
     /// Sends SIGINT.
-    pub(crate) fn interrupt(&self) {
+    pub fn interrupt(&self) {
         self.signal(Signal::INT);
     }
 
     /// Sends SIGSTOP.
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         self.signal(Signal::STOP);
     }
 
     /// Sends SIGCONT.
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
     /// Sends SIGKILL and waits for the process to exit.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
     /// Blocks until the process exits.
-    pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
         wait_until_blocking("the daemon exits", || self.child.try_wait().unwrap())
     }
 
     /// Returns whether the process has exited.
-    pub(crate) fn has_exited(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }
 

@@ -3,7 +3,7 @@
 use tokio::task::spawn_blocking;
 
 use super::crowd::peak_rss_kb;
-use crate::support::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
+use rsc_testkit::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 
 const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];
 
@@ -30,7 +30,7 @@ impl Coordinators {
         let mut instances = Vec::new();
         for _ in 0..count {
             let daemon = start(configure, &redis_url).await;
-            instances.push((Proxy::start(daemon.port()).await, daemon));
+            instances.push((Proxy::start(daemon.port()), daemon));
         }
         Coordinators { configure, redis_url, instances, peak_rss_kb: 0 }
     }

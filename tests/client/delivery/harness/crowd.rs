@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 
 use super::lives::{self, ParsedLog, ProcessExit, ProcessHistory};
 use super::shards::Shards;
-use crate::support::wait_until;
+use rsc_testkit::wait_until;
 
 /// Identifies the warning for acknowledgements skipped after lease expiry.
 const UNACKNOWLEDGED_WARNING: &str = "handled records are not acknowledged: the lease is over";

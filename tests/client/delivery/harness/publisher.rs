@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::crowd::count;
-use crate::support::{Api, RedisServer, group_path};
+use rsc_testkit::{Api, RedisServer, group_path};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than any injected coordinator outage.

@@ -9,7 +9,7 @@ use redis::streams::{
 };
 
 use super::lives::{Id, id};
-use crate::support::RedisServer;
+use rsc_testkit::RedisServer;
 
 /// An `XPENDING` count that returns all entries.
 const MANY: usize = 1_000_000;

@@ -9,7 +9,7 @@ use reqwest::StatusCode;
 use tokio::time::sleep;
 
 use super::world::Deployment;
-use crate::support::scale_body;
+use rsc_testkit::scale_body;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {

@@ -6,7 +6,7 @@ use super::coordinators::Coordinators;
 use super::crowd::{ConsumerConfig, Consumers};
 use super::publisher::{Load, Publisher};
 use super::shards::Shards;
-use crate::support::{DaemonBuilder, RedisServer, Stream};
+use rsc_testkit::{DaemonBuilder, RedisServer, Stream};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 

@@ -6,7 +6,7 @@ use rsc_core::{RawFields, Write};
 use rsc_store::{RedisSettings, RedisStore};
 
 use super::full_write;
-use super::server::RedisServer;
+use rsc_testkit::RedisServer;
 
 pub const METADATA: &str = "redis-stream:coord:{orders:billing}:metadata";
 pub const MUTEX: &str = "redis-stream:coord:{orders:billing}:mutex";

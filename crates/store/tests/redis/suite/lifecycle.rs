@@ -4,7 +4,7 @@ use rsc_core::{StoreVersion, Tombstone};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{Conflict, LockResult, ReadResult, StoreError, WriteOutcome};
 
-use crate::support::hands::Backend;
+use crate::support::backend::Backend;
 use crate::support::{
     create_group, expect_applied, full_write, group, is_unlocked, lease_write, lock_and_load, token,
 };

@@ -4,7 +4,7 @@ use rsc_core::{RawFields, ShardSet, StoreVersion};
 use rsc_protocol::GroupKey;
 use rsc_store::{LockResult, ReadResult};
 
-use crate::support::hands::Backend;
+use crate::support::backend::Backend;
 use crate::support::{create_group, expect_applied, full_write, group, lock_and_load};
 
 pub(crate) async fn read_takes_no_mutex(fixture: &Backend) {

@@ -3,7 +3,7 @@
 use rsc_core::ShardSet;
 use rsc_store::{DrainStatus, ShardDeletion};
 
-use crate::support::hands::Backend;
+use crate::support::backend::Backend;
 
 fn coordinated() -> [String; 1] {
     ["billing".to_owned()]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rsc_store::{Conflict, LockResult, StoreError, WriteOutcome};
 
-use crate::support::hands::Backend;
+use crate::support::backend::Backend;
 use crate::support::{
     create_group, eventually, expect_applied, full_write, group, is_unlocked, lease_write, lock_and_load,
     token,

@@ -4,7 +4,7 @@ use rsc_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{MessagePage, MessageRange, ShardView, StoreError};
 
-use crate::support::hands::Backend;
+use crate::support::backend::Backend;
 use crate::support::{create_group, expect_applied, full_write, group, lock_and_load};
 
 pub(crate) async fn what_does_not_exist_is_shown_as_absent(fixture: &Backend) {

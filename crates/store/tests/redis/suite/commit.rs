@@ -5,7 +5,7 @@ use rsc_core::{StoreVersion, Write, WriteKind};
 use rsc_protocol::Timestamp;
 use rsc_store::{Conflict, LockResult, WriteOutcome};
 
-use crate::support::hands::Backend;
+use crate::support::backend::Backend;
 use crate::support::{
     create_group, expect_applied, full_write, group, is_unlocked, lease_write, lock_and_load,
 };

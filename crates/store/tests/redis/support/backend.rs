@@ -11,7 +11,7 @@ use rsc_protocol::keys::Keys;
 use rsc_store::memory::Content;
 use rsc_store::{GroupStore, MemoryStore, RedisSettings, RedisStore};
 
-use super::server::RedisServer;
+use rsc_testkit::RedisServer;
 
 /// A store, plus raw key access that bypasses it.
 pub struct Backend {

@@ -2,9 +2,7 @@
 
 #![allow(dead_code, unreachable_pub)]
 
-pub mod hands;
-pub mod proxy;
-pub mod server;
+pub mod backend;
 pub mod stores;
 
 use std::future::Future;

@@ -1,0 +1,5 @@
+//! Operating system resources: processes, clocks and ports.
+
+pub(crate) mod child;
+pub(crate) mod clock;
+pub(crate) mod ports;

@@ -1,0 +1,10 @@
+//! Real Redis deployments on loopback.
+//!
+//! Methods that are not `async` block. Use `spawn_blocking` for slow ones, such as failovers, if
+//! other tasks must keep running.
+
+pub(crate) mod cluster;
+pub(crate) mod commands;
+pub(crate) mod sentinel;
+pub(crate) mod server;
+pub(crate) mod slot_move;

@@ -1,0 +1,71 @@
+//! Locates and runs the `rsc` binary.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+/// The result of a finished command.
+#[derive(Clone, Debug)]
+pub struct CommandOutput {
+    /// The exit code.
+    pub code: i32,
+    /// Standard output.
+    pub stdout: String,
+    /// Standard error.
+    pub stderr: String,
+}
+
+impl CommandOutput {
+    /// Parses standard output as JSON.
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+
+    /// Asserts exit code 0.
+    pub fn expect_success(self) -> Self {
+        assert_eq!(self.code, 0, "{self:?}");
+        self
+    }
+}
+
+/// Returns the path of the binary, which Cargo builds for the root package's integration tests.
+pub(super) fn rsc_path() -> String {
+    std::env::var("CARGO_BIN_EXE_rsc").unwrap_or_else(|_| {
+        // Older test runners do not set the variable. Tests run from `target/<profile>/deps`.
+        let test = std::env::current_exe().unwrap();
+        test.parent().unwrap().with_file_name("rsc").to_str().unwrap().to_owned()
+    })
+}
+
+/// Builds a command that does not inherit any `RSC_*` variable.
+pub(super) fn isolated(program: &str) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("RSC_")) {
+        command.env_remove(name);
+    }
+    command
+}
+
+/// Returns the environment variable that sets a configuration key.
+pub(super) fn config_variable(section: &str, key: &str) -> String {
+    format!("RSC_{section}__{key}").to_uppercase().replace('-', "_")
+}
+
+/// Runs `command` to completion with `input` on standard input.
+pub(super) async fn run(mut command: Command, input: &str) -> CommandOutput {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let input = input.to_owned();
+    let task = tokio::task::spawn_blocking(move || {
+        let mut child = command.spawn().unwrap();
+        // The command may exit without reading its input.
+        let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
+        child.wait_with_output().unwrap()
+    });
+    let output = task.await.unwrap();
+    CommandOutput {
+        code: output.status.code().unwrap(),
+        stdout: String::from_utf8(output.stdout).unwrap(),
+        stderr: String::from_utf8(output.stderr).unwrap(),
+    }
+}

@@ -1,0 +1,6 @@
+//! Runs the `rsc` binary.
+
+pub(crate) mod cli;
+pub(crate) mod command;
+pub(crate) mod daemon;
+pub(crate) mod tool;

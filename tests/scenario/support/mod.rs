@@ -1,0 +1,11 @@
+//! Fixtures and assertions that only the scenarios use.
+
+mod fleet;
+mod legacy_client;
+mod step_faults;
+mod stream_fixture;
+
+pub(crate) use fleet::Fleet;
+pub(crate) use legacy_client::LegacyClient;
+pub(crate) use step_faults::StepFaults;
+pub(crate) use stream_fixture::StreamFixture;
