@@ -12,21 +12,21 @@
 )]
 
 mod check;
+mod consumers;
 mod coordinators;
-mod crowd;
-mod lives;
+mod deployment;
+mod faults;
+mod history;
 mod publisher;
 mod report;
 mod shards;
-mod trouble;
-mod world;
 
 pub(crate) use check::check;
 
-pub(crate) use crowd::{count, now_us};
-pub(crate) use lives::{ProcessExit, ProcessHistory};
+pub(crate) use consumers::{count, now_us};
+pub(crate) use history::{ProcessExit, ProcessHistory};
 pub(crate) use publisher::{Load, Published};
 pub(crate) use report::Report;
 
-pub(crate) use trouble::FaultInjector;
-pub(crate) use world::Deployment;
+pub(crate) use deployment::Deployment;
+pub(crate) use faults::FaultInjector;
