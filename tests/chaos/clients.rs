@@ -15,7 +15,7 @@ use tokio::time::{Instant as Timer, sleep_until};
 
 use super::log::{Grant, Log, ReadInterval, Transition};
 use super::plan::{CLIENTS, HEARTBEAT, LEASE};
-use super::support::{LoadBalancer, encode, group_path, monotonic_us};
+use rsc_testkit::{LoadBalancer, encode, group_path, monotonic_us};
 
 /// Maximum simulated time to finish a shard's in-flight work.
 const MAX_DRAIN_MS: u64 = 300;

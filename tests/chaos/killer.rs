@@ -12,9 +12,8 @@ use tokio::time::sleep;
 use super::plan::{DOWN_AFTER, LEASE, MUTEX_TTL, Plan};
 use super::recovery::Recovery;
 use super::roles::RoleMonitor;
-use super::support::monotonic_us;
-use super::support::redis_topologies::RedisSentinel;
 use super::world::World;
+use rsc_testkit::{RedisSentinel, monotonic_us};
 
 /// Recovery deadline after any fault. Allows for several leases, a failover and a slow machine.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);

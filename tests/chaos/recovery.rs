@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::plan::SHARDS;
-use super::support::{group_path, monotonic_us};
 use super::world::World;
+use rsc_testkit::{group_path, monotonic_us};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);

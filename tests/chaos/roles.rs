@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::support::monotonic_us;
-use super::support::redis_topologies::RedisSentinel;
+use rsc_testkit::{RedisSentinel, monotonic_us};
 
 /// Much shorter than the time sentinels need to announce a promotion.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

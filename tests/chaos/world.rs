@@ -10,9 +10,8 @@ use tokio::task::spawn_blocking;
 use super::clients::Clients;
 use super::log::Log;
 use super::plan::{DOWN_AFTER, HEARTBEAT, LEASE, MUTEX_TTL, Plan, SHARDS};
-use super::support::redis_topologies::{RedisSentinel, SentinelSettings};
-use super::support::{Api, Daemon, LoadBalancer, group_path, monitoring_path};
 use super::witness::WriteMonitor;
+use rsc_testkit::{Api, Daemon, LoadBalancer, RedisSentinel, SentinelSettings, group_path, monitoring_path};
 
 /// Number of coordinators.
 pub(crate) const DAEMONS: usize = 2;

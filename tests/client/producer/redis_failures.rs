@@ -56,7 +56,7 @@ async fn publish(producer: &Producer) -> Result<String, PublishError> {
 
 #[tokio::test]
 async fn survives_redis_restart() {
-    let mut fixture = Fixture::new(RedisServer::start_durable(), "1h").await;
+    let fixture = Fixture::new(RedisServer::start_durable(), "1h").await;
     let producer = fixture.builder().start().await.unwrap();
     publish(&producer).await.unwrap();
     fixture.redis.kill();

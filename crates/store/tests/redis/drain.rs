@@ -329,7 +329,7 @@ async fn checks_a_thousand_shards() {
 
 #[tokio::test]
 async fn fails_on_replica_or_unavailable_server() {
-    let mut shard = Shard::provisioned().await;
+    let shard = Shard::provisioned().await;
     let shards = ShardSet::from(0..40);
     shard.server.exec(&["REPLICAOF", "127.0.0.1", &free_port().to_string()]);
     let error = shard.store.check_drained("orders", &shards, &[]).await.unwrap_err();

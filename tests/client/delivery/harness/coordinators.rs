@@ -2,8 +2,8 @@
 
 use tokio::task::spawn_blocking;
 
-use rsc_testkit::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 use super::consumers::peak_rss_kb;
+use rsc_testkit::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 
 const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];
 

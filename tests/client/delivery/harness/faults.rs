@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng};
 use reqwest::StatusCode;
 use tokio::time::sleep;
 
-use rsc_testkit::scale_body;
 use super::deployment::Deployment;
+use rsc_testkit::scale_body;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {

@@ -13,8 +13,8 @@ use rsc_protocol::routing::ProducerRouting;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use rsc_testkit::{Api, RedisServer, group_path};
 use super::consumers::count;
+use rsc_testkit::{Api, RedisServer, group_path};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than any injected coordinator outage.

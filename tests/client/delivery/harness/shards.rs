@@ -8,8 +8,8 @@ use redis::streams::{
     StreamPendingReply,
 };
 
-use rsc_testkit::RedisServer;
 use super::history::{Id, id};
+use rsc_testkit::RedisServer;
 
 /// An `XPENDING` count that returns all entries.
 const MANY: usize = 1_000_000;
