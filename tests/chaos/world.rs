@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 use super::clients::Clients;
 use super::log::Log;
 use super::plan::{DOWN_AFTER, HEARTBEAT, LEASE, MUTEX_TTL, Plan, SHARDS};
-use super::witness::WriteMonitor;
+use crate::write_monitor::WriteMonitor;
 use rsc_testkit::{Api, Daemon, LoadBalancer, RedisSentinel, SentinelSettings, group_path, monitoring_path};
 
 /// Number of coordinators.

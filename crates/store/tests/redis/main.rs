@@ -4,21 +4,21 @@
     clippy::panic,
     clippy::unwrap_used,
     dead_code,
-    reason = "the helpers of a test fail like the test"
+    reason = "test helpers may panic"
 )]
 
-mod at_once;
-mod behaviour;
 mod cluster;
 mod connection;
-mod drain;
-mod drain_long;
+mod contract;
+mod drain_check;
+mod fast_path;
 mod metrics;
-mod outcomes;
 mod permissions;
+mod preflight;
 mod scripts;
 mod sentinel;
-mod start_check;
+mod shard_deletion;
 mod stream_reads;
 mod suite;
 mod support;
+mod write_outcomes;

@@ -1,0 +1,367 @@
+//! Fault injection for the stream world.
+
+use std::collections::BTreeSet;
+
+use super::coordinator::Coordinator;
+use super::world::{Event, GROUPS, MEMBERS, StreamWorld};
+
+#[derive(Clone, Copy, Debug)]
+enum Disruption {
+    MemberStarts,
+    MemberLeaves,
+    MemberPartitioned,
+    MemberCrashes,
+    MemberPauses,
+    AllMembersLeave,
+    CoordinatorCrashes,
+    CoordinatorPauses,
+    ProducerPauses,
+    ProducerPartitioned,
+    PoisonDeleted,
+    MessagesDeleted,
+    StreamTrimmed,
+    RedisGroupDestroyed,
+    OneGroupRolledBack,
+    AllGroupsRolledBack,
+    KeyLost,
+}
+
+use Disruption as D;
+
+impl StreamWorld {
+    /// Injects a random fault and schedules the next one.
+    pub(crate) fn disrupt(&mut self) {
+        if !self.faults_enabled {
+            return;
+        }
+        let faults = self.plan.faults;
+        let when = |is_on: bool, weight: u32| if is_on { weight } else { 0 };
+        let choices = [
+            (5, D::MemberStarts),
+            (3, D::MemberLeaves),
+            (1, D::AllMembersLeave),
+            (3, D::MessagesDeleted),
+            (1, D::StreamTrimmed),
+            (1, D::RedisGroupDestroyed),
+            (when(faults.network(), 3), D::MemberPartitioned),
+            (when(faults.network(), 4), D::ProducerPartitioned),
+            (when(faults.crash(), 2), D::PoisonDeleted),
+            (when(faults.crash(), 4), D::MemberCrashes),
+            (when(faults.crash(), 3), D::MemberPauses),
+            (when(faults.crash(), 3), D::CoordinatorCrashes),
+            (when(faults.crash(), 3), D::CoordinatorPauses),
+            (when(faults.crash(), 2), D::ProducerPauses),
+            (when(self.params.loses_writes, 5), D::OneGroupRolledBack),
+            (when(self.params.loses_writes, 3), D::AllGroupsRolledBack),
+            (when(self.params.loses_writes, 2), D::KeyLost),
+        ];
+        if let Some(disruption) = self.rng.weighted(&choices) {
+            self.inject(disruption);
+        }
+        let pause = self.rng.between(1, self.params.timing.lease);
+        self.schedule(self.now + pause, Event::Disrupt);
+    }
+
+    fn random_process(&mut self) -> Option<usize> {
+        let running: Vec<usize> =
+            (0..self.processes.len()).filter(|index| !self.processes[*index].is_stopped()).collect();
+        if running.is_empty() { None } else { Some(running[self.rng.below(running.len())]) }
+    }
+
+    fn inject(&mut self, disruption: Disruption) {
+        let lease = self.params.timing.lease;
+        match disruption {
+            D::MemberStarts => {
+                let group = self.rng.below(GROUPS.len());
+                self.start_missing_member(group);
+            }
+            D::AllMembersLeave => {
+                let group = self.rng.below(GROUPS.len());
+                for index in 0..self.processes.len() {
+                    if self.readers[index].group == group && !self.processes[index].is_stopped() {
+                        self.leave(index);
+                    }
+                }
+            }
+            D::CoordinatorCrashes => {
+                let index = self.rng.below(self.coordinators.len());
+                if self.coordinators[index].alive {
+                    self.log(|_| format!("coordinator {index} crashes"));
+                    self.crash_coordinator(index);
+                }
+            }
+            D::CoordinatorPauses => {
+                let index = self.rng.below(self.coordinators.len());
+                let length = self.rng.between(1, 2 * lease);
+                self.log(|_| format!("coordinator {index} pauses for {length}"));
+                self.pause_coordinator(index, length);
+            }
+            D::ProducerPauses => {
+                let index = self.rng.below(self.producers.len());
+                let length = self.rng.between(1, 3 * lease);
+                self.log(|_| format!("producer {index} pauses for {length}"));
+                self.producers[index].paused_until = self.now + length;
+            }
+            D::ProducerPartitioned => {
+                let index = self.rng.below(self.producers.len());
+                self.partition_producer(index);
+            }
+            D::PoisonDeleted => {
+                if let Some(index) = self.random_process() {
+                    let in_flight = self.readers[index].in_flight.clone();
+                    self.inject_into_process(index, D::MemberCrashes);
+                    self.log(|_| format!("its in-flight messages are deleted: {in_flight:?}"));
+                    for (shard, id) in
+                        in_flight.iter().flat_map(|(shard, ids)| ids.iter().map(|id| (*shard, *id)))
+                    {
+                        self.streams.delete(shard, id);
+                        self.ledger.deleted(id);
+                    }
+                }
+            }
+            D::MessagesDeleted => self.delete_messages(),
+            D::StreamTrimmed | D::RedisGroupDestroyed => self.alter_stream(disruption),
+            D::OneGroupRolledBack => {
+                let group = self.rng.below(GROUPS.len());
+                let writes = if self.rng.chance(0.6) { 9 } else { 80 };
+                let writes = self.rng.between(1, writes);
+                self.inject_loss(|world| world.roll_back(group, usize::try_from(writes).unwrap_or(1)));
+            }
+            D::AllGroupsRolledBack => {
+                let ago = if self.rng.chance(0.7) { lease / 2 } else { 4 * lease };
+                let since = self.now - self.rng.between(1, ago);
+                self.inject_loss(|world| {
+                    for group in 0..GROUPS.len() {
+                        let storage = &world.groups[group];
+                        let writes = storage.replaced_at.iter().filter(|at| **at >= since).count();
+                        world.roll_back(group, writes);
+                    }
+                });
+                if self.rng.chance(0.5) {
+                    self.lock = None;
+                }
+            }
+            D::KeyLost => {
+                let group = self.rng.below(GROUPS.len());
+                self.inject_loss(|world| world.lose_key(group));
+            }
+            _ => {
+                if let Some(index) = self.random_process() {
+                    self.inject_into_process(index, disruption);
+                }
+            }
+        }
+    }
+
+    /// Sometimes partitions a group's producers just after the count changes, leaving their routing
+    /// stale.
+    pub(crate) fn partition_producers(&mut self, group: usize) {
+        if self.plan.faults.network() && self.faults_enabled && self.rng.chance(0.4) {
+            for index in 0..self.producers.len() {
+                if self.producers[index].group == group {
+                    self.partition_producer(index);
+                }
+            }
+        }
+    }
+
+    /// Disconnects a producer from all coordinators. It can still reach Redis.
+    fn partition_producer(&mut self, index: usize) {
+        if self.faults_enabled {
+            let length = self.rng.between(self.params.routing_ttl / 2, 3 * self.params.routing_ttl);
+            self.log(|_| format!("producer {index} is partitioned for {length}"));
+            self.producers[index].partitioned_until = self.now + length;
+        }
+    }
+
+    fn leave(&mut self, index: usize) {
+        self.log(|_| format!("process {index} starts leaving"));
+        self.processes[index].is_leaving = true;
+        let effects = self.processes[index].leave(self.now);
+        self.apply_effects(index, effects);
+    }
+
+    fn inject_into_process(&mut self, index: usize, disruption: Disruption) {
+        let (at, lease) = (self.now, self.params.timing.lease);
+        match disruption {
+            D::MemberLeaves => self.leave(index),
+            D::MemberPartitioned => {
+                let length = self.rng.between(1, 3 * lease);
+                self.log(|_| format!("process {index} is partitioned for {length}"));
+                self.processes[index].partitioned_until = at + length;
+            }
+            D::MemberPauses => {
+                let length = self.rng.between(1, 3 * lease);
+                self.log(|_| format!("process {index} pauses for {length}"));
+                self.processes[index].paused_until = at + length;
+            }
+            _ => {
+                self.log(|_| format!("process {index} crashes"));
+                self.processes[index].alive = false;
+                let group = self.readers[index].group;
+                let member = MEMBERS.iter().position(|one| *one == self.processes[index].member).unwrap_or(0);
+                let delay = self.rng.between(0, lease);
+                if self.rng.chance(0.6) {
+                    self.schedule(at + delay, Event::StartMember { group, member });
+                }
+            }
+        }
+    }
+
+    /// Starts a member that has no running process. Returns `false` if there is none.
+    pub(crate) fn start_missing_member(&mut self, group: usize) -> bool {
+        let runs = |world: &Self, member: &str| {
+            (0..world.processes.len()).any(|index| {
+                let process = &world.processes[index];
+                world.readers[index].group == group && process.member == member && !process.is_stopped()
+            })
+        };
+        let missing: Vec<usize> = (0..MEMBERS.len()).filter(|member| !runs(self, MEMBERS[*member])).collect();
+        if missing.is_empty() || !self.groups[group].exists {
+            return false;
+        }
+        let member = missing[self.rng.below(missing.len())];
+        self.schedule(self.now, Event::StartMember { group, member });
+        true
+    }
+
+    fn delete_messages(&mut self) {
+        let shards: Vec<u32> = self.streams.keys.keys().copied().collect();
+        if shards.is_empty() {
+            return;
+        }
+        let shard = shards[self.rng.below(shards.len())];
+        let pending = |stream: &super::streams::Stream| {
+            let ids = stream.groups.values().flat_map(|cursor| cursor.pending.keys().copied());
+            ids.collect::<BTreeSet<u64>>()
+        };
+        let Some(stream) = self.streams.keys.get(&shard) else { return };
+        // Delete either the newest messages, which may be undelivered, or the pending ones.
+        let ids: Vec<u64> = if self.rng.chance(0.5) {
+            stream.messages.iter().rev().take(3).copied().collect()
+        } else {
+            pending(stream).into_iter().filter(|id| stream.messages.contains(id)).collect()
+        };
+        self.log(|_| format!("messages {ids:?} of shard {shard} are deleted"));
+        for id in ids {
+            self.streams.delete(shard, id);
+            self.ledger.deleted(id);
+        }
+    }
+
+    fn alter_stream(&mut self, disruption: Disruption) {
+        let shards: Vec<u32> = self.streams.keys.keys().copied().collect();
+        if shards.is_empty() {
+            return;
+        }
+        let shard = shards[self.rng.below(shards.len())];
+        if matches!(disruption, D::StreamTrimmed) {
+            let Some(stream) = self.streams.keys.get(&shard) else { return };
+            let keep = self.rng.below(4);
+            let ids: Vec<u64> = stream.messages.iter().rev().skip(keep).copied().collect();
+            self.log(|_| format!("shard {shard} is trimmed to {keep} messages"));
+            for id in ids {
+                self.streams.delete(shard, id);
+                self.ledger.deleted(id);
+            }
+            return;
+        }
+        // Only destroy groups on draining shards, where the driver recreates them.
+        let stored = self.stored();
+        let drains = stored.iter().all(|stored| {
+            let running = stored.group.active_migration();
+            shard >= stored.group.shard_count
+                && running.is_some_and(|running| running.draining().contains(shard))
+        });
+        let group = self.rng.below(GROUPS.len());
+        if drains && self.streams.has_group(shard, group) {
+            self.log(|world| format!("group {} of shard {shard} is destroyed", world.name(group)));
+            if let Some(stream) = self.streams.keys.get_mut(&shard) {
+                stream.groups.remove(&group);
+            }
+            self.destroyed.push((shard, group));
+        }
+    }
+
+    /// Crashes a coordinator, dropping its work, and schedules its restart.
+    pub(crate) fn crash_coordinator(&mut self, index: usize) {
+        self.generations += 1;
+        let mut dead = Coordinator::new(self.generations, self.now, &self.params.timing);
+        dead.alive = false;
+        self.coordinators[index] = dead;
+        self.counts.crashes += 1;
+        let delay = self.rng.between(1, self.params.timing.lease * 2);
+        self.schedule(self.now + delay, Event::StartCoordinator { coordinator: index });
+    }
+
+    pub(crate) fn start_coordinator(&mut self, index: usize) {
+        if self.coordinators[index].alive {
+            return;
+        }
+        self.generations += 1;
+        self.log(|_| format!("coordinator {index} starts"));
+        self.coordinators[index] = Coordinator::new(self.generations, self.now, &self.params.timing);
+        for group in 0..GROUPS.len() {
+            if self.groups[group].exists {
+                self.start_txn(index, group);
+            }
+        }
+        self.schedule_drive(index, 1);
+    }
+
+    pub(crate) fn pause_coordinator(&mut self, index: usize, length: i64) {
+        let until = self.now + length;
+        let coordinator = &mut self.coordinators[index];
+        coordinator.paused_until = coordinator.paused_until.max(until);
+        coordinator.actors.iter_mut().for_each(|actor| actor.grace.stalled(length, until));
+    }
+
+    /// Stops faults and publishing. Returns the time at which the last paused process resumes.
+    pub(crate) fn stop_faults(&mut self) -> i64 {
+        self.faults_enabled = false;
+        self.cancel_starts();
+        self.log(|_| "the faults stop".to_owned());
+        for index in 0..self.coordinators.len() {
+            self.start_coordinator(index);
+        }
+        for process in &mut self.processes {
+            process.partitioned_until = 0;
+            process.never_drains = false;
+        }
+        for group in 0..GROUPS.len() {
+            self.restore(group);
+            for member in MEMBERS {
+                let mut running: Vec<usize> = (0..self.processes.len())
+                    .filter(|index| {
+                        let process = &self.processes[*index];
+                        self.readers[*index].group == group
+                            && process.member == member
+                            && !process.is_stopped()
+                    })
+                    .collect();
+                running.pop();
+                running.into_iter().for_each(|index| self.processes[index].alive = false);
+            }
+        }
+        let running = self.processes.iter().filter(|process| !process.is_stopped());
+        let of_processes = running.map(|process| process.paused_until);
+        let of_coordinators = self.coordinators.iter().map(|coordinator| coordinator.paused_until);
+        of_processes.chain(of_coordinators).max().unwrap_or(0).max(self.now)
+    }
+
+    /// Models the manual repairs that the coordinator does not make.
+    ///
+    /// Recreates shards whose deletion was lost from the metadata, and destroyed consumer groups on
+    /// shards that a rollback put back in use.
+    pub(crate) fn repair_streams(&mut self) {
+        let all = |shard: &u32| (0..GROUPS.len()).map(|group| (*shard, group)).collect::<Vec<_>>();
+        let open: Vec<(u32, usize)> =
+            self.lost_deletions.iter().flat_map(all).chain(self.destroyed.iter().copied()).collect();
+        for (shard, group) in open {
+            let stored = self.groups[group].redis.stored.as_ref();
+            if stored.is_some_and(|stored| shard < stored.group.shard_count) {
+                self.streams.create_group(shard, group);
+            }
+        }
+    }
+}
