@@ -15,8 +15,6 @@ mod plan;
 mod recovery;
 mod report;
 mod role_monitor;
-#[path = "../support/mod.rs"]
-mod support;
 mod world;
 mod write_monitor;
 
@@ -27,8 +25,8 @@ use faults::FaultInjector;
 use history::History;
 use plan::Plan;
 use report::Outcome;
+use rsc_testkit::{monitoring_path, monotonic_us};
 use serde_json::json;
-use support::{monitoring_path, monotonic_us};
 use world::World;
 
 /// How far the wall clock is ahead of the monotonic one.

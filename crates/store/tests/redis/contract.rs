@@ -7,7 +7,7 @@ macro_rules! contract_tests {
                 #[tokio::test]
                 async fn $case() {
                     let ttl = std::time::Duration::from_millis(0 $(+ $mutex_ttl_ms)?);
-                    let world = crate::support::hands::Backend::memory(crate::contract::or_long(ttl));
+                    let world = crate::support::backend::Backend::memory(crate::contract::or_long(ttl));
                     crate::suite::$module::$case(&world).await;
                 }
             )*})*
@@ -17,7 +17,7 @@ macro_rules! contract_tests {
                 #[tokio::test]
                 async fn $case() {
                     let ttl = std::time::Duration::from_millis(0 $(+ $mutex_ttl_ms)?);
-                    let world = crate::support::hands::Backend::redis(crate::contract::or_long(ttl));
+                    let world = crate::support::backend::Backend::redis(crate::contract::or_long(ttl));
                     crate::suite::$module::$case(&world).await;
                 }
             )*})*

@@ -6,7 +6,7 @@ use super::consumers::{ConsumerConfig, Consumers};
 use super::coordinators::Coordinators;
 use super::publisher::{Load, Publisher};
 use super::shards::Shards;
-use crate::support::{DaemonBuilder, RedisServer, Stream};
+use rsc_testkit::{DaemonBuilder, RedisServer, Stream};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
