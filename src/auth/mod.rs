@@ -4,7 +4,7 @@
 
 pub(crate) mod limits;
 pub(crate) mod passwords;
-mod roles;
+mod permissions;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -19,12 +19,12 @@ use rand::distr::Alphanumeric;
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
-pub(crate) use roles::{Permission, Role};
+pub(crate) use permissions::Permission;
 
 use self::limits::{RateLimited, RateLimiter};
 use self::passwords::{Password, PasswordChecker};
 use self::tokens::{TokenCodec, TokenError};
-use crate::config::SecurityConfig;
+use crate::config::{Role, SecurityConfig};
 
 /// 24 alphanumeric characters give 142 bits of entropy.
 const GENERATED_PASSWORD_LENGTH: usize = 24;

@@ -10,6 +10,8 @@ use ring::hmac;
 use ring::rand::SystemRandom;
 use tokio::sync::Semaphore;
 
+use crate::config::is_hash;
+
 /// Each hash uses one core and, with default parameters, 19 MiB.
 const MAX_CONCURRENT_HASHES: usize = 2;
 /// Maximum wait for a hashing permit.
@@ -17,11 +19,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Verified passwords are cached, because Basic authentication sends one with every request.
 const CACHE_TTL: Duration = Duration::from_secs(300);
 const CACHE_CAPACITY: u64 = 10_000;
-/// Upper bounds on hash cost. Unauthenticated callers can trigger the computation.
-const MAX_MEMORY_KIB: u32 = 256 * 1024;
-const MAX_PASSES: u32 = 20;
-const MAX_LANES: u32 = 16;
-const MIN_MEMORY_KIB: u32 = 4 * 1024;
 
 /// One user's password.
 pub(crate) enum Password {
@@ -43,40 +40,6 @@ pub(crate) struct PasswordChecker {
 /// Timed out waiting for a hashing permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Busy;
-
-/// Whether a configured password is meant as an Argon2 hash.
-pub(crate) fn is_hash(password: &str) -> bool {
-    password.starts_with("$argon2")
-}
-
-/// Validates a configured Argon2 hash.
-///
-/// # Errors
-/// Fails if the hash is malformed or its cost is out of bounds.
-pub(crate) fn check_hash(hash: &str) -> Result<(), &'static str> {
-    let unreadable =
-        "begins like an argon2 hash and is none: take the whole line that rsc hash-password prints";
-    let parsed = PasswordHash::new(hash).map_err(|_| unreadable)?;
-    argon2::Algorithm::new(parsed.algorithm.as_str()).map_err(|_| unreadable)?;
-    let params = argon2::Params::try_from(&parsed).map_err(|_| unreadable)?;
-    if parsed.hash.is_none() || parsed.salt.is_none() {
-        return Err(unreadable);
-    }
-    if parsed.version.is_some_and(|version| argon2::Version::try_from(version).is_err()) {
-        return Err(unreadable);
-    }
-    if params.m_cost() > MAX_MEMORY_KIB || params.t_cost() > MAX_PASSES || params.p_cost() > MAX_LANES {
-        return Err(
-            "is an argon2 hash that takes more than 256 MiB of memory, 20 passes or 16 lanes: make a cheaper one",
-        );
-    }
-    if params.m_cost() < MIN_MEMORY_KIB {
-        return Err(
-            "is an argon2 hash that takes less than 4 MiB of memory, too cheap to keep guessers away",
-        );
-    }
-    Ok(())
-}
 
 /// Hashes a password with a random salt, for `security.users`.
 ///
@@ -185,7 +148,7 @@ mod tests {
     #[tokio::test]
     async fn verifies_plaintext_and_hashed_passwords() {
         let hashed = hash("pass wörd").unwrap();
-        assert!(is_hash(&hashed) && check_hash(&hashed).is_ok(), "{hashed}");
+        assert!(is_hash(&hashed), "{hashed}");
         assert_ne!(hash("pass wörd").unwrap(), hashed, "hashes should be salted");
         for configured in ["pass wörd", hashed.as_str()] {
             let passwords = PasswordChecker::new([configured].into_iter()).unwrap();
@@ -221,24 +184,5 @@ mod tests {
         };
         let (is_valid, ()) = tokio::join!(waiting, meanwhile);
         assert_eq!(is_valid, Ok(true));
-    }
-
-    #[test]
-    fn rejects_unusable_hashes() {
-        let good = hash("x").unwrap();
-        for bad in [
-            "$argon2",
-            "$argon2id$v=19$m=19456,t=2,p=1",
-            "$argon2id$v=19$m=19456,t=2,p=1$c2FsdHNhbHQ",
-            &good[..good.len() - 40],
-            &good.replace("m=19456", "m=99999999"),
-            &good.replace("t=2", "t=21"),
-            &good.replace("p=1", "p=17"),
-            &good.replace("m=19456", "m=256"),
-            &good.replace("v=19", "v=99"),
-            &good.replace("argon2id", "argon2x"),
-        ] {
-            assert!(check_hash(bad).is_err(), "{bad}");
-        }
     }
 }

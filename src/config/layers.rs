@@ -13,7 +13,7 @@ use figment::{Figment, Metadata, Profile, Provider};
 
 use super::error::one_line;
 use super::keys::{self, KeyKind};
-use super::{Config, ConfigError, checks};
+use super::{Config, ConfigError, validate};
 
 /// Where configuration is read from, besides the built-in defaults.
 #[derive(Clone, Debug, Default)]
@@ -83,7 +83,7 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
             .map_or_else(|| DEFAULT_ORIGIN.to_owned(), |metadata| metadata.name.to_string())
     };
     scale_defaults_to_lease(&mut config, &origin);
-    checks::check(&config, &origin)?;
+    validate::check(&config, &origin)?;
     Ok(LoadedConfig { config, layers: layers.into_iter().map(|layer| one_line(layer.origin)).collect() })
 }
 

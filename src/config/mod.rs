@@ -2,19 +2,16 @@
 //!
 //! [`load`] is the entry point. `config/rsc.toml` lists every key with its default.
 
-mod checks;
 mod error;
 mod keys;
 mod layers;
-mod redis_checks;
 mod sections;
-mod security_checks;
+mod users;
+mod validate;
 mod values;
 
 #[cfg(test)]
-mod checks_tests;
-#[cfg(test)]
-mod layers_tests;
+mod tests;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +21,7 @@ pub(crate) use sections::{
     AuditConfig, AuditSink, CoordinationConfig, LogFormat, ProducerConfig, RedisConfig, RedisMode,
     SecurityConfig, ServerConfig, ServerTlsConfig, StoreConfig, StoreType, StreamsConfig, TelemetryConfig,
 };
+pub(crate) use users::{Role, is_hash};
 pub(crate) use values::MASK;
 
 /// The complete configuration, with one field per TOML table.

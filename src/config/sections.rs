@@ -12,8 +12,8 @@ use bytesize::ByteSize;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
 use serde::{Deserialize, Serialize};
 
+use super::users::Role;
 use super::values::{RedisUrl, Secret, byte_size, listen_address, roles};
-use crate::auth::Role;
 
 /// `[server]`: HTTP listener and shutdown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use url::Url;
 
-use crate::auth::Role;
+use super::users::Role;
 
 /// Placeholder for secrets in output.
 pub(crate) const MASK: &str = "***";

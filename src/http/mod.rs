@@ -20,9 +20,7 @@ mod openapi;
 mod routes;
 
 #[cfg(test)]
-mod fuzz_tests;
-#[cfg(test)]
-mod surface_tests;
+mod tests;
 #[cfg(test)]
 mod view_tests;
 

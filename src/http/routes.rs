@@ -23,7 +23,8 @@ use super::middleware::audit;
 use super::middleware::audit::AuditGuard;
 use super::openapi::reference;
 use super::{AppState, openapi};
-use crate::auth::{Caller, Permission, Role};
+use crate::auth::{Caller, Permission};
+use crate::config::Role;
 
 /// The label of requests that no route takes.
 pub(super) const UNKNOWN: &str = "unknown";

@@ -5,7 +5,8 @@ use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use rsc_protocol::Timestamp;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
 
-use crate::auth::{Caller, Role};
+use crate::auth::Caller;
+use crate::config::Role;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::middleware::access::auth_error;

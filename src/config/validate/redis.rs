@@ -1,7 +1,8 @@
 //! Validates the `[redis]` section.
 
-use super::checks::{ValidationResult, Validator};
-use super::{RedisConfig, RedisMode, StoreType};
+use super::validator::{ValidationResult, Validator};
+use crate::config::values::RedisUrl;
+use crate::config::{RedisConfig, RedisMode, StoreType};
 
 const MAX_WAIT_REPLICAS: u64 = 10;
 
@@ -82,8 +83,7 @@ fn mode(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
             "is only for redis.mode sentinel; remove the key, or set the mode",
         ),
         (RedisMode::Cluster, None) => {
-            let named =
-                redis.database.or_else(|| redis.urls.iter().find_map(super::values::RedisUrl::database));
+            let named = redis.database.or_else(|| redis.urls.iter().find_map(RedisUrl::database));
             match named {
                 Some(database) if database != 0 => {
                     let key = if redis.database.is_some() { "redis.database" } else { "redis.urls" };
@@ -147,7 +147,7 @@ fn login(check: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     if own_user && !url_password {
         return check.reject("redis.username", missing_password);
     }
-    let lacks_password = |url: &super::values::RedisUrl| url.username().is_some() && url.password().is_none();
+    let lacks_password = |url: &RedisUrl| url.username().is_some() && url.password().is_none();
     if redis.urls.iter().any(lacks_password) && !(is_shared && redis.password.is_some()) {
         return check.reject("redis.urls", missing_password);
     }
@@ -171,9 +171,7 @@ fn conflicting_credentials(check: &Validator<'_>, redis: &RedisConfig) -> Valida
             }
         }
     }
-    let login = |url: &super::values::RedisUrl| {
-        (url.username().map(str::to_owned), url.password().map(str::to_owned))
-    };
+    let login = |url: &RedisUrl| (url.username().map(str::to_owned), url.password().map(str::to_owned));
     if redis.urls.windows(2).any(|pair| login(&pair[0]) != login(&pair[1])) {
         return check.reject(
             "redis.urls",

@@ -2,31 +2,21 @@
 //!
 //! Inputs are random under `cargo test` and coverage-guided under `cargo bolero test`.
 
-#[path = "../../tests/support/dice.rs"]
+#[path = "../../../tests/support/dice.rs"]
 mod dice;
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use actix_web::body::{BoxBody, to_bytes};
 use actix_web::dev::{Service, ServiceResponse};
 use actix_web::http::header::{HeaderName, HeaderValue};
 use actix_web::http::{Method, StatusCode, Uri};
 use actix_web::test::{TestRequest, init_service};
-use actix_web::web::Data;
-use metrics_exporter_prometheus::PrometheusBuilder;
 use rsc_actors::Coordinator;
 use rsc_protocol::ErrorBody;
-use rsc_protocol::keys::Keys;
-use rsc_store::MemoryStore;
 use serde_json::{Value, json};
 
-use super::AppState;
-use crate::auth::Authenticator;
-use crate::config::Config;
-use crate::server::bootstrap;
-use crate::services::audit::AuditLog;
 use dice::FuzzInput;
 
 /// Duration of each test when no fuzzer drives it.
@@ -124,27 +114,8 @@ struct TestServer {
 
 impl TestServer {
     async fn new(insecure: bool) -> Self {
-        let mut config = Config::default();
-        if !insecure {
-            config.security = toml::from_str(
-                "token-secret = '0123456789abcdef0123456789abcdef'\nusers = [{ username = 'u', password = 'p', roles = ['ADMIN'] }]",
-            )
-            .unwrap();
-        }
-        let store = Arc::new(MemoryStore::new(Keys::default(), config.coordination.mutex_ttl));
-        let coordinator = Coordinator::start(bootstrap::coordinator_settings(&config, "i"), store);
-        let state = Data::new(AppState {
-            coordinator: coordinator.clone(),
-            instance_id: "i".to_owned(),
-            max_body: 1 << 14,
-            started: Instant::now(),
-            auth: Authenticator::new(&config.security, insecure).unwrap().0,
-            audit: AuditLog::new(None),
-            events: Arc::default(),
-            is_https: false,
-            group_metrics: crate::telemetry::group_metrics::GroupMetrics::new(true),
-            metrics: PrometheusBuilder::new().build_recorder().handle(),
-        });
+        let state = super::state(insecure);
+        let coordinator = state.coordinator.clone();
         let app = init_service(super::application(state)).await;
         TestServer { coordinator, call: Box::new(move |request| Box::pin(app.call(request))), inputs: 0 }
     }

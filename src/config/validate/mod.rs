@@ -1,12 +1,17 @@
 //! Validates ranges and relations between keys (protocol: "Timing", "Configuration").
 
+mod redis;
+mod security;
+mod validator;
+
 use std::time::Duration;
 
 use humantime::format_duration;
 use rsc_protocol::keys::Keys;
 use tracing_subscriber::EnvFilter;
 
-use super::{Config, ConfigError, redis_checks, security_checks};
+use self::validator::{ValidationResult, Validator};
+use super::{Config, ConfigError};
 
 /// One year as `humantime` defines it (365.25 days). Longer values are assumed to be typos.
 const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
@@ -18,26 +23,15 @@ pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> String) -> Result<
     let check = Validator { config, origin };
     check.server()?;
     check.store()?;
-    redis_checks::check(&check)?;
+    redis::check(&check)?;
     check.durations()?;
     check.timing()?;
     check.numbers()?;
-    security_checks::check(&check)?;
+    security::check(&check)?;
     check.telemetry()
 }
 
-pub(super) struct Validator<'a> {
-    pub(super) config: &'a Config,
-    pub(super) origin: &'a dyn Fn(&str) -> String,
-}
-
-pub(super) type ValidationResult = Result<(), ConfigError>;
-
 impl Validator<'_> {
-    pub(super) fn reject(&self, key: &str, problem: impl std::fmt::Display) -> ValidationResult {
-        Err(ConfigError::key(key, (self.origin)(key), problem))
-    }
-
     fn server(&self) -> ValidationResult {
         let server = &self.config.server;
         if self.config.insecure && !server.listen.ip().to_canonical().is_loopback() {
@@ -221,14 +215,6 @@ impl Validator<'_> {
             );
         }
         Ok(())
-    }
-
-    pub(super) fn within(&self, key: &str, value: impl Into<u64>, min: u64, max: u64) -> ValidationResult {
-        let value = value.into();
-        if (min..=max).contains(&value) {
-            return Ok(());
-        }
-        self.reject(key, format!("{value} is out of range; {min} to {max} are allowed"))
     }
 
     fn telemetry(&self) -> ValidationResult {

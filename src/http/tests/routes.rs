@@ -1,48 +1,18 @@
 //! The middleware and the route table, without a network.
 
-use std::sync::Arc;
-use std::time::Instant;
-
 use actix_web::body::to_bytes;
 use actix_web::dev::Service;
 use actix_web::http::{Method, StatusCode};
 use actix_web::middleware::from_fn;
 use actix_web::test::{TestRequest, init_service};
-use actix_web::web::Data;
 use actix_web::{App, HttpResponse, web};
-use metrics_exporter_prometheus::PrometheusBuilder;
-use rsc_actors::Coordinator;
-use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorBody, ErrorCode};
-use rsc_store::MemoryStore;
 
-use super::AppState;
-use super::error::ApiError;
-use super::middleware::observe::observe;
-use super::middleware::request_id::X_REQUEST_ID;
-use super::routes;
-use crate::auth::Authenticator;
-use crate::config::Config;
-use crate::server::bootstrap;
-use crate::services::audit::AuditLog;
-
-/// Nobody has to say who they are, and everything is kept in memory.
-fn state() -> Data<AppState> {
-    let config = Config::default();
-    let store = Arc::new(MemoryStore::new(Keys::default(), config.coordination.mutex_ttl));
-    Data::new(AppState {
-        coordinator: Coordinator::start(bootstrap::coordinator_settings(&config, "i"), store),
-        instance_id: "i".to_owned(),
-        max_body: 1 << 20,
-        started: Instant::now(),
-        auth: Authenticator::new(&config.security, true).unwrap().0,
-        audit: AuditLog::new(None),
-        events: Arc::default(),
-        is_https: false,
-        group_metrics: crate::telemetry::group_metrics::GroupMetrics::new(true),
-        metrics: PrometheusBuilder::new().build_recorder().handle(),
-    })
-}
+use super::{application, state};
+use crate::http::error::ApiError;
+use crate::http::middleware::observe::observe;
+use crate::http::middleware::request_id::X_REQUEST_ID;
+use crate::http::routes;
 
 async fn panics_immediately() -> HttpResponse {
     panic!("secret of src/somewhere.rs")
@@ -100,8 +70,7 @@ async fn a_panic_is_a_500_with_the_request_id_and_harms_nobody_else() {
 
 #[actix_web::test]
 async fn every_route_knows_its_methods() {
-    let app =
-        init_service(App::new().app_data(state()).wrap(from_fn(observe)).configure(routes::configure)).await;
+    let app = init_service(application(state(true))).await;
     let root = "/coord/v1";
     for (path, methods) in [
         ("/livez".to_owned(), "GET, HEAD"),
@@ -162,8 +131,7 @@ async fn every_route_knows_its_methods() {
 /// The probes and the metrics excepted; whatever a handler would say of the rest of the request.
 #[actix_web::test]
 async fn every_route_refuses_query_parameters_that_it_does_not_know() {
-    let app =
-        init_service(App::new().app_data(state()).wrap(from_fn(observe)).configure(routes::configure)).await;
+    let app = init_service(application(state(true))).await;
     let group = "/coord/v1/streams/p/groups/g";
     let monitored = "/coord/v1/monitoring/streams/p/groups/g";
     for (methods, paths) in [
@@ -230,8 +198,7 @@ async fn every_route_refuses_query_parameters_that_it_does_not_know() {
 
 #[actix_web::test]
 async fn what_is_no_route_is_not_found() {
-    let app =
-        init_service(App::new().app_data(state()).wrap(from_fn(observe)).configure(routes::configure)).await;
+    let app = init_service(application(state(true))).await;
     for path in [
         "/",
         "/livez/",
@@ -263,8 +230,7 @@ async fn what_is_no_route_is_not_found() {
 /// One that is written as usual does not go through the router.
 #[actix_web::test]
 async fn a_heartbeat_is_answered_the_same_with_and_without_its_route() {
-    let app =
-        init_service(App::new().app_data(state()).wrap(from_fn(observe)).configure(routes::configure)).await;
+    let app = init_service(application(state(true))).await;
     let good = serde_json::json!({
         "protocolVersion": 1, "requestId": "r", "memberId": "m", "memberEpoch": 0, "metadataVersion": 0,
         "runtimeConsumerCapacity": {"runtimeMaxConcurrency": 4, "availableConcurrency": 4}, "ownedShards": [],

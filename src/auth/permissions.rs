@@ -1,44 +1,6 @@
 //! Maps roles to permissions (protocol: "HTTP API").
 
-use std::fmt;
-
-use serde::{Deserialize, Serialize};
-
-/// A role of `security.users`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "UPPERCASE")]
-pub(crate) enum Role {
-    /// All operations.
-    Admin,
-    /// Administrative changes and reads.
-    Write,
-    /// Read-only access.
-    Read,
-    /// Same as `Read`; intended for monitoring systems.
-    Monitor,
-    /// Heartbeats and producer routing.
-    Member,
-}
-
-impl Role {
-    pub(crate) const ALL: [Role; 5] = [Role::Admin, Role::Write, Role::Read, Role::Monitor, Role::Member];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Role::Admin => "ADMIN",
-            Role::Write => "WRITE",
-            Role::Read => "READ",
-            Role::Monitor => "MONITOR",
-            Role::Member => "MEMBER",
-        }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(self.name())
-    }
-}
+use crate::config::Role;
 
 /// A permission required by an API operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,12 +47,5 @@ mod tests {
         assert_eq!(permissions(Role::Monitor), permissions(Role::Read));
         assert_eq!(permissions(Role::Member), [false, false, true, true]);
         assert_eq!(Permission::Write.roles(), "ADMIN, WRITE");
-    }
-
-    #[test]
-    fn role_names_match_serialization() {
-        for role in Role::ALL {
-            assert_eq!(serde_json::to_string(&role).unwrap(), format!("\"{role}\""));
-        }
     }
 }

@@ -9,25 +9,6 @@ use std::time::Duration;
 use super::*;
 use crate::config::keys;
 
-pub(super) fn environment(pairs: &[(&str, &str)]) -> Sources {
-    Sources {
-        environment: pairs.iter().map(|(name, value)| (name.into(), value.into())).collect(),
-        ..Sources::default()
-    }
-}
-
-/// Loads the configuration from these environment variables.
-pub(super) fn load_with(pairs: &[(&str, &str)]) -> Config {
-    load(&environment(pairs)).unwrap().config
-}
-
-/// Returns the error message that these environment variables cause.
-pub(super) fn load_error(pairs: &[(&str, &str)]) -> String {
-    let message = load(&environment(pairs)).expect_err("configuration should be invalid").to_string();
-    assert_eq!(message.lines().count(), 1, "{message}");
-    message
-}
-
 fn from_file(text: &str) -> Result<Config, ConfigError> {
     from_file_and(text, Sources::default())
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::checks::{ValidationResult, Validator};
-use super::{AuditSink, StoreType};
-use crate::auth::passwords;
+use super::validator::{ValidationResult, Validator};
+use crate::config::users::{check_hash, is_hash};
+use crate::config::{AuditSink, StoreType};
 
 const MAX_USERNAME_BYTES: usize = 128;
 /// The output size of HMAC-SHA-256.
@@ -70,13 +70,13 @@ fn users(check: &Validator<'_>) -> ValidationResult {
         if password.trim() != password {
             return reject("has a password with leading or trailing whitespace");
         }
-        if password.starts_with('$') && !passwords::is_hash(password) {
+        if password.starts_with('$') && !is_hash(password) {
             return reject(
                 "has a password that starts with $ but is not an argon2 hash; use `rsc hash-password`",
             );
         }
-        if passwords::is_hash(password)
-            && let Err(problem) = passwords::check_hash(password)
+        if is_hash(password)
+            && let Err(problem) = check_hash(password)
         {
             return reject(&format!("has an unusable password hash: {problem}"));
         }

@@ -1,7 +1,5 @@
 //! Boundary tests for every validation rule.
 
-use super::keys;
-use super::layers_tests::{environment, load_error, load_with};
 use super::*;
 
 #[test]
@@ -287,7 +285,7 @@ fn rejects_invalid_users() {
         assert!(!message.contains("hunter2"), "{message}");
     }
     let config = load_with(&[("RSC_SECURITY__USERS", &format!("[{good}]"))]);
-    assert_eq!(config.security.users[0].roles, [crate::auth::Role::Read]);
+    assert_eq!(config.security.users[0].roles, [Role::Read]);
     assert!(!config.to_masked_toml().unwrap().contains("hunter2"));
 }
 

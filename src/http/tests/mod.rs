@@ -1,0 +1,39 @@
+//! In-process tests of the whole application, backed by the memory store.
+
+mod fuzz;
+mod routes;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use actix_web::web::Data;
+use metrics_exporter_prometheus::PrometheusBuilder;
+use rsc_actors::Coordinator;
+use rsc_protocol::keys::Keys;
+use rsc_store::MemoryStore;
+
+use super::{AppState, application};
+use crate::auth::Authenticator;
+use crate::config::Config;
+use crate::server::bootstrap;
+use crate::services::audit::AuditLog;
+use crate::telemetry::group_metrics::GroupMetrics;
+
+/// Builds the state of an empty server. Unless `insecure`, it has the admin `u` with password `p`.
+fn state(insecure: bool) -> Data<AppState> {
+    let config: Config =
+        toml::from_str("security.users = [{ username = 'u', password = 'p', roles = ['ADMIN'] }]").unwrap();
+    let store = Arc::new(MemoryStore::new(Keys::default(), config.coordination.mutex_ttl));
+    Data::new(AppState {
+        coordinator: Coordinator::start(bootstrap::coordinator_settings(&config, "i"), store),
+        instance_id: "i".to_owned(),
+        max_body: 1 << 14,
+        started: Instant::now(),
+        auth: Authenticator::new(&config.security, insecure).unwrap().0,
+        audit: AuditLog::new(None),
+        events: Arc::default(),
+        is_https: false,
+        group_metrics: GroupMetrics::new(true),
+        metrics: PrometheusBuilder::new().build_recorder().handle(),
+    })
+}
