@@ -23,11 +23,9 @@ impl Permission {
         }
     }
 
-    /// Lists the roles that grant this permission, for error messages.
-    pub(crate) fn roles(self) -> String {
-        let names: Vec<_> =
-            Role::ALL.into_iter().filter(|role| self.is_granted_to(*role)).map(Role::name).collect();
-        names.join(", ")
+    /// Returns the names of the roles that grant this permission.
+    pub(crate) fn roles(self) -> Vec<&'static str> {
+        Role::ALL.into_iter().filter(|role| self.is_granted_to(*role)).map(Role::name).collect()
     }
 }
 
@@ -46,6 +44,6 @@ mod tests {
         assert_eq!(permissions(Role::Read), [true, false, false, true]);
         assert_eq!(permissions(Role::Monitor), permissions(Role::Read));
         assert_eq!(permissions(Role::Member), [false, false, true, true]);
-        assert_eq!(Permission::Write.roles(), "ADMIN, WRITE");
+        assert_eq!(Permission::Write.roles(), ["ADMIN", "WRITE"]);
     }
 }

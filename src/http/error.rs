@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use actix_web::http::StatusCode;
 use actix_web::http::header::{ALLOW, CACHE_CONTROL, RETRY_AFTER, WWW_AUTHENTICATE};
+use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpResponse, ResponseError};
 use rsc_actors::CoordinatorError;
 use rsc_protocol::{ErrorBody, ErrorCode, NameError};
@@ -17,7 +17,7 @@ pub(crate) struct ApiError {
     /// Set if the operation may have succeeded; tells the caller how to check. Also part of
     /// `message`.
     in_doubt_hint: Option<String>,
-    allow: Option<&'static str>,
+    allow: Option<String>,
     retry_after: Option<u64>,
 }
 
@@ -47,15 +47,10 @@ impl ApiError {
         )
     }
 
-    /// `allow` is the value of the `Allow` header.
-    pub(crate) fn method_not_allowed(allow: &'static str) -> Self {
-        ApiError {
-            code: ErrorCode::MethodNotAllowed,
-            message: format!("method not allowed; this route accepts {allow}"),
-            in_doubt_hint: None,
-            allow: Some(allow),
-            retry_after: None,
-        }
+    pub(crate) fn method_not_allowed(allowed: &[Method]) -> Self {
+        let allow = allowed.iter().map(Method::as_str).collect::<Vec<_>>().join(", ");
+        let message = format!("method not allowed; this route accepts {allow}");
+        ApiError { allow: Some(allow), ..ApiError::new(ErrorCode::MethodNotAllowed, message) }
     }
 
     pub(crate) fn unauthorized(message: impl Into<String>) -> Self {
@@ -133,7 +128,7 @@ impl ResponseError for ApiError {
             response.append_header((WWW_AUTHENTICATE, "Bearer realm=\"rsc\""));
             response.append_header((WWW_AUTHENTICATE, "Basic realm=\"rsc\", charset=\"UTF-8\""));
         }
-        if let Some(allow) = self.allow {
+        if let Some(allow) = self.allow.as_deref() {
             response.insert_header((ALLOW, allow));
         }
         let mut response = response

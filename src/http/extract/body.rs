@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use actix_web::dev::{Payload, ServiceRequest};
 use actix_web::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
-use actix_web::web::{Bytes, BytesMut, Data};
+use actix_web::web::{Bytes, BytesMut};
 use actix_web::{FromRequest, HttpMessage, HttpRequest};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, stream};
@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 
 use super::json;
 use crate::http::error::ApiError;
-use crate::http::middleware::audit::AuditContext;
-use crate::http::{AppState, routes};
+use crate::http::route_spec::{LOGIN, RouteSpec};
+use crate::http::state::AppState;
 
 const INVALID_LOGIN_BODY: &str = "the body must be an object with the string fields username and password";
 /// How long a client may take to send its body.
@@ -32,66 +32,41 @@ impl<T: DeserializeOwned + 'static> FromRequest for JsonBody<T> {
     type Future = LocalBoxFuture<'static, Result<Self, ApiError>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let limit = request.app_data::<Data<AppState>>().map_or(0, |state| state.max_body);
-        let acceptable = check_headers(request, limit);
-        let payload = payload.take();
-        let state = request.app_data::<Data<AppState>>().cloned();
-        let audit = AuditContext::of(request);
-        let is_secret = routes::name_of(request) == routes::LOGIN;
+        let (request, payload) = (request.clone(), payload.take());
         Box::pin(async move {
-            acceptable?;
-            let body = read_to_end(payload, limit, state).await?;
-            if let Some(audit) = audit {
-                audit.record_body(&body);
-                audit.check_dry_run()?;
-            }
+            let body = read(&request, payload).await?;
             json::parse(&body).map(JsonBody).map_err(|message| {
                 // The parse error could echo a misplaced password.
+                let is_secret = RouteSpec::name_of(&request) == LOGIN;
                 ApiError::invalid(if is_secret { INVALID_LOGIN_BODY.to_owned() } else { message })
             })
         })
     }
 }
 
-/// Reads a body that holds no secret, of a request that is not audited.
-pub(crate) async fn read<T: DeserializeOwned>(
-    request: &HttpRequest,
-    payload: Payload,
-    state: &Data<AppState>,
-) -> Result<T, ApiError> {
-    check_headers(request, state.max_body)?;
-    let body = read_to_end(payload, state.max_body, Some(state.clone())).await?;
-    json::parse(&body).map_err(ApiError::invalid)
-}
-
 /// Buffers the whole body in the request, so that the handler no longer depends on the connection.
-pub(crate) async fn buffer(request: &mut ServiceRequest) -> Result<(), ApiError> {
-    let state = request.app_data::<Data<AppState>>().cloned();
-    let limit = state.as_ref().map_or(0, |state| state.max_body);
-    check_headers(request.request(), limit)?;
-    let body = read_to_end(request.take_payload(), limit, state).await?;
-    let payload = stream::once(std::future::ready(Ok(body))).boxed_local();
+pub(crate) async fn buffer(request: &mut ServiceRequest) -> Result<Bytes, ApiError> {
+    let payload = request.take_payload();
+    let body = read(request.request(), payload).await?;
+    let payload = stream::once(std::future::ready(Ok(body.clone()))).boxed_local();
     request.set_payload(Payload::Stream { payload });
-    Ok(())
+    Ok(body)
 }
 
-async fn read_to_end(
-    payload: Payload,
-    limit: usize,
-    state: Option<Data<AppState>>,
-) -> Result<Bytes, ApiError> {
+async fn read(request: &HttpRequest, payload: Payload) -> Result<Bytes, ApiError> {
+    let state = AppState::of(request)?;
+    check_headers(request, state.max_body)?;
     tokio::select! {
         biased;
-        body = read_within(BODY_TIMEOUT, payload, limit) => body,
+        body = read_within(BODY_TIMEOUT, payload, state.max_body) => body,
         () = terminating(state) => Err(CoordinatorError::terminating().into()),
     }
 }
 
 /// Resolves shortly after shutdown starts, so that a stalled upload cannot delay it (protocol:
 /// "Shutdown").
-async fn terminating(state: Option<Data<AppState>>) {
+async fn terminating(state: &AppState) {
     const GRACE: Duration = Duration::from_millis(300);
-    let Some(state) = state else { return std::future::pending().await };
     state.coordinator.terminating().await;
     tokio::time::sleep(GRACE).await;
 }

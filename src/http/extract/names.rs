@@ -20,6 +20,7 @@ use crate::http::error::ApiError;
 pub(crate) struct StreamPath(pub(crate) String);
 
 /// The group in `…/streams/{p}/groups/{g}`.
+#[derive(Debug)]
 pub(crate) struct GroupPath(pub(crate) GroupKey);
 
 /// The parameters of `…/streams/{p}/groups/{g}/members/{m}`.
@@ -40,86 +41,56 @@ pub(crate) struct ShardPath {
     pub(crate) shard_index: u32,
 }
 
-impl FromRequest for ShardPath {
-    type Error = ApiError;
-    type Future = Ready<Result<Self, ApiError>>;
+macro_rules! impl_from_request {
+    ($extractor:ty, $parse:expr) => {
+        impl FromRequest for $extractor {
+            type Error = ApiError;
+            type Future = Ready<Result<Self, ApiError>>;
 
-    fn from_request(request: &HttpRequest, _: &mut Payload) -> Self::Future {
-        ready(shard(request.uri().path()))
-    }
+            fn from_request(request: &HttpRequest, _: &mut Payload) -> Self::Future {
+                ready($parse(raw_parameters(request.uri().path())))
+            }
+        }
+    };
 }
 
-impl FromRequest for MigrationPath {
-    type Error = ApiError;
-    type Future = Ready<Result<Self, ApiError>>;
+impl_from_request!(StreamPath, stream);
+impl_from_request!(GroupPath, group);
+impl_from_request!(MemberPath, member);
+impl_from_request!(MigrationPath, migration);
+impl_from_request!(ShardPath, shard);
 
-    fn from_request(request: &HttpRequest, _: &mut Payload) -> Self::Future {
-        ready(migration(request.uri().path()))
-    }
-}
-
-impl FromRequest for StreamPath {
-    type Error = ApiError;
-    type Future = Ready<Result<Self, ApiError>>;
-
-    fn from_request(request: &HttpRequest, _: &mut Payload) -> Self::Future {
-        ready(stream_prefix(request.uri().path()).map(StreamPath))
-    }
-}
-
-impl FromRequest for GroupPath {
-    type Error = ApiError;
-    type Future = Ready<Result<Self, ApiError>>;
-
-    fn from_request(request: &HttpRequest, _: &mut Payload) -> Self::Future {
-        ready(group(request.uri().path()).map(GroupPath))
-    }
-}
-
-impl FromRequest for MemberPath {
-    type Error = ApiError;
-    type Future = Ready<Result<Self, ApiError>>;
-
-    fn from_request(request: &HttpRequest, _: &mut Payload) -> Self::Future {
-        ready(member(request.uri().path()))
-    }
-}
-
-fn stream_prefix(path: &str) -> Result<String, ApiError> {
-    let name = decode("streamPrefix", raw_segment(path, 0))?;
+fn stream(raw: [&str; 3]) -> Result<StreamPath, ApiError> {
+    let name = decode("streamPrefix", raw[0])?;
     check_stream_prefix(&name)?;
-    Ok(name)
+    Ok(StreamPath(name))
 }
 
-fn group(path: &str) -> Result<GroupKey, ApiError> {
-    let stream_prefix = decode("streamPrefix", raw_segment(path, 0))?;
-    let consumer_group = decode("consumerGroup", raw_segment(path, 2))?;
-    Ok(GroupKey::new(stream_prefix, consumer_group)?)
+fn group(raw: [&str; 3]) -> Result<GroupPath, ApiError> {
+    let stream_prefix = decode("streamPrefix", raw[0])?;
+    let consumer_group = decode("consumerGroup", raw[1])?;
+    Ok(GroupPath(GroupKey::new(stream_prefix, consumer_group)?))
 }
 
-fn member(path: &str) -> Result<MemberPath, ApiError> {
-    member_of([0, 2, 4].map(|index| raw_segment(path, index)))
-}
-
-pub(crate) fn member_of([stream, group, member]: [&str; 3]) -> Result<MemberPath, ApiError> {
-    let group = GroupKey::new(decode("streamPrefix", stream)?, decode("consumerGroup", group)?)?;
-    let member_id = decode("memberId", member)?;
+fn member(raw: [&str; 3]) -> Result<MemberPath, ApiError> {
+    let GroupPath(group) = group(raw)?;
+    let member_id = decode("memberId", raw[2])?;
     check_member_id(&member_id)?;
     Ok(MemberPath { group, member_id })
 }
 
-fn migration(path: &str) -> Result<MigrationPath, ApiError> {
-    let group = group(path)?;
-    let resharding_id = decode("reshardingId", raw_segment(path, 4))?;
+fn migration(raw: [&str; 3]) -> Result<MigrationPath, ApiError> {
+    let GroupPath(group) = group(raw)?;
+    let resharding_id = decode("reshardingId", raw[2])?;
     check_member_id(&resharding_id).map_err(|_| {
         ApiError::invalid("reshardingId in the path is blank, too long, or has control characters".to_owned())
     })?;
     Ok(MigrationPath { group, resharding_id })
 }
 
-fn shard(path: &str) -> Result<ShardPath, ApiError> {
-    let group = group(path)?;
-    let text = decode("shardIndex", raw_segment(path, 4))?;
+fn shard(raw: [&str; 3]) -> Result<ShardPath, ApiError> {
+    let GroupPath(group) = group(raw)?;
+    let text = decode("shardIndex", raw[2])?;
     let shard_index = parse_unsigned(&text).filter(|index| *index <= MAX_SHARD_INDEX);
     let shard_index = shard_index.ok_or_else(|| {
         let expected = format!("a whole number from 0 to {MAX_SHARD_INDEX}");
@@ -128,12 +99,11 @@ fn shard(path: &str) -> Result<ShardPath, ApiError> {
     Ok(ShardPath { group, shard_index })
 }
 
-/// Returns the undecoded segment at `index` after `/coord/v1/[monitoring/]streams/`.
-fn raw_segment(path: &str, index: usize) -> &str {
-    let mut segments = path.split('/').skip("/coord/v1".split('/').count());
-    let first = segments.next().unwrap_or_default();
-    let skipped = usize::from(percent_decode_str(first).eq("monitoring".bytes()));
-    segments.nth(skipped + index).unwrap_or_default()
+/// Returns the undecoded parameters of `/coord/v1/[monitoring/]streams/{0}/groups/{1}/<kind>/{2}`.
+fn raw_parameters(path: &str) -> [&str; 3] {
+    let mut segments = path.split('/').skip(3).peekable();
+    segments.next_if(|first| percent_decode_str(first).eq("monitoring".bytes()));
+    std::array::from_fn(|_| segments.nth(1).unwrap_or_default())
 }
 
 /// Percent-decodes one segment. `field` names it in errors.
@@ -215,15 +185,15 @@ mod tests {
                 encoded("c d"),
                 encoded("m{1}")
             );
-            let found = member(&path).unwrap();
+            let found = member(raw_parameters(&path)).unwrap();
             assert_eq!((found.group.stream_prefix(), found.group.consumer_group()), ("a/b", "c d"), "{path}");
             assert_eq!(found.member_id, "m{1}");
-            assert_eq!(stream_prefix(&path).unwrap(), "a/b");
+            assert_eq!(stream(raw_parameters(&path)).unwrap().0, "a/b");
         }
-        assert_eq!(stream_prefix("/coord/v1/streams/monitoring").unwrap(), "monitoring");
-        let error = group("/coord/v1/streams//groups/g").unwrap_err().to_string();
+        assert_eq!(stream(raw_parameters("/coord/v1/streams/monitoring")).unwrap().0, "monitoring");
+        let error = group(raw_parameters("/coord/v1/streams//groups/g")).unwrap_err().to_string();
         assert!(error.contains("streamPrefix is blank"), "{error}");
-        let error = group("/coord/v1/streams/p/groups/").unwrap_err().to_string();
+        let error = group(raw_parameters("/coord/v1/streams/p/groups/")).unwrap_err().to_string();
         assert!(error.contains("consumerGroup is blank"), "{error}");
     }
 }

@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 
 use actix_web::HttpRequest;
+use rsc_protocol::monitoring::EntryId;
 use url::form_urlencoded;
 
 use crate::config::MASK;
 use crate::http::error::ApiError;
-use crate::http::routes;
+use crate::http::route_spec::{LOGIN, RouteSpec};
 
 /// Maximum length of client input in an error message.
 const MAX_ECHOED_CHARS: usize = 50;
@@ -25,8 +26,12 @@ pub(crate) struct Query(BTreeMap<&'static str, String>);
 impl Query {
     /// Parses the query string against the parameters of the request's route.
     pub(crate) fn of(request: &HttpRequest) -> Result<Self, ApiError> {
-        let is_secret = routes::name_of(request) == routes::LOGIN;
-        Query::read(request.query_string(), routes::parameters_of(request), is_secret)
+        match RouteSpec::of(request) {
+            Some(&RouteSpec { name, query: Some(known), .. }) => {
+                Query::read(request.query_string(), known, name == LOGIN)
+            }
+            _ => Ok(Query(BTreeMap::new())),
+        }
     }
 
     #[cfg(test)]
@@ -57,6 +62,14 @@ impl Query {
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
+    }
+
+    /// Parses an optional parameter as a stream entry ID.
+    pub(crate) fn entry_id(&self, name: &str) -> Result<Option<EntryId>, ApiError> {
+        let Some(text) = self.get(name) else { return Ok(None) };
+        text.parse()
+            .map(Some)
+            .map_err(|_| invalid_parameter(name, text, "a stream entry ID such as 1700000000000-0"))
     }
 
     /// Returns the page size from the `limit` parameter.

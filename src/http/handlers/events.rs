@@ -15,9 +15,9 @@ use serde::Serialize;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::auth::Caller;
-use crate::http::AppState;
 use crate::http::error::ApiError;
 use crate::http::extract::query::{Query, invalid_parameter};
+use crate::http::state::AppState;
 use crate::services::events::{Event, Replay, Subscription};
 
 /// Query parameters.

@@ -16,7 +16,8 @@ use super::assignments::{AssignmentRow, rows};
 use super::members::{lease_remaining, readable};
 use crate::http::error::ApiError;
 use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
-use crate::http::{AppState, json_response};
+use crate::http::response::json_response;
+use crate::http::state::AppState;
 
 /// Maximum number of groups whose metadata one request loads.
 const MAX_GROUPS: usize = 100;

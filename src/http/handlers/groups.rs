@@ -10,7 +10,8 @@ use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, MemberPath, StreamPath};
 use crate::http::middleware::audit::record_change;
-use crate::http::{AppState, json_response};
+use crate::http::response::json_response;
+use crate::http::state::AppState;
 
 /// `POST /streams/{p}`.
 pub(crate) async fn create_stream(

@@ -10,7 +10,8 @@ use crate::config::Role;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::middleware::access::auth_error;
-use crate::http::{AppState, json_response};
+use crate::http::response::json_response;
+use crate::http::state::AppState;
 
 /// `POST /auth/login`.
 pub(crate) async fn login(

@@ -11,7 +11,8 @@ use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, MigrationPath, StreamPath};
 use crate::http::middleware::audit::record_change;
-use crate::http::{AppState, json_response};
+use crate::http::response::json_response;
+use crate::http::state::AppState;
 
 /// `POST /streams/{p}/scale`.
 pub(crate) async fn scale_stream(

@@ -1,6 +1,7 @@
 //! Request handlers, one module per resource.
 
 pub(crate) mod assignments;
+pub(crate) mod audit;
 pub(crate) mod console;
 pub(crate) mod events;
 pub(crate) mod grafana;

@@ -17,7 +17,8 @@ use super::members::Members;
 use super::probes::check_ready;
 use crate::http::error::ApiError;
 use crate::http::extract::names::GroupPath;
-use crate::http::{AppState, json_response};
+use crate::http::response::json_response;
+use crate::http::state::AppState;
 
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(3);
 const STORE_ERROR_TIMEOUT: Duration = Duration::from_millis(500);

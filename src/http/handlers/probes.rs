@@ -10,7 +10,8 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::http::error::ApiError;
-use crate::http::{AppState, json_response};
+use crate::http::response::json_response;
+use crate::http::state::AppState;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 

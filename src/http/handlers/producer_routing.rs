@@ -6,9 +6,9 @@ use actix_web::{HttpRequest, HttpResponse};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rsc_protocol::routing::ProducerRouting;
 
-use crate::http::AppState;
 use crate::http::error::ApiError;
 use crate::http::extract::names::GroupPath;
+use crate::http::state::AppState;
 
 /// Returns the routing, or 304 if the caller's copy is current.
 ///

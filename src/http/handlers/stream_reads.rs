@@ -8,7 +8,8 @@ use rsc_protocol::monitoring::{EntryId, RecordOrder};
 use crate::http::error::ApiError;
 use crate::http::extract::names::{GroupPath, ShardPath};
 use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
-use crate::http::{AppState, json_response};
+use crate::http::response::json_response;
+use crate::http::state::AppState;
 
 /// `GET …/offsets`.
 pub(crate) async fn offsets(
@@ -44,13 +45,12 @@ pub(crate) async fn history(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
-    let before = query.get("before").map(|text| parse_id("before", text)).transpose()?;
+    let before = query.entry_id("before")?;
     Ok(json_response(HttpResponse::Ok(), &state.coordinator.history(&group, before, query.limit()?).await?))
 }
 
 fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiError> {
-    if let Some(text) = query.get("id") {
-        let id = parse_id("id", text)?;
+    if let Some(id) = query.entry_id("id")? {
         if let Some(other) =
             ["from", "to", "limit", "order"].into_iter().find(|name| query.get(name).is_some())
         {
@@ -73,10 +73,6 @@ fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiE
             _ => (EntryId::MAX, EntryId::MIN),
         };
     Ok(MessagesQuery { shard_index, lowest, highest, order, limit: query.limit()? })
-}
-
-fn parse_id(name: &str, text: &str) -> Result<EntryId, ApiError> {
-    text.parse().map_err(|_| invalid_parameter(name, text, "a stream entry ID such as 1700000000000-0"))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,54 +3,23 @@
 use std::net::{IpAddr, SocketAddr};
 
 use actix_web::dev::ServiceRequest;
-use actix_web::http::Method;
 use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN};
 use rsc_protocol::ErrorCode;
 
 use crate::auth::limits::RateLimited;
 use crate::auth::{AuthError, Authenticator, Caller, Permission, ceil_seconds};
-use crate::http::AppState;
 use crate::http::error::ApiError;
+use crate::http::route_spec::Access;
+use crate::http::state::AppState;
 
-/// The access policy of a route.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
-    /// No authentication: probes, login and static documents.
-    Public,
-    /// Requires read permission if `security.metrics-require-auth` is set.
-    Scrape,
-    /// `GET` and `HEAD` require read permission; other methods require write permission.
-    Data,
-    /// Requires the member permission if `security.authenticate-member-api` is set.
-    Member,
-    /// Like `Member`, but read permission is also sufficient.
-    Routing,
-}
-
-impl Access {
-    /// Returns the permission that a request needs, if any.
-    fn required_permission(self, method: &Method, auth: &Authenticator) -> Option<Permission> {
-        if !auth.is_enabled() {
-            return None;
-        }
-        match self {
-            Access::Public => None,
-            Access::Scrape => auth.metrics_require_auth.then_some(Permission::Read),
-            Access::Data if is_read(method) => Some(Permission::Read),
-            Access::Data => Some(Permission::Write),
-            Access::Member => auth.authenticate_member_api.then_some(Permission::Member),
-            Access::Routing => auth.authenticate_member_api.then_some(Permission::Routing),
-        }
+/// Whether the configuration requires authentication for routes with this policy.
+fn is_enforced(access: Access, auth: &Authenticator) -> bool {
+    match access {
+        Access::Public => false,
+        Access::Data => auth.is_enabled(),
+        Access::Scrape => auth.metrics_require_auth,
+        Access::Member | Access::Routing => auth.authenticate_member_api,
     }
-
-    /// Whether the request is an administrative change, which is rate-limited and audited.
-    pub(crate) fn is_mutation(self, method: &Method) -> bool {
-        self == Access::Data && !is_read(method)
-    }
-}
-
-fn is_read(method: &Method) -> bool {
-    matches!(*method, Method::GET | Method::HEAD)
 }
 
 /// Returns the peer's IP address. Forwarding headers are ignored because clients can forge them.
@@ -75,7 +44,7 @@ pub(crate) async fn authorize(
     if is_mutation && let Err(error) = check_origin(request, auth) {
         return Err(deny(Caller::anonymous(), error));
     }
-    let caller = match access.required_permission(request.method(), auth) {
+    let caller = match access.permission(request.method()).filter(|_| is_enforced(access, auth)) {
         None => Caller::anonymous(),
         Some(permission) => {
             let caller = match authenticate(request, auth, address).await {
@@ -177,7 +146,7 @@ fn forbidden(caller: &Caller, permission: Permission) -> ApiError {
     let message = format!(
         "user {user:?} has {}, but this operation requires one of {} (security.users)",
         roles.join(", "),
-        permission.roles()
+        permission.roles().join(", ")
     );
     ApiError::new(ErrorCode::Forbidden, message)
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod audit;
+pub(crate) mod guard;
 pub(crate) mod observe;
 pub(crate) mod request_id;
 pub(crate) mod security_headers;

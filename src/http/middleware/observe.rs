@@ -10,7 +10,6 @@ use actix_web::body::{BoxBody, MessageBody};
 use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::http::{ConnectionType, Method, StatusCode, Uri};
 use actix_web::middleware::Next;
-use actix_web::web::Data;
 use actix_web::{Error, HttpMessage, HttpResponse, ResponseError};
 use futures_util::FutureExt;
 use metrics::{Counter, Gauge, Histogram};
@@ -19,14 +18,16 @@ use tracing::{Instrument, Level, Span};
 
 use super::request_id::{RequestId, X_REQUEST_ID, header_value, request_id};
 use super::security_headers;
-use crate::http::AppState;
 use crate::http::error::{ApiError, ErrorInfo};
-use crate::http::handlers::heartbeat;
-use crate::http::handlers::heartbeat::LongPoll;
-use crate::http::routes;
+use crate::http::route_spec::{HEARTBEAT, RouteSpec, UNKNOWN};
+use crate::http::state::AppState;
 use crate::telemetry::{panic, traces};
 
 const MAX_LOGGED_PATH_CHARS: usize = 1024;
+const LONG_POLL: &str = "waiting_heartbeat";
+
+/// A response extension for long polls, whose latency is recorded separately from other heartbeats.
+pub(crate) struct LongPoll;
 
 /// Wraps the whole application, so that every response has a request ID.
 pub(crate) async fn observe(
@@ -42,44 +43,36 @@ pub(crate) async fn observe(
         started: Instant::now(),
     };
     let _in_flight = InFlight::start();
+    request.extensions_mut().insert(RequestId(observer.request_id.clone()));
     // Call the service inside the guarded future, because it may panic before its first await.
-    let call = async {
-        let state = heartbeat::is_one(&request).then(|| request.app_data::<Data<AppState>>().cloned());
-        if let Some(Some(state)) = state {
-            // On the heap: thousands may wait, and what is around this is moved on its way, and kept twice.
-            let response = Box::pin(heartbeat::answer_directly(request, state)).await;
-            return Ok((response, routes::HEARTBEAT));
-        }
-        request.extensions_mut().insert(RequestId(observer.request_id.clone()));
-        let response = next.call(request).await?.map_into_boxed_body();
-        let route = routes::name_of(response.request());
-        Ok((response, route))
-    };
+    let call = async { next.call(request).await };
     match AssertUnwindSafe(call.instrument(observer.span.clone())).catch_unwind().await {
-        Ok(Ok((response, route))) => Ok(observer.finish(response, route)),
-        Ok(Err(error)) => Err(error),
+        Ok(response) => Ok(observer.finish(response?.map_into_boxed_body())),
         Err(panic) => Err(observer.panicked(panic.as_ref()).into()),
     }
 }
 
 /// Cached handles for the metrics that every heartbeat updates.
-struct HeartbeatMetrics {
+struct HotMetrics {
     in_flight: Gauge,
     heartbeats: Counter,
     heartbeat_seconds: Histogram,
     long_poll_seconds: Histogram,
 }
 
-static HEARTBEAT_METRICS: LazyLock<HeartbeatMetrics> = LazyLock::new(|| HeartbeatMetrics {
+static HOT_METRICS: LazyLock<HotMetrics> = LazyLock::new(|| HotMetrics {
     in_flight: metrics::gauge!("rsc_http_requests_in_flight"),
-    heartbeats: requests(routes::HEARTBEAT, "POST", StatusCode::OK, ""),
-    heartbeat_seconds: seconds(routes::HEARTBEAT),
-    long_poll_seconds: seconds(routes::LONG_POLL),
+    heartbeats: requests(HEARTBEAT, "POST", StatusCode::OK, ""),
+    heartbeat_seconds: seconds(HEARTBEAT),
+    long_poll_seconds: seconds(LONG_POLL),
 });
 
 fn requests(route: &'static str, method: &'static str, status: StatusCode, code: &'static str) -> Counter {
     let status = status.as_str().to_owned();
-    metrics::counter!("rsc_http_requests_total", "route" => route, "method" => method, "status" => status, "error_code" => code)
+    metrics::counter!(
+        "rsc_http_requests_total",
+        "route" => route, "method" => method, "status" => status, "error_code" => code
+    )
 }
 
 fn seconds(route: &'static str) -> Histogram {
@@ -91,14 +84,14 @@ struct InFlight;
 
 impl InFlight {
     fn start() -> Self {
-        HEARTBEAT_METRICS.in_flight.increment(1.0);
+        HOT_METRICS.in_flight.increment(1.0);
         InFlight
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        HEARTBEAT_METRICS.in_flight.decrement(1.0);
+        HOT_METRICS.in_flight.decrement(1.0);
     }
 }
 
@@ -111,7 +104,8 @@ struct RequestObserver {
 }
 
 impl RequestObserver {
-    fn finish(&self, mut response: ServiceResponse, route: &'static str) -> ServiceResponse {
+    fn finish(&self, mut response: ServiceResponse) -> ServiceResponse {
+        let route = RouteSpec::name_of(response.request());
         let error = response.response().extensions().get::<ErrorInfo>().cloned();
         let is_long_poll = response.response().extensions().get::<LongPoll>().is_some();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
@@ -120,17 +114,17 @@ impl RequestObserver {
         if let Some(value) = header_value(&self.request_id) {
             response.headers_mut().insert(X_REQUEST_ID, value);
         }
-        let state = response.request().app_data::<Data<AppState>>();
+        let state = AppState::of(response.request());
         let (is_https, is_terminating) =
             state.map_or((false, false), |state| (state.is_https, state.coordinator.is_terminating()));
-        let renderable = route != routes::HEARTBEAT || response.status() != StatusCode::OK;
+        let renderable = route != HEARTBEAT || response.status() != StatusCode::OK;
         security_headers::add(response.headers_mut(), is_https, renderable);
         if is_terminating {
             // Move keep-alive clients to another instance.
             response.response_mut().head_mut().set_connection_type(ConnectionType::Close);
         }
         self.record(route, response.status(), error.as_ref());
-        let timed = if is_long_poll { routes::LONG_POLL } else { route };
+        let timed = if is_long_poll { LONG_POLL } else { route };
         self.time(timed);
         response
     }
@@ -141,8 +135,8 @@ impl RequestObserver {
             message: panic::message(panic).to_owned(),
             is_in_doubt: false,
         };
-        self.record(routes::UNKNOWN, StatusCode::INTERNAL_SERVER_ERROR, Some(&error));
-        self.time(routes::UNKNOWN);
+        self.record(UNKNOWN, StatusCode::INTERNAL_SERVER_ERROR, Some(&error));
+        self.time(UNKNOWN);
         metrics::counter!("rsc_http_panics_total").increment(1);
         Panicked { request_id: self.request_id.clone() }
     }
@@ -158,8 +152,8 @@ impl RequestObserver {
             status.as_u16(),
             error.map(|error| error.code.as_str()),
         );
-        if route == routes::HEARTBEAT && status == StatusCode::OK {
-            HEARTBEAT_METRICS.heartbeats.increment(1);
+        if route == HEARTBEAT && status == StatusCode::OK {
+            HOT_METRICS.heartbeats.increment(1);
         } else {
             requests(route, method_label(&self.method), status, code).increment(1);
         }
@@ -168,8 +162,8 @@ impl RequestObserver {
     fn time(&self, route: &'static str) {
         let elapsed = self.started.elapsed().as_secs_f64();
         match route {
-            routes::HEARTBEAT => HEARTBEAT_METRICS.heartbeat_seconds.record(elapsed),
-            routes::LONG_POLL => HEARTBEAT_METRICS.long_poll_seconds.record(elapsed),
+            HEARTBEAT => HOT_METRICS.heartbeat_seconds.record(elapsed),
+            LONG_POLL => HOT_METRICS.long_poll_seconds.record(elapsed),
             _ => seconds(route).record(elapsed),
         }
     }
@@ -177,7 +171,7 @@ impl RequestObserver {
     fn log(&self, route: &'static str, status: StatusCode, elapsed: Duration, error: Option<&ErrorInfo>) {
         let level = if status == StatusCode::INTERNAL_SERVER_ERROR {
             Level::ERROR
-        } else if route != routes::HEARTBEAT && is_mutation(&self.method) {
+        } else if route != HEARTBEAT && is_mutation(&self.method) {
             Level::INFO
         } else {
             Level::DEBUG

@@ -1,16 +1,11 @@
 //! Renders the OpenAPI document as a self-contained HTML page without scripts.
 
 use std::fmt::Write;
-use std::sync::LazyLock;
 
-use actix_web::HttpResponse;
-use actix_web::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest;
 use serde_json::Value;
-
-use crate::http::openapi;
 
 const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:0 1rem;color:#1a1a1a;background:#fff}\
 code{font:14px ui-monospace,monospace;background:#f2f2f2;padding:.1em .3em;border-radius:3px;overflow-wrap:anywhere}\
@@ -18,23 +13,12 @@ h2{margin-top:2.5rem;border-bottom:1px solid #ccc}h3{margin-bottom:.2rem}\
 table{border-collapse:collapse;width:100%}td,th{text-align:left;vertical-align:top;padding:.2rem .6rem .2rem 0;border-bottom:1px solid #eee}\
 @media(prefers-color-scheme:dark){body{color:#e6e6e6;background:#161616}code{background:#2a2a2a}a{color:#8ab4ff}td,th{border-color:#333}}";
 
-static PAGE: LazyLock<(String, String)> = LazyLock::new(|| {
-    let hash = digest::digest(&digest::SHA256, STYLE.as_bytes());
-    let hash = STANDARD.encode(hash.as_ref());
-    let policy = format!(
+/// Returns a Content Security Policy that allows only the page's inline style.
+pub(super) fn content_security_policy() -> String {
+    let hash = STANDARD.encode(digest::digest(&digest::SHA256, STYLE.as_bytes()));
+    format!(
         "default-src 'none'; style-src 'sha256-{hash}'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
-    );
-    (render(&openapi::document()), policy)
-});
-
-/// `GET /docs`.
-pub(crate) async fn page() -> HttpResponse {
-    let (page, policy) = &*PAGE;
-    HttpResponse::Ok()
-        .insert_header((CONTENT_TYPE, "text/html; charset=utf-8"))
-        .insert_header((CACHE_CONTROL, "no-cache"))
-        .insert_header((CONTENT_SECURITY_POLICY, policy.as_str()))
-        .body(page.as_str())
+    )
 }
 
 fn escape_html(text: &str) -> String {
@@ -45,7 +29,7 @@ fn text<'a>(value: &'a Value, name: &str) -> &'a str {
     value[name].as_str().unwrap_or_default()
 }
 
-fn render(document: &Value) -> String {
+pub(super) fn render(document: &Value) -> String {
     let mut operations: Vec<(&str, &str, &str, &Value)> = Vec::new();
     for (path, methods) in document["paths"].as_object().into_iter().flatten() {
         for (method, operation) in methods.as_object().into_iter().flatten() {

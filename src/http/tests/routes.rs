@@ -1,18 +1,22 @@
-//! The middleware and the route table, without a network.
+//! Routing, error handling and OpenAPI coverage.
+
+use std::collections::BTreeSet;
 
 use actix_web::body::to_bytes;
 use actix_web::dev::Service;
 use actix_web::http::{Method, StatusCode};
 use actix_web::middleware::from_fn;
-use actix_web::test::{TestRequest, init_service};
+use actix_web::test::{TestRequest, call_and_read_body_json, init_service};
 use actix_web::{App, HttpResponse, web};
 use rsc_protocol::{ErrorBody, ErrorCode};
+use serde_json::Value;
 
 use super::{application, state};
 use crate::http::error::ApiError;
 use crate::http::middleware::observe::observe;
 use crate::http::middleware::request_id::X_REQUEST_ID;
-use crate::http::routes;
+use crate::http::route_spec::{LOGIN, RouteSpec, UNKNOWN};
+use crate::http::routes::{self, Route};
 
 async fn panics_immediately() -> HttpResponse {
     panic!("secret of src/somewhere.rs")
@@ -37,16 +41,16 @@ async fn body_of(response: HttpResponse) -> ErrorBody {
 }
 
 #[actix_web::test]
-async fn a_panic_is_a_500_with_the_request_id_and_harms_nobody_else() {
+async fn internal_errors_reveal_only_request_id() {
     let app = App::new()
         .wrap(from_fn(observe))
-        .route("/at-once", web::get().to(panics_immediately))
+        .route("/immediately", web::get().to(panics_immediately))
         .route("/later", web::get().to(panics_later))
-        .route("/oddly", web::get().to(panics_with_non_string))
+        .route("/non-string", web::get().to(panics_with_non_string))
         .route("/fails", web::get().to(fails))
         .route("/fine", web::get().to(|| async { "fine" }));
     let app = init_service(app).await;
-    for path in ["/at-once", "/later", "/oddly", "/fails"] {
+    for path in ["/immediately", "/later", "/non-string", "/fails"] {
         let request = TestRequest::get().uri(path).insert_header((X_REQUEST_ID, "req-17")).to_request();
         let response = match app.call(request).await {
             Ok(response) => response.into_parts().1,
@@ -69,7 +73,7 @@ async fn a_panic_is_a_500_with_the_request_id_and_harms_nobody_else() {
 }
 
 #[actix_web::test]
-async fn every_route_knows_its_methods() {
+async fn rejects_unsupported_methods() {
     let app = init_service(application(state(true))).await;
     let root = "/coord/v1";
     for (path, methods) in [
@@ -123,81 +127,38 @@ async fn every_route_knows_its_methods() {
             let response = app.call(request).await.unwrap();
             assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED, "{method} {path}");
             assert_eq!(response.headers().get("allow").unwrap(), methods, "{method} {path}");
-            assert_ne!(routes::name_of(response.request()), routes::UNKNOWN, "{path}");
+            assert_ne!(RouteSpec::name_of(response.request()), UNKNOWN, "{path}");
         }
     }
 }
 
-/// The probes and the metrics excepted; whatever a handler would say of the rest of the request.
 #[actix_web::test]
-async fn every_route_refuses_query_parameters_that_it_does_not_know() {
+async fn rejects_unknown_query_parameters() {
     let app = init_service(application(state(true))).await;
-    let group = "/coord/v1/streams/p/groups/g";
-    let monitored = "/coord/v1/monitoring/streams/p/groups/g";
-    for (methods, paths) in [
-        (
-            "POST",
-            vec![
-                "/coord/v1/streams/p".to_owned(),
-                "/coord/v1/streams/p/scale".to_owned(),
-                format!("{group}/scale"),
-                format!("{group}/migrations/x/rollback"),
-                format!("{group}/members/m/heartbeat"),
-                "/coord/v1/auth/login".to_owned(),
-            ],
-        ),
-        ("DELETE", vec![format!("{group}/members/m")]),
-        ("GET, HEAD, POST, DELETE", vec![group.to_owned()]),
-        (
-            "GET, HEAD",
-            vec![
-                format!("{group}/migrations/x"),
-                format!("{group}/producer-routing"),
-                "/coord/v1/monitoring/health".to_owned(),
-                "/coord/v1/monitoring/session".to_owned(),
-                "/coord/v1/monitoring/audit".to_owned(),
-                "/coord/v1/monitoring/events".to_owned(),
-                "/coord/v1/monitoring/compatibility".to_owned(),
-                "/coord/v1/monitoring/grafana/groups".to_owned(),
-                "/coord/v1/monitoring/grafana/messages".to_owned(),
-                "/coord/v1/monitoring/groups".to_owned(),
-                monitored.to_owned(),
-                format!("{monitored}/members"),
-                format!("{monitored}/assignments"),
-                format!("{monitored}/migrations"),
-                format!("{monitored}/migrations/x"),
-                format!("{monitored}/offsets"),
-                format!("{monitored}/consumption"),
-                format!("{monitored}/shards/0/messages"),
-                format!("{monitored}/history"),
-                format!("{monitored}/actor"),
-            ],
-        ),
-    ] {
-        for (method, path) in
-            methods.split(", ").flat_map(|method| paths.iter().map(move |path| (method, path)))
-        {
-            let request = TestRequest::with_uri(&format!("{path}?dryRun=true"))
-                .method(Method::from_bytes(method.as_bytes()).unwrap())
-                .to_request();
-            let response = app.call(request).await.unwrap();
-            assert_eq!(response.status(), StatusCode::BAD_REQUEST, "{method} {path}");
-            assert!(response.headers().contains_key(X_REQUEST_ID), "{method} {path}");
-            assert_ne!(routes::name_of(response.request()), routes::UNKNOWN, "{method} {path}");
+    for Route { spec, .. } in routes::table() {
+        let uri = format!("{}?dryRun=true", spec.path.replace(['{', '}'], ""));
+        let call = |method| app.call(TestRequest::with_uri(&uri).method(method).to_request());
+        assert_eq!(call(Method::PUT).await.unwrap().status(), StatusCode::METHOD_NOT_ALLOWED, "{uri}");
+        for method in spec.methods {
+            let response = call(method.clone()).await.unwrap();
+            assert!(response.headers().contains_key(X_REQUEST_ID), "{method} {uri}");
+            assert_eq!(RouteSpec::name_of(response.request()), spec.name, "{method} {uri}");
+            if ["livez", "readyz", "metrics"].contains(&spec.name) {
+                assert_eq!(response.status(), StatusCode::OK, "{method} {uri}");
+                continue;
+            }
+            assert_eq!(response.status(), StatusCode::BAD_REQUEST, "{method} {uri}");
             let body = body_of(response.into_parts().1).await;
-            assert_eq!(body.error_code, ErrorCode::InvalidRequest, "{method} {path}");
-            // Of a login nothing is repeated.
-            let named = if path.ends_with("/login") { "\"***\"" } else { "\"dryRun\"" };
-            assert!(body.message.contains(named), "{method} {path}: {}", body.message);
+            assert_eq!(body.error_code, ErrorCode::InvalidRequest, "{method} {uri}");
+            let echoed = if spec.name == LOGIN { "***" } else { "dryRun" };
+            let expected = format!("unknown query parameter {echoed:?}");
+            assert!(body.message.contains(&expected), "{method} {uri}: {body:?}");
         }
     }
-    // Another method is refused as that.
-    let request = TestRequest::with_uri(&format!("{group}?x=1")).method(Method::PUT).to_request();
-    assert_eq!(app.call(request).await.unwrap().status(), StatusCode::METHOD_NOT_ALLOWED);
 }
 
 #[actix_web::test]
-async fn what_is_no_route_is_not_found() {
+async fn unknown_paths_return_404() {
     let app = init_service(application(state(true))).await;
     for path in [
         "/",
@@ -220,61 +181,45 @@ async fn what_is_no_route_is_not_found() {
             let request = TestRequest::with_uri(path).method(method.clone()).to_request();
             let response = app.call(request).await.unwrap();
             assert_eq!(response.status(), StatusCode::NOT_FOUND, "{method} {path}");
-            assert_eq!(routes::name_of(response.request()), routes::UNKNOWN, "{path}");
+            assert_eq!(RouteSpec::name_of(response.request()), UNKNOWN, "{path}");
             let body = body_of(response.into_parts().1).await;
             assert_eq!((body.status.as_str(), body.error_code), ("NOT_FOUND", ErrorCode::NotFound), "{path}");
         }
     }
 }
 
-/// One that is written as usual does not go through the router.
 #[actix_web::test]
-async fn a_heartbeat_is_answered_the_same_with_and_without_its_route() {
+async fn openapi_documents_every_operation() {
     let app = init_service(application(state(true))).await;
-    let good = serde_json::json!({
-        "protocolVersion": 1, "requestId": "r", "memberId": "m", "memberEpoch": 0, "metadataVersion": 0,
-        "runtimeConsumerCapacity": {"runtimeMaxConcurrency": 4, "availableConcurrency": 4}, "ownedShards": [],
-    })
-    .to_string();
-    let too_long = "x".repeat((1 << 20) + 1);
-    let members = "/coord/v1/streams/p/groups/g/members";
-    let path = |rest: &str| format!("{members}/m/{rest}");
-    let mut seen = std::collections::BTreeSet::new();
-    for (path_to, headers, body) in [
-        (path(""), vec![], good.as_str()),
-        (path(""), vec![("content-type", "text/plain")], &good),
-        (path(""), vec![("content-encoding", "gzip")], &good),
-        (path(""), vec![("origin", "http://elsewhere")], &good),
-        (path(""), vec![("authorization", "Bearer x")], &good),
-        (path(""), vec![], "{"),
-        (path(""), vec![], ""),
-        (path(""), vec![], too_long.as_str()),
-        (format!("{members}//"), vec![], &good),
-        (format!("{members}/a%2/"), vec![], &good),
-        (format!("{members}/a%2Fb/"), vec![], &good),
-        ("/coord/v1/streams//groups/g/members/m/".to_owned(), vec![], &good),
-    ] {
-        let mut responses = Vec::new();
-        for last in ["heartbeat", "%68eartbeat"] {
-            let mut request =
-                TestRequest::post().uri(&format!("{path_to}{last}")).insert_header((X_REQUEST_ID, "req-1"));
-            for header in &headers {
-                request = request.insert_header(*header);
-            }
-            let response = app.call(request.set_payload(body.to_owned()).to_request()).await.unwrap();
-            let mut headers: Vec<_> =
-                response.headers().iter().map(|(name, value)| format!("{name}: {value:?}")).collect();
-            headers.sort();
-            responses.push((response.status(), headers, to_bytes(response.into_body()).await.unwrap()));
+    let document: Value =
+        call_and_read_body_json(&app, TestRequest::with_uri("/openapi.json").to_request()).await;
+    let mut ids = BTreeSet::new();
+    for Route { spec, .. } in routes::table() {
+        for method in spec.methods.iter().filter(|method| **method != Method::HEAD) {
+            let id = spec.operation_id(method);
+            assert!(ids.insert(id), "duplicate operation {id}");
+            let operation = &document["paths"][&spec.path][method.as_str().to_ascii_lowercase()];
+            assert_eq!(operation["operationId"], id);
+            let parameters = operation["parameters"].as_array().unwrap();
+            assert!(parameters.iter().all(|parameter| parameter["description"] != ""), "{id}");
+            let in_path = parameters.iter().filter(|parameter| parameter["in"] == "path");
+            assert_eq!(in_path.count(), spec.path.matches('{').count(), "{id}");
         }
-        assert_eq!(responses[0], responses[1], "{path_to} {headers:?}");
-        seen.insert(responses[0].0);
     }
-    let expected = [
-        StatusCode::OK,
-        StatusCode::BAD_REQUEST,
-        StatusCode::PAYLOAD_TOO_LARGE,
-        StatusCode::UNSUPPORTED_MEDIA_TYPE,
-    ];
-    assert_eq!(seen.into_iter().collect::<Vec<_>>(), expected);
+    let paths = document["paths"].as_object().unwrap().values();
+    assert_eq!(paths.map(|methods| methods.as_object().unwrap().len()).sum::<usize>(), ids.len());
+    check_references(&document, &document);
+}
+
+fn check_references(value: &Value, document: &Value) {
+    match value {
+        Value::Object(fields) => {
+            if let Some(to) = fields.get("$ref").and_then(Value::as_str) {
+                assert!(document.pointer(&to[1..]).is_some_and(|there| !there.is_null()), "{to}");
+            }
+            fields.values().for_each(|value| check_references(value, document));
+        }
+        Value::Array(values) => values.iter().for_each(|value| check_references(value, document)),
+        _ => {}
+    }
 }

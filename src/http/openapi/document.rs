@@ -1,0 +1,372 @@
+//! Generates the OpenAPI document from the route table and the API types.
+
+use std::collections::BTreeMap;
+
+use actix_web::http::Method;
+use rsc_actors::{ActorStatus, GroupList};
+use rsc_protocol::admin::{
+    CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, DeleteGroupRequest, EvictRequest,
+    EvictResponse, GroupResponse,
+};
+use rsc_protocol::audit::AuditResponse;
+use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
+use rsc_protocol::monitoring::{ConsumptionResponse, HistoryResponse, MessagesResponse, OffsetsResponse};
+use rsc_protocol::resharding::{
+    MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
+};
+use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::{ErrorBody, HeartbeatRequest, HeartbeatResponse};
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+
+use crate::auth::Permission;
+use crate::console;
+use crate::http::extract::query;
+use crate::http::handlers::assignments::{AssignmentRow, Assignments};
+use crate::http::handlers::grafana::{FlatChoice, FlatGroupRow, FlatMemberRow, FlatMessageRow, FlatShardRow};
+use crate::http::handlers::members::Members;
+use crate::http::handlers::monitoring::{Compatibility, Health};
+use crate::http::handlers::probes::Up;
+use crate::http::route_spec::{Access, RouteSpec};
+
+/// Registers a type's schemas and returns a reference to it.
+type SchemaOf = fn(&mut Schemas) -> Value;
+type Schemas = BTreeMap<String, Value>;
+
+/// The documentation of one operation.
+struct OperationDoc {
+    summary: &'static str,
+    request: Option<SchemaOf>,
+    /// Successful responses by status.
+    responses: Vec<(u16, Content)>,
+    headers: &'static [Header],
+}
+
+/// The body of a response.
+enum Content {
+    Json(SchemaOf),
+    /// Text of one of these media types.
+    Text(&'static [&'static str]),
+    Empty,
+}
+
+/// A request header that an operation supports.
+struct Header {
+    name: &'static str,
+    description: &'static str,
+    schema: fn() -> Value,
+}
+
+fn schema<T: ToSchema>(schemas: &mut Schemas) -> Value {
+    let mut all = vec![(T::name().into_owned(), T::schema())];
+    T::schemas(&mut all);
+    for (name, schema) in all {
+        schemas.entry(name).or_insert_with(|| serde_json::to_value(schema).unwrap_or_default());
+    }
+    json!({"$ref": format!("#/components/schemas/{}", T::name())})
+}
+
+fn array<T: ToSchema>(schemas: &mut Schemas) -> Value {
+    json!({"type": "array", "items": schema::<T>(schemas)})
+}
+
+fn read(summary: &'static str, response: SchemaOf) -> OperationDoc {
+    OperationDoc { summary, request: None, responses: vec![(200, Content::Json(response))], headers: &[] }
+}
+
+fn mutation(summary: &'static str, request: SchemaOf, status: u16, response: SchemaOf) -> OperationDoc {
+    OperationDoc {
+        summary,
+        request: Some(request),
+        responses: vec![(status, Content::Json(response))],
+        headers: &[],
+    }
+}
+
+fn text_response(summary: &'static str, media_types: &'static [&'static str]) -> OperationDoc {
+    OperationDoc { summary, request: None, responses: vec![(200, Content::Text(media_types))], headers: &[] }
+}
+
+impl OperationDoc {
+    /// Adds an alternative response.
+    fn or(mut self, status: u16, content: Content) -> Self {
+        self.responses.push((status, content));
+        self
+    }
+
+    fn with_headers(mut self, headers: &'static [Header]) -> Self {
+        self.headers = headers;
+        self
+    }
+}
+
+const LAST_EVENT_ID: Header = Header {
+    name: "Last-Event-ID",
+    description: "Resume after this event ID. Takes precedence over `lastEventId`.",
+    schema: message_id,
+};
+const IF_NONE_MATCH: Header = Header {
+    name: "If-None-Match",
+    description: "The `ETag` of a cached response. Returns 304 if it is still current.",
+    schema: || json!({"type": "string"}),
+};
+
+fn message_id() -> Value {
+    json!({"type": "string", "pattern": "^[0-9]+-[0-9]+$"})
+}
+
+fn object(_: &mut Schemas) -> Value {
+    json!({"type": "object"})
+}
+
+/// Returns the documentation for an operation ID. A test checks that every route has an entry.
+fn operation_doc(id: &str) -> Option<OperationDoc> {
+    Some(match id {
+        "livez" => read("Liveness probe", schema::<Up>),
+        "readyz" => {
+            read("Readiness probe: the store is reachable and the server is not shutting down", schema::<Up>)
+        }
+        "metrics" => text_response("Get metrics in Prometheus text format", &["text/plain"]),
+        "openapi" => read("Get this OpenAPI document", object),
+        "docs" => text_response("Get the API reference page", &["text/html"]),
+        "console" => text_response("Get the web console", &["text/html"])
+            .or(304, Content::Empty)
+            .with_headers(&[IF_NONE_MATCH]),
+        "console_asset" => text_response("Get a static file of the web console", console::MEDIA_TYPES)
+            .or(304, Content::Empty)
+            .with_headers(&[IF_NONE_MATCH]),
+        "login" => mutation(
+            "Exchange a username and password for a bearer token",
+            schema::<LoginRequest>,
+            200,
+            schema::<LoginResponse>,
+        ),
+        "create_stream" => mutation(
+            "Create a stream with its first groups",
+            schema::<CreateStreamRequest>,
+            201,
+            schema::<CreateStreamResponse>,
+        ),
+        "scale_stream" => mutation(
+            "Change a stream's shard count, or return a plan (200) if `dryRun` is true",
+            schema::<ScaleRequest>,
+            202,
+            schema::<ScaleResponse>,
+        )
+        .or(200, Content::Json(schema::<ScalePlan>)),
+        "scale_group" => mutation(
+            "Change the shard count of a stream that has only this group",
+            schema::<ScaleRequest>,
+            202,
+            schema::<ScaleResponse>,
+        )
+        .or(200, Content::Json(schema::<ScalePlan>)),
+        "migration" | "monitored_migration" => {
+            read("Get the status of a migration", schema::<MigrationResponse>)
+        }
+        "roll_back" => mutation(
+            "Roll back a migration in all groups of the stream",
+            schema::<RollbackRequest>,
+            202,
+            schema::<MigrationResponse>,
+        ),
+        "group" | "group_summary" => read("Get a group summary", schema::<GroupResponse>),
+        "create_group" => mutation(
+            "Create a group, and its stream if it does not exist",
+            schema::<CreateGroupRequest>,
+            201,
+            schema::<GroupResponse>,
+        ),
+        "delete_group" => mutation(
+            "Delete a group and return its last state; messages are kept",
+            schema::<DeleteGroupRequest>,
+            200,
+            schema::<GroupResponse>,
+        ),
+        "producer_routing" => {
+            read("Get the shard routing for producers and its cache TTL", schema::<ProducerRouting>)
+                .or(304, Content::Empty)
+                .with_headers(&[IF_NONE_MATCH])
+        }
+        "heartbeat" => {
+            mutation("Send a member heartbeat", schema::<HeartbeatRequest>, 200, schema::<HeartbeatResponse>)
+        }
+        "evict_member" => mutation(
+            "Evict a member: fence it now and hold its shards until its lease ends",
+            schema::<EvictRequest>,
+            200,
+            schema::<EvictResponse>,
+        ),
+        "health" => read("Get the health of this instance", schema::<Health>),
+        "session" => read("Get the current user and roles", schema::<SessionResponse>),
+        "compatibility" => read("Get supported versions and limits", schema::<Compatibility>),
+        "audit" => read("List audit entries, newest first", schema::<AuditResponse>),
+        "events" => text_response("Stream group changes as server-sent events", &["text/event-stream"])
+            .with_headers(&[LAST_EVENT_ID]),
+        "groups" => read("List groups", schema::<GroupList>),
+        "members" => {
+            read("List a group's members, including recently terminated ones", schema::<Members<'static>>)
+        }
+        "assignments" => read(
+            "Get target and current shard assignments, with the reason for each difference",
+            schema::<Assignments<'static>>,
+        ),
+        "migrations" => read("List a group's migrations, oldest first", schema::<MigrationsResponse>),
+        "offsets" => read("Get the length and consumer offsets of each shard", schema::<OffsetsResponse>),
+        "consumption" => read(
+            "Get each member's progress, as reported by the member and by Redis",
+            schema::<ConsumptionResponse>,
+        ),
+        "messages" => read("List the messages of a shard", schema::<MessagesResponse>),
+        "history" => read("List a group's history, newest first", schema::<HistoryResponse>),
+        "actor" => read("Get the status of the group's actor on this instance", schema::<ActorStatus>),
+        "grafana_groups" => read("List groups as flat rows", array::<FlatGroupRow>),
+        "grafana_stream_options" => read("List stream options", array::<FlatChoice>),
+        "grafana_group_options" => read("List group options", array::<FlatChoice>),
+        "grafana_shard_options" => read("List shard options", array::<FlatChoice>),
+        "grafana_members" => read("List members as flat rows", array::<FlatMemberRow>),
+        "grafana_shards" => read("List shards as flat rows", array::<FlatShardRow>),
+        "grafana_assignments" => read("List shard assignments as flat rows", array::<AssignmentRow>),
+        "grafana_messages" => read("List a shard's newest messages as flat rows", array::<FlatMessageRow>),
+        _ => return None,
+    })
+}
+
+const PATH_PARAMETERS: &[(&str, &str)] = &[
+    ("p", "Stream prefix, percent-encoded."),
+    ("g", "Consumer group, percent-encoded."),
+    ("m", "Member ID, percent-encoded."),
+    ("id", "Migration ID."),
+    ("i", "Shard index."),
+    ("asset", "File name."),
+];
+
+/// Returns the description and schema of a query parameter.
+fn in_query(name: &str) -> (&'static str, Value) {
+    let text = json!({"type": "string"});
+    match name {
+        "limit" => (
+            "Page size.",
+            json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT, "default": query::DEFAULT_LIMIT}),
+        ),
+        "before" => ("Return only older entries. Pass `next` of the previous page.", message_id()),
+        "id" => ("Return only this message. Excludes the other parameters.", message_id()),
+        "order" => {
+            ("Oldest or newest first.", json!({"type": "string", "enum": ["asc", "desc"], "default": "asc"}))
+        }
+        "from" | "to" => (
+            "Range bound: a message ID, `(` plus an ID for an exclusive bound, or milliseconds.",
+            json!({"type": "string", "pattern": r"^(\(?[0-9]+-[0-9]+|[0-9]+)$"}),
+        ),
+        "shard" => ("Shard index.", json!({"type": "integer", "minimum": 0})),
+        "stream" => ("Filter by stream prefix.", text),
+        "group" => ("Filter by consumer group.", text),
+        "lastEventId" => ("Alternative to the Last-Event-ID header.", message_id()),
+        _ => ("", text),
+    }
+}
+
+pub(super) fn build(routes: &[RouteSpec]) -> Value {
+    let mut schemas = Schemas::new();
+    let error = schema::<ErrorBody>(&mut schemas);
+    let mut paths: BTreeMap<String, serde_json::Map<String, Value>> = BTreeMap::new();
+    for route in routes {
+        // HEAD is implied by GET.
+        for method in route.methods.iter().filter(|method| **method != Method::HEAD) {
+            let Some(doc) = operation_doc(route.operation_id(method)) else { continue };
+            let entry = operation_object(route, method, &doc, &error, &mut schemas);
+            paths.entry(route.path.clone()).or_default().insert(method.as_str().to_ascii_lowercase(), entry);
+        }
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Redis Stream Coordinator",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "Coordinates consumer groups over sharded Redis Streams. See docs/protocol.md for the rules.",
+            "license": {"name": "MIT OR Apache-2.0"},
+        },
+        "paths": paths,
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": {
+                "bearer": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"},
+                "basic": {"type": "http", "scheme": "basic"},
+            },
+        },
+    })
+}
+
+fn operation_object(
+    route: &RouteSpec,
+    method: &Method,
+    doc: &OperationDoc,
+    error: &Value,
+    schemas: &mut Schemas,
+) -> Value {
+    let in_path = route.path.split(['{', '}']).skip(1).step_by(2);
+    let in_path = in_path.map(|name| {
+        let description = PATH_PARAMETERS
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map_or("", |(_, description)| description);
+        let schema =
+            if name == "i" { json!({"type": "integer", "minimum": 0}) } else { json!({"type": "string"}) };
+        json!({"name": name, "in": "path", "required": true, "description": description, "schema": schema})
+    });
+    let in_query = route.query.unwrap_or_default().iter().map(|name| {
+        let (description, schema) = in_query(name);
+        let required = route.name == "grafana_messages" && *name != "limit";
+        json!({"name": name, "in": "query", "required": required, "description": description, "schema": schema})
+    });
+    let in_header = doc.headers.iter().map(|header| {
+        json!({"name": header.name, "in": "header", "required": false, "description": header.description, "schema": (header.schema)()})
+    });
+    let parameters: Vec<_> = in_path.chain(in_query).chain(in_header).collect();
+    let error_response =
+        json!({"description": "Error; see errorCode", "content": {"application/json": {"schema": error}}});
+    let mut object = json!({
+        "operationId": route.operation_id(method),
+        "summary": doc.summary,
+        "tags": [tag(route)],
+        "parameters": parameters,
+        "responses": {"default": error_response},
+        "x-roles": route.access.permission(method).map(Permission::roles).unwrap_or_default(),
+    });
+    for (status, content) in &doc.responses {
+        let mut response = json!({"description": "Success"});
+        match content {
+            Content::Json(schema) => {
+                response["content"] = json!({"application/json": {"schema": schema(schemas)}});
+            }
+            Content::Text(media_types) => {
+                let text = json!({"schema": {"type": "string"}});
+                response["content"] = media_types.iter().map(|name| (*name, text.clone())).collect();
+            }
+            Content::Empty => response["description"] = "Not modified".into(),
+        }
+        object["responses"][status.to_string()] = response;
+    }
+    if let Some(request) = doc.request {
+        object["requestBody"] =
+            json!({"required": true, "content": {"application/json": {"schema": request(schemas)}}});
+    }
+    object["security"] = match route.access {
+        Access::Public => json!([]),
+        // Authentication depends on the configuration.
+        Access::Scrape | Access::Member | Access::Routing => json!([{}, {"bearer": []}, {"basic": []}]),
+        Access::Data => json!([{"bearer": []}, {"basic": []}]),
+    };
+    object
+}
+
+fn tag(route: &RouteSpec) -> &'static str {
+    match route.path.strip_prefix("/coord/v1/") {
+        None => "process",
+        Some(rest) if rest.starts_with("auth/") => "authentication",
+        Some(rest) if rest.starts_with("monitoring/grafana/") => "dashboards",
+        Some(rest) if rest.starts_with("monitoring/") => "monitoring",
+        Some(_) if matches!(route.access, Access::Member | Access::Routing) => "clients",
+        Some(_) => "administration",
+    }
+}

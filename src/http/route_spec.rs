@@ -1,0 +1,79 @@
+//! Route metadata, shared by middleware, extractors and the OpenAPI generator.
+
+use actix_web::HttpRequest;
+use actix_web::http::Method;
+
+use crate::auth::Permission;
+
+/// The name reported for requests that match no route.
+pub(crate) const UNKNOWN: &str = "unknown";
+pub(crate) const HEARTBEAT: &str = "heartbeat";
+/// Errors on this route never echo the request, which may contain a password.
+pub(crate) const LOGIN: &str = "login";
+
+/// Describes a route. Attached to its actix resource as app data.
+#[derive(Clone)]
+pub(crate) struct RouteSpec {
+    /// Identifies the route in metrics and traces.
+    pub(crate) name: &'static str,
+    /// The path template, with parameters in braces.
+    pub(crate) path: String,
+    pub(crate) methods: Vec<Method>,
+    pub(crate) access: Access,
+    /// The accepted query parameters. `None` accepts any query string.
+    pub(crate) query: Option<&'static [&'static str]>,
+}
+
+impl RouteSpec {
+    /// Returns the route that matched `request`.
+    pub(crate) fn of(request: &HttpRequest) -> Option<&RouteSpec> {
+        request.app_data()
+    }
+
+    /// Returns the name of the route that matched `request`, or [`UNKNOWN`].
+    pub(crate) fn name_of(request: &HttpRequest) -> &'static str {
+        RouteSpec::of(request).map_or(UNKNOWN, |route| route.name)
+    }
+
+    /// Returns the stable ID used as OpenAPI `operationId` and as audit `action`.
+    pub(crate) fn operation_id(&self, method: &Method) -> &'static str {
+        match (self.name, method) {
+            ("group", &Method::POST) => "create_group",
+            ("group", &Method::DELETE) => "delete_group",
+            (name, _) => name,
+        }
+    }
+}
+
+/// The access policy of a route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// No authentication: probes, login and static documents.
+    Public,
+    /// Requires read permission if `security.metrics-require-auth` is set.
+    Scrape,
+    /// `GET` and `HEAD` require read permission; other methods require write permission.
+    Data,
+    /// Requires the member permission if `security.authenticate-member-api` is set.
+    Member,
+    /// Like `Member`, but read permission is also sufficient.
+    Routing,
+}
+
+impl Access {
+    /// Returns the permission that `method` requires when this policy is enforced.
+    pub(crate) fn permission(self, method: &Method) -> Option<Permission> {
+        match self {
+            Access::Public => None,
+            Access::Data if self.is_mutation(method) => Some(Permission::Write),
+            Access::Data | Access::Scrape => Some(Permission::Read),
+            Access::Member => Some(Permission::Member),
+            Access::Routing => Some(Permission::Routing),
+        }
+    }
+
+    /// Whether the request is an administrative change, which is rate-limited and audited.
+    pub(crate) fn is_mutation(self, method: &Method) -> bool {
+        self == Access::Data && !matches!(*method, Method::GET | Method::HEAD)
+    }
+}

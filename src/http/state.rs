@@ -1,0 +1,36 @@
+//! State shared by all HTTP workers.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use actix_web::HttpRequest;
+use actix_web::web::Data;
+use metrics_exporter_prometheus::PrometheusHandle;
+use rsc_actors::Coordinator;
+
+use super::error::ApiError;
+use crate::auth::Authenticator;
+use crate::services::audit::AuditLog;
+use crate::services::events::EventHub;
+use crate::telemetry::group_metrics::GroupMetrics;
+
+pub(crate) struct AppState {
+    pub(crate) coordinator: Coordinator,
+    pub(crate) instance_id: String,
+    /// `server.max-body`, in bytes.
+    pub(crate) max_body: usize,
+    pub(crate) started: Instant,
+    pub(crate) auth: Authenticator,
+    pub(crate) audit: AuditLog,
+    pub(crate) events: Arc<EventHub>,
+    pub(crate) is_https: bool,
+    pub(crate) group_metrics: GroupMetrics,
+    pub(crate) metrics: PrometheusHandle,
+}
+
+impl AppState {
+    /// Returns the state of the application that serves `request`.
+    pub(super) fn of(request: &HttpRequest) -> Result<&Data<AppState>, ApiError> {
+        request.app_data().ok_or_else(|| ApiError::internal("application state is not registered"))
+    }
+}
