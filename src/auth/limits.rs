@@ -27,6 +27,8 @@ struct Window {
 /// The rate limit was exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RateLimited {
+    /// Allowed requests per minute.
+    pub(crate) limit: u32,
     /// Time until the window ends.
     pub(crate) retry_after: Duration,
     /// Whether this is the first rejection in the window.
@@ -40,10 +42,6 @@ impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
             limit,
             windows: Cache::builder().max_capacity(MAX_TRACKED_KEYS).time_to_live(WINDOW).build(),
         }
-    }
-
-    pub(crate) fn limit(&self) -> u32 {
-        self.limit
     }
 
     /// Counts one request.
@@ -62,7 +60,7 @@ impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
             .count
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| Some(count.saturating_add(1)))
             .unwrap_or(u32::MAX);
-        if before < self.limit { Ok(()) } else { Err(window.exceeded(before == self.limit)) }
+        if before < self.limit { Ok(()) } else { Err(window.exceeded(self.limit, before == self.limit)) }
     }
 
     /// Checks the limit without counting a request.
@@ -72,7 +70,7 @@ impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
     pub(crate) fn check(&self, key: &Key) -> Result<(), RateLimited> {
         match self.windows.get(key) {
             Some(window) if self.limit > 0 && window.count.load(Ordering::Relaxed) >= self.limit => {
-                Err(window.exceeded(false))
+                Err(window.exceeded(self.limit, false))
             }
             _ => Ok(()),
         }
@@ -80,8 +78,8 @@ impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
 }
 
 impl Window {
-    fn exceeded(&self, is_first: bool) -> RateLimited {
-        RateLimited { retry_after: WINDOW.saturating_sub(self.since.elapsed()), is_first }
+    fn exceeded(&self, limit: u32, is_first: bool) -> RateLimited {
+        RateLimited { limit, retry_after: WINDOW.saturating_sub(self.since.elapsed()), is_first }
     }
 }
 

@@ -9,8 +9,9 @@ mod tokens;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
+use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use moka::sync::Cache;
@@ -61,14 +62,24 @@ impl Caller {
     }
 }
 
-/// Why somebody is not let in.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why authentication failed. The messages are sent to the client.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AuthError {
-    /// Who they are is not known; what to do.
-    Unknown(&'static str),
-    /// Too many failures from this address.
+    #[error("malformed Authorization header; expected `Bearer <token>` or `Basic <base64 of user:password>`")]
+    MalformedHeader,
+    #[error("wrong user or password (security.users)")]
+    WrongCredentials,
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error("bearer token revoked: its user was removed or has a new password")]
+    TokenRevoked,
+    #[error(
+        "more than {} failed logins within a minute from this address \
+         (security.rate-limit.failed-logins-per-minute); bearer tokens are still accepted",
+        .0.limit
+    )]
     RateLimited(RateLimited),
-    /// Too many passwords wait to be looked at.
+    #[error("too many concurrent password checks")]
     Busy,
 }
 
@@ -148,8 +159,7 @@ impl Authenticator {
         let auth = Authenticator {
             users: (!insecure).then_some(users),
             passwords,
-            tokens: TokenCodec::new(&secret, config.token_ttl)
-                .map_err(|error| anyhow::anyhow!("security.token-secret: {error}"))?,
+            tokens: TokenCodec::new(&secret, config.token_ttl).context("invalid security.token-secret")?,
             verified_tokens: Cache::new(TOKEN_CACHE_CAPACITY),
             failed_logins: RateLimiter::per_minute(config.rate_limit.failed_logins_per_minute),
             mutations: RateLimiter::per_minute(config.rate_limit.mutations_per_minute),
@@ -182,15 +192,11 @@ impl Authenticator {
         if scheme.eq_ignore_ascii_case("Basic") {
             let decoded = STANDARD.decode(rest.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
             let Some((user, password)) = decoded.as_deref().and_then(|pair| pair.split_once(':')) else {
-                return Err(AuthError::Unknown(
-                    "the header Authorization has no base64 of user:password after Basic",
-                ));
+                return Err(AuthError::MalformedHeader);
             };
             return Box::pin(self.log_in(user, password, address)).await;
         }
-        Err(AuthError::Unknown(
-            "the header Authorization is neither Bearer <token> nor Basic <base64 of user:password>",
-        ))
+        Err(AuthError::MalformedHeader)
     }
 
     fn bearer(&self, token: &str) -> Result<Caller, AuthError> {
@@ -198,15 +204,7 @@ impl Authenticator {
         if let Some(caller) = self.verified_tokens.get(token).filter(|caller| !caller.is_expired()) {
             return Ok(caller);
         }
-        let claims = self.tokens.verify(token).map_err(|why| {
-            AuthError::Unknown(match why {
-                TokenError::Expired => "the bearer token is over: log in again (POST /coord/v1/auth/login)",
-                TokenError::Invalid => {
-                    "the bearer token is not one of this coordinator's: log in again (POST /coord/v1/auth/login); tokens of \
-                     other instances and of former starts are good where security.token-secret is the same"
-                }
-            })
-        })?;
+        let claims = self.tokens.verify(token)?;
         match self.users.as_ref().and_then(|users| users.get(&claims.sub)) {
             Some(user) if bool::from(user.credential.as_bytes().ct_eq(claims.cred.as_bytes())) => {
                 let caller = Caller {
@@ -217,9 +215,7 @@ impl Authenticator {
                 self.verified_tokens.insert(token.to_owned(), caller.clone());
                 Ok(caller)
             }
-            _ => Err(AuthError::Unknown(
-                "the bearer token's user is gone or has another password now: log in again (POST /coord/v1/auth/login)",
-            )),
+            _ => Err(AuthError::TokenRevoked),
         }
     }
 
@@ -257,7 +253,7 @@ impl Authenticator {
         if let Some(address) = address {
             self.failed_logins.acquire(address).map_err(AuthError::RateLimited)?;
         }
-        Err(AuthError::Unknown("wrong user or password (security.users)"))
+        Err(AuthError::WrongCredentials)
     }
 
     /// Counts a denied mutation against the caller's audit quota.
@@ -278,14 +274,6 @@ impl Authenticator {
         address: Option<IpAddr>,
     ) -> Result<(), RateLimited> {
         self.mutations.acquire(rate_limit_key(caller, address))
-    }
-
-    pub(crate) fn failed_login_limit(&self) -> u32 {
-        self.failed_logins.limit()
-    }
-
-    pub(crate) fn mutation_limit(&self) -> u32 {
-        self.mutations.limit()
     }
 
     /// Issues a token. Returns `None` if the caller is not a configured user or signing fails.
@@ -335,10 +323,6 @@ fn credential(key: &hmac::Key, user: &str, password: &str) -> String {
     URL_SAFE_NO_PAD.encode(tag.as_ref().get(..16).unwrap_or_default())
 }
 
-pub(crate) fn ceil_seconds(retry_after: Duration) -> u64 {
-    retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -379,22 +363,17 @@ mod tests {
         assert_eq!(auth.authenticate(bearer.as_bytes(), LOCALHOST).await, Ok(anna.clone()));
         // Another instance with the same users and secret accepts the token.
         assert_eq!(with_users().authenticate(bearer.as_bytes(), LOCALHOST).await, Ok(anna));
-        for (changed, why) in [
-            ("users = [{ username = 'anna', password = 'a:c', roles = ['ADMIN'] }]", "another password"),
-            ("users = [{ username = 'otto', password = 'ö', roles = ['READ'] }]", "is gone"),
+        for users in [
+            "users = [{ username = 'anna', password = 'a:c', roles = ['ADMIN'] }]",
+            "users = [{ username = 'otto', password = 'ö', roles = ['READ'] }]",
         ] {
-            let other = with_secret(changed);
-            let rejected = other.authenticate(bearer.as_bytes(), LOCALHOST).await.unwrap_err();
-            assert!(
-                matches!(rejected, AuthError::Unknown(text) if text.contains(why)),
-                "{changed}: {rejected:?}"
-            );
+            let result = with_secret(users).authenticate(bearer.as_bytes(), LOCALHOST).await;
+            assert_eq!(result, Err(AuthError::TokenRevoked), "{users}");
         }
         let other_secret = from_toml("users = [{ username = 'anna', password = 'a:b', roles = ['WRITE'] }]");
-        let rejected = other_secret.authenticate(bearer.as_bytes(), LOCALHOST).await.unwrap_err();
-        assert!(
-            matches!(rejected, AuthError::Unknown(text) if text.contains("token-secret")),
-            "{rejected:?}"
+        assert_eq!(
+            other_secret.authenticate(bearer.as_bytes(), LOCALHOST).await,
+            Err(TokenError::Invalid.into())
         );
     }
 
@@ -417,7 +396,10 @@ mod tests {
             "Basic YW5uYQ==",
         ] {
             let rejected = auth.authenticate(header.as_bytes(), LOCALHOST).await;
-            assert!(matches!(rejected, Err(AuthError::Unknown(_))), "{header:?}: {rejected:?}");
+            assert!(
+                matches!(rejected, Err(AuthError::MalformedHeader | AuthError::Token(_))),
+                "{header:?}: {rejected:?}"
+            );
         }
         assert!(auth.authenticate(b"Basic \xff", LOCALHOST).await.is_err());
         assert!(auth.authenticate(&vec![b'a'; MAX_AUTHORIZATION_BYTES + 1], LOCALHOST).await.is_err());
@@ -427,9 +409,9 @@ mod tests {
     async fn blocks_address_after_failed_logins() {
         let auth = with_users();
         for _ in 0..10 {
-            assert!(matches!(basic(&auth, "anna:x").await, Err(AuthError::Unknown(_))));
+            assert!(matches!(basic(&auth, "anna:x").await, Err(AuthError::WrongCredentials)));
         }
-        for pair in ["anna:a:b", "nobody:x"] {
+        for pair in ["anna:a:b", "missing:x"] {
             assert!(matches!(basic(&auth, pair).await, Err(AuthError::RateLimited(_))), "{pair}");
         }
         let elsewhere = Some(IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1)));

@@ -164,9 +164,14 @@ mod tests {
                     passwords.verify("anna", Some(&password), candidate, || Ok::<(), Busy>(())).await;
                 assert_eq!(is_valid, Ok(expected), "{configured} {candidate}");
             }
-            assert_eq!(passwords.verify("nobody", None, "pass wörd", || Ok::<(), Busy>(())).await, Ok(false));
+            assert_eq!(
+                passwords.verify("missing", None, "pass wörd", || Ok::<(), Busy>(())).await,
+                Ok(false)
+            );
             assert!(passwords.is_cached("anna", "pass wörd"));
-            assert!(!passwords.is_cached("ann", "apass wörd") && !passwords.is_cached("nobody", "pass wörd"));
+            assert!(
+                !passwords.is_cached("ann", "apass wörd") && !passwords.is_cached("missing", "pass wörd")
+            );
         }
     }
 

@@ -32,10 +32,11 @@ pub(crate) struct Claims {
     pub(crate) cred: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TokenError {
+    #[error("bearer token expired")]
     Expired,
-    /// Malformed, or signed with another secret.
+    #[error("bearer token is malformed or was signed with a different security.token-secret")]
     Invalid,
 }
 

@@ -1,20 +1,42 @@
 //! Configuration errors.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use figment::error::{Actual, Error as FigmentError, Kind, OneOf};
 use thiserror::Error;
 
 use super::keys;
 
+/// The layer that supplied a value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Default,
+    File(PathBuf),
+    Environment(String),
+    Flag(&'static str),
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Origin::Default => formatter.write_str("built-in default"),
+            Origin::File(path) => write!(formatter, "file {}", path.display()),
+            Origin::Environment(name) => write!(formatter, "environment variable {name}"),
+            Origin::Flag(name) => write!(formatter, "flag {name}"),
+        }
+    }
+}
+
 /// An invalid configuration. The message is a single line and never contains a secret.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Debug, Error)]
 pub(crate) enum ConfigError {
     /// The file named by `--config` cannot be read.
-    #[error("configuration file {path}: {problem}")]
-    Unreadable { path: String, problem: String },
-    /// The file is not TOML.
+    #[error("configuration file {}: cannot be read", one_line(path.display()))]
+    Read { path: PathBuf, source: std::io::Error },
+    #[error("configuration file {}: is not UTF-8 text", one_line(path.display()))]
+    NotUtf8 { path: PathBuf },
+    /// The file is not TOML. The parser's error is dropped because it quotes the offending line.
     #[error("configuration file {path}, line {line}: not valid TOML: {problem}")]
     Syntax {
         path: String,
@@ -35,10 +57,6 @@ pub(crate) enum ConfigError {
 }
 
 impl ConfigError {
-    pub(super) fn unreadable(path: &Path, problem: impl fmt::Display) -> Self {
-        ConfigError::Unreadable { path: one_line(path.display()), problem: one_line(problem) }
-    }
-
     pub(super) fn syntax(path: &Path, line: usize, problem: impl fmt::Display) -> Self {
         ConfigError::Syntax { path: one_line(path.display()), line, problem: one_line(problem) }
     }
@@ -48,9 +66,9 @@ impl ConfigError {
     }
 
     /// Converts a figment error, using `origin` if the error does not name its layer.
-    pub(super) fn from_figment(error: FigmentError, origin: &str) -> Self {
+    pub(super) fn from_figment(error: FigmentError, origin: impl fmt::Display) -> Self {
         let key = dotted(&error.path);
-        let origin = error.metadata.as_ref().map_or(origin, |metadata| metadata.name.as_ref());
+        let origin = error.metadata.as_ref().map_or(origin.to_string(), |metadata| metadata.name.to_string());
         let problem = problem(&error.kind, keys::is_secret(&key));
         ConfigError::key(key, origin, problem)
     }

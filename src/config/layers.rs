@@ -11,7 +11,7 @@ use figment::error::{Error as FigmentError, Kind};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::error::one_line;
+use super::error::{Origin, one_line};
 use super::keys::{self, KeyKind};
 use super::{Config, ConfigError, validate};
 
@@ -70,7 +70,7 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
         sources
             .flags
             .iter()
-            .map(|flag| Layer::for_key(format!("flag {}", flag.name), flag.key, flag.value.clone())),
+            .map(|flag| Layer::for_key(Origin::Flag(flag.name), flag.key, flag.value.clone())),
     );
 
     let merged = layers.iter().skip(1).fold(base, |merged, layer| merged.merge(layer));
@@ -78,9 +78,8 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
         merged.extract().map_err(|error| ConfigError::from_figment(error, "merged configuration"))?;
     config.insecure = sources.insecure;
     let origin = |key: &str| {
-        merged
-            .find_metadata(key)
-            .map_or_else(|| DEFAULT_ORIGIN.to_owned(), |metadata| metadata.name.to_string())
+        let layer = layers.iter().rfind(|layer| Figment::from(*layer).contains(key));
+        layer.map_or(Origin::Default, |layer| layer.origin.clone())
     };
     scale_defaults_to_lease(&mut config, &origin);
     validate::check(&config, &origin)?;
@@ -89,7 +88,7 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
 
 /// Lowers default timeouts to fit the configured lease and mutex TTL, so that setting only a short
 /// lease is valid. Explicit values are left unchanged.
-fn scale_defaults_to_lease(config: &mut Config, origin: &dyn Fn(&str) -> String) {
+fn scale_defaults_to_lease(config: &mut Config, origin: &dyn Fn(&str) -> Origin) {
     let part_of = |whole: Duration, parts: u128| {
         let millis = whole.as_millis() / parts;
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX).max(1))
@@ -107,28 +106,26 @@ fn scale_defaults_to_lease(config: &mut Config, origin: &dyn Fn(&str) -> String)
         ("coordination.tick-interval", &mut config.coordination.tick_interval, part_of(lease, 3)),
     ];
     for (key, value, limit) in limits {
-        if origin(key) == DEFAULT_ORIGIN {
+        if origin(key) == Origin::Default {
             *value = (*value).min(limit);
         }
     }
 }
 
-const DEFAULT_ORIGIN: &str = "built-in default";
-
 /// Values from one source.
 struct Layer {
-    origin: String,
+    origin: Origin,
     values: Dict,
 }
 
 impl Layer {
     fn defaults() -> Result<Self, ConfigError> {
         let value = Value::serialize(Config::default())
-            .map_err(|error| ConfigError::from_figment(error, DEFAULT_ORIGIN))?;
-        Ok(Layer { origin: DEFAULT_ORIGIN.to_owned(), values: value.into_dict().unwrap_or_default() })
+            .map_err(|error| ConfigError::from_figment(error, Origin::Default))?;
+        Ok(Layer { origin: Origin::Default, values: value.into_dict().unwrap_or_default() })
     }
 
-    fn for_key(origin: String, key: &str, value: Value) -> Self {
+    fn for_key(origin: Origin, key: &str, value: Value) -> Self {
         Layer { origin, values: figment::util::nest(key, value).into_dict().unwrap_or_default() }
     }
 
@@ -147,7 +144,7 @@ impl Layer {
 
 impl Provider for &Layer {
     fn metadata(&self) -> Metadata {
-        Metadata::named(self.origin.clone())
+        Metadata::named(self.origin.to_string())
     }
 
     fn data(&self) -> Result<Map<Profile, Dict>, FigmentError> {
@@ -156,14 +153,13 @@ impl Provider for &Layer {
 }
 
 fn file_layer(base: &Figment, path: &Path) -> Result<Layer, ConfigError> {
-    let bytes = std::fs::read(path)
-        .map_err(|error| ConfigError::unreadable(path, format!("cannot be read: {error}")))?;
-    let text = String::from_utf8(bytes).map_err(|_| ConfigError::unreadable(path, "is not UTF-8 text"))?;
+    let bytes = std::fs::read(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
+    let text = String::from_utf8(bytes).map_err(|_| ConfigError::NotUtf8 { path: path.to_owned() })?;
     let table: toml::Table = toml::from_str(&text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         ConfigError::syntax(path, before.matches('\n').count() + 1, error.message())
     })?;
-    let origin = format!("file {}", path.display());
+    let origin = Origin::File(path.to_owned());
     check_names(&table, "", &origin)?;
     let value = Value::serialize(&table).map_err(|error| ConfigError::from_figment(error, &origin))?;
     let layer = Layer { origin, values: value.into_dict().unwrap_or_default() };
@@ -172,7 +168,7 @@ fn file_layer(base: &Figment, path: &Path) -> Result<Layer, ConfigError> {
 }
 
 /// Rejects unknown keys.
-fn check_names(table: &toml::Table, parent: &str, origin: &str) -> Result<(), ConfigError> {
+fn check_names(table: &toml::Table, parent: &str, origin: &Origin) -> Result<(), ConfigError> {
     for (name, value) in table {
         let key = if parent.is_empty() { name.clone() } else { format!("{parent}.{name}") };
         let kind = if name.contains('.') { KeyKind::Unknown } else { keys::kind(&key) };
@@ -199,7 +195,7 @@ fn check_names(table: &toml::Table, parent: &str, origin: &str) -> Result<(), Co
     Ok(())
 }
 
-fn unknown(key: &str, origin: &str) -> ConfigError {
+fn unknown(key: &str, origin: &Origin) -> ConfigError {
     ConfigError::key(key, origin, format!("unknown key; {}", keys::describe_siblings(key)))
 }
 
@@ -209,7 +205,7 @@ fn environment_layer(base: &Figment, name: OsString, value: OsString) -> Result<
     let Some(path) = name.strip_prefix("RSC_").filter(|path| path.contains("__")) else {
         return Ok(None);
     };
-    let origin = format!("environment variable {name}");
+    let origin = Origin::Environment(name.clone());
     let Some(key) = keys::from_environment_name(&name) else {
         return Err(unknown(&path.replace("__", ".").replace('_', "-").to_lowercase(), &origin));
     };
@@ -226,7 +222,7 @@ fn environment_layer(base: &Figment, name: OsString, value: OsString) -> Result<
 fn parse_environment_value(
     base: &Figment,
     key: &str,
-    origin: &str,
+    origin: &Origin,
     text: &str,
 ) -> Result<Layer, ConfigError> {
     let as_text = Some(Value::from(text));

@@ -52,31 +52,35 @@ pub(crate) fn is_hash(password: &str) -> bool {
     password.starts_with("$argon2")
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HashError {
+    #[error("malformed argon2 hash; use the whole line that `rsc hash-password` prints")]
+    Malformed,
+    #[error("argon2 cost exceeds {MAX_MEMORY_KIB} KiB, {MAX_PASSES} passes or {MAX_LANES} lanes")]
+    TooExpensive,
+    #[error("argon2 memory cost is below {MIN_MEMORY_KIB} KiB")]
+    TooWeak,
+}
+
 /// Validates a configured Argon2 hash.
 ///
 /// # Errors
 /// Fails if the hash is malformed or its cost is out of bounds.
-pub(super) fn check_hash(hash: &str) -> Result<(), &'static str> {
-    let unreadable =
-        "begins like an argon2 hash and is none: take the whole line that rsc hash-password prints";
-    let parsed = PasswordHash::new(hash).map_err(|_| unreadable)?;
-    argon2::Algorithm::new(parsed.algorithm.as_str()).map_err(|_| unreadable)?;
-    let params = argon2::Params::try_from(&parsed).map_err(|_| unreadable)?;
+pub(super) fn check_hash(hash: &str) -> Result<(), HashError> {
+    let parsed = PasswordHash::new(hash).map_err(|_| HashError::Malformed)?;
+    argon2::Algorithm::new(parsed.algorithm.as_str()).map_err(|_| HashError::Malformed)?;
+    let params = argon2::Params::try_from(&parsed).map_err(|_| HashError::Malformed)?;
     if parsed.hash.is_none() || parsed.salt.is_none() {
-        return Err(unreadable);
+        return Err(HashError::Malformed);
     }
     if parsed.version.is_some_and(|version| argon2::Version::try_from(version).is_err()) {
-        return Err(unreadable);
+        return Err(HashError::Malformed);
     }
     if params.m_cost() > MAX_MEMORY_KIB || params.t_cost() > MAX_PASSES || params.p_cost() > MAX_LANES {
-        return Err(
-            "is an argon2 hash that takes more than 256 MiB of memory, 20 passes or 16 lanes: make a cheaper one",
-        );
+        return Err(HashError::TooExpensive);
     }
     if params.m_cost() < MIN_MEMORY_KIB {
-        return Err(
-            "is an argon2 hash that takes less than 4 MiB of memory, too cheap to keep guessers away",
-        );
+        return Err(HashError::TooWeak);
     }
     Ok(())
 }

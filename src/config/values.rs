@@ -37,6 +37,20 @@ impl Serialize for Secret {
 
 const REDIS_URL_HINT: &str = "expected redis://[user:password@]host[:port][/database], or rediss:// for TLS";
 
+#[derive(Debug, PartialEq, thiserror::Error)]
+enum UrlError {
+    #[error("is not a URL")]
+    Syntax,
+    #[error("does not begin with redis://")]
+    Scheme,
+    #[error("has an unsupported query or fragment")]
+    Query,
+    #[error("has a path that is not a database number")]
+    Database,
+    #[error("has no usable host, or credentials that are not UTF-8")]
+    Authority,
+}
+
 /// A validated Redis URL. Its password is masked in output, and parse errors never echo the input.
 #[derive(Clone)]
 pub(crate) struct RedisUrl {
@@ -51,26 +65,24 @@ impl RedisUrl {
         RedisUrl::parse("redis://127.0.0.1:6379").expect("the default URL is a Redis URL")
     }
 
-    fn parse(text: &str) -> Result<Self, String> {
-        let url = Url::parse(text).map_err(|_| format!("is not a URL; {REDIS_URL_HINT}"))?;
+    fn parse(text: &str) -> Result<Self, UrlError> {
+        let url = Url::parse(text).map_err(|_| UrlError::Syntax)?;
         if !matches!(url.scheme(), "redis" | "rediss") {
-            return Err(format!("does not begin with redis://; {REDIS_URL_HINT}"));
+            return Err(UrlError::Scheme);
         }
         if url.query().is_some() || url.fragment().is_some() {
-            return Err(format!("has a part after ? or #, which is not understood; {REDIS_URL_HINT}"));
+            return Err(UrlError::Query);
         }
         let path = url.path().trim_matches('/');
         if !path.is_empty() && path.parse::<u32>().is_err() {
-            return Err(format!("has a path that is not a database number; {REDIS_URL_HINT}"));
+            return Err(UrlError::Database);
         }
         // The `redis` crate is built without TLS, so it cannot parse `rediss://`.
         let plain = text.replacen("rediss://", "redis://", 1);
         match plain.as_str().into_connection_info() {
             Ok(connection) => Ok(RedisUrl { url, connection }),
             // Drop the source error: it may echo the password.
-            Err(_) => Err(format!(
-                "names no reachable host, or its user or password is not UTF-8; {REDIS_URL_HINT}"
-            )),
+            Err(_) => Err(UrlError::Authority),
         }
     }
 
@@ -131,7 +143,8 @@ impl Serialize for RedisUrl {
 
 impl<'de> Deserialize<'de> for RedisUrl {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        RedisUrl::parse(&String::deserialize(deserializer)?).map_err(D::Error::custom)
+        RedisUrl::parse(&String::deserialize(deserializer)?)
+            .map_err(|error| D::Error::custom(format_args!("{error}; {REDIS_URL_HINT}")))
     }
 }
 
@@ -221,21 +234,19 @@ mod tests {
     }
 
     #[test]
-    fn url_errors_omit_input() {
-        for (text, fragment) in [
-            ("hunter2@nowhere", "not a URL"),
-            ("http://:hunter2@h", "redis://"),
-            ("redis://:hunter2@h?protocol=resp3", "after ? or #"),
-            ("redis://:hunter2@h#insecure", "after ? or #"),
-            ("redis://:hunter2@h/minus", "database number"),
-            ("redis://:hunter2@h/-1", "database number"),
-            ("redis:///1", "host"),
-            ("redis://hunter2%ff@h", "UTF-8"),
-            ("redis://hunter2:pass word@h:x", "not a URL"),
+    fn rejects_invalid_urls() {
+        for (text, expected) in [
+            ("hunter2@nowhere", UrlError::Syntax),
+            ("http://:hunter2@h", UrlError::Scheme),
+            ("redis://:hunter2@h?protocol=resp3", UrlError::Query),
+            ("redis://:hunter2@h#insecure", UrlError::Query),
+            ("redis://:hunter2@h/minus", UrlError::Database),
+            ("redis://:hunter2@h/-1", UrlError::Database),
+            ("redis:///1", UrlError::Authority),
+            ("redis://hunter2%ff@h", UrlError::Authority),
+            ("redis://hunter2:pass word@h:x", UrlError::Syntax),
         ] {
-            let problem = RedisUrl::parse(text).unwrap_err();
-            assert!(problem.contains(fragment), "{text}: {problem}");
-            assert!(!problem.contains("hunter2"), "{text}: {problem}");
+            assert_eq!(RedisUrl::parse(text), Err(expected), "{text}");
         }
     }
 

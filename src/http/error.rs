@@ -1,6 +1,6 @@
 //! Error responses (protocol: "HTTP API").
 
-use std::fmt;
+use std::time::Duration;
 
 use actix_web::http::header::{ALLOW, CACHE_CONTROL, RETRY_AFTER, WWW_AUTHENTICATE};
 use actix_web::http::{Method, StatusCode};
@@ -8,9 +8,12 @@ use actix_web::{HttpResponse, ResponseError};
 use rsc_actors::CoordinatorError;
 use rsc_protocol::{ErrorBody, ErrorCode, NameError};
 
+use crate::auth::AuthError;
+
 /// An error returned to an API client. The code determines the status and the default
 /// `Retry-After`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}: {message}", code.as_str())]
 pub(crate) struct ApiError {
     code: ErrorCode,
     message: String,
@@ -57,8 +60,8 @@ impl ApiError {
         ApiError::new(ErrorCode::Unauthorized, message)
     }
 
-    /// `seconds` is the value of the `Retry-After` header.
-    pub(crate) fn rate_limited(message: impl Into<String>, seconds: u64) -> Self {
+    pub(crate) fn rate_limited(message: impl Into<String>, retry_after: Duration) -> Self {
+        let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
         ApiError { retry_after: Some(seconds.max(1)), ..ApiError::new(ErrorCode::RateLimitExceeded, message) }
     }
 
@@ -84,13 +87,16 @@ impl ApiError {
     }
 }
 
-impl fmt::Display for ApiError {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}: {}", self.code.as_str(), self.message)
+impl From<AuthError> for ApiError {
+    fn from(error: AuthError) -> Self {
+        let message = error.to_string();
+        match error {
+            AuthError::RateLimited(limited) => ApiError::rate_limited(message, limited.retry_after),
+            AuthError::Busy => ApiError::rate_limited(message, Duration::from_secs(5)),
+            _ => ApiError::unauthorized(message),
+        }
     }
 }
-
-impl std::error::Error for ApiError {}
 
 impl From<CoordinatorError> for ApiError {
     fn from(error: CoordinatorError) -> Self {

@@ -1,13 +1,13 @@
 //! Loads the HTTPS certificate and reloads it when its files change.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -16,10 +16,21 @@ use crate::config::ServerTlsConfig;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
+const CERTIFICATE_FILE: &str = "server.tls.certificate-file";
+const KEY_FILE: &str = "server.tls.key-file";
+
 /// The configured certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct CertificateError(String);
+pub(crate) enum CertificateError {
+    #[error("{setting}: cannot read {path}")]
+    Read { setting: &'static str, path: PathBuf, source: std::io::Error },
+    #[error("{CERTIFICATE_FILE}: {0} contains no valid PEM certificate")]
+    InvalidCertificate(PathBuf, #[source] pem::Error),
+    #[error("{KEY_FILE}: {0} contains no valid PEM private key")]
+    InvalidKey(PathBuf, #[source] pem::Error),
+    #[error("{KEY_FILE}: {0} does not match the certificate")]
+    KeyMismatch(PathBuf, #[source] rustls::Error),
+}
 
 /// The server's current certificate.
 #[derive(Debug)]
@@ -32,7 +43,7 @@ pub(crate) struct Certificate {
 #[derive(Debug)]
 struct Loaded {
     key: Arc<CertifiedKey>,
-    read: Files,
+    files: Files,
 }
 
 /// The raw file contents, compared to detect changes.
@@ -51,13 +62,12 @@ impl Certificate {
         let (Some(certificate_file), Some(key_file)) = (&config.certificate_file, &config.key_file) else {
             return Ok(None);
         };
-        let unusable = |error: anyhow::Error| CertificateError(format!("{error:#}"));
-        let files = Files::read(certificate_file, key_file).map_err(unusable)?;
-        let key = Arc::new(files.parse(certificate_file, key_file).map_err(unusable)?);
+        let files = Files::read(certificate_file, key_file)?;
+        let key = Arc::new(files.parse(certificate_file, key_file)?);
         Ok(Some(Arc::new(Certificate {
             certificate_file: certificate_file.clone(),
             key_file: key_file.clone(),
-            current: RwLock::new(Loaded { key, read: files }),
+            current: RwLock::new(Loaded { key, files }),
         })))
     }
 
@@ -105,47 +115,42 @@ impl Certificate {
     /// Reloads the certificate and returns whether it changed.
     fn reload(&self) -> anyhow::Result<bool> {
         let files = Files::read(&self.certificate_file, &self.key_file)?;
-        if self.current.read().unwrap_or_else(PoisonError::into_inner).read == files {
+        if self.current.read().files == files {
             return Ok(false);
         }
         let key = Arc::new(files.parse(&self.certificate_file, &self.key_file)?);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Loaded { key, read: files };
+        *self.current.write() = Loaded { key, files };
         Ok(true)
     }
 }
 
 impl ResolvesServerCert for Certificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).key))
+        Some(Arc::clone(&self.current.read().key))
     }
 }
 
 impl Files {
-    fn read(certificate: &Path, key: &Path) -> anyhow::Result<Self> {
-        let read = |name: &str, path: &Path| {
-            std::fs::read(path).with_context(|| format!("{name}: cannot read {}", path.display()))
+    fn read(certificate: &Path, key: &Path) -> Result<Self, CertificateError> {
+        let read = |setting, path: &Path| {
+            std::fs::read(path).map_err(|source| CertificateError::Read {
+                setting,
+                path: path.to_owned(),
+                source,
+            })
         };
-        Ok(Files {
-            certificate: read("server.tls.certificate-file", certificate)?,
-            key: read("server.tls.key-file", key)?,
-        })
+        Ok(Files { certificate: read(CERTIFICATE_FILE, certificate)?, key: read(KEY_FILE, key)? })
     }
 
-    fn parse(&self, certificate: &Path, key: &Path) -> anyhow::Result<CertifiedKey> {
-        let at = |name: &str, path: &Path| format!("{name}: {}", path.display());
-        let chain: Vec<_> =
-            CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<_, _>>().with_context(
-                || format!("{} is not readable as PEM", at("server.tls.certificate-file", certificate)),
-            )?;
-        if chain.is_empty() {
-            bail!("{} holds no certificate in PEM", at("server.tls.certificate-file", certificate));
-        }
+    fn parse(&self, certificate: &Path, key: &Path) -> Result<CertifiedKey, CertificateError> {
+        let chain = CertificateDer::pem_slice_iter(&self.certificate)
+            .collect::<Result<Vec<_>, _>>()
+            .and_then(|chain| if chain.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(chain) })
+            .map_err(|source| CertificateError::InvalidCertificate(certificate.to_owned(), source))?;
         let der = PrivateKeyDer::from_pem_slice(&self.key)
-            .with_context(|| format!("{} holds no private key in PEM", at("server.tls.key-file", key)))?;
-        let certified = CertifiedKey::from_der(chain, der, &ring::default_provider()).with_context(|| {
-            format!("{} does not belong to the certificate", at("server.tls.key-file", key))
-        })?;
-        Ok(certified)
+            .map_err(|source| CertificateError::InvalidKey(key.to_owned(), source))?;
+        CertifiedKey::from_der(chain, der, &ring::default_provider())
+            .map_err(|source| CertificateError::KeyMismatch(key.to_owned(), source))
     }
 }
 
@@ -171,7 +176,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         write(directory.path());
         let certificate = Certificate::load(&config(directory.path())).unwrap().unwrap();
-        let used = || certificate.current.read().unwrap().key.cert.clone();
+        let used = || certificate.current.read().key.cert.clone();
         let first = used();
         assert!(!certificate.reload().unwrap());
         write(directory.path());
@@ -194,9 +199,9 @@ mod tests {
         let key = std::fs::read(directory.path().join("key.pem")).unwrap();
         write(directory.path());
         std::fs::write(directory.path().join("key.pem"), key).unwrap();
-        assert!(load_error().contains("does not belong to the certificate"), "{}", load_error());
+        assert!(load_error().contains("does not match the certificate"), "{}", load_error());
         std::fs::write(directory.path().join("cert.pem"), "").unwrap();
-        assert!(load_error().contains("holds no certificate"), "{}", load_error());
+        assert!(load_error().contains("no valid PEM certificate"), "{}", load_error());
         assert!(Certificate::load(&ServerTlsConfig::default()).unwrap().is_none());
     }
 }

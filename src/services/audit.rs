@@ -1,8 +1,9 @@
 //! The audit log of mutations, including rejected ones (protocol: "HTTP API").
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rsc_protocol::audit::{AuditEntry, AuditResponse, AuditRow};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{AuditTrail, StoreError};
@@ -67,7 +68,7 @@ impl AuditLog {
     }
 
     fn push_recent(&self, entry: AuditEntry) {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         let now = u64::try_from(entry.at.as_millis()).unwrap_or(0);
         // Generate IDs the way `XADD *` does.
         let id = match recent.back().map(|row| row.id) {
@@ -90,7 +91,7 @@ impl AuditLog {
         limit: usize,
     ) -> Result<AuditResponse, StoreError> {
         let Some((trail, _)) = &self.trail else {
-            let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+            let recent = self.recent.lock();
             let mut older = recent.iter().rev().filter(|row| before.is_none_or(|before| row.id < before));
             let entries: Vec<_> = older.by_ref().take(limit).cloned().collect();
             let next = older.next().and(entries.last()).map(|row| row.id);

@@ -5,9 +5,10 @@
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::{OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -103,7 +104,7 @@ impl Write for StderrSink {
         let written = io::stderr().write_all(line);
         if let Some(queue) = QUEUE.get() {
             queue.failed.fetch_add(u64::from(written.is_err()), Ordering::Relaxed);
-            *queue.done.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+            *queue.done.lock() += 1;
             queue.progress.notify_all();
         }
         Ok(line.len())
@@ -123,13 +124,11 @@ pub(crate) fn lost() -> u64 {
 pub(crate) fn flush() -> bool {
     let Some(queue) = QUEUE.get() else { return true };
     let deadline = Instant::now() + FLUSH_TIMEOUT;
-    let mut done = queue.done.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut done = queue.done.lock();
     while queue.pending(*done) > 0 {
         let before = *done;
-        let waited =
-            queue.progress.wait_timeout(done, FLUSH_IDLE_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
-        done = waited.0;
-        if (waited.1.timed_out() && *done == before) || Instant::now() > deadline {
+        let waited = queue.progress.wait_for(&mut done, FLUSH_IDLE_TIMEOUT);
+        if (waited.timed_out() && *done == before) || Instant::now() > deadline {
             return false;
         }
     }

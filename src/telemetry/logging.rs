@@ -11,10 +11,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
 
 use crate::config::{LogFormat, TelemetryConfig};
-use crate::telemetry::log_writer;
-use crate::telemetry::log_writer::LogWriter;
-use crate::telemetry::traces;
-use crate::telemetry::traces::TraceExporter;
+use crate::telemetry::log_writer::{self, LogWriter};
+use crate::telemetry::traces::{self, TraceExporter};
 
 const AUDIT_TARGET: &str = "rsc::audit";
 
@@ -64,7 +62,7 @@ fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Resu
         LogFormat::Json => lines.json().flatten_event(true).with_filter(filter).boxed(),
     };
     let started = tracing_subscriber::registry().with(lines).with(spans).try_init();
-    started.map_err(|error| anyhow::anyhow!("failed to initialize logging: {error}"))
+    started.context("failed to initialize logging")
 }
 
 /// Warns about lines lost since the total was `reported`, and returns the new total.

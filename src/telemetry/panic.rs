@@ -7,16 +7,12 @@ pub(crate) fn install_hook() {
     std::panic::set_hook(Box::new(|panic| {
         let location = panic.location().map(ToString::to_string);
         let thread = std::thread::current().name().map(str::to_owned);
-        tracing::error!(location, thread, reason = text_of(panic.payload()), "panic");
+        tracing::error!(location, thread, reason = message(panic.payload()), "panic");
     }));
 }
 
 /// Returns the message of a panic payload.
 pub(crate) fn message(payload: &(dyn Any + Send)) -> &str {
-    text_of(payload)
-}
-
-fn text_of(payload: &dyn Any) -> &str {
     match payload.downcast_ref::<&str>() {
         Some(text) => text,
         None => payload.downcast_ref::<String>().map_or("non-string panic payload", String::as_str),

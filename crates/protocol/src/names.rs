@@ -86,7 +86,7 @@ pub fn check_member_id(name: &str) -> Result<(), NameError> {
 /// # Errors
 /// The first rule that the name breaks.
 pub fn check_key_prefix(name: &str) -> Result<(), NameError> {
-    check("store.key-prefix", name, false)
+    check("key prefix", name, false)
 }
 
 /// Identifies a group by its validated stream prefix and consumer group name.

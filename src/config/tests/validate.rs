@@ -102,7 +102,7 @@ fn rejects_out_of_range_durations() {
         for text in ["5", "-3s", "5 parsecs", "", "99999999999999999999s"] {
             let message = load_error(&[(name.as_str(), text)]);
             assert!(message.starts_with(&format!("{key} (environment variable {name}): ")), "{message}");
-            assert!(message.contains("write a duration such as 500ms, 3s or 10m"), "{message}");
+            assert!(message.contains("expected a duration such as 500ms, 3s or 10m"), "{message}");
         }
     }
     assert_eq!(seen, 14, "every duration was tried");

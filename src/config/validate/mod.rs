@@ -12,6 +12,7 @@ use tracing_subscriber::EnvFilter;
 
 use self::validator::{ValidationResult, Validator};
 use super::{Config, ConfigError};
+use crate::config::error::Origin;
 
 /// One year as `humantime` defines it (365.25 days). Longer values are assumed to be typos.
 const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
@@ -19,7 +20,7 @@ const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
 const MAX_INSTANCE_ID_BYTES: usize = 128;
 
 /// Validates a merged configuration. `origin` returns the layer that set a key.
-pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> String) -> Result<(), ConfigError> {
+pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> Origin) -> Result<(), ConfigError> {
     let check = Validator { config, origin };
     check.server()?;
     check.store()?;
@@ -73,11 +74,7 @@ impl Validator<'_> {
     fn store(&self) -> ValidationResult {
         match Keys::new(self.config.store.key_prefix.as_str()) {
             Ok(_) => Ok(()),
-            Err(error) => {
-                let problem = error.to_string();
-                let problem = problem.strip_prefix("store.key-prefix ").unwrap_or(&problem);
-                self.reject("store.key-prefix", problem)
-            }
+            Err(error) => self.reject("store.key-prefix", error),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Validates the `[redis]` section.
 
 use super::validator::{ValidationResult, Validator};
+use crate::config::error::Origin;
 use crate::config::values::RedisUrl;
 use crate::config::{RedisConfig, RedisMode, StoreType};
 
@@ -18,7 +19,7 @@ pub(super) fn check(check: &Validator<'_>) -> ValidationResult {
 
 fn store(check: &Validator<'_>) -> ValidationResult {
     let urls = (check.origin)("redis.urls");
-    if check.config.store.store_type == StoreType::Memory && urls.starts_with("flag") {
+    if check.config.store.store_type == StoreType::Memory && matches!(urls, Origin::Flag(_)) {
         let store = (check.origin)("store.type");
         return check.reject(
             "redis.urls",

@@ -1,10 +1,11 @@
 //! The context shared by all validation rules.
 
+use crate::config::error::Origin;
 use crate::config::{Config, ConfigError};
 
 pub(super) struct Validator<'a> {
     pub(super) config: &'a Config,
-    pub(super) origin: &'a dyn Fn(&str) -> String,
+    pub(super) origin: &'a dyn Fn(&str) -> Origin,
 }
 
 pub(super) type ValidationResult = Result<(), ConfigError>;

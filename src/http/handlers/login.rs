@@ -9,7 +9,6 @@ use crate::auth::Caller;
 use crate::config::Role;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
-use crate::http::middleware::access::auth_error;
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -24,10 +23,7 @@ pub(crate) async fn login(
         return Err(ApiError::invalid("authentication is disabled (--insecure); no token is needed"));
     }
     let address = request.peer_addr().map(|address| address.ip().to_canonical());
-    let caller = auth
-        .log_in(&body.username, &body.password, address)
-        .await
-        .map_err(|error| auth_error(error, auth))?;
+    let caller = auth.log_in(&body.username, &body.password, address).await?;
     let issued = auth.issue(&caller).ok_or_else(|| ApiError::internal("the token could not be signed"))?;
     let expires_at = i64::try_from(issued.expires_at.saturating_mul(1_000)).unwrap_or(i64::MAX);
     let response = LoginResponse {

@@ -6,8 +6,7 @@ use actix_web::dev::ServiceRequest;
 use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN};
 use rsc_protocol::ErrorCode;
 
-use crate::auth::limits::RateLimited;
-use crate::auth::{AuthError, Authenticator, Caller, Permission, ceil_seconds};
+use crate::auth::{Authenticator, Caller, Permission};
 use crate::http::error::ApiError;
 use crate::http::route_spec::Access;
 use crate::http::state::AppState;
@@ -59,11 +58,11 @@ pub(crate) async fn authorize(
         }
     };
     if is_mutation && let Err(limited) = auth.record_mutation(&caller, address) {
-        let limit = auth.mutation_limit();
+        let limit = limited.limit;
         let message = format!(
             "more than {limit} mutations within a minute (security.rate-limit.mutations-per-minute); nothing was changed"
         );
-        let error = ApiError::rate_limited(message, ceil_seconds(limited.retry_after));
+        let error = ApiError::rate_limited(message, limited.retry_after);
         return Err(Denied { caller, error, should_audit: limited.is_first });
     }
     Ok(caller)
@@ -114,30 +113,13 @@ async fn authenticate(
     let mut headers = request.headers().get_all(AUTHORIZATION);
     let Some(authorization) = headers.next() else {
         return Err(ApiError::unauthorized(
-            "authentication required; send a bearer token from POST /coord/v1/auth/login, or Basic credentials",
+            "authentication required: no bearer token or Basic credentials were sent",
         ));
     };
     if headers.next().is_some() {
         return Err(ApiError::unauthorized("the Authorization header was sent twice"));
     }
-    auth.authenticate(authorization.as_bytes(), address).await.map_err(|error| auth_error(error, auth))
-}
-
-pub(crate) fn auth_error(error: AuthError, auth: &Authenticator) -> ApiError {
-    match error {
-        AuthError::Unknown(what) => ApiError::unauthorized(what),
-        AuthError::RateLimited(limited) => too_many_failures(auth, limited),
-        AuthError::Busy => ApiError::rate_limited("too many passwords are being checked right now", 5),
-    }
-}
-
-fn too_many_failures(auth: &Authenticator, limited: RateLimited) -> ApiError {
-    let limit = auth.failed_login_limit();
-    let message = format!(
-        "more than {limit} failed logins within a minute from this address \
-         (security.rate-limit.failed-logins-per-minute); bearer tokens are still accepted"
-    );
-    ApiError::rate_limited(message, ceil_seconds(limited.retry_after))
+    auth.authenticate(authorization.as_bytes(), address).await.map_err(ApiError::from)
 }
 
 fn forbidden(caller: &Caller, permission: Permission) -> ApiError {

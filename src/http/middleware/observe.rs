@@ -1,7 +1,6 @@
 //! The outermost middleware: request ID, tracing, logging, metrics and panic recovery.
 
 use std::any::Any;
-use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -229,18 +228,11 @@ fn internal_error_body(request_id: &str) -> BoxBody {
 }
 
 /// The error for a handler panic. Its response reveals only the request ID.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("request {request_id} panicked")]
 struct Panicked {
     request_id: String,
 }
-
-impl fmt::Display for Panicked {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "request {} panicked", self.request_id)
-    }
-}
-
-impl std::error::Error for Panicked {}
 
 impl ResponseError for Panicked {
     fn error_response(&self) -> HttpResponse {

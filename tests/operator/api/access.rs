@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 /// Configures one user per role, plus `hashed`, whose password comes from `rsc hash-password`.
 fn users(more: &str) -> String {
-    let hash = hashed("geheim ß");
+    let hash = hashed("sécret ß");
     format!(
         "[security]\n{more}\nusers = [\n\
          {{ username = 'root', password = 'pw-root', roles = ['ADMIN'] }},\n\
@@ -155,7 +155,7 @@ async fn token_survives_restart_with_same_secret_and_password() {
     let log_in = |api: Api, user: &'static str, password: &'static str| async move {
         api.post("/coord/v1/auth/login", &json!({"username": user, "password": password})).await
     };
-    let response = log_in(api.clone(), "hashed", "geheim ß").await.success();
+    let response = log_in(api.clone(), "hashed", "sécret ß").await.success();
     assert_eq!((&response["tokenType"], &response["roles"]), (&json!("Bearer"), &json!(["READ"])));
     assert_eq!(response["expiresInSeconds"], 7 * 24 * 3600);
     assert!(response["expiresAt"].as_str().unwrap().ends_with('Z'), "{response}");
@@ -165,7 +165,7 @@ async fn token_survives_restart_with_same_secret_and_password() {
     };
     let expected = json!({"authenticationRequired": true, "user": "hashed", "roles": ["READ"]});
     assert_eq!(session(api.clone(), token.clone()).await.success(), expected);
-    for (user, password) in [("hashed", "geheim"), ("nobody", "geheim ß"), ("eye", "")] {
+    for (user, password) in [("hashed", "geheim"), ("missing", "sécret ß"), ("eye", "")] {
         let message = log_in(api.clone(), user, password).await.expect_error(ErrorCode::Unauthorized);
         assert!(message.contains("wrong user or password"), "{message}");
     }

@@ -112,7 +112,7 @@ async fn rejects_invalid_heartbeat_fields() {
 async fn protocol_errors_use_http_200() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     for (pointer, value, status) in [
-        ("/memberId", json!("somebody-else"), "INVALID_REQUEST"),
+        ("/memberId", json!("other"), "INVALID_REQUEST"),
         ("/memberEpoch", json!(-2), "INVALID_REQUEST"),
         ("/protocolVersion", json!(2), "UNSUPPORTED_PROTOCOL"),
         ("/protocolVersion", json!(-1), "UNSUPPORTED_PROTOCOL"),
@@ -123,7 +123,7 @@ async fn protocol_errors_use_http_200() {
         assert_eq!(response["status"], status, "{pointer} = {value}: {response}");
         assert!(!response["reason"].as_str().unwrap().is_empty(), "{response}");
     }
-    let missing = GroupKey::new("orders", "nobody-made-this").unwrap();
+    let missing = GroupKey::new("orders", "missing").unwrap();
     let response = api.try_heartbeat(&missing, &join_request("m1")).await.success();
     assert_eq!(response["status"], "UNKNOWN_MEMBER_ID");
     assert_eq!(

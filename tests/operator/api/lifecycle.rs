@@ -307,5 +307,5 @@ async fn fails_to_start_if_address_is_in_use() {
 #[tokio::test]
 async fn logs_insecure_mode() {
     let daemon = Daemon::memory().start();
-    assert!(daemon.log().contains("--insecure: every process on this machine"), "{}", daemon.log());
+    assert!(daemon.log().contains("authentication is disabled (--insecure)"), "{}", daemon.log());
 }

@@ -27,12 +27,15 @@ fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
     }
     let _ended_already = child.kill();
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    let errors: Vec<&str> = said.lines().filter(|line| line.starts_with("error: ")).collect();
-    assert_eq!(errors.len(), 1, "{said}");
-    assert!(!said.contains("WARN") && !said.contains("ERROR"), "the error should not also be logged: {said}");
-    assert!(!said.contains("geheim"), "{said}");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    let errors: Vec<&str> = stderr.lines().filter(|line| line.starts_with("error: ")).collect();
+    assert_eq!(errors.len(), 1, "{stderr}");
+    assert!(
+        !stderr.contains("WARN") && !stderr.contains("ERROR"),
+        "the error should not also be logged: {stderr}"
+    );
+    assert!(!stderr.contains("geheim"), "{stderr}");
     errors[0].to_owned()
 }
 

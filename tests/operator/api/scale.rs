@@ -127,12 +127,12 @@ async fn reports_missing_stream_group_and_migration() {
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 3, &["a", "b"]).await;
     let before = redis.dump_all().await;
-    let missing = GroupKey::new("nobody", "nobody").unwrap();
+    let missing = GroupKey::new("missing", "missing").unwrap();
     let other = GroupKey::new("orders", "c").unwrap();
-    let stream_scale = "/coord/v1/streams/nobody/scale";
+    let stream_scale = "/coord/v1/streams/missing/scale";
     for body in [scale_body(5), scale_body(0), with(&scale_body(5), "dryRun", json!(true))] {
         let message = api.post(stream_scale, &body).await.expect_error(ErrorCode::StreamNotFound);
-        assert!(message.contains("nobody"), "{message}");
+        assert!(message.contains("missing"), "{message}");
         for group in [&missing, &other] {
             let path = format!("{}/scale", group_path(group));
             api.post(&path, &body).await.expect_error(ErrorCode::GroupNotFound);

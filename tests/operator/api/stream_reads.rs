@@ -455,7 +455,7 @@ async fn reads_neither_lock_nor_write() {
     let keys = Keys::default();
     for mutex in [keys.mutex(&group), keys.stream_mutex("orders")] {
         // Stay below the mutex TTL: the coordinator would shorten a longer one, which is a write.
-        run(&redis, &format!("SET {mutex} somebody-else PX 4500")).await;
+        run(&redis, &format!("SET {mutex} other PX 4500")).await;
     }
     let changes = async || {
         let info: String = redis.command(&["INFO", "persistence"]).await;

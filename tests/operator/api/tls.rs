@@ -85,8 +85,8 @@ fn invalid_certificate_fails_startup() {
             .stdin(Stdio::null())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{said}");
-        assert!(said.contains("server.tls.key-file") && said.contains("key.pem"), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(stderr.contains("server.tls.key-file") && stderr.contains("key.pem"), "{stderr}");
     }
 }

@@ -161,7 +161,7 @@ fn reports_origin_of_invalid_value() {
     let message = config_error(&["--config", path.to_str().unwrap()], &[]);
     assert!(message.starts_with("server.workers (file /"), "{message}");
     assert!(
-        message.ends_with("\"four\" is not allowed here; write a whole number from 0 to 65535"),
+        message.ends_with("\"four\" is not allowed here; expected a whole number from 0 to 65535"),
         "{message}"
     );
 
@@ -170,7 +170,7 @@ fn reports_origin_of_invalid_value() {
             config_error(&[], &[("RSC_COORDINATION__TICK_INTERVAL", text)]),
             format!(
                 "coordination.tick-interval (environment variable RSC_COORDINATION__TICK_INTERVAL): {text:?} is not \
-                 allowed here; write a duration such as 500ms, 3s or 10m"
+                 allowed here; expected a duration such as 500ms, 3s or 10m"
             )
         );
     }
