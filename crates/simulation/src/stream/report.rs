@@ -32,13 +32,13 @@ impl StreamSummary {
 
 /// Formats a Markdown table with one row per fault mix.
 #[must_use]
-pub fn stream_table(figures: &BTreeMap<String, StreamSummary>) -> String {
+pub fn stream_table(summaries: &BTreeMap<String, StreamSummary>) -> String {
     let mut text = String::from(
-        "| faults | runs | simulated hours | decisions | changes begun | rolled back | keys deleted | records | \
-         losses of redis | left as documented | longest healing, s |\n\
+        "| faults | runs | simulated hours | decisions | migrations | rolled back | keys deleted | messages | \
+         write losses | unread after lost activation | max convergence, s |\n\
          | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
     );
-    for (faults, sum) in figures {
+    for (faults, sum) in summaries {
         let counts = &sum.counts;
         let _ = writeln!(
             text,
@@ -51,7 +51,7 @@ pub fn stream_table(figures: &BTreeMap<String, StreamSummary>) -> String {
             counts.deletions,
             counts.published,
             counts.losses,
-            counts.forgotten,
+            counts.stranded,
             sum.longest_healing_ms / 1_000,
             sum.longest_healing_ms % 1_000 / 100,
         );

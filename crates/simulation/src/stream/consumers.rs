@@ -1,0 +1,248 @@
+//! Simulated consumers, which read, process and acknowledge the messages of their shards.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use rsc_core::view;
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+
+use super::coordinator::Job;
+use super::world::{Event, MEMBERS, StreamWorld};
+use crate::common::consumer::{ClientKind, Effect, Process};
+use crate::common::legacy_client::ClientMutants;
+
+/// Maximum in-flight messages per shard.
+const MAX_IN_FLIGHT: usize = 4;
+/// Maximum processing time per message for a healthy consumer.
+const NORMAL_PROCESSING_MS: i64 = 300;
+
+/// The message processing state of a consumer process.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    pub(crate) group: usize,
+    /// Unacknowledged message IDs by shard.
+    pub(crate) in_flight: BTreeMap<u32, BTreeSet<u64>>,
+    draining: BTreeSet<u32>,
+    max_processing_ms: i64,
+}
+
+impl StreamWorld {
+    pub(crate) fn network_delay(&mut self) -> i64 {
+        if !self.faults_enabled || !self.plan.faults.network() {
+            return self.rng.between(1, 20);
+        }
+        match self.rng.between(0, 20) {
+            0..=15 => self.rng.between(1, 30),
+            16..=18 => self.rng.between(1, self.params.timing.heartbeat),
+            _ => self.rng.between(1, 2 * self.params.timing.lease),
+        }
+    }
+
+    pub(crate) fn is_lost(&mut self) -> bool {
+        self.faults_enabled && self.plan.faults.network() && self.rng.chance(0.06)
+    }
+
+    pub(crate) fn reader_event(&mut self, event: Event) {
+        match event {
+            Event::StartMember { group, member } => self.start_member(group, member),
+            Event::Response { process, request_id, response } if self.runs(process) => {
+                let effects = self.processes[process].on_response(self.now, &request_id, response.as_deref());
+                self.apply_effects(process, effects);
+            }
+            Event::Wake { process, timer }
+                if self.runs(process) && self.processes[process].timer == timer =>
+            {
+                let effects = self.processes[process].on_timer(self.now);
+                self.apply_effects(process, effects);
+            }
+            Event::Drained { process, shard } if self.runs(process) => {
+                let effects = self.processes[process].drained(self.now, shard);
+                self.apply_effects(process, effects);
+            }
+            Event::Poll { process } if self.runs(process) => self.poll(process),
+            Event::Processed { process, shard, id } if self.runs(process) => {
+                self.drop_abandoned(process);
+                if self.readers[process].in_flight.get(&shard).is_some_and(|ids| ids.contains(&id)) {
+                    let delay = self.rng.between(0, 4);
+                    self.schedule(self.now + delay, Event::Acknowledge { process, shard, id });
+                }
+            }
+            Event::Acknowledge { process, shard, id } => self.acknowledge(process, shard, id),
+            _ => {}
+        }
+    }
+
+    fn runs(&self, process: usize) -> bool {
+        !self.processes[process].is_stopped()
+    }
+
+    fn start_member(&mut self, group: usize, member: usize) {
+        let number = self.processes.len();
+        let wall = self.rng.between(-60_000, 60_000);
+        let fast = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
+        let mutants = ClientMutants::default();
+        let (at, timing) = (self.now, &self.params.timing);
+        let mut process =
+            Process::new(MEMBERS[member], ClientKind::Full, number, at, wall, fast, timing, mutants);
+        process.never_drains = self.faults_enabled && self.rng.chance(0.05);
+        let slowest =
+            if self.rng.chance(0.2) { self.params.timing.rebalance / 2 } else { NORMAL_PROCESSING_MS };
+        self.log(|world| format!("process {number} of {}/{} starts", world.name(group), MEMBERS[member]));
+        self.processes.push(process);
+        let (in_flight, draining) = (BTreeMap::new(), BTreeSet::new());
+        self.readers.push(Reader { group, in_flight, draining, max_processing_ms: slowest });
+        let effects = self.processes[number].on_timer(self.now);
+        self.apply_effects(number, effects);
+        self.schedule(self.now + 1, Event::Poll { process: number });
+    }
+
+    /// Applies a process's effects and resets its timer.
+    pub(crate) fn apply_effects(&mut self, process: usize, effects: Vec<Effect>) {
+        self.drop_abandoned(process);
+        let mut has_started = false;
+        for effect in effects {
+            match effect {
+                Effect::Send(request) => self.send(process, *request),
+                Effect::Drain(shard) => {
+                    self.readers[process].draining.insert(shard);
+                    self.log(|_| format!("process {process} drains shard {shard}"));
+                    self.finish_drain_if_idle(process, shard);
+                }
+                Effect::Started(shard) => {
+                    has_started = true;
+                    self.readers[process].draining.remove(&shard);
+                    self.log(|_| format!("process {process} reads shard {shard}"));
+                }
+            }
+        }
+        if has_started {
+            self.check_single_reader(process);
+        }
+        let state = &mut self.processes[process];
+        if let Some(at) = state.wakes_at() {
+            state.timer += 1;
+            let timer = state.timer;
+            self.schedule(at, Event::Wake { process, timer });
+        }
+    }
+
+    /// Drops in-flight work on shards lost to lease expiry or fencing.
+    fn drop_abandoned(&mut self, process: usize) {
+        let active = self.processes[process].active_shards(self.now);
+        let still = |shard: &u32| active.iter().any(|(one, _)| one == shard);
+        let reader = &mut self.readers[process];
+        reader.in_flight.retain(|shard, _| still(shard));
+        reader.draining.retain(still);
+    }
+
+    fn finish_drain_if_idle(&mut self, process: usize, shard: u32) {
+        let reader = &self.readers[process];
+        let is_done = reader.in_flight.get(&shard).is_none_or(BTreeSet::is_empty);
+        if reader.draining.contains(&shard) && is_done && !self.processes[process].never_drains {
+            self.readers[process].draining.remove(&shard);
+            self.schedule(self.now, Event::Drained { process, shard });
+        }
+    }
+
+    /// Claims pending messages, then reads new ones.
+    fn poll(&mut self, process: usize) {
+        let group = self.readers[process].group;
+        let max_processing_ms =
+            if self.faults_enabled { self.readers[process].max_processing_ms } else { NORMAL_PROCESSING_MS };
+        for (shard, is_reading) in self.processes[process].active_shards(self.now) {
+            let in_flight = self.readers[process].in_flight.get(&shard).map_or(0, BTreeSet::len);
+            if !is_reading || in_flight >= MAX_IN_FLIGHT {
+                continue;
+            }
+            let local = self.readers[process].in_flight.get(&shard);
+            let mut ids = self.streams.claim(shard, group, process, local, self.params.drops_dangling);
+            ids.extend(self.streams.read(shard, group, process, MAX_IN_FLIGHT - in_flight));
+            for id in ids {
+                self.readers[process].in_flight.entry(shard).or_default().insert(id);
+                let delay = self.rng.between(1, max_processing_ms);
+                self.schedule(self.now + delay, Event::Processed { process, shard, id });
+            }
+        }
+        let pause = self.rng.between(50, self.params.timing.heartbeat / 2);
+        self.schedule(self.now + pause, Event::Poll { process });
+    }
+
+    fn acknowledge(&mut self, process: usize, shard: u32, id: u64) {
+        let group = self.readers[process].group;
+        self.streams.ack(shard, group, id);
+        self.ledger.acknowledged(id, group);
+        if self.runs(process) {
+            if let Some(ids) = self.readers[process].in_flight.get_mut(&shard) {
+                ids.remove(&id);
+            }
+            self.finish_drain_if_idle(process, shard);
+        }
+    }
+
+    fn send(&mut self, process: usize, request: HeartbeatRequest) {
+        if self.processes[process].partitioned_until > self.now || self.is_lost() {
+            return;
+        }
+        let request = Rc::new(request);
+        let copies =
+            if self.faults_enabled && self.plan.faults.network() && self.rng.chance(0.03) { 2 } else { 1 };
+        for _ in 0..copies {
+            let coordinator = self.rng.below(self.coordinators.len());
+            let arrives = self.now + self.network_delay();
+            self.schedule(arrives, Event::Request { coordinator, process, request: Rc::clone(&request) });
+        }
+    }
+
+    pub(crate) fn receive_heartbeat(
+        &mut self,
+        coordinator: usize,
+        process: usize,
+        request: Rc<HeartbeatRequest>,
+    ) {
+        if self.coordinators[coordinator].alive {
+            let group = self.readers[process].group;
+            self.enqueue(coordinator, group, Job::Heartbeat { request, process });
+        } else {
+            self.respond(process, &request.request_id, None);
+        }
+    }
+
+    pub(crate) fn respond(&mut self, process: usize, request_id: &str, response: Option<HeartbeatResponse>) {
+        if self.processes[process].partitioned_until > self.now || self.is_lost() {
+            return;
+        }
+        let arrives = self.now + self.network_delay();
+        let (request_id, response) = (request_id.to_owned(), response.map(Box::new));
+        self.schedule(arrives, Event::Response { process, request_id, response });
+    }
+
+    pub(crate) fn reject(&mut self, process: usize, request: &HeartbeatRequest, retry: Option<&str>) {
+        let core = &self.params.timing.core;
+        let response = retry.map(|reason| view::response_without_group(request, Status::Retry, reason, core));
+        self.respond(process, &request.request_id, response);
+    }
+
+    /// Checks that no other process of the group uses this process's shards.
+    ///
+    /// Skipped after lost writes; the group world covers that case.
+    fn check_single_reader(&mut self, process: usize) {
+        if self.losses > 0 {
+            return;
+        }
+        let group = self.readers[process].group;
+        let mine = self.processes[process].active_shards(self.now);
+        for other in 0..self.processes.len() {
+            if other == process || self.readers[other].group != group {
+                continue;
+            }
+            let theirs = self.processes[other].active_shards(self.now);
+            let shared = mine.iter().find(|(shard, _)| theirs.iter().any(|(one, _)| one == shard));
+            if let Some((shard, _)) = shared {
+                self.report_violation(format!(
+                    "one-reader: shard {shard} of {} is read by processes {process} and {other}",
+                    self.name(group)
+                ));
+            }
+        }
+    }
+}
