@@ -172,6 +172,8 @@ async fn unknown_paths_return_404() {
         "/coord/v1/streams/a/b/groups/g",
         "/coord/v1/streams/p/shrink",
         "/coord/v1/streams/p/groups/g/members",
+        "/coord/v1/streams/p/groups/g/migrations/x/y",
+        "/coord/v1/monitoring/nothing",
         "/coord/v1/auth",
         "/coord/v2/monitoring/health",
         "/openapi",

@@ -216,6 +216,7 @@ async fn insecure_mode_grants_admin_and_disables_login() {
         .await
         .expect_error(ErrorCode::InvalidRequest);
     assert!(message.contains("--insecure"), "{message}");
+    assert!(daemon.log().contains("authentication is disabled (--insecure)"), "{}", daemon.log());
 }
 
 #[tokio::test]

@@ -34,14 +34,8 @@ async fn send(api: &Api, method: Method, path: &str, user: Option<&str>, body: &
 }
 
 fn sha256(body: &Value) -> String {
-    use std::io::Write;
-    let mut child = std::process::Command::new("sha256sum")
-        .stdin(std::process::Stdio::piped())
-        .stdout(std::process::Stdio::piped())
-        .spawn()
-        .unwrap();
-    child.stdin.take().unwrap().write_all(body.to_string().as_bytes()).unwrap();
-    String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap()[..64].to_owned()
+    let hash = ring::digest::digest(&ring::digest::SHA256, body.to_string().as_bytes());
+    hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {

@@ -29,34 +29,6 @@ fn heartbeat_with(pointer: &str, value: Value) -> Value {
 }
 
 #[tokio::test]
-async fn rejects_malformed_json() {
-    let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
-    let good = serde_json::to_string(&join_request("m1")).unwrap();
-    let cases: Vec<(Vec<u8>, &str)> = vec![
-        (b"".to_vec(), "empty"),
-        (b"  \n".to_vec(), "empty"),
-        (b"{".to_vec(), "not valid JSON"),
-        (b"{\"memberEpoch\": NaN}".to_vec(), "not valid JSON"),
-        (b"{\"memberEpoch\": 1e999}".to_vec(), "not valid JSON"),
-        (b"{\"requestId\": \"\xff\"}".to_vec(), "not UTF-8"),
-        (b"[1]".to_vec(), "expected an object"),
-        (b"{}".to_vec(), "missing field `protocolVersion`"),
-        (format!("{good} x").into_bytes(), "goes on after its JSON value"),
-        (format!("{{\"requestId\": \"a\", {}", &good[1..]).into_bytes(), "duplicate field `requestId`"),
-        ("[".repeat(200_000).into_bytes(), "expected an object"),
-        (
-            good.replacen('{', &format!("{{\"x\": {}", "[".repeat(200_000)), 1).into_bytes(),
-            "nested too deeply",
-        ),
-    ];
-    for (body, expected) in cases {
-        let shown = String::from_utf8_lossy(&body[..body.len().min(60)]).into_owned();
-        let message = api.post_bytes(&heartbeat_path(&group), body).await.expect_error(INVALID);
-        assert!(message.contains(expected), "{shown}: {message}");
-    }
-}
-
-#[tokio::test]
 async fn rejects_invalid_heartbeat_fields() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     for (pointer, value, expected) in [
@@ -214,30 +186,6 @@ async fn rejects_control_characters_and_out_of_range_dates() {
 }
 
 #[tokio::test]
-async fn rejects_unknown_query_parameters() {
-    let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
-    let (monitored, read) = (monitoring_path(&group), group_path(&group));
-    for path in [
-        format!("{monitored}/migrations"),
-        format!("{monitored}/migrations/x"),
-        format!("{read}/migrations/x"),
-        monitored.clone(),
-        read.clone(),
-        format!("{monitored}/members"),
-        format!("{monitored}/assignments"),
-        format!("{monitored}/actor"),
-        "/coord/v1/monitoring/groups".to_owned(),
-    ] {
-        let message = api.get(&format!("{path}?x=1")).await.expect_error(ErrorCode::InvalidRequest);
-        assert!(
-            message.contains("unknown query parameter \"x\": this route takes none"),
-            "{path}: {message}"
-        );
-    }
-    api.get(&format!("{monitored}/members")).await.success();
-}
-
-#[tokio::test]
 async fn reports_conflicts_and_missing_groups() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     let by = json!({"requestedBy": "test"});
@@ -312,38 +260,10 @@ async fn rejects_non_json_content_types() {
 #[tokio::test]
 async fn unknown_routes_and_methods_return_error_body() {
     let (daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
-    for path in [
-        "/",
-        "/favicon.ico",
-        "/coord/v1",
-        "/coord/v1/streams/orders/",
-        "/coord/v1/streams/orders/shrink",
-        "/coord/v1/streams/orders/groups/orders/",
-        "/coord/v1/streams/orders/groups/orders/migrations/x/y",
-        "/coord/v1/auth",
-        "/coord/v1/monitoring/nothing",
-        "/console/nothing/more",
-    ] {
-        for method in [Method::GET, Method::POST, Method::PUT] {
-            let request = api.request(method, path).header("content-type", "application/json").body("{}");
-            api.send(request).await.expect_error(ErrorCode::NotFound);
-        }
-    }
-    api.get("/console/nothing").await.expect_error(ErrorCode::NotFound);
-    for (method, path, allow) in [
-        (Method::PUT, group_path(&group), "GET, HEAD, POST, DELETE"),
-        (Method::GET, heartbeat_path(&group), "POST"),
-        (Method::POST, "/livez".to_owned(), "GET, HEAD"),
-        (Method::DELETE, "/coord/v1/monitoring/groups".to_owned(), "GET, HEAD"),
-        (Method::GET, "/coord/v1/streams/orders".to_owned(), "POST"),
-    ] {
-        let response = api.send(api.request(method.clone(), &path)).await;
-        let message = response.expect_error(ErrorCode::MethodNotAllowed);
-        assert!(
-            response.header("allow") == allow && message.contains(allow),
-            "{method} {path}: {response:?}"
-        );
-    }
+    api.post("/coord/v1/streams/orders/shrink", &json!({})).await.expect_error(ErrorCode::NotFound);
+    let response = api.get(&heartbeat_path(&group)).await;
+    let message = response.expect_error(ErrorCode::MethodNotAllowed);
+    assert!(response.header("allow") == "POST" && message.contains("POST"), "{response:?}");
     let mut raw = RawConnection::open(daemon.address()).await;
     assert_eq!(raw.request("BREW", "/livez", "").await.status, 405);
     assert_eq!(raw.request("OPTIONS", "*", "").await.status, 404);

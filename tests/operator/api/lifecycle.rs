@@ -17,10 +17,6 @@ async fn wait_until_ready(api: &Api) {
     wait_until("the daemon is ready", async || api.get("/readyz").await.status == StatusCode::OK).await;
 }
 
-async fn wait_for_log(daemon: &Daemon, text: &str) {
-    wait_until(text, async || daemon.log().contains(text)).await;
-}
-
 fn with_long_redis_timeout(daemon: DaemonBuilder) -> DaemonBuilder {
     daemon.set("coordination", "member-lease-ttl", "60s").set("coordination", "mutex-ttl", "20s").set(
         "redis",
@@ -44,6 +40,8 @@ async fn starts_without_redis_and_recovers() {
     create.expect_error(ErrorCode::RedisUnavailable);
     let group = GroupKey::new("orders", "orders").unwrap();
     api.get(&group_path(&group)).await.expect_error(ErrorCode::RedisUnavailable);
+
+    daemon.wait_for_log("requests will fail until it recovers").await;
 
     let mut redis = None;
     wait_until("Redis starts", async || {
@@ -119,7 +117,7 @@ async fn serves_only_reads_during_drain_delay() {
     let group = api.create_stream("orders", 1).await;
     api.get("/readyz").await.success();
     daemon.terminate();
-    wait_for_log(&daemon, "terminating").await;
+    daemon.wait_for_log("terminating").await;
 
     api.get("/readyz").await.expect_error(ErrorCode::CoordinatorTerminating);
     let alive = api.get("/livez").await;
@@ -190,7 +188,7 @@ async fn responds_to_partial_requests_during_shutdown() {
     })
     .await;
     daemon.terminate();
-    wait_for_log(&daemon, "terminating").await;
+    daemon.wait_for_log("terminating").await;
     assert!(!daemon.has_exited());
     for mut raw in running {
         raw.send(late.as_bytes()).await;
@@ -226,7 +224,7 @@ async fn finishes_in_flight_heartbeats_before_exit() {
     })
     .await;
     daemon.terminate();
-    wait_for_log(&daemon, "terminating").await;
+    daemon.wait_for_log("terminating").await;
     redis.resume();
     for response in in_flight {
         let response = response.await.unwrap();
@@ -302,10 +300,4 @@ async fn fails_to_start_if_address_is_in_use() {
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let text = String::from_utf8(output.stderr).unwrap();
     assert!(text.contains(&format!("server.listen: cannot listen on {address}")), "{text}");
-}
-
-#[tokio::test]
-async fn logs_insecure_mode() {
-    let daemon = Daemon::memory().start();
-    assert!(daemon.log().contains("authentication is disabled (--insecure)"), "{}", daemon.log());
 }

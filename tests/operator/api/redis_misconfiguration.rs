@@ -437,19 +437,6 @@ async fn warns_about_writable_replica() {
 }
 
 #[tokio::test]
-async fn waits_for_redis_at_startup() {
-    let mut redis = RedisServer::start();
-    redis.kill();
-    let daemon = Daemon::redis(&redis).fast().start();
-    let api = daemon.api();
-    assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
-    daemon.wait_for_log("requests will fail until it recovers").await;
-    redis.restart_empty();
-    wait_until("it is ready", async || api.get("/readyz").await.status.is_success()).await;
-    api.create_stream("orders", 2).await;
-}
-
-#[tokio::test]
 async fn health_prefers_current_error_over_stale_permission_error() {
     let redis = RedisServer::start();
     command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;

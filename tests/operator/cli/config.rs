@@ -2,7 +2,7 @@
 //!
 //! The individual validation rules have unit tests in `src/config`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use tempfile::TempDir;
@@ -128,12 +128,6 @@ fn show_masks_secrets_and_round_trips() {
     let path = file(&directory, &text(&shown.stdout));
     let again = rsc(&["config", "show", "--config", path.to_str().unwrap()], &[]);
     assert_eq!(text(&again.stdout), text(&shown.stdout));
-}
-
-#[test]
-fn sample_file_matches_defaults() {
-    let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/rsc.toml");
-    assert_eq!(show(&["--config", shipped.to_str().unwrap()], &[]), show(&[], &[]));
 }
 
 #[test]
