@@ -22,11 +22,11 @@ pub enum ClientAction {
 }
 
 macro_rules! error_codes {
-    ($($(#[$doc:meta])* $variant:ident = ($code:literal, $http:literal, $action:ident)),+ $(,)?) => {
-        /// A machine-readable error code, documented in `docs/errors/<CODE>.md`.
+    ($($(#[doc = $doc:literal])* $variant:ident = ($code:literal, $http:literal, $action:ident)),+ $(,)?) => {
+        /// A machine-readable error code, documented in `docs/errors.md`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub enum ErrorCode {
-            $($(#[$doc])* #[serde(rename = $code)] $variant),+
+            $($(#[doc = $doc])* #[serde(rename = $code)] $variant),+
         }
 
         impl ErrorCode {
@@ -50,68 +50,162 @@ macro_rules! error_codes {
             pub fn client_action(self) -> ClientAction {
                 match self { $(ErrorCode::$variant => ClientAction::$action),+ }
             }
+
+            /// Returns the lines of the variant's doc comment, the source of `docs/errors.md`.
+            #[cfg(test)]
+            fn doc_lines(self) -> &'static [&'static str] {
+                match self { $(ErrorCode::$variant => &[$($doc),*]),+ }
+            }
         }
     };
 }
 
 error_codes! {
-    /// The body, path or query violates the schema or a limit.
+    /// The path, query or body violates the schema or a limit.
+    ///
+    /// The message names the field. Routes under `/coord/v1` reject unknown query parameters;
+    /// `dryRun` belongs in the body. Input that is not valid HTTP/1.x gets a 400 or 431 without a
+    /// body or request ID, for example when a client uses TLS on a plaintext port.
     InvalidRequest = ("INVALID_REQUEST", 400, FixRequest),
-    /// Missing or invalid credentials.
+    /// The credentials are missing, wrong or expired.
+    ///
+    /// Log in again. If tokens stop working after a restart or on another instance, set the same
+    /// `security.token-secret` everywhere. A server without configured users logs a generated
+    /// password at startup.
     Unauthorized = ("UNAUTHORIZED", 401, Authenticate),
-    /// The account lacks the role.
+    /// The user lacks the required role, or a browser sent a cross-origin mutation.
+    ///
+    /// For a missing role, the message lists the user's roles and those that would be sufficient.
     Forbidden = ("FORBIDDEN", 403, Authenticate),
-    /// No such route.
+    /// The route, shard or member does not exist.
+    ///
+    /// Check the path. Names must be percent-encoded: write `/` as `%2F`.
     NotFound = ("NOT_FOUND", 404, FixRequest),
     /// The group was never created, or was deleted through the API.
+    ///
+    /// Groups are never created implicitly. If it should exist, check the Redis address, the
+    /// database and `store.key-prefix`. Heartbeats get HTTP 200 with `UNKNOWN_MEMBER_ID` instead.
     GroupNotFound = ("GROUP_NOT_FOUND", 404, CheckName),
-    /// No group exists on the stream prefix.
+    /// No group exists for the stream prefix.
+    ///
+    /// Check the prefix, or create the stream.
     StreamNotFound = ("STREAM_NOT_FOUND", 404, CheckName),
-    /// No migration has this ID.
+    /// The group has no migration with this ID.
+    ///
+    /// A group keeps its last 50 finished migrations, and none from before its creation. `GET
+    /// …/migrations` lists them.
     MigrationNotFound = ("MIGRATION_NOT_FOUND", 404, CheckName),
-    /// The route exists, with other methods.
+    /// The route does not support this method.
+    ///
+    /// The `Allow` header lists the supported methods.
     MethodNotAllowed = ("METHOD_NOT_ALLOWED", 405, FixRequest),
-    /// A group of that name exists already.
+    /// The group already exists.
+    ///
+    /// Its shard count was not changed. This error is harmless when several deployments create the
+    /// same group at startup.
     GroupAlreadyExists = ("GROUP_ALREADY_EXISTS", 409, Reread),
-    /// The stream prefix has groups already.
+    /// The stream already has at least one group.
+    ///
+    /// To add a group, use `POST /coord/v1/streams/{p}/groups/{g}`.
     StreamPrefixAlreadyExists = ("STREAM_PREFIX_ALREADY_EXISTS", 409, Reread),
-    /// Deleting a group with live members needs `force`.
+    /// The group cannot be deleted because it has active members.
+    ///
+    /// Stop the consumers, or repeat the request with `"force": true`. A crashed member counts as
+    /// active until its lease expires.
     GroupHasActiveMembers = ("GROUP_HAS_ACTIVE_MEMBERS", 409, Reread),
-    /// A migration of the stream prefix is running.
+    /// The stream is being resharded.
+    ///
+    /// Until the migration finishes, the stream cannot be scaled to another target or gain groups,
+    /// and deleting a group requires `"force": true`. Wait, or roll it back. In `GET …/migrations`,
+    /// `waitsFor` and `drain` show what remains.
     ActiveMigrationExists = ("ACTIVE_MIGRATION_EXISTS", 409, Reread),
-    /// A metadata correction is in progress.
+    /// Redis lost writes, and the group's metadata is being corrected.
+    ///
+    /// Retry after one or two leases. Find the cause of the loss: a failover, a restore, or a
+    /// restart without persistence.
     MetadataSyncInProgress = ("METADATA_SYNC_IN_PROGRESS", 409, Reread),
-    /// The requested shard count differs from the stream's.
+    /// The request would give a group a different shard count from the rest of its stream.
+    ///
+    /// Omit `initialShardCount` when adding a group. To change the count for all groups, use `POST
+    /// /coord/v1/streams/{p}/scale`.
     ShardCountMismatch = ("SHARD_COUNT_MISMATCH", 409, Reread),
-    /// Another (stream prefix, consumer group) pair owns the same Redis key.
+    /// Another group already uses the same Redis key.
+    ///
+    /// Stream `a:b` with group `c` and stream `a` with group `b:c` both map to `{a:b:c}`. Choose
+    /// another name; names without colons cannot collide.
     GroupKeyCollision = ("GROUP_KEY_COLLISION", 409, FixRequest),
-    /// The mutation repeatedly conflicted with concurrent changes.
+    /// The commit repeatedly conflicted with concurrent changes.
+    ///
+    /// If this is frequent, two coordinators are competing for a busy group or another program is
+    /// writing its key. Heartbeats get HTTP 200 with `RETRY` instead.
     StateVersionConflict = ("STATE_VERSION_CONFLICT", 409, Retry),
-    /// The body is larger than `server.max-body`.
+    /// The body exceeds `server.max-body`.
+    ///
+    /// Raise the limit, or omit the optional `shardProgress` from heartbeats.
     PayloadTooLarge = ("PAYLOAD_TOO_LARGE", 413, FixRequest),
-    /// The body is not JSON.
+    /// The body is compressed or not declared as JSON.
+    ///
+    /// Send it uncompressed, with `Content-Type: application/json`.
     UnsupportedMediaType = ("UNSUPPORTED_MEDIA_TYPE", 415, FixRequest),
-    /// The migration has gone too far to be rolled back.
+    /// The migration cannot be rolled back.
+    ///
+    /// It has finished, is deleting removed shards, or was started automatically to repair lost
+    /// writes. Scale to the previous count once it finishes. To extend the rollback window of a
+    /// future migration, set `deprecatedAfter`.
     RollbackNotAllowed = ("ROLLBACK_NOT_ALLOWED", 422, Reread),
-    /// The group has `coordination.max-members-per-group` live members.
+    /// The group already has `coordination.max-members-per-group` active members.
+    ///
+    /// Existing members are unaffected. A deployment that uses a new `memberId` for every restart
+    /// can fill a group until the old leases expire.
     GroupMaxSizeReached = ("GROUP_MAX_SIZE_REACHED", 422, CallOperator),
-    /// Too many requests from this caller.
+    /// There were too many failed logins from this address, or mutations by this user.
+    ///
+    /// The limits are under `security.rate-limit`. Behind a proxy all callers share one address, so
+    /// prefer tokens to Basic authentication.
     RateLimitExceeded = ("RATE_LIMIT_EXCEEDED", 429, Retry),
-    /// An internal coordinator error. The message contains only the request ID.
+    /// The coordinator hit a bug.
+    ///
+    /// Heartbeats can be retried. For other mutations, check the current state first. Please report
+    /// the bug with the log lines for the request ID in the message.
     InternalError = ("INTERNAL_ERROR", 500, CallOperator),
-    /// This instance is shutting down; use another one.
+    /// This instance is shutting down.
+    ///
+    /// This is expected during restarts; retry on another instance. A process that outlasts
+    /// `server.shutdown-timeout` is safe to kill.
     CoordinatorTerminating = ("COORDINATOR_TERMINATING", 503, Retry),
-    /// Another instance held the group's mutex for too long.
+    /// The mutex was not acquired within `coordination.mutex-acquire-timeout`.
+    ///
+    /// A crashed instance's mutex expires after `coordination.mutex-ttl`. If the error persists,
+    /// run `rsc doctor`. Heartbeats get HTTP 200 with `RETRY` instead.
     MutexUnavailable = ("COORDINATOR_STATE_MUTEX_UNAVAILABLE", 503, Retry),
-    /// The group's queue is full.
+    /// The group's queue is full, or there are too many monitoring reads or event subscribers.
+    ///
+    /// The queue holds `coordination.mailbox-capacity` requests. A full queue usually means that
+    /// Redis is slow; check `mailboxDepth` and `lastTurnMs` in `GET …/actor`.
     CoordinatorOverloaded = ("COORDINATOR_OVERLOADED", 503, Retry),
-    /// Redis did not reply or rejected the write.
+    /// Redis timed out or rejected a command (`READONLY`, `OOM`, `NOPERM`, `LOADING`).
+    ///
+    /// Consumers continue until their lease expires, and producers until their routing expires. Run
+    /// `rsc doctor`. Groups recover automatically once Redis does. If the message names a key of
+    /// the wrong type, retrying does not help: `RENAME` that key.
     RedisUnavailable = ("REDIS_UNAVAILABLE", 503, Retry),
-    /// A shard's stream or consumer group could not be created.
+    /// A shard's stream or Redis consumer group could not be created.
+    ///
+    /// Usually the key in the message has another type, or the ACL lacks `XGROUP CREATE` on
+    /// `{prefix}:*`. Fix that and retry. A failed group creation is rolled back if possible; a
+    /// migration stays in `PREPARING` and retries automatically.
     ProvisioningFailed = ("REDIS_STREAM_PROVISIONING_FAILED", 503, CallOperator),
-    /// The metadata key is missing, although the group was not deleted through the API.
+    /// The group's metadata key is missing, but the group was not deleted through the API.
+    ///
+    /// The coordinator fails closed, because it cannot know which members are still reading. Find
+    /// the cause (`FLUSHDB`, eviction, a restore), then run `rsc restore`, or delete and recreate
+    /// the group. Neither affects the messages.
     GroupMetadataMissing = ("GROUP_METADATA_MISSING", 503, CallOperator),
-    /// The group metadata cannot be parsed. The coordinator never overwrites it.
+    /// The group's metadata is invalid or has an unsupported format version.
+    ///
+    /// An instance that finds it corrupt never overwrites it. For a newer format, upgrade the
+    /// coordinator. Otherwise save it with `rsc backup`, then run `rsc restore --force` with an
+    /// older backup, or force-delete and recreate the group.
     GroupMetadataCorrupt = ("GROUP_METADATA_CORRUPT", 503, CallOperator),
 }
 
@@ -216,5 +310,48 @@ mod tests {
             serde_json::to_string(&body).unwrap(),
             r#"{"status":"CONFLICT","errorCode":"GROUP_ALREADY_EXISTS","message":"group orders:billing exists"}"#
         );
+    }
+
+    const PAGE_HEADER: &str = r#"# Error codes
+
+<!-- Generated from `ErrorCode`. To update: UPDATE_DOCS=1 cargo test -p rsc-protocol errors_page -->
+
+API errors have a JSON body. Match on `errorCode`; the wording of `message` may change.
+
+```json
+{"status": "CONFLICT", "errorCode": "GROUP_ALREADY_EXISTS", "message": "..."}
+```
+
+If the body has `"inDoubt": true`, the operation may have succeeded or may still complete, for
+example because a reply from Redis was lost. The message says what to check before retrying.
+
+Responses with status 429 or 503 have a `Retry-After` header.
+"#;
+
+    #[test]
+    fn errors_page_is_current() {
+        let mut page = PAGE_HEADER.to_owned();
+        for code in ErrorCode::ALL {
+            let action = match code.client_action() {
+                ClientAction::FixRequest => "fix the request",
+                ClientAction::Authenticate => "authenticate",
+                ClientAction::CheckName => "check the name",
+                ClientAction::Reread => "check the current state",
+                ClientAction::Retry => "retry",
+                ClientAction::CallOperator => "alert an operator",
+            };
+            page += &format!(
+                "\n## {}\n\nHTTP {}. Client action: {action}.\n\n",
+                code.as_str(),
+                code.http_status()
+            );
+            page.extend(code.doc_lines().iter().flat_map(|line| [line.trim(), "\n"]));
+        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/errors.md");
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            std::fs::write(path, &page).unwrap();
+        }
+        let current = std::fs::read_to_string(path).unwrap();
+        assert!(current == page, "docs/errors.md is stale; rerun with UPDATE_DOCS=1");
     }
 }

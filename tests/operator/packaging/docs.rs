@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use crate::support::Daemon;
-use rsc_protocol::ErrorCode;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -37,40 +36,6 @@ fn files(endings: &[&str]) -> Vec<PathBuf> {
 /// Returns the text after each occurrence of `before`.
 fn after<'t>(text: &'t str, before: &'t str) -> impl Iterator<Item = &'t str> {
     text.match_indices(before).map(move |(at, _)| &text[at + before.len()..])
-}
-
-#[test]
-fn every_error_code_has_a_matching_page() {
-    for code in ErrorCode::ALL {
-        let page = read(format!("docs/errors/{}.md", code.as_str()));
-        let action = serde_json::to_string(&code.client_action()).unwrap().replace('"', "");
-        let retry = match (code, code.retry_after_seconds()) {
-            // The value varies per response and is covered by the API tests.
-            (ErrorCode::RateLimitExceeded, _) => {
-                ", `Retry-After`: the seconds that are left to wait".to_owned()
-            }
-            (_, Some(seconds)) => format!(", `Retry-After: {seconds}`"),
-            (_, None) => String::new(),
-        };
-        let head = format!(
-            "# {}\n\nHTTP {}{retry}. What a client should do: `{action}`.\n\n## What happened\n",
-            code.as_str(),
-            code.http_status()
-        );
-        assert!(page.starts_with(&head), "{} should begin with:\n{head}", code.as_str());
-        for section in ["\n## What the client does\n", "\n## What to look at\n"] {
-            assert!(page.contains(section), "{}: {section}", code.as_str());
-        }
-    }
-}
-
-#[test]
-fn every_error_page_has_a_code() {
-    for entry in std::fs::read_dir(root().join("docs/errors")).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
-        let code = name.strip_suffix(".md").unwrap_or(&name);
-        assert!(ErrorCode::ALL.iter().any(|known| known.as_str() == code), "{name}: no such code");
-    }
 }
 
 #[test]
