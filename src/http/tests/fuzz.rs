@@ -2,9 +2,6 @@
 //!
 //! Inputs are random under `cargo test` and coverage-guided under `cargo bolero test`.
 
-#[path = "../../../tests/support/dice.rs"]
-mod dice;
-
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -15,9 +12,8 @@ use actix_web::http::{Method, StatusCode, Uri};
 use actix_web::test::{TestRequest, init_service};
 use rsc_actors::Coordinator;
 use rsc_protocol::ErrorBody;
+use rsc_testkit::FuzzInput;
 use serde_json::{Value, json};
-
-use dice::FuzzInput;
 
 /// Duration of each test when no fuzzer drives it.
 const TEST_TIME: Duration = Duration::from_secs(10);

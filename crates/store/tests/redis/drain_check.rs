@@ -1,11 +1,11 @@
 //! The drain check on real streams, including deleted, trimmed and claimed entries (protocol:
 //! "Resharding").
 
-use crate::support::server::{RedisServer, free_port};
 use crate::support::stores::store;
 use rsc_core::ShardSet;
 use rsc_store::BlockReason::{GroupMissing, Pending, Undelivered, WrongType};
 use rsc_store::{BlockReason, DrainBlocker, DrainStatus, GroupStore, RedisStore, StoreError};
+use rsc_testkit::{RedisServer, free_port};
 
 const KEY: &str = "orders:0";
 
@@ -329,7 +329,7 @@ async fn checks_a_thousand_shards() {
 
 #[tokio::test]
 async fn fails_on_replica_or_unavailable_server() {
-    let mut shard = Shard::provisioned().await;
+    let shard = Shard::provisioned().await;
     let shards = ShardSet::from(0..40);
     shard.server.exec(&["REPLICAOF", "127.0.0.1", &free_port().to_string()]);
     let error = shard.store.check_drained("orders", &shards, &[]).await.unwrap_err();

@@ -15,14 +15,10 @@ mod fast_path;
 mod metrics;
 mod permissions;
 mod preflight;
-#[path = "../../../../tests/support/redis_topologies/mod.rs"]
-mod redis_topologies;
 mod scripts;
 mod sentinel;
 mod shard_deletion;
 mod stream_reads;
-#[path = "../suite/mod.rs"]
 mod suite;
-#[path = "../support/mod.rs"]
 mod support;
 mod write_outcomes;
