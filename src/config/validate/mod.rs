@@ -1,12 +1,18 @@
 //! Validates ranges and relations between keys (protocol: "Timing", "Configuration").
 
+mod redis;
+mod security;
+mod validator;
+
 use std::time::Duration;
 
 use humantime::format_duration;
 use rsc_protocol::keys::Keys;
 use tracing_subscriber::EnvFilter;
 
-use super::{Config, ConfigError, redis_checks, security_checks};
+use self::validator::{ValidationResult, Validator};
+use super::{Config, ConfigError};
+use crate::config::error::Origin;
 
 /// One year as `humantime` defines it (365.25 days). Longer values are assumed to be typos.
 const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
@@ -14,30 +20,19 @@ const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
 const MAX_INSTANCE_ID_BYTES: usize = 128;
 
 /// Validates a merged configuration. `origin` returns the layer that set a key.
-pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> String) -> Result<(), ConfigError> {
+pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> Origin) -> Result<(), ConfigError> {
     let check = Validator { config, origin };
     check.server()?;
     check.store()?;
-    redis_checks::check(&check)?;
+    redis::check(&check)?;
     check.durations()?;
     check.timing()?;
     check.numbers()?;
-    security_checks::check(&check)?;
+    security::check(&check)?;
     check.telemetry()
 }
 
-pub(super) struct Validator<'a> {
-    pub(super) config: &'a Config,
-    pub(super) origin: &'a dyn Fn(&str) -> String,
-}
-
-pub(super) type ValidationResult = Result<(), ConfigError>;
-
 impl Validator<'_> {
-    pub(super) fn reject(&self, key: &str, problem: impl std::fmt::Display) -> ValidationResult {
-        Err(ConfigError::key(key, (self.origin)(key), problem))
-    }
-
     fn server(&self) -> ValidationResult {
         let server = &self.config.server;
         if self.config.insecure && !server.listen.ip().to_canonical().is_loopback() {
@@ -79,11 +74,7 @@ impl Validator<'_> {
     fn store(&self) -> ValidationResult {
         match Keys::new(self.config.store.key_prefix.as_str()) {
             Ok(_) => Ok(()),
-            Err(error) => {
-                let problem = error.to_string();
-                let problem = problem.strip_prefix("store.key-prefix ").unwrap_or(&problem);
-                self.reject("store.key-prefix", problem)
-            }
+            Err(error) => self.reject("store.key-prefix", error),
         }
     }
 
@@ -221,14 +212,6 @@ impl Validator<'_> {
             );
         }
         Ok(())
-    }
-
-    pub(super) fn within(&self, key: &str, value: impl Into<u64>, min: u64, max: u64) -> ValidationResult {
-        let value = value.into();
-        if (min..=max).contains(&value) {
-            return Ok(());
-        }
-        self.reject(key, format!("{value} is out of range; {min} to {max} are allowed"))
     }
 
     fn telemetry(&self) -> ValidationResult {

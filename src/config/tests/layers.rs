@@ -9,25 +9,6 @@ use std::time::Duration;
 use super::*;
 use crate::config::keys;
 
-pub(super) fn environment(pairs: &[(&str, &str)]) -> Sources {
-    Sources {
-        environment: pairs.iter().map(|(name, value)| (name.into(), value.into())).collect(),
-        ..Sources::default()
-    }
-}
-
-/// Loads the configuration from these environment variables.
-pub(super) fn load_with(pairs: &[(&str, &str)]) -> Config {
-    load(&environment(pairs)).unwrap().config
-}
-
-/// Returns the error message that these environment variables cause.
-pub(super) fn load_error(pairs: &[(&str, &str)]) -> String {
-    let message = load(&environment(pairs)).expect_err("configuration should be invalid").to_string();
-    assert_eq!(message.lines().count(), 1, "{message}");
-    message
-}
-
 fn from_file(text: &str) -> Result<Config, ConfigError> {
     from_file_and(text, Sources::default())
 }
@@ -233,11 +214,11 @@ fn rejects_mistyped_file_values() {
             "unknown value \"sentry\"; expected one of `standalone`, `cluster`, `sentinel`",
         ),
         ("store = \"memory\"", "is a table, not a value; write [store]"),
-        ("streams.provisioning-enabled = \"yes\"", "\"yes\" is not allowed here; write true or false"),
-        ("coordination.tick-interval = 1", "1 is not allowed here; write a duration such as"),
+        ("streams.provisioning-enabled = \"yes\"", "\"yes\" is not allowed here; expected true or false"),
+        ("coordination.tick-interval = 1", "1 is not allowed here; expected a duration such as"),
         ("coordination.tick_interval = \"1s\"", "coordination.tick_interval"),
         ("\"store.type\" = \"memory\"", "unknown key"),
-        ("server.max-body = \"1 parsec\"", "\"1 parsec\" is not allowed here; write a size such as"),
+        ("server.max-body = \"1 parsec\"", "\"1 parsec\" is not allowed here; expected a size such as"),
         ("server.listen = \"localhost\"", "\"localhost\" is not an IP address with a port"),
         ("insecure = true", "unknown key"),
     ] {

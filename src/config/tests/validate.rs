@@ -1,7 +1,5 @@
 //! Boundary tests for every validation rule.
 
-use super::keys;
-use super::layers_tests::{environment, load_error, load_with};
 use super::*;
 
 #[test]
@@ -104,7 +102,7 @@ fn rejects_out_of_range_durations() {
         for text in ["5", "-3s", "5 parsecs", "", "99999999999999999999s"] {
             let message = load_error(&[(name.as_str(), text)]);
             assert!(message.starts_with(&format!("{key} (environment variable {name}): ")), "{message}");
-            assert!(message.contains("write a duration such as 500ms, 3s or 10m"), "{message}");
+            assert!(message.contains("expected a duration such as 500ms, 3s or 10m"), "{message}");
         }
     }
     assert_eq!(seen, 14, "every duration was tried");
@@ -287,7 +285,7 @@ fn rejects_invalid_users() {
         assert!(!message.contains("hunter2"), "{message}");
     }
     let config = load_with(&[("RSC_SECURITY__USERS", &format!("[{good}]"))]);
-    assert_eq!(config.security.users[0].roles, [crate::auth::Role::Read]);
+    assert_eq!(config.security.users[0].roles, [Role::Read]);
     assert!(!config.to_masked_toml().unwrap().contains("hunter2"));
 }
 
