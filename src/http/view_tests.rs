@@ -337,9 +337,11 @@ fn repeated_fencing_replaces_other_reasons() {
     assert_eq!(rows.len(), 1, "{rows:?}");
     assert_eq!((&rows[0]["reason"], &rows[0]["until"]), (&json!("FENCED_AGAIN"), &Value::Null));
     let message = rows[0]["message"].as_str().unwrap();
-    for part in
-        ["shards 0-1; shard 1 is granted to \"b\"", "end its process (instance id \"i-1\")", "If it stops"]
-    {
+    for part in [
+        "shards 0-1; shard 1 is granted to \"b\"",
+        "stop its process (instance id \"i-1\")",
+        "Other members take over",
+    ] {
         assert!(message.contains(part), "{part} is missing in {message}");
     }
 }

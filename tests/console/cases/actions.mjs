@@ -80,7 +80,7 @@ export default async function ({ page, url, until }) {
   await dialog.getByLabel("Reason").fill("is not used");
   await press("Delete the group");
   await until("the refusal is shown", async () => (await dialog.locator(".dialog-message").innerText()).includes("GROUP_HAS_ACTIVE_MEMBERS"));
-  assert.match(await dialog.locator(".refusal").innerText(), /has 1 live member: stop it first/);
+  assert.match(await dialog.locator(".refusal").innerText(), /has 1 live member; stop its consumers first/);
   await again.stop();
   await dialog.getByLabel("Delete although").check();
   await press("Delete the group");

@@ -234,7 +234,8 @@ async fn does_not_suggest_rollback_during_rollback() {
     let planned = cli.run(&["scale", "orders", "4", "--reason", "r", "--dry-run", "--output", "json"]).await;
     assert_eq!(planned.code, 4, "{planned:?}");
     assert!(
-        planned.stderr.contains("is running: wait for its end") && !planned.stderr.contains("roll it back")
+        planned.stderr.contains("is running; wait for it to finish")
+            && !planned.stderr.contains("roll it back")
     );
     assert_eq!(planned.json()["addedShards"], serde_json::json!([{"shardIndex": 3}]));
     let planned = cli.run(&["scale", "orders", "1", "--reason", "r", "--dry-run", "--output", "json"]).await;

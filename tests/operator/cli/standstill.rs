@@ -30,7 +30,7 @@ async fn reports_unconfirmed_grant() {
     heartbeat_without_reading(&mut lazy).await;
     let groups = cli.run(&["groups"]).await.expect_success().stdout;
     assert!(
-        groups.contains("warning: orders/g: member \"lazy\" sends heartbeats and does not read"),
+        groups.contains("warning: orders/g: member \"lazy\" sends heartbeats but has not read"),
         "{groups}"
     );
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;

@@ -25,14 +25,14 @@ async fn warns_about_repeatedly_fenced_member() {
     let evict = ["evict", "--reason", "hangs", "--yes", "--", "orders", "g", "reader1"];
     cli.run(&evict).await.expect_success();
 
-    let instance = format!("end its process (instance id {:?})", stubborn.instance_id.as_ref().unwrap());
+    let instance = format!("stop its process (instance id {:?})", stubborn.instance_id.as_ref().unwrap());
     let parts = [
         "member \"reader1\" was fenced ",
         " times since 20",
-        "may be reading shards 0-5; shards 3-5 are granted to \"reader2\": two may be reading there",
-        "Neither waiting nor evicting it helps: ",
+        "may be reading shards 0-5; shards 3-5 are granted to \"reader2\", so two consumers may be reading",
+        "Waiting or evicting will not help: ",
         &instance,
-        "If it stops, ",
+        "Other members take over",
     ];
     let mut output = Vec::new();
     wait_until("the warning is reported", async || {
@@ -79,7 +79,7 @@ async fn all_commands_warn_about_zombie() {
     let evicted =
         cli.run(&["evict", "orders", "g", "deaf", "--reason", "hangs"]).await.expect_success().stdout;
     assert!(evicted.contains("may end the hold early"), "{evicted}");
-    let two = "shards 0-5 are granted to \"good\": two may be reading there";
+    let two = "shards 0-5 are granted to \"good\", so two consumers may be reading";
     for (command, part) in [
         ("explain orders g", "is stable, but needs a person"),
         ("explain orders g --shard 3", two),

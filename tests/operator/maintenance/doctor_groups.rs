@@ -238,7 +238,7 @@ async fn reports_invariant_violations() {
             async || {
                 let report = fixture.doctor().await;
                 report.expect("invariant.legal-target", "error", "orders:a");
-                report.expect("invariant.legal-target", "error", "in no target: ");
+                report.expect("invariant.legal-target", "error", "unassigned shards: ");
                 for finding in &report.findings {
                     let is_debug = ["{", "[\"", "ShardSet", "Some(", "None"];
                     let message = finding.message.as_str();

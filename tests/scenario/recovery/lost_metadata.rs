@@ -174,7 +174,7 @@ async fn rejects_invalid_json() {
         let half = &text[..text.len() / 2];
         write_fields(redis, key, &["aggregate", half]).await;
     };
-    expect_rejected_and_preserved(corrupt, "the aggregate cannot be read").await;
+    expect_rejected_and_preserved(corrupt, "field aggregate cannot be read").await;
 }
 
 #[tokio::test]
