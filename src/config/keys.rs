@@ -51,7 +51,7 @@ pub(super) fn kind(key: &str) -> KeyKind {
     }
 }
 
-/// The environment variable of a key: `coordination.member-lease-ttl` → `RSC_COORDINATION__MEMBER_LEASE_TTL`.
+/// Maps `store.key-prefix` to `RSC_STORE__KEY_PREFIX`.
 pub(super) fn environment_name(key: &str) -> String {
     format!("RSC_{}", key.replace('.', "__").replace('-', "_").to_uppercase())
 }

@@ -256,7 +256,7 @@ async fn warn_of_missing_permissions(coordinator: Coordinator) {
         .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
         .collect();
     if let Some(missing) = coordinator.check_access(&groups, false).await {
-        tracing::warn!(lacking = missing.message, "Redis permissions are missing");
+        tracing::warn!(problem = missing.message, "Redis permissions are missing");
     }
 }
 

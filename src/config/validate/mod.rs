@@ -21,15 +21,15 @@ const MAX_INSTANCE_ID_BYTES: usize = 128;
 
 /// Validates a merged configuration. `origin` returns the layer that set a key.
 pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> Origin) -> Result<(), ConfigError> {
-    let check = Validator { config, origin };
-    check.server()?;
-    check.store()?;
-    redis::check(&check)?;
-    check.durations()?;
-    check.timing()?;
-    check.numbers()?;
-    security::check(&check)?;
-    check.telemetry()
+    let validator = Validator { config, origin };
+    validator.server()?;
+    validator.store()?;
+    redis::check(&validator)?;
+    validator.durations()?;
+    validator.timing()?;
+    validator.numbers()?;
+    security::check(&validator)?;
+    validator.telemetry()
 }
 
 impl Validator<'_> {
@@ -40,7 +40,8 @@ impl Validator<'_> {
             return self.reject(
                 "server.listen",
                 format!(
-                    "{address} is not a loopback address, and --insecure serves loopback addresses only; use 127.0.0.1:{}, or configure security.users and drop --insecure",
+                    "{address} is not a loopback address, and --insecure serves loopback addresses \
+                     only; use 127.0.0.1:{}, or configure security.users and drop --insecure",
                     address.port()
                 ),
             );

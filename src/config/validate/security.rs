@@ -12,42 +12,44 @@ const MAX_USERNAME_BYTES: usize = 128;
 const MIN_TOKEN_SECRET_BYTES: usize = 32;
 const MAX_RATE_PER_MINUTE: u64 = 1_000_000;
 
-pub(super) fn check(check: &Validator<'_>) -> ValidationResult {
-    let security = &check.config.security;
-    users(check)?;
+pub(super) fn check(validator: &Validator<'_>) -> ValidationResult {
+    let security = &validator.config.security;
+    users(validator)?;
     if security.token_secret.as_ref().is_some_and(|secret| secret.expose().trim().is_empty()) {
-        return check.reject("security.token-secret", "is blank; generate one with `openssl rand -hex 32`");
+        return validator
+            .reject("security.token-secret", "is blank; generate one with `openssl rand -hex 32`");
     }
     if let Some(secret) = &security.token_secret
         && secret.expose().len() < MIN_TOKEN_SECRET_BYTES
     {
-        return check.reject(
+        return validator.reject(
             "security.token-secret",
             format!(
-                "has {} bytes; at least {MIN_TOKEN_SECRET_BYTES} are needed; generate one with `openssl rand -hex 32`",
+                "has {} bytes; at least {MIN_TOKEN_SECRET_BYTES} are needed; generate one with \
+                 `openssl rand -hex 32`",
                 secret.expose().len()
             ),
         );
     }
     if security.token_ttl < Duration::from_secs(1) {
-        return check.reject("security.token-ttl", "is shorter than a second; at least 1s is allowed");
+        return validator.reject("security.token-ttl", "is shorter than a second; at least 1s is allowed");
     }
     let limits = &security.rate_limit;
     let (failed, mutations) = (limits.failed_logins_per_minute, limits.mutations_per_minute);
-    check.within("security.rate-limit.failed-logins-per-minute", failed, 0, MAX_RATE_PER_MINUTE)?;
-    check.within("security.rate-limit.mutations-per-minute", mutations, 0, MAX_RATE_PER_MINUTE)?;
-    audit(check)?;
-    tls(check)
+    validator.within("security.rate-limit.failed-logins-per-minute", failed, 0, MAX_RATE_PER_MINUTE)?;
+    validator.within("security.rate-limit.mutations-per-minute", mutations, 0, MAX_RATE_PER_MINUTE)?;
+    audit(validator)?;
+    tls(validator)
 }
 
-fn users(check: &Validator<'_>) -> ValidationResult {
+fn users(validator: &Validator<'_>) -> ValidationResult {
     let key = "security.users";
     let mut names = BTreeSet::new();
-    for (number, user) in (1..).zip(&check.config.security.users) {
+    for (number, user) in (1..).zip(&validator.config.security.users) {
         let name = user.username.as_str();
         let reject = |what: &str| {
             let shown: String = name.chars().filter(|it| !it.is_control()).take(40).collect();
-            check.reject(key, format!("user {number} ({shown:?}) {what}"))
+            validator.reject(key, format!("user {number} ({shown:?}) {what}"))
         };
         if name.trim().is_empty() {
             return reject("has a blank username");
@@ -87,12 +89,12 @@ fn users(check: &Validator<'_>) -> ValidationResult {
     Ok(())
 }
 
-fn audit(check: &Validator<'_>) -> ValidationResult {
-    let audit = &check.config.audit;
-    check.within("audit.redis-max-entries", audit.redis_max_entries, 1, 10_000_000)?;
-    if audit.sink == AuditSink::Redis && check.config.store.store_type == StoreType::Memory {
-        let store = (check.origin)("store.type");
-        return check.reject(
+fn audit(validator: &Validator<'_>) -> ValidationResult {
+    let audit = &validator.config.audit;
+    validator.within("audit.redis-max-entries", audit.redis_max_entries, 1, 10_000_000)?;
+    if audit.sink == AuditSink::Redis && validator.config.store.store_type == StoreType::Memory {
+        let store = (validator.origin)("store.type");
+        return validator.reject(
             "audit.sink",
             format!(
                 "redis, but no Redis is used with store.type memory ({store}); set it to log, or use redis"
@@ -102,12 +104,12 @@ fn audit(check: &Validator<'_>) -> ValidationResult {
     Ok(())
 }
 
-fn tls(check: &Validator<'_>) -> ValidationResult {
-    let tls = &check.config.server.tls;
+fn tls(validator: &Validator<'_>) -> ValidationResult {
+    let tls = &validator.config.server.tls;
     let (present, absent) = match (&tls.certificate_file, &tls.key_file) {
         (Some(_), None) => ("server.tls.certificate-file", "server.tls.key-file"),
         (None, Some(_)) => ("server.tls.key-file", "server.tls.certificate-file"),
         _ => return Ok(()),
     };
-    check.reject(present, format!("requires {absent}; set both or neither"))
+    validator.reject(present, format!("requires {absent}; set both or neither"))
 }

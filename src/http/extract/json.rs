@@ -8,14 +8,13 @@ use super::strict::ObjectsOnly;
 /// Error messages are truncated, because they may echo client input.
 const MAX_MESSAGE_CHARS: usize = 400;
 
-/// Reads exactly one JSON value. The error is a sentence that names field and place, and nothing of how
-/// this program is built.
+/// Parses exactly one JSON value. The error is a message for the client, with field and position.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     if body.iter().all(u8::is_ascii_whitespace) {
         return Err("the body is empty: send a JSON object".to_owned());
     }
     let text = std::str::from_utf8(body)
-        .map_err(|error| format!("the body is not UTF-8 from byte {} on", error.valid_up_to()))?;
+        .map_err(|error| format!("the body is not UTF-8 at byte {}", error.valid_up_to()))?;
     let mut input = serde_json::Deserializer::from_str(text);
     if let Ok(value) = T::deserialize(ObjectsOnly(&mut input))
         && input.end().is_ok()
@@ -29,7 +28,9 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     match T::deserialize(ObjectsOnly(tracked)) {
         Ok(value) => match input.end() {
             Ok(()) => Ok(value),
-            Err(error) => Err(format!("the body goes on after its JSON value ({})", position(&error))),
+            Err(error) => {
+                Err(format!("the body has trailing data after its JSON value ({})", position(&error)))
+            }
         },
         Err(error) => Err(truncate(describe(&error, &track.path().to_string()))),
     }
@@ -222,9 +223,9 @@ mod tests {
     #[test]
     fn rejects_trailing_data_and_invalid_utf8() {
         let twice = format!("{} {{}}", heartbeat());
-        assert!(parse_error(&twice).contains("goes on after its JSON value (line 1"));
+        assert!(parse_error(&twice).contains("has trailing data after its JSON value (line 1"));
         let error = parse::<HeartbeatRequest>(b"{\"requestId\": \"\xff\"}").unwrap_err();
-        assert_eq!(error, "the body is not UTF-8 from byte 15 on");
+        assert_eq!(error, "the body is not UTF-8 at byte 15");
     }
 
     #[test]

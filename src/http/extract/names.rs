@@ -117,7 +117,8 @@ fn decode(field: &str, segment: &str) -> Result<String, ApiError> {
         let digits = sequence.as_bytes().iter().take(2).filter(|byte| byte.is_ascii_hexdigit());
         if digits.count() != 2 {
             return Err(ApiError::invalid(format!(
-                "{field} in the path has a % at byte {at} that is not followed by two hexadecimal digits; encode % as %25"
+                "{field} in the path has a % at byte {at} that is not followed by two hexadecimal \
+                 digits; encode % as %25"
             )));
         }
         at += 1 + sequence.len();

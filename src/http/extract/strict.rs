@@ -9,8 +9,7 @@ use serde::de::value::StringDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, Error, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, forward_to_deserialize_any};
 
-/// Wraps a self-describing deserializer: structs are read from objects only, enums from strings only, at
-/// every depth.
+/// Accepts only objects for structs and only strings for enums, at every depth.
 pub(crate) struct ObjectsOnly<T>(pub(crate) T);
 
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for ObjectsOnly<D> {
@@ -62,7 +61,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for ObjectsOnly<D> {
     }
 }
 
-macro_rules! pass_on {
+macro_rules! forward_visits {
     ($($method:ident($value:ty)),+ $(,)?) => {
         $(fn $method<E: Error>(self, value: $value) -> Result<V::Value, E> {
             self.0.$method(value)
@@ -77,7 +76,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for ObjectsOnly<V> {
         self.0.expecting(formatter)
     }
 
-    pass_on! {
+    forward_visits! {
         visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64),
         visit_str(&str), visit_borrowed_str(&'de str), visit_string(String),
     }

@@ -18,16 +18,16 @@ const READY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The body of a successful probe.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct Up {
-    status: Word,
+    status: ProbeStatus,
 }
 
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum Word {
+enum ProbeStatus {
     Up,
 }
 
-const UP: Up = Up { status: Word::Up };
+const UP: Up = Up { status: ProbeStatus::Up };
 
 /// `GET /livez`. Does not check the store: restarting the process would not fix it.
 pub(crate) async fn livez() -> HttpResponse {

@@ -60,7 +60,8 @@ pub(crate) async fn authorize(
     if is_mutation && let Err(limited) = auth.record_mutation(&caller, address) {
         let limit = limited.limit;
         let message = format!(
-            "more than {limit} mutations within a minute (security.rate-limit.mutations-per-minute); nothing was changed"
+            "more than {limit} mutations within a minute \
+             (security.rate-limit.mutations-per-minute); nothing was changed"
         );
         let error = ApiError::rate_limited(message, limited.retry_after);
         return Err(Denied { caller, error, should_audit: limited.is_first });

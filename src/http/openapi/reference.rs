@@ -40,7 +40,7 @@ pub(super) fn render(document: &Value) -> String {
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
          <title>{title}</title><style>{STYLE}</style></head><body><h1>{title} {version}</h1>\
-         <p>{about} As data: <a href=\"/openapi.json\">/openapi.json</a>.</p>",
+         <p>{about} OpenAPI document: <a href=\"/openapi.json\">/openapi.json</a>.</p>",
         title = escape_html(text(&document["info"], "title")),
         version = escape_html(text(&document["info"], "version")),
         about = escape_html(text(&document["info"], "description")),

@@ -192,9 +192,9 @@ async fn try_requests(server: &TestServer, bytes: &[u8]) {
         if (status.is_client_error() || status.is_server_error()) && !is_head {
             assert!(is("application/json"), "{label}: {status} {:?}", response.headers());
             let body = to_bytes(response.into_body()).await.unwrap();
-            let refusal: ErrorBody = serde_json::from_slice(&body)
+            let parsed: ErrorBody = serde_json::from_slice(&body)
                 .unwrap_or_else(|error| panic!("{label}: {error}: {}", String::from_utf8_lossy(&body)));
-            assert!(!refusal.message.is_empty(), "{label}");
+            assert!(!parsed.message.is_empty(), "{label}");
         }
         if input.is_empty() {
             break;

@@ -14,7 +14,7 @@ fn users(more: &str) -> String {
         "[security]\n{more}\nusers = [\n\
          {{ username = 'root', password = 'pw-root', roles = ['ADMIN'] }},\n\
          {{ username = 'ops', password = 'pw-ops', roles = ['WRITE'] }},\n\
-         {{ username = 'eye', password = 'pw-eye', roles = ['READ'] }},\n\
+         {{ username = 'reader', password = 'pw-reader', roles = ['READ'] }},\n\
          {{ username = 'prom', password = 'pw-prom', roles = ['monitor'] }},\n\
          {{ username = 'app', password = 'pw-app', roles = ['MEMBER'] }},\n\
          {{ username = 'hashed', password = '{hash}', roles = ['READ'] }},\n]\n"
@@ -79,7 +79,7 @@ async fn enforces_roles() {
     for (user, can_read, can_write, can_heartbeat) in [
         ("root", true, true, true),
         ("ops", true, true, false),
-        ("eye", true, false, false),
+        ("reader", true, false, false),
         ("prom", true, false, false),
         ("app", false, false, true),
     ] {
@@ -165,24 +165,24 @@ async fn token_survives_restart_with_same_secret_and_password() {
     };
     let expected = json!({"authenticationRequired": true, "user": "hashed", "roles": ["READ"]});
     assert_eq!(session(api.clone(), token.clone()).await.success(), expected);
-    for (user, password) in [("hashed", "geheim"), ("missing", "sécret ß"), ("eye", "")] {
+    for (user, password) in [("hashed", "hunter2"), ("missing", "sécret ß"), ("reader", "")] {
         let message = log_in(api.clone(), user, password).await.expect_error(ErrorCode::Unauthorized);
         assert!(message.contains("wrong user or password"), "{message}");
     }
-    let again = api.post("/coord/v1/auth/login", &json!({"username": "eye", "pass": "x"})).await;
+    let again = api.post("/coord/v1/auth/login", &json!({"username": "reader", "pass": "x"})).await;
     again.expect_error(ErrorCode::InvalidRequest);
     drop(daemon);
     // `users` hashes the password with a new salt, which revokes that user's token. A role change
     // does not revoke a token.
     let daemon = Daemon::memory().secure(&users(secret)).start();
     assert_eq!(session(daemon.api(), token.clone()).await.status, StatusCode::UNAUTHORIZED, "another hash");
-    let eye = log_in(daemon.api(), "eye", "pw-eye").await.success();
-    let eye = eye["accessToken"].as_str().unwrap().to_owned();
+    let reader = log_in(daemon.api(), "reader", "pw-reader").await.success();
+    let reader = reader["accessToken"].as_str().unwrap().to_owned();
     let changed = users(&format!("{secret}\ntoken-ttl = '1s'"))
-        .replace("'pw-eye', roles = ['READ']", "'pw-eye', roles = ['WRITE']");
+        .replace("'pw-reader', roles = ['READ']", "'pw-reader', roles = ['WRITE']");
     let daemon = Daemon::memory().secure(&changed).start();
-    let expected = json!({"authenticationRequired": true, "user": "eye", "roles": ["WRITE"]});
-    assert_eq!(session(daemon.api(), eye).await.success(), expected);
+    let expected = json!({"authenticationRequired": true, "user": "reader", "roles": ["WRITE"]});
+    assert_eq!(session(daemon.api(), reader).await.success(), expected);
     let other_secret = Daemon::memory().secure(&users("")).start();
     let message = session(other_secret.api(), token).await.expect_error(ErrorCode::Unauthorized);
     assert!(message.contains("security.token-secret"), "{message}");
@@ -227,7 +227,7 @@ async fn rate_limits_failed_logins() {
     let guess =
         async || api.post("/coord/v1/auth/login", &json!({"username": "root", "password": "x"})).await;
     let token = api
-        .post("/coord/v1/auth/login", &json!({"username": "eye", "password": "pw-eye"}))
+        .post("/coord/v1/auth/login", &json!({"username": "reader", "password": "pw-reader"}))
         .await
         .success()["accessToken"]
         .clone();
@@ -245,7 +245,7 @@ async fn rate_limits_failed_logins() {
     let request =
         api.request(Method::GET, "/coord/v1/monitoring/groups").bearer_auth(token.as_str().unwrap());
     assert_eq!(api.send(request).await.status, StatusCode::OK);
-    assert!(!daemon.log().contains("pw-eye"));
+    assert!(!daemon.log().contains("pw-reader"));
 }
 
 #[tokio::test]
@@ -360,9 +360,11 @@ async fn rejects_cross_origin_mutations() {
 async fn login_errors_never_echo_input() {
     let daemon = Daemon::memory().secure(&users("")).start();
     let api = daemon.api();
-    for body in
-        [json!({"username": "eye", "password": 13_579_246}), json!("eye:13579246"), json!({"13579246": 1})]
-    {
+    for body in [
+        json!({"username": "reader", "password": 13_579_246}),
+        json!("reader:13579246"),
+        json!({"13579246": 1}),
+    ] {
         let message = api.post("/coord/v1/auth/login", &body).await.expect_error(ErrorCode::InvalidRequest);
         assert!(!message.contains("13579246"), "{message}");
     }
@@ -390,11 +392,11 @@ async fn event_stream_ends_when_token_expires() {
     let daemon = Daemon::memory().secure(&users("token-ttl = '5s'")).start();
     let api = daemon.api();
     assert_eq!(api.get("/coord/v1/monitoring/events").await.status, StatusCode::UNAUTHORIZED);
-    let login = json!({"username": "eye", "password": "pw-eye"});
+    let login = json!({"username": "reader", "password": "pw-reader"});
     let token = api.post("/coord/v1/auth/login", &login).await.success()["accessToken"].clone();
     let events = || api.request(Method::GET, "/coord/v1/monitoring/events");
     let mut by_token = events().bearer_auth(token.as_str().unwrap()).send().await.unwrap();
-    let by_password = events().basic_auth("eye", Some("pw-eye")).send().await.unwrap();
+    let by_password = events().basic_auth("reader", Some("pw-reader")).send().await.unwrap();
     assert_eq!((by_token.status(), by_password.status()), (StatusCode::OK, StatusCode::OK));
     tokio::time::timeout(DEADLINE, async { while by_token.chunk().await.unwrap().is_some() {} })
         .await

@@ -12,10 +12,11 @@ use serde_json::{Value, json};
 
 const USERS: &str = "[security]\nusers = [\n\
      { username = 'ops', password = 'pw-ops', roles = ['WRITE'] },\n\
-     { username = 'eye', password = 'pw-eye', roles = ['READ'] },\n]\n";
+     { username = 'reader', password = 'pw-reader', roles = ['READ'] },\n]\n";
 
 async fn trail(api: &Api) -> AuditResponse {
-    let request = api.request(Method::GET, "/coord/v1/monitoring/audit").basic_auth("eye", Some("pw-eye"));
+    let request =
+        api.request(Method::GET, "/coord/v1/monitoring/audit").basic_auth("reader", Some("pw-reader"));
     api.send(request).await.parse()
 }
 
@@ -49,7 +50,7 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
     for (method, path, user, body, status) in [
         (Method::POST, stream.to_owned(), Some("ops"), &create, 201),
         (Method::POST, stream.to_owned(), Some("ops"), &create, 409),
-        (Method::POST, format!("{stream}/scale"), Some("eye"), &scale, 403),
+        (Method::POST, format!("{stream}/scale"), Some("reader"), &scale, 403),
         (Method::POST, format!("{stream}/scale"), None, &scale, 401),
         (Method::POST, format!("{stream}/scale"), Some("ops"), &dry, 200),
         (Method::POST, format!("{stream}/scale"), Some("ops"), &scale, 202),
@@ -70,7 +71,7 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
         [
             ("create_stream", Some("ops"), Done, 201, None),
             ("create_stream", Some("ops"), Refused, 409, Some(ErrorCode::StreamPrefixAlreadyExists)),
-            ("scale_stream", Some("eye"), Refused, 403, Some(ErrorCode::Forbidden)),
+            ("scale_stream", Some("reader"), Refused, 403, Some(ErrorCode::Forbidden)),
             ("scale_stream", None, Refused, 401, Some(ErrorCode::Unauthorized)),
             ("scale_stream", Some("ops"), Planned, 200, None),
             ("scale_stream", Some("ops"), Done, 202, None),
@@ -94,7 +95,7 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
         daemon.wait_for_log(&format!("action=\"{}\"", entry.action)).await;
     }
     let log = daemon.wait_for_log("rsc::audit").await;
-    assert!(!log.contains("pw-ops") && !log.contains("pw-eye"));
+    assert!(!log.contains("pw-ops") && !log.contains("pw-reader"));
 }
 
 #[tokio::test]
@@ -119,7 +120,7 @@ async fn redis_sink_survives_restart() {
         let api = daemon.api();
         async move {
             let path = format!("/coord/v1/monitoring/audit?limit=3{query}");
-            let request = api.request(Method::GET, &path).basic_auth("eye", Some("pw-eye"));
+            let request = api.request(Method::GET, &path).basic_auth("reader", Some("pw-reader"));
             api.send(request).await.parse::<AuditResponse>()
         }
     };
@@ -152,7 +153,10 @@ async fn sink_failure_is_logged_and_does_not_block_mutation() {
     let unreadable = daemon
         .api()
         .send(
-            daemon.api().request(Method::GET, "/coord/v1/monitoring/audit").basic_auth("eye", Some("pw-eye")),
+            daemon
+                .api()
+                .request(Method::GET, "/coord/v1/monitoring/audit")
+                .basic_auth("reader", Some("pw-reader")),
         )
         .await;
     assert!(unreadable.expect_error(ErrorCode::RedisUnavailable).contains("not the audit trail"));
@@ -166,7 +170,7 @@ async fn sink_failure_is_logged_and_does_not_block_mutation() {
 async fn limits_audited_denials() {
     let daemon = Daemon::memory().secure(USERS).start();
     let api = daemon.api();
-    for user in [None, Some("eye")] {
+    for user in [None, Some("reader")] {
         for _ in 0..20 {
             let status = send(&api, Method::POST, "/coord/v1/streams/orders", user, &json!({})).await;
             assert_eq!(status, if user.is_some() { 403 } else { 401 });

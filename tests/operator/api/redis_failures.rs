@@ -102,14 +102,14 @@ async fn create_times_out_and_completes_after_redis_resumes() {
 #[tokio::test]
 async fn missing_shard_permission_degrades_health_until_granted() {
     let redis = RedisServer::start();
-    let run = async |words: &[&str]| {
-        redis.command::<redis::Value>(words).await;
+    let run = async |args: &[&str]| {
+        redis.command::<redis::Value>(args).await;
     };
     let keys = ["~redis-stream:coord:*", "~orders:*"];
-    run(&[&["ACL", "SETUSER", "u", "on", ">geheim", "+@all"][..], &keys].concat()).await;
+    run(&[&["ACL", "SETUSER", "u", "on", ">hunter2", "+@all"][..], &keys].concat()).await;
     let daemon = Daemon::redis(&redis)
         .set("redis", "username", "u")
-        .set("redis", "password", "geheim")
+        .set("redis", "password", "hunter2")
         .long_lease()
         .start();
     let api = daemon.api();

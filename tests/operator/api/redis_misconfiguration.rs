@@ -35,19 +35,19 @@ fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
         !stderr.contains("WARN") && !stderr.contains("ERROR"),
         "the error should not also be logged: {stderr}"
     );
-    assert!(!stderr.contains("geheim"), "{stderr}");
+    assert!(!stderr.contains("hunter2"), "{stderr}");
     errors[0].to_owned()
 }
 
-async fn command(redis: &RedisServer, words: &[&str]) {
-    redis.command::<redis::Value>(words).await;
+async fn command(redis: &RedisServer, args: &[&str]) {
+    redis.command::<redis::Value>(args).await;
 }
 
 #[tokio::test]
 async fn misconfiguration_fails_startup() {
     let redis = RedisServer::start();
     let url = redis.url();
-    for (arguments, variables, words) in [
+    for (arguments, variables, expected) in [
         (vec!["--redis-mode", "cluster"], vec![], vec!["redis.mode is cluster", "standalone"]),
         (
             vec!["--redis-mode", "sentinel"],
@@ -56,14 +56,14 @@ async fn misconfiguration_fails_startup() {
         ),
         (
             vec![],
-            vec![("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")],
+            vec![("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")],
             vec!["redis.password"],
         ),
         (vec![], vec![("RSC_REDIS__DATABASE", "99")], vec!["redis.database"]),
     ] {
         let arguments = [arguments, vec!["--redis-url", &url]].concat();
         let output = startup_error(&arguments, &variables);
-        assert!(words.iter().all(|fragment| output.contains(fragment)), "{output}");
+        assert!(expected.iter().all(|fragment| output.contains(fragment)), "{output}");
     }
     let tls = url.replace("redis://", "rediss://");
     let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__CONNECT_TIMEOUT", "2s")]);
@@ -74,8 +74,8 @@ async fn misconfiguration_fails_startup() {
     let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__TLS__CA_FILE", "/nowhere/ca.pem")]);
     assert!(output.contains("redis.tls.ca-file") && output.contains("/nowhere/ca.pem"), "{output}");
 
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "+@all", "-hset", "-xadd"]).await;
-    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "+@all", "-hset", "-xadd"]).await;
+    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
     let output = startup_error(&["--redis-url", &url], &login);
     assert!(
         output.contains("HSET") && output.contains("XADD") && output.contains("redis-stream:coord:*"),
@@ -87,7 +87,7 @@ async fn misconfiguration_fails_startup() {
 async fn startup_reports_key_missing_from_acl() {
     let redis = RedisServer::start();
     let url = redis.url();
-    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
+    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
     let audited = [login[0], login[1], ("RSC_AUDIT__SINK", "redis")];
     for (keys, variables, named) in [
         (&["~redis-stream:coord:{*"][..], &login[..], "redis-stream:coord:groups (ACL"),
@@ -99,15 +99,16 @@ async fn startup_reports_key_missing_from_acl() {
         (&["~redis-stream:coord:{*}:[^h]*", "~redis-stream:coord:groups"], &login, ":history (ACL"),
         (&["~redis-stream:coord:{*}:[^s]*", "~redis-stream:coord:groups"], &login, ":stream-mutex (ACL"),
     ] {
-        let user = ["ACL", "SETUSER", "u", "reset", "on", ">geheim", "~orders:*", "+@all"];
+        let user = ["ACL", "SETUSER", "u", "reset", "on", ">hunter2", "~orders:*", "+@all"];
         command(&redis, &[&user, keys].concat()).await;
         let output = startup_error(&["--redis-url", &url], variables);
         assert!(output.contains(named) && output.contains("'~redis-stream:coord:*'"), "{output}");
     }
     // With the log sink, access to the audit key is not required.
     let keys = ["~redis-stream:coord:{*", "~redis-stream:coord:groups", "~orders:*"];
-    command(&redis, &[&["ACL", "SETUSER", "u", "reset", "on", ">geheim", "+@all"], &keys[..]].concat()).await;
-    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "geheim");
+    command(&redis, &[&["ACL", "SETUSER", "u", "reset", "on", ">hunter2", "+@all"], &keys[..]].concat())
+        .await;
+    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
     let daemon = daemon.fast().start();
     daemon.api().create_stream("orders", 1).await;
     let health = daemon.api().get("/coord/v1/monitoring/health").await.success();
@@ -126,8 +127,8 @@ async fn reports_missing_redis_commands() {
     }
     // Without permission to run COMMAND.
     let redis = RedisServer::start_with(&["--rename-command", "EVALSHA", ""]);
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "+@all", "-command"]).await;
-    let variables = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "+@all", "-command"]).await;
+    let variables = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
     let output = startup_error(&["--redis-url", &redis.url()], &variables);
     assert!(output.contains("has no command EVALSHA:"), "{output}");
     // At runtime, after Redis restarts without the command.
@@ -160,10 +161,10 @@ async fn expect_degraded(api: &Api, fragment: &str) {
 #[tokio::test]
 async fn degrades_and_recovers_from_runtime_errors() {
     let redis = RedisServer::start();
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
     let daemon = Daemon::redis(&redis)
         .set("redis", "username", "u")
-        .set("redis", "password", "geheim")
+        .set("redis", "password", "hunter2")
         .long_lease()
         .start();
     let api = daemon.api();
@@ -172,13 +173,13 @@ async fn degrades_and_recovers_from_runtime_errors() {
     assert_eq!(api.heartbeat(&group, &join).await.status, rsc_protocol::Status::Ok);
 
     // Change the password and drop existing connections.
-    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">anders"]).await;
+    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">changed"]).await;
     command(&redis, &["CLIENT", "KILL", "USER", "u"]).await;
     expect_degraded(&api, "wrong user or password: see redis.username").await;
     assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
     daemon.wait_for_log("wrong user or password").await;
-    assert!(!daemon.log().contains("geheim"));
-    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">geheim"]).await;
+    assert!(!daemon.log().contains("hunter2"));
+    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">hunter2"]).await;
     wait_until("heartbeats succeed", async || api.try_heartbeat(&group, &join).await.status.is_success())
         .await;
 
@@ -251,9 +252,9 @@ async fn degrades_and_recovers_from_runtime_errors() {
 #[tokio::test]
 async fn health_tracks_revoked_permissions() {
     let redis = RedisServer::start();
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
     let start = || {
-        let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "geheim");
+        let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
         daemon.long_lease().start()
     };
     let daemon = start();
@@ -358,10 +359,10 @@ async fn health_reports_wrong_server_on_redis_port() {
                 let _ = client.write_all(output.as_bytes());
             }
         });
-        let words = output.trim_end().trim_start_matches('-');
+        let expected = output.trim_end().trim_start_matches('-');
         wait_until("health reports the server's greeting", async || {
             let health = api.get("/coord/v1/monitoring/health").await.success();
-            health["reason"].as_str().is_some_and(|reason| reason.contains(&words[..20]))
+            health["reason"].as_str().is_some_and(|reason| reason.contains(&expected[..20]))
         })
         .await;
     }
@@ -422,9 +423,9 @@ async fn warns_about_writable_replica() {
 #[tokio::test]
 async fn health_prefers_current_error_over_stale_permission_error() {
     let redis = RedisServer::start();
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
     command(&redis, &["CONFIG", "SET", "lua-time-limit", "50"]).await;
-    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "geheim");
+    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
     let daemon = daemon.long_lease().start();
     let api = daemon.api();
     api.create_stream("orders", 2).await;
@@ -443,7 +444,7 @@ async fn health_prefers_current_error_over_stale_permission_error() {
             redis::cmd("EVAL").arg("while true do end").arg(0).query_async(&mut connection).await;
         ended.unwrap_err()
     });
-    wait_until("health names the script", async || reason_contains("BUSY").await).await;
+    wait_until("health reports the busy script", async || reason_contains("BUSY").await).await;
     assert!(!reason_contains("may not run").await);
     command(&redis, &["SCRIPT", "KILL"]).await;
     assert!(endless.await.unwrap().to_string().contains("killed"));
