@@ -17,7 +17,6 @@ mod examples;
 mod metrics;
 mod other_languages;
 mod producer;
-mod redis_topologies;
 mod server_versions;
 mod sigterm;
 mod support;

@@ -1,8 +1,8 @@
 //! Changing the shard count.
 
+pub(crate) mod crashes;
 pub(crate) mod deletion;
 pub(crate) mod drain;
-pub(crate) mod kills;
 pub(crate) mod lost_writes;
 pub(crate) mod members;
 pub(crate) mod rollback;

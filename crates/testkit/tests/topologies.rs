@@ -1,4 +1,5 @@
 //! Tests for the Redis Cluster and Sentinel fixtures.
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use redis::RedisResult;
 use rsc_testkit::{Announced, ClusterSettings, RedisCluster, RedisSentinel, SentinelSettings};
@@ -76,7 +77,7 @@ fn slot_migration_runs_in_steps() {
 }
 
 /// Asserts that clients need `mappings` to reach the nodes, while the cluster itself works.
-fn expect_unreachable_but_whole(cluster: &RedisCluster, reach: impl Fn(&str) -> RedisResult<()>) {
+fn expect_unreachable_but_healthy(cluster: &RedisCluster, reach: impl Fn(&str) -> RedisResult<()>) {
     let mappings = cluster.mappings();
     assert_eq!(mappings.len(), 6);
     for (announced, real) in &mappings {
@@ -109,7 +110,7 @@ fn cluster_announces_unreachable_ports() {
         ..Default::default()
     };
     let cluster = RedisCluster::start_with(settings);
-    expect_unreachable_but_whole(&cluster, |address| ping(address, ":secret@"));
+    expect_unreachable_but_healthy(&cluster, |address| ping(address, ":secret@"));
     assert_eq!(code(ping(&cluster.mappings().into_values().next().unwrap(), "")), "NOAUTH");
     let (slot, from) = (cluster.slot_of("orders"), cluster.master_of("orders"));
     let to = cluster.masters().into_iter().find(|&master| master != from).unwrap();
@@ -120,7 +121,7 @@ fn cluster_announces_unreachable_ports() {
 #[test]
 fn cluster_announces_unresolvable_names() {
     let settings = ClusterSettings { announced: Announced::HostNames, ..Default::default() };
-    expect_unreachable_but_whole(&RedisCluster::start_with(settings), |address| ping(address, ""));
+    expect_unreachable_but_healthy(&RedisCluster::start_with(settings), |address| ping(address, ""));
 }
 
 #[test]
