@@ -1,11 +1,9 @@
-//! The daemon over HTTP, its configuration, and the tools of those who run it: black-box tests on real processes.
-//!
-//! One binary for all of them: what they share is compiled and linked once.
+//! Black-box tests of the HTTP API, the CLI and packaging, in one binary to limit link time.
 #![allow(
     clippy::expect_used,
     clippy::panic,
     clippy::unwrap_used,
-    reason = "the helpers of a test fail like the test"
+    reason = "test helpers may panic"
 )]
 
 mod api;

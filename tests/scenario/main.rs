@@ -1,12 +1,5 @@
-//! What happens to groups when coordinators, clients and Redis come, go, hang and forget.
-//!
-//! One binary for all of them: what they share is compiled and linked once.
-#![allow(
-    clippy::panic,
-    clippy::print_stderr,
-    clippy::unwrap_used,
-    reason = "the helpers of a test fail like the test"
-)]
+//! Failure scenarios with real coordinator and Redis processes, in one binary to limit link time.
+#![allow(clippy::panic, clippy::print_stderr, clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod compat;
 mod failover;

@@ -18,20 +18,20 @@ fn start(daemon: &Daemon, group: &GroupKey, id: &str) -> LegacyClient {
 }
 
 /// Waits until the group is `STABLE` and its shards are spread evenly across exactly these members.
-async fn settle(api: &Api, group: &GroupKey, old: &[&LegacyClient], modern: &[&Consumer]) {
+async fn settle(api: &Api, group: &GroupKey, legacy: &[&LegacyClient], current: &[&Consumer]) {
     wait_until("the shards are balanced", async || {
         let response = api.get(&group_path(group)).await;
         if !response.status.is_success() {
             return false;
         }
         let view: GroupResponse = response.parse();
-        let mut shares: Vec<BTreeSet<u32>> = old.iter().map(|client| client.settled_shards()).collect();
-        shares.extend(modern.iter().map(|client| client.stats().reading));
+        let mut shares: Vec<BTreeSet<u32>> = legacy.iter().map(|client| client.settled_shards()).collect();
+        shares.extend(current.iter().map(|client| client.stats().reading));
         let read: BTreeSet<u32> = shares.iter().flatten().copied().collect();
         let even = SHARDS / shares.len()..=SHARDS.div_ceil(shares.len());
         view.state == GroupState::Stable
             && view.live_members == shares.len()
-            && modern.iter().all(|client| client.stats().settled)
+            && current.iter().all(|client| client.stats().settled)
             && shares.iter().all(|share| even.contains(&share.len()))
             && shares.iter().map(BTreeSet::len).sum::<usize>() == SHARDS
             && read.len() == SHARDS
@@ -47,29 +47,29 @@ async fn mixed_clients_never_share_a_shard() {
     let group = api.create_stream("orders", SHARDS as u32).await;
     let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&api]));
 
-    let mut old = ["o0", "o1", "o2"].map(|id| start(&daemon, &group, id));
+    let mut legacy = ["o0", "o1", "o2"].map(|id| start(&daemon, &group, id));
     let m0 = factory.start("m0");
     let m1 = factory.start("m1");
-    settle(&api, &group, &[&old[0], &old[1], &old[2]], &[&m0, &m1]).await;
+    settle(&api, &group, &[&legacy[0], &legacy[1], &legacy[2]], &[&m0, &m1]).await;
 
-    old[1].kill();
-    settle(&api, &group, &[&old[0], &old[2]], &[&m0, &m1]).await;
+    legacy[1].kill();
+    settle(&api, &group, &[&legacy[0], &legacy[2]], &[&m0, &m1]).await;
 
     let late = start(&daemon, &group, "o3");
     let m2 = factory.start("m2");
-    settle(&api, &group, &[&old[0], &old[2], &late], &[&m0, &m1, &m2]).await;
+    settle(&api, &group, &[&legacy[0], &legacy[2], &late], &[&m0, &m1, &m2]).await;
 
-    assert_eq!(old[0].leave().code(), Some(0));
-    settle(&api, &group, &[&old[2], &late], &[&m0, &m1, &m2]).await;
+    assert_eq!(legacy[0].leave().code(), Some(0));
+    settle(&api, &group, &[&legacy[2], &late], &[&m0, &m1, &m2]).await;
 
     m0.crash().await;
     // Reuse the id of the killed client.
     let again = start(&daemon, &group, "o1");
-    settle(&api, &group, &[&old[2], &late, &again], &[&m1, &m2]).await;
+    settle(&api, &group, &[&legacy[2], &late, &again], &[&m1, &m2]).await;
 
     m1.leave().await;
     m2.leave().await;
-    let [o0, o1, o2] = old;
+    let [o0, o1, o2] = legacy;
     for mut client in [o2, late, again] {
         assert_eq!(client.leave().code(), Some(0));
         client.record_in(&factory.journal);

@@ -186,7 +186,7 @@ async fn higher_epoch_resyncs_without_interruption() {
     wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
     // The standbys expire.
     fixture.settle(&[&o0], 1).await;
-    assert_eq!(event_count(&o0, "lease over"), 0);
+    assert_eq!(event_count(&o0, "lease expired"), 0);
     assert_eq!(event_count(&o0, "FENCED_MEMBER_EPOCH"), 0);
     journal_of(vec![o0]).expect_no_overlap();
 }
@@ -221,8 +221,8 @@ async fn higher_version_resyncs_to_stored_assignment() {
     wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
     assert_eq!(fixture.metric("rsc_correction_begun_total").await, 1.0);
     assert_eq!(fixture.metric("rsc_metadata_version_regression_total").await, 0.0);
-    let told = o0.lines().into_iter().find(|line| line.event == "SYNC_METADATA").unwrap();
-    assert!(told.reading.is_empty(), "the restored metadata grants nothing to o0: {told:?}");
+    let synced = o0.lines().into_iter().find(|line| line.event == "SYNC_METADATA").unwrap();
+    assert!(synced.reading.is_empty(), "the restored metadata grants nothing to o0: {synced:?}");
     // The old owner expires.
     fixture.settle(&[&o0], SHARDS).await;
     assert_eq!(event_count(&o0, "FENCED_MEMBER_EPOCH"), 0);
@@ -311,21 +311,18 @@ async fn clients_rejoin_recreated_group() {
     let (o0, o1) = (fixture.client("o0"), fixture.client("o1"));
     fixture.settle(&[&o0, &o1], SHARDS).await;
     let api = fixture.api.clone();
-    let forced = json!({"requestedBy": "test", "reason": "to begin again", "force": true});
+    let forced = json!({"requestedBy": "test", "reason": "test", "force": true});
     // The disconnected clients read until their leases expire. Nothing may be granted before then.
     fixture.front.set_upstream(None);
     api.delete(&group_path(&fixture.group), &forced).await.success();
     api.create_group(&fixture.group, SHARDS as u32).await;
     let mut newcomer = Member::new(&api, &fixture.group, "newcomer");
-    let granted_at = async {
-        wait_until("the newcomer is granted a shard", async || {
-            newcomer.heartbeat().await;
-            !newcomer.owned.is_empty()
-        })
-        .await;
-        rsc_testkit::monotonic_us()
-    }
+    wait_until("the newcomer is granted a shard", async || {
+        newcomer.heartbeat().await;
+        !newcomer.owned.is_empty()
+    })
     .await;
+    let granted_at = rsc_testkit::monotonic_us();
     newcomer.leave().await;
     fixture.reconnect_clients();
     fixture.settle(&[&o0, &o1], SHARDS).await;
@@ -337,7 +334,7 @@ async fn clients_rejoin_recreated_group() {
         from_us: granted_at,
         until_us: granted_at + 2,
     });
-    let lease_over = [&o0, &o1].iter().all(|client| event_count(client, "lease over") == 1);
+    let lease_over = [&o0, &o1].iter().all(|client| event_count(client, "lease expired") == 1);
     assert!(lease_over, "both clients read until their leases expire");
     for mut client in [o0, o1] {
         assert_eq!(client.leave().code(), Some(0));
@@ -356,7 +353,7 @@ async fn missing_metadata_stops_clients_until_restored() {
     wait_until("both have stopped", async || {
         [&o0, &o1]
             .iter()
-            .all(|client| event_count(client, "lease over") == 1 && event_count(client, "refused") > 3)
+            .all(|client| event_count(client, "lease expired") == 1 && event_count(client, "rejected") > 3)
     })
     .await;
     assert!(fixture.redis.dump(&fixture.key()).await.is_none(), "joins must not recreate the metadata");
@@ -379,15 +376,15 @@ async fn brief_metadata_loss_does_not_interrupt_reads() {
         let dump = fixture.dump().await;
         fixture.redis.command::<()>(&["DEL", &fixture.key()]).await;
         commit.release();
-        wait_until("the heartbeat is rejected", async || event_count(&o0, "refused") >= attempt).await;
+        wait_until("the heartbeat is rejected", async || event_count(&o0, "rejected") >= attempt).await;
         assert!(fixture.redis.dump(&fixture.key()).await.is_none());
         fixture.restore(&dump).await;
         fixture.settle(&[&o0], SHARDS).await;
     }
-    assert_eq!(event_count(&o0, "lease over"), 0);
+    assert_eq!(event_count(&o0, "lease expired"), 0);
     assert_eq!(
         event_count(&o0, "OK"),
-        o0.lines().len() - 1 - event_count(&o0, "refused"),
+        o0.lines().len() - 1 - event_count(&o0, "rejected"),
         "{:?}",
         o0.lines()
     );

@@ -1,5 +1,5 @@
 //! Compatibility with existing clients and metadata.
 
-pub(crate) mod foreign_metadata;
-pub(crate) mod legacy_clients;
-pub(crate) mod legacy_clients_lost_writes;
+mod foreign_metadata;
+mod legacy_clients;
+mod legacy_clients_lost_writes;

@@ -1,13 +1,13 @@
 //! Coordinator and Redis failures.
 
-pub(crate) mod clocks;
-pub(crate) mod cluster;
-pub(crate) mod crashes;
-pub(crate) mod lost_mutex;
-pub(crate) mod many_coordinators;
-pub(crate) mod redis_outages;
-pub(crate) mod rolling_update;
-pub(crate) mod sentinel;
-pub(crate) mod stalls;
-pub(crate) mod two_coordinators;
-pub(crate) mod wait_replicas;
+mod clocks;
+mod cluster;
+mod crashes;
+mod lost_mutex;
+mod many_coordinators;
+mod redis_outages;
+mod rolling_update;
+mod sentinel;
+mod stalls;
+mod two_coordinators;
+mod wait_replicas;

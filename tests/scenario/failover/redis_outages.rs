@@ -37,7 +37,7 @@ async fn repeated_restarts_move_no_shard() {
     });
     let apis = daemons.each_ref().map(Daemon::api);
     let [steady, churning] =
-        [apis[0].create_stream("still", 24).await, apis[0].create_stream("moving", 24).await];
+        [apis[0].create_stream("steady", 24).await, apis[0].create_stream("churning", 24).await];
     let balancer = LoadBalancer::seeded(&[&apis[0], &apis[1]], seed());
     let [mut factory, mut churn_factory] =
         [ConsumerFactory::new(&steady, &balancer), ConsumerFactory::new(&churning, &balancer)];

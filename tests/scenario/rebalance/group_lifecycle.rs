@@ -142,7 +142,7 @@ async fn recreated_group_continues_version_counters() {
     assert_eq!(old.state, GroupState::Empty);
     // Delete and create through different coordinators, so that the tombstone must come from Redis.
     for (index, creator) in [(0, &apis[1]), (1, &apis[0])] {
-        let body = json!({"requestedBy": "test", "reason": "to begin again"});
+        let body = json!({"requestedBy": "test", "reason": "test"});
         let snapshot: GroupResponse = apis[index].delete(&group_path(&group), &body).await.parse();
         assert_eq!(snapshot.metadata_version, old.metadata_version);
         apis[index].get(&group_path(&group)).await.expect_error(ErrorCode::GroupNotFound);

@@ -1,7 +1,7 @@
 //! Group membership and shard handoff.
 
-pub(crate) mod group_lifecycle;
-pub(crate) mod handoff;
-pub(crate) mod long_poll;
-pub(crate) mod partial_writes;
-pub(crate) mod redis_cost;
+mod group_lifecycle;
+mod handoff;
+mod long_poll;
+mod partial_writes;
+mod redis_cost;

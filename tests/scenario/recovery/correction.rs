@@ -156,7 +156,7 @@ async fn correction_blocks_grants_and_admin_changes() {
 
     // The member now has the stored version, but the correction is still active.
     assert_eq!(a.heartbeat().await.status, Status::RevokePending);
-    let forced = json!({"requestedBy": "test", "reason": "impatience", "force": true});
+    let forced = json!({"requestedBy": "test", "reason": "test", "force": true});
     let other = format!("/coord/v1/streams/{}/groups/{}", encode("orders"), encode("another"));
     let create = json!({"requestedBy": "test"});
     fixture
@@ -356,7 +356,7 @@ async fn expect_actor_detects(loss: Loss) {
     fixture.daemon.wait_for_log("redis lost writes").await;
     let actor = fixture.api.get(&format!("{}/actor", monitoring_path(&fixture.group))).await.success();
     assert_eq!(actor["inService"], json!(false), "{actor}");
-    let delete = json!({"requestedBy": "test", "reason": "impatience", "force": true});
+    let delete = json!({"requestedBy": "test", "reason": "test", "force": true});
     fixture
         .api
         .delete(&group_path(&fixture.group), &delete)

@@ -1,7 +1,7 @@
 //! Recovery from lost, corrupt or restored metadata.
 
-pub(crate) mod correction;
-pub(crate) mod lost_metadata;
-pub(crate) mod restore;
-pub(crate) mod restore_lost_reply;
-pub(crate) mod restored_metadata;
+mod correction;
+mod lost_metadata;
+mod restore;
+mod restore_lost_reply;
+mod restored_metadata;

@@ -160,7 +160,7 @@ async fn dump_of_deleted_group_starts_correction() {
     let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
     heartbeat_until_stable(&api, &group, &mut members).await;
     let dump = redis.dump(&key).await.unwrap();
-    let forced = json!({"requestedBy": "test", "reason": "to begin again", "force": true});
+    let forced = json!({"requestedBy": "test", "reason": "test", "force": true});
     api.delete(&group_path(&group), &forced).await.success();
     let deleted = Instant::now();
     assert!(redis.dump(&tombstone).await.is_some());

@@ -192,7 +192,7 @@ async fn rollback(instances: usize, from: u32, to: u32) {
     } else {
         &["rollback", "restore-count"]
     };
-    let body = json!({"requestedBy": "test", "reason": "thought better of it"});
+    let body = json!({"requestedBy": "test", "reason": "test"});
     fixture.run_with_crashes(steps, &path, &body, from).await;
     for row in fixture.stream.migration(&id).await {
         assert_eq!(row.state, MigrationState::RolledBack, "{row:?}");
@@ -252,7 +252,7 @@ async fn rollback_reassigns_shards_before_restoring_routing() {
     fixture.stream.wait_until("the shards are retired", &id, |row| row.retired_shards.len() == 2).await;
     fixture.faults.crash_at(&["restore-count"]);
     let path = format!("{}/migrations/{}/rollback", group_path(fixture.stream.group()), encode(&id));
-    let body = json!({"requestedBy": "test", "reason": "thought better of it"});
+    let body = json!({"requestedBy": "test", "reason": "test"});
     let api = fixture.fleet.api();
     let result = api.try_send(api.request(reqwest::Method::POST, &path).json(&body)).await;
     assert!(result.is_err(), "the coordinator must crash before it restores the shard count: {result:?}");

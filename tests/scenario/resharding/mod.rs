@@ -1,9 +1,9 @@
 //! Changing the shard count.
 
-pub(crate) mod crashes;
-pub(crate) mod deletion;
-pub(crate) mod drain;
-pub(crate) mod lost_writes;
-pub(crate) mod members;
-pub(crate) mod rollback;
-pub(crate) mod under_load;
+mod crashes;
+mod deletion;
+mod drain;
+mod lost_writes;
+mod members;
+mod rollback;
+mod under_load;

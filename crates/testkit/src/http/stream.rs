@@ -100,7 +100,7 @@ impl Stream {
     /// Sends a rollback request without checking the response.
     pub async fn try_roll_back(&self, id: &str) -> Response {
         let path = format!("{}/migrations/{}/rollback", group_path(self.group()), encode(id));
-        self.api.post(&path, &json!({"requestedBy": "test", "reason": "thought better of it"})).await
+        self.api.post(&path, &json!({"requestedBy": "test", "reason": "no longer needed"})).await
     }
 
     /// Starts rolling back a migration.
