@@ -1,10 +1,9 @@
 //! `rsc doctor` checks of servers, connections, permissions, clocks and configuration.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
-use rsc_testkit::{Daemon, Proxy, RedisServer, Tool, wait_until};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use rsc_testkit::{Daemon, Hook, Proxy, RedisServer, Tool, wait_until};
 
 /// Starts a server that passes every check.
 async fn healthy() -> RedisServer {
@@ -361,47 +360,33 @@ async fn reports_missing_permissions() {
     }
 }
 
-/// Starts a proxy that adds `seconds` to `TIME` replies, and returns its URL.
-async fn clock_skew_proxy(redis: &RedisServer, seconds: i64) -> String {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-    let url = format!("redis://{}", listener.local_addr().unwrap());
-    let port = redis.port();
-    tokio::spawn(async move {
-        while let Ok((client, _)) = listener.accept().await {
-            let server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-            let (mut from_client, mut to_client) = client.into_split();
-            let (mut from_server, mut to_server) = server.into_split();
-            tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_server).await });
-            tokio::spawn(async move {
-                let mut buffer = vec![0; 64 * 1024];
-                while let Ok(count @ 1..) = from_server.read(&mut buffer).await {
-                    // A `TIME` reply is an array of two strings, the first with ten digits.
-                    const HEAD: &[u8] = b"*2\r\n$10\r\n";
-                    if buffer[..count].starts_with(HEAD) {
-                        let digits = &mut buffer[HEAD.len()..HEAD.len() + 10];
-                        let time: i64 = std::str::from_utf8(digits).unwrap().parse().unwrap();
-                        digits.copy_from_slice((time + seconds).to_string().as_bytes());
-                    }
-                    if to_client.write_all(&buffer[..count]).await.is_err() {
-                        return;
-                    }
-                }
-            });
+/// Adds this many seconds to `TIME` replies.
+#[derive(Clone)]
+struct ClockSkew(i64);
+
+impl Hook for ClockSkew {
+    fn on_reply(&mut self, bytes: &mut Vec<u8>) -> ControlFlow<()> {
+        // A `TIME` reply is an array of two strings, the first with ten digits.
+        const HEAD: &[u8] = b"*2\r\n$10\r\n";
+        if bytes.starts_with(HEAD) {
+            let digits = &mut bytes[HEAD.len()..HEAD.len() + 10];
+            let time: i64 = std::str::from_utf8(digits).unwrap().parse().unwrap();
+            digits.copy_from_slice((time + self.0).to_string().as_bytes());
         }
-    });
-    url
+        ControlFlow::Continue(())
+    }
 }
 
 #[tokio::test]
 async fn reports_clock_skew() {
     let redis = healthy().await;
     for (seconds, part) in [(100, "ms ahead of"), (-100, "ms behind")] {
-        let url = clock_skew_proxy(&redis, seconds).await;
-        let tool = Tool::at(&url);
+        let proxy = Proxy::with_hook(Some(redis.port()), ClockSkew(seconds));
+        let tool = Tool::at(&proxy.redis_url());
         let report = tool.doctor().await;
         report.expect("clock", "warning", part);
         assert_eq!(report.problems(), ["clock"]);
     }
-    let url = clock_skew_proxy(&redis, 0).await;
-    assert_eq!(Tool::at(&url).doctor().await.level("clock"), Some("ok"));
+    let proxy = Proxy::with_hook(Some(redis.port()), ClockSkew(0));
+    assert_eq!(Tool::at(&proxy.redis_url()).doctor().await.level("clock"), Some("ok"));
 }

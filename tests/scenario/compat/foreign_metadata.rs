@@ -133,8 +133,7 @@ async fn expect_served(redis: &RedisServer, api: &Api, group: &GroupKey) {
         redis.command(&["HMGET", &key, "revision", "schemaVersion", "layoutVersion"]).await;
     assert_eq!(version[0], snapshot["storeRevision"].to_string());
     assert_eq!(version[1..], ["1", "2"]);
-    let violations = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
-    assert_eq!(violations["invariantViolations"], json!([]));
+    api.checked_assignments(group).await;
 }
 
 #[tokio::test]

@@ -6,9 +6,7 @@ use crate::support::LegacyClient;
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::keys::Keys;
-use rsc_testkit::{
-    Api, Daemon, Member, OwnershipJournal, Proxy, RedisServer, group_path, monitoring_path, wait_until,
-};
+use rsc_testkit::{Api, Daemon, Member, OwnershipJournal, Proxy, RedisServer, group_path, wait_until};
 use serde_json::json;
 
 /// Lease for tests that wait for expiry.
@@ -53,7 +51,7 @@ impl Fixture {
 
     /// Starts a client whose lease is 90% of the coordinator's (ADR 0012).
     fn client(&self, id: &str) -> LegacyClient {
-        let url = format!("http://127.0.0.1:{}", self.front.port());
+        let url = self.front.http_url();
         LegacyClient::start(&url, &self.group, id, self.lease_ms as f64 / 1_000.0 * 0.9)
     }
 
@@ -103,8 +101,7 @@ impl Fixture {
                 && shares.iter().flatten().collect::<BTreeSet<_>>().len() == shards
         })
         .await;
-        let view = self.api.get(&format!("{}/assignments", monitoring_path(&self.group))).await.success();
-        assert_eq!(view["invariantViolations"], json!([]), "{view}");
+        self.api.checked_assignments(&self.group).await;
     }
 }
 
@@ -366,7 +363,7 @@ async fn missing_metadata_stops_clients_until_restored() {
 async fn brief_metadata_loss_does_not_interrupt_reads() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port());
-    let url = format!("redis://127.0.0.1:{}", proxy.port());
+    let url = proxy.redis_url();
     let fixture = Fixture::on(redis, &url, SHARDS, LONG_MS).await;
     let o0 = fixture.client("o0");
     fixture.settle(&[&o0], SHARDS).await;

@@ -12,26 +12,17 @@ use rsc_testkit::{
     Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Observer, Proxy, RedisServer, ShiftedClock,
     Stream, group_path, heartbeat_and_disconnect, monitoring_path, scale_body, seed, settle, wait_until,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 const SHARDS: usize = 12;
 const LEASE: Duration = Duration::from_secs(3);
 const HOUR: i64 = 3_600;
 
-async fn actor(api: &Api, group: &GroupKey) -> Value {
-    api.get(&format!("{}/actor", monitoring_path(group))).await.success()
-}
-
 /// Waits until the expiry grace period has ended on every coordinator.
 async fn wait_for_expiry_enabled(apis: &[Api], group: &GroupKey) {
     for api in apis {
-        wait_until("expiry is enabled", async || actor(api, group).await["inService"] == true).await;
+        wait_until("expiry is enabled", async || api.expiry_enabled(group).await).await;
     }
-}
-
-async fn wait_leases(leases: f64) {
-    let started = Instant::now();
-    wait_until("leases have passed", async || started.elapsed() > LEASE.mul_f64(leases)).await;
 }
 
 /// Returns the history entries with their Redis timestamps, oldest first.
@@ -85,9 +76,8 @@ async fn coordinator_clock_skew_does_not_affect_deadlines() {
     let mut consumers = factory.start_many(4);
     settle(&apis[0], &group, &consumers, SHARDS).await;
     // Confirm that the clocks really differ.
-    let dates = [0, 1].map(|at| apis[at].clone());
     let mut hours = Vec::new();
-    for api in dates {
+    for api in &apis {
         hours.push(
             api.get("/livez").await.header("date").split(' ').nth(4).unwrap()[..2].parse::<i32>().unwrap(),
         );
@@ -95,7 +85,7 @@ async fn coordinator_clock_skew_does_not_affect_deadlines() {
     assert_eq!((hours[1] - hours[0]).rem_euclid(24), 12, "{hours:?}");
 
     wait_for_expiry_enabled(&apis, &group).await;
-    wait_leases(1.5).await;
+    tokio::time::sleep(LEASE.mul_f64(1.5)).await;
     let before = apis[0].group(&group).await;
     take_consumer(&mut consumers, "m2").crash().await;
     let end = lease_end(&redis, &group, "m2").await;
@@ -134,9 +124,9 @@ async fn backward_redis_jump_suspends_expiry() {
     clock.set_offset_ms(-HOUR * 1_000);
     // The crashed member is not expired, because the elapsed time is unknown.
     take_consumer(&mut consumers, "m1").crash().await;
-    wait_leases(1.5).await;
+    tokio::time::sleep(LEASE.mul_f64(1.5)).await;
     for api in &apis {
-        let behind = actor(api, &group).await["redisTimeBehindMs"].as_i64();
+        let behind = api.actor_status(&group).await["redisTimeBehindMs"].as_i64();
         assert!(behind.is_some_and(|behind| behind > 3_000_000), "{behind:?}");
         assert_eq!(api.group(&group).await.live_members, 4);
     }
@@ -154,7 +144,7 @@ async fn backward_redis_jump_suspends_expiry() {
     wait_until("m1 expires", async || expired_at(&history(&redis, &group).await, "m1").is_some()).await;
     for api in &apis {
         settle(api, &group, &consumers, SHARDS).await;
-        assert!(actor(api, &group).await["redisTimeBehindMs"].is_null());
+        assert!(api.actor_status(&group).await["redisTimeBehindMs"].is_null());
     }
     let observed = observer.stop().await;
     assert_eq!(observed.replay.forced_removals(), BTreeMap::from([("MEMBER_GONE LEASE_EXPIRED", 1)]));
@@ -219,10 +209,7 @@ async fn forward_redis_jump_does_not_reassign_leased_shards() {
     // Only the crashed members expire.
     assert_eq!(observed.replay.forced_removals(), BTreeMap::from([("MEMBER_GONE LEASE_EXPIRED", 2)]));
     assert_eq!(noticed, [true, true], "both instances saw time jump");
-    assert_eq!(
-        apis[0].get(&format!("{}/assignments", monitoring_path(&group))).await.json()["invariantViolations"],
-        json!([])
-    );
+    apis[0].checked_assignments(&group).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,10 +2,10 @@
 
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::MigrationState;
-use rsc_testkit::{
-    ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, RedisCluster, Stream, settle, wait_until,
-};
+use rsc_testkit::{ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, RedisCluster, Stream, settle};
 use serde_json::json;
+
+use crate::support::wait_for_heartbeats;
 
 const LEASE_MS: u64 = 6_000;
 
@@ -36,10 +36,7 @@ async fn group_survives_master_failure() {
     })
     .await
     .unwrap();
-    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
-    for (consumer, ok_count) in consumers.iter().zip(ok_count) {
-        wait_until("heartbeats succeed again", async || consumer.response_count("OK") > ok_count + 2).await;
-    }
+    wait_for_heartbeats(&consumers).await;
     settle(&one.api(), &group, &consumers, 6).await;
     let double = factory.journal.overlaps(LEASE_MS * 1_000);
     assert!(double.is_empty(), "{double:?}");

@@ -8,7 +8,7 @@ use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
 use rsc_testkit::{
     Api, DEADLINE, Daemon, DaemonBuilder, Member, Observer, Proxy, RedisServer, heartbeat_until_stable,
-    monitoring_path, wait_until,
+    wait_until,
 };
 use tokio::task::JoinHandle;
 
@@ -37,7 +37,7 @@ impl Fixture {
         let redis = RedisServer::start();
         let proxies = [Proxy::start(redis.port()), Proxy::start(redis.port())];
         let start = |proxy: &Proxy| configure(Daemon::builder(&["--redis-url", &proxy.redis_url()])).start();
-        let daemons = tokio::task::block_in_place(|| [start(&proxies[0]), start(&proxies[1])]);
+        let daemons = proxies.each_ref().map(start);
         let api = daemons[0].api();
         let group = api.create_stream("orders", 12).await;
         let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
@@ -93,12 +93,6 @@ impl Fixture {
         self.redis.command(&["GET", &self.keys()[2]]).await
     }
 
-    async fn scripts_run(&self) -> u64 {
-        let stats: String = self.redis.command(&["INFO", "commandstats"]).await;
-        let calls = |line: &str| line.strip_prefix("cmdstat_evalsha:calls=")?.split(',').next()?.parse().ok();
-        stats.lines().find_map(calls).unwrap_or(0)
-    }
-
     /// Asserts that the group stabilizes and that its history contains each join exactly once.
     async fn expect_settled(mut self, joined: Vec<Member>) {
         let joins = joined.len();
@@ -114,7 +108,7 @@ impl Fixture {
 
 /// Counts the transactions retried after a conflict or an unknown outcome.
 async fn retry_count(api: &Api, group: &GroupKey) -> u64 {
-    let actor = api.get(&format!("{}/actor", monitoring_path(group))).await.success();
+    let actor = api.actor_status(group).await;
     ["conflicts", "unknownOutcomes"].iter().map(|count| actor[count].as_u64().unwrap()).sum()
 }
 
@@ -150,9 +144,10 @@ async fn paused_coordinator_does_not_overwrite_newer_commit() {
         joined.push(fixture.join(1, quick).await.unwrap());
         let stored = fixture.stored().await;
         if let Some(delayed) = in_flight {
-            let run_before = fixture.scripts_run().await;
+            let run_before = fixture.redis.call_count("evalsha");
             delayed.release();
-            wait_until("the commit reaches Redis", async || fixture.scripts_run().await > run_before).await;
+            wait_until("the commit reaches Redis", async || fixture.redis.call_count("evalsha") > run_before)
+                .await;
             assert!(fixture.stored().await == stored, "a late commit was written");
         }
         assert!(!response.is_finished());
@@ -180,9 +175,10 @@ async fn retries_commit_after_losing_mutex() {
         delayed.reached().await;
         let stored = fixture.stored().await;
         fixture.redis.command::<()>(takeover).await;
-        let run_before = fixture.scripts_run().await;
+        let run_before = fixture.redis.call_count("evalsha");
         delayed.release();
-        wait_until("the commit reaches Redis", async || fixture.scripts_run().await > run_before).await;
+        wait_until("the commit reaches Redis", async || fixture.redis.call_count("evalsha") > run_before)
+            .await;
         let then = fixture.stored().await;
         if fixture.mutex().await.is_some_and(|holder| holder.starts_with("other")) {
             assert!(then == stored, "committed without holding the mutex");
@@ -210,9 +206,10 @@ async fn serializes_concurrent_transactions() {
         second_commit.reached().await;
         let mut commits = [Some(delayed), Some(second_commit)];
         for index in [first, 1 - first] {
-            let run_before = fixture.scripts_run().await;
+            let run_before = fixture.redis.call_count("evalsha");
             commits[index].take().into_iter().for_each(rsc_testkit::Interception::release);
-            wait_until("the commit reaches Redis", async || fixture.scripts_run().await > run_before).await;
+            wait_until("the commit reaches Redis", async || fixture.redis.call_count("evalsha") > run_before)
+                .await;
         }
         for response in responses.into_iter().flatten() {
             joined.push(response.await.unwrap());

@@ -6,10 +6,8 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rsc_testkit::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Observer, RedisServer, monitoring_path, seed,
-    settle,
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Observer, RedisServer, seed, settle,
 };
-use serde_json::json;
 
 const SHARDS: u32 = 30;
 const MEMBERS: usize = 12;
@@ -61,8 +59,7 @@ async fn members_converge_through(coordinators: usize) {
             start_another(&mut consumers);
         }
         for api in &apis {
-            let view = api.get(&format!("{}/assignments", monitoring_path(&group))).await;
-            assert_eq!(view.json()["invariantViolations"], json!([]), "{}", view.json());
+            api.checked_assignments(&group).await;
         }
         if churn.elapsed() > CHURN {
             break;
@@ -77,7 +74,7 @@ async fn members_converge_through(coordinators: usize) {
     }
     for api in &apis {
         settle(api, &group, &consumers, SHARDS as usize).await;
-        let actor = api.get(&format!("{}/actor", monitoring_path(&group))).await.success();
+        let actor = api.actor_status(&group).await;
         assert!(
             actor["turns"].as_u64().is_some_and(|turns| turns > 50),
             "every coordinator serves heartbeats: {actor}"

@@ -7,7 +7,7 @@ use reqwest::{Method, StatusCode};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Status};
 use rsc_testkit::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Proxy, RawConnection, RedisServer, Replay,
+    Api, ConsumerFactory, Daemon, LoadBalancer, Member, Proxy, RawConnection, RedisServer, Replay,
     group_path, heartbeat_until_stable, join_request, monitoring_path, monotonic_us, seed, settle,
     wait_until,
 };
@@ -16,17 +16,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Waits until every consumer has been told `OK` some times more.
-async fn wait_for_heartbeats(consumers: &[Consumer]) {
-    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
-    wait_until("everybody is heard", async || {
-        consumers
-            .iter()
-            .zip(&ok_count)
-            .all(|(consumer, ok_count)| consumer.response_count("OK") > ok_count + 5)
-    })
-    .await;
-}
+use crate::support::wait_for_heartbeats;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_restarts_move_no_shard() {

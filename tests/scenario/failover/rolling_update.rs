@@ -5,10 +5,12 @@ use std::time::Duration;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
 use rsc_testkit::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Observer, Proxy, RedisServer,
-    heartbeat_until_stable, monitoring_path, seed, settle, wait_until,
+    Api, ConsumerFactory, Daemon, LoadBalancer, Member, Observer, Proxy, RedisServer, heartbeat_until_stable,
+    seed, settle, wait_until,
 };
 use tokio::task::JoinSet;
+
+use crate::support::wait_for_heartbeats;
 
 const TERMINATING: &str = "COORDINATOR_TERMINATING";
 
@@ -94,24 +96,8 @@ async fn graceful_shutdown_drops_no_request_and_leaves_no_mutex() {
     }
 }
 
-/// Waits until this coordinator judges members: from now on it would expire whoever it takes for silent.
 async fn wait_for_expiry_enabled(api: &Api, group: &GroupKey) {
-    wait_until("it is in service", async || {
-        api.get(&format!("{}/actor", monitoring_path(group))).await.success()["inService"] == true
-    })
-    .await;
-}
-
-/// Waits until every consumer has been told `OK` some times more.
-async fn wait_for_heartbeats(consumers: &[Consumer]) {
-    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
-    wait_until("everybody is heard", async || {
-        consumers
-            .iter()
-            .zip(&ok_count)
-            .all(|(consumer, ok_count)| consumer.response_count("OK") > ok_count + 5)
-    })
-    .await;
+    wait_until("expiry is enabled", async || api.expiry_enabled(group).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,6 +4,8 @@ use rsc_testkit::{
     ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, RedisSentinel, SentinelSettings, settle, wait_until,
 };
 
+use crate::support::wait_for_heartbeats;
+
 const LEASE_MS: u64 = 6_000;
 
 fn daemon(redis: &RedisSentinel) -> DaemonBuilder {
@@ -31,10 +33,7 @@ async fn lossless_failover_moves_no_shard() {
         (redis, second)
     });
     let (redis, _second) = failed_over.await.unwrap();
-    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
-    for (consumer, ok_count) in consumers.iter().zip(ok_count) {
-        wait_until("heartbeats succeed again", async || consumer.response_count("OK") > ok_count + 2).await;
-    }
+    wait_for_heartbeats(&consumers).await;
     settle(&one.api(), &group, &consumers, 6).await;
     let after = one.api().group(&group).await;
     // A forced failover can still lose a write, which may change the version.

@@ -5,23 +5,15 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use reqwest::StatusCode;
-use rsc_protocol::{ErrorCode, GroupKey, Status};
+use rsc_protocol::{ErrorCode, Status};
 use rsc_testkit::{
-    Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, heartbeat_until_stable, monitoring_path,
-    settle, wait_until,
+    ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, heartbeat_until_stable, settle, wait_until,
 };
 use serde_json::Value;
 use tokio::task::JoinSet;
 
 async fn outlast_lease(lease: Duration) {
-    let started = Instant::now();
-    wait_until("more than a lease has passed", async || started.elapsed() > lease.mul_f64(1.3)).await;
-}
-
-/// Waits until the coordinator judges members again, which is when it would expire them wrongly.
-async fn expiry_enabled(api: &Api, group: &GroupKey) -> bool {
-    let actor = api.get(&format!("{}/actor", monitoring_path(group))).await.success();
-    actor["inService"] == true
+    tokio::time::sleep(lease.mul_f64(1.3)).await;
 }
 
 fn states(snapshot: &Value) -> BTreeSet<&str> {
@@ -52,7 +44,7 @@ async fn paused_coordinator_expires_no_members() {
     // Wait out the startup grace period, which would hide a wrong expiry.
     wait_until("expiry is enabled", async || {
         heartbeat_all(&mut members).await;
-        expiry_enabled(&api, &group).await
+        api.expiry_enabled(&group).await
     })
     .await;
     let before = api.group(&group).await;
@@ -62,7 +54,7 @@ async fn paused_coordinator_expires_no_members() {
     daemon.resume();
     wait_until("expiry is enabled again", async || {
         heartbeat_all(&mut members).await;
-        expiry_enabled(&api, &group).await
+        api.expiry_enabled(&group).await
     })
     .await;
     heartbeat_all(&mut members).await;
@@ -91,7 +83,7 @@ async fn paused_coordinator_does_not_expire_members_of_peer() {
         wait_until("the peer has responded", async || consumer.response_count("OK") > ok_count + 1).await;
     }
     let transactions = async || {
-        let view = stalled.api().get(&format!("{}/actor", monitoring_path(&group))).await.success();
+        let view = stalled.api().actor_status(&group).await;
         view["turns"].as_u64().unwrap()
     };
     let transactions_before = transactions().await;
@@ -130,7 +122,7 @@ async fn paused_redis_fails_fast_and_expires_no_members() {
         for member in &mut members {
             member.heartbeat().await;
         }
-        expiry_enabled(&api, &group).await
+        api.expiry_enabled(&group).await
     })
     .await;
     let before = redis.snapshot(&group).await.unwrap();
@@ -172,7 +164,7 @@ async fn paused_redis_fails_fast_and_expires_no_members() {
                 assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
             }
         }
-        api.get("/readyz").await.status == StatusCode::OK && expiry_enabled(&api, &group).await
+        api.get("/readyz").await.status == StatusCode::OK && api.expiry_enabled(&group).await
     })
     .await;
     let after = redis.snapshot(&group).await.unwrap();

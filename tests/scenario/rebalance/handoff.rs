@@ -8,9 +8,7 @@ use rsc_protocol::{GroupKey, HeartbeatResponse, RevokingState, Status};
 use rsc_testkit::{Api, Daemon, Member, RedisServer, heartbeat_and_disconnect, monitoring_path, wait_until};
 use serde_json::{Value, json};
 
-fn assigned(response: &HeartbeatResponse) -> BTreeSet<u32> {
-    response.assignment.assigned_shards.iter().map(|shard| shard.shard_index).collect()
-}
+use crate::support::assigned;
 
 fn pending(response: &HeartbeatResponse) -> BTreeSet<u32> {
     response.assignment.pending_shards.iter().map(|shard| shard.shard_index).collect()
@@ -156,7 +154,7 @@ async fn grants_shard_after_draining_owner_expires() {
     wait_until("a is draining and expiry is enabled", async || {
         a.heartbeat().await;
         b.heartbeat().await;
-        let actor = api.get(&format!("{}/actor", monitoring_path(&group))).await.success();
+        let actor = api.actor_status(&group).await;
         a.draining.len() == 1 && actor["inService"] == true
     })
     .await;

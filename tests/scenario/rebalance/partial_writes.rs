@@ -3,8 +3,7 @@
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};
 use rsc_testkit::{
-    Api, Daemon, DaemonBuilder, Member, RedisServer, Tool, heartbeat_until_stable, monitoring_path,
-    wait_until,
+    Api, Daemon, DaemonBuilder, Member, RedisServer, Tool, heartbeat_until_stable, wait_until,
 };
 use serde_json::json;
 
@@ -28,11 +27,6 @@ async fn delta_fields(redis: &RedisServer, group: &GroupKey) -> Vec<String> {
         fields.into_iter().filter(|field| field == "group" || field.starts_with("member:")).collect();
     found.sort();
     found
-}
-
-async fn expect_consistent(api: &Api, group: &GroupKey) {
-    let view = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
-    assert_eq!((&view["invariantViolations"], &view["holds"]), (&json!([]), &json!([])), "{view}");
 }
 
 #[tokio::test]
@@ -65,7 +59,7 @@ async fn coordinators_read_each_others_deltas() {
     let owned: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
     heartbeat_until_stable(&apis[1], &group, &mut members).await;
     assert_eq!(members.iter().map(|member| member.owned.clone()).collect::<Vec<_>>(), owned);
-    expect_consistent(&apis[1], &group).await;
+    assert_eq!(apis[1].checked_assignments(&group).await["holds"], json!([]));
 }
 
 #[tokio::test]

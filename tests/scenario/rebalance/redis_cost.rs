@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};
-use rsc_testkit::{Api, Daemon, Member, RedisServer, heartbeat_until_stable, monitoring_path, wait_until};
+use rsc_testkit::{Api, Daemon, Member, RedisServer, heartbeat_until_stable, wait_until};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -131,7 +131,7 @@ async fn idle_groups_are_only_polled() {
         assert_eq!(api.group(group).await.state, GroupState::Empty);
         // Even an idle group is loaded once.
         wait_until("the actor has loaded the group", async || {
-            let view = api.get(&format!("{}/actor", monitoring_path(group))).await.success();
+            let view = api.actor_status(group).await;
             view["turns"].as_u64().is_some_and(|turns| turns > 0) && view["state"] == "IDLE"
         })
         .await;

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
+use rsc_protocol::{ErrorCode, GroupKey, Status};
 use rsc_testkit::{
     Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, encode, group_path,
     heartbeat_until_stable, monitoring_path, settle, wait_until,
 };
 use serde_json::{Value, json};
+
+use crate::support::{assigned, expect_recovery};
 
 const LEASE: Duration = Duration::from_secs(3);
 
@@ -80,19 +82,8 @@ impl Fixture {
         ]
     }
 
-    /// Waits for the correction to end, then asserts that every shard has one owner.
     async fn expect_recovery(&self, members: &mut [Member]) {
-        wait_until("the correction ends", async || {
-            heartbeat_until_stable(&self.api, &self.group, members).await;
-            !self.correction_active().await
-        })
-        .await;
-        heartbeat_until_stable(&self.api, &self.group, members).await;
-        let owned: usize = members.iter().map(|member| member.owned.len()).sum();
-        assert_eq!(Some(owned as u64), self.snapshot().await["shardCount"].as_u64());
-        let assignments =
-            self.api.get(&format!("{}/assignments", monitoring_path(&self.group))).await.success();
-        assert_eq!(assignments["invariantViolations"], json!([]), "{assignments}");
+        expect_recovery(&self.redis, &self.api, &self.group, members).await;
     }
 }
 
@@ -109,10 +100,6 @@ async fn start_handoff(fixture: &Fixture) -> Vec<Member> {
     })
     .await;
     vec![a, b]
-}
-
-fn assigned(response: &HeartbeatResponse) -> BTreeSet<u32> {
-    response.assignment.assigned_shards.iter().map(|shard| shard.shard_index).collect()
 }
 
 #[tokio::test]
@@ -151,7 +138,7 @@ async fn correction_blocks_grants_and_admin_changes() {
     let correction = fixture.snapshot().await["metadataCorrection"].clone();
     assert_eq!(correction["targetMetadataVersion"], json!(stored), "{correction}");
     assert!(correction["observedMetadataVersion"].as_u64() > Some(stored), "{correction}");
-    let view = fixture.api.get(&format!("{}/assignments", monitoring_path(&fixture.group))).await.success();
+    let view = fixture.api.checked_assignments(&fixture.group).await;
     assert_eq!(view["metadataCorrection"], correction);
 
     // The member now has the stored version, but the correction is still active.
@@ -354,7 +341,7 @@ async fn expect_actor_detects(loss: Loss) {
     wait_until("the actor detects the loss", async || fixture.loss_metrics().await == [0.0, 1.0, 1.0]).await;
     assert!(fixture.correction_active().await);
     fixture.daemon.wait_for_log("redis lost writes").await;
-    let actor = fixture.api.get(&format!("{}/actor", monitoring_path(&fixture.group))).await.success();
+    let actor = fixture.api.actor_status(&fixture.group).await;
     assert_eq!(actor["inService"], json!(false), "{actor}");
     let delete = json!({"requestedBy": "test", "reason": "test", "force": true});
     fixture

@@ -8,8 +8,7 @@ use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
 use rsc_testkit::{
-    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, join_request, monitoring_path,
-    wait_until,
+    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, join_request, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -88,7 +87,7 @@ async fn deleted_metadata_fails_closed_until_restored() {
     // No member expires after the grace period either.
     wait_until("expiry is enabled again", async || {
         expect_untouched(&api, &group, &mut members, &before).await;
-        api.get(&format!("{}/actor", monitoring_path(&group))).await.success()["inService"] == true
+        api.expiry_enabled(&group).await
     })
     .await;
     expect_untouched(&newcomer.api(), &group, &mut members, &before).await;

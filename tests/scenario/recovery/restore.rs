@@ -8,11 +8,13 @@ use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
 use rsc_testkit::{
-    Api, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, RedisServer, Tool, group_path,
-    heartbeat_until_stable, monitoring_path, settle, wait_until,
+    ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, RedisServer, Tool, group_path,
+    heartbeat_until_stable, settle, wait_until,
 };
 use serde_json::json;
 use tempfile::TempDir;
+
+use crate::support::expect_recovery;
 
 const LEASE: Duration = Duration::from_secs(2);
 
@@ -55,20 +57,6 @@ impl Fixture {
     }
 }
 
-/// The round is over and everybody has what is theirs.
-async fn expect_recovery(fixture: &Fixture, api: &Api, group: &GroupKey, members: &mut [Member]) {
-    wait_until("the round is over", async || {
-        heartbeat_until_stable(api, group, members).await;
-        !fixture.correction_active(group).await
-    })
-    .await;
-    heartbeat_until_stable(api, group, members).await;
-    let view = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
-    assert_eq!((&view["invariantViolations"], &view["holds"]), (&json!([]), &json!([])), "{view}");
-    let owned: usize = members.iter().map(|member| member.owned.len()).sum();
-    assert_eq!(view["shardCount"].as_u64(), Some(owned as u64), "{view}");
-}
-
 #[tokio::test]
 async fn group_resumes_after_restore() {
     let fixture = Fixture::new();
@@ -93,7 +81,7 @@ async fn group_resumes_after_restore() {
         // Only renewals were lost, so the members already have the stored version.
         assert_eq!((response.status, &member.owned), (Status::RevokePending, owned), "{response:?}");
     }
-    expect_recovery(&fixture, &api, &group, &mut members).await;
+    expect_recovery(&fixture.redis, &api, &group, &mut members).await;
     let kept: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
     assert_eq!(kept, owned, "no shard moves");
 }
@@ -130,7 +118,7 @@ async fn restored_deleted_group_grants_nothing_for_one_lease() {
     assert!(restored.elapsed() >= LEASE * 9 / 10, "granted after {:?}", restored.elapsed());
     assert_eq!(readers[0].heartbeat().await.status, Status::UnknownMemberId);
     readers.push(newcomer);
-    expect_recovery(&fixture, &api, &group, &mut readers).await;
+    expect_recovery(&fixture.redis, &api, &group, &mut readers).await;
 }
 
 /// Neither the backup nor the new coordinator knows the reader. Only the correction stored by the
@@ -162,7 +150,7 @@ async fn new_coordinator_grants_nothing_for_one_lease() {
     reader[0].connect_to(&api);
     assert_eq!(reader[0].heartbeat().await.status, Status::UnknownMemberId);
     reader.push(newcomer);
-    expect_recovery(&fixture, &api, &group, &mut reader).await;
+    expect_recovery(&fixture.redis, &api, &group, &mut reader).await;
 }
 
 #[tokio::test]
@@ -204,14 +192,14 @@ async fn forced_restore_resyncs_members() {
         1.0,
         "the coordinator detects the loss"
     );
-    expect_recovery(&fixture, &api, &group, &mut members).await;
+    expect_recovery(&fixture.redis, &api, &group, &mut members).await;
 
     // Restoring the same backup again starts a new correction.
     let write_id = fixture.redis.metadata_field(&group, "writeId").await;
     fixture.restore(true).await;
     assert_ne!(fixture.redis.metadata_field(&group, "writeId").await, write_id);
     assert_eq!(members[0].heartbeat().await.status, Status::SyncMetadata);
-    expect_recovery(&fixture, &api, &group, &mut members).await;
+    expect_recovery(&fixture.redis, &api, &group, &mut members).await;
 }
 
 /// Both restores have the same revisions, so only `writeId` can invalidate a coordinator's cache.
@@ -310,5 +298,5 @@ async fn restore_replaces_unsupported_layout() {
     assert_eq!(fixture.redis.command::<Vec<(String, String)>>(&["HGETALL", &key]).await, written);
 
     fixture.restore(true).await;
-    expect_recovery(&fixture, &api, &group, &mut members).await;
+    expect_recovery(&fixture.redis, &api, &group, &mut members).await;
 }

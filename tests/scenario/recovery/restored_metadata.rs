@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
-use rsc_testkit::{
-    Api, Daemon, Member, Proxy, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
-};
+use rsc_testkit::{Daemon, Member, Proxy, RedisServer, group_path, heartbeat_until_stable, wait_until};
 use serde_json::json;
+
+use crate::support::expect_recovery;
 
 const LEASE: Duration = Duration::from_secs(2);
 /// A string that appears only in commits.
@@ -21,25 +21,11 @@ fn metadata_key(group: &GroupKey) -> String {
     Keys::default().metadata(group)
 }
 
-/// Nobody has synchronising to do any more.
-async fn expect_recovery(redis: &RedisServer, api: &Api, group: &GroupKey, members: &mut [Member]) {
-    wait_until("the round is over", async || {
-        heartbeat_until_stable(api, group, members).await;
-        redis.snapshot(group).await.unwrap()["metadataCorrection"].is_null()
-    })
-    .await;
-    heartbeat_until_stable(api, group, members).await;
-    let view = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
-    assert_eq!((&view["invariantViolations"], &view["holds"]), (&json!([]), &json!([])), "{view}");
-    let owned: usize = members.iter().map(|member| member.owned.len()).sum();
-    assert_eq!(view["shardCount"].as_u64(), Some(owned as u64), "{view}");
-}
-
 #[tokio::test]
 async fn commit_does_not_recreate_deleted_key() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port());
-    let url = format!("redis://127.0.0.1:{}", proxy.port());
+    let url = proxy.redis_url();
     let daemon = Daemon::builder(&["--redis-url", &url]).long_lease().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 4).await;
@@ -86,7 +72,7 @@ async fn commit_does_not_recreate_deleted_key() {
 async fn commit_does_not_overwrite_older_metadata() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port());
-    let url = format!("redis://127.0.0.1:{}", proxy.port());
+    let url = proxy.redis_url();
     let daemon = Daemon::builder(&["--redis-url", &url]).lease(lease_ms(), 8_000).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 4).await;
@@ -135,7 +121,7 @@ async fn holds_shards_when_dump_has_different_members() {
     assert!(lost.metadata_version < reached);
     assert_eq!(members[1].heartbeat().await.status, Status::UnknownMemberId);
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0);
-    let view = api.get(&format!("{}/assignments", monitoring_path(&group))).await.success();
+    let view = api.checked_assignments(&group).await;
     let held = view["holds"].as_array().unwrap().iter().filter(|hold| hold["cause"] == "LOST_FUTURE").count();
     assert_eq!(held, 4, "the shards reported by a and b are held: {view}");
     wait_until("a shard is granted", async || {

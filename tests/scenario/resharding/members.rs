@@ -8,7 +8,7 @@ use rsc_protocol::Status;
 use rsc_protocol::resharding::MigrationState;
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, MessageLedger, Producer,
-    RedisServer, Refresh, ShardReader, Stream, heartbeat_until_stable, monitoring_path, settle, wait_until,
+    RedisServer, Refresh, ShardReader, Stream, heartbeat_until_stable, settle, wait_until,
 };
 use serde_json::json;
 
@@ -215,16 +215,9 @@ async fn heartbeats_continue_while_scaling_to_1000_shards() {
         assert!(others.is_empty(), "{id}: {:?}", stats.responses);
     }
     factory.journal.expect_no_overlap();
-    report(&format!("{timings:#?}, the slowest of {responses} heartbeats took {slowest:?}"));
+    eprintln!("{timings:#?}, the slowest of {responses} heartbeats took {slowest:?}");
     assert_eq!(stream.shard_keys(&redis).await, (0..12).collect());
-    let view = daemon.api().get(&format!("{}/assignments", monitoring_path(stream.group()))).await.success();
-    assert_eq!(view["invariantViolations"], json!([]));
-}
-
-/// Figures for whoever runs this test with `--no-capture`.
-#[expect(clippy::print_stderr, reason = "figures are what is wanted here")]
-fn report(timings: &str) {
-    eprintln!("{timings}");
+    daemon.api().checked_assignments(stream.group()).await;
 }
 
 #[tokio::test]

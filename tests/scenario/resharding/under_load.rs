@@ -219,7 +219,7 @@ async fn failed_provisioning_can_resume_or_roll_back() {
     for resume in [true, false] {
         let target = if resume { 4 } else { 6 };
         let blocking_key = stream.key(target - 1);
-        redis_set(&fixture.redis, &blocking_key).await;
+        fixture.redis.exec(&["SET", &blocking_key, "not a stream"]);
         let response = stream.try_scale(&scale_body(i64::from(target))).await;
         let message = response.expect_error(ErrorCode::ProvisioningFailed);
         assert!(message.contains(&blocking_key), "{message}");
@@ -237,7 +237,7 @@ async fn failed_provisioning_can_resume_or_roll_back() {
         fixture.ledger.expect_all_read(&stream.groups).await;
         stream.expect_blocked_by(i64::from(count), &id).await;
         if resume {
-            redis_del(&fixture.redis, &blocking_key).await;
+            fixture.redis.exec(&["DEL", &blocking_key]);
             // Repeating the request resumes the same migration.
             assert_eq!(stream.scale(i64::from(target)).await, id);
             stream.wait_for(&id, MigrationState::Deprecated).await;
@@ -250,12 +250,4 @@ async fn failed_provisioning_can_resume_or_roll_back() {
             assert_eq!(kind, "string");
         }
     }
-}
-
-async fn redis_set(redis: &RedisServer, key: &str) {
-    redis.command::<()>(&["SET", key, "not a stream"]).await;
-}
-
-async fn redis_del(redis: &RedisServer, key: &str) {
-    redis.command::<()>(&["DEL", key]).await;
 }

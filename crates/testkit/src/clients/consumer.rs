@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use reqwest::{Method, StatusCode};
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Status};
-use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -19,7 +18,7 @@ use crate::checks::journal::{OwnershipJournal, ReadInterval, monotonic_us};
 use crate::checks::replay::VersionTokens;
 use crate::clients::member_state::MemberState;
 use crate::clients::reader::ShardReader;
-use crate::http::api::{Api, encode, group_path, monitoring_path};
+use crate::http::api::{Api, encode, group_path};
 use crate::http::balancer::LoadBalancer;
 use crate::wait::wait_until;
 
@@ -168,8 +167,7 @@ pub async fn settle(api: &Api, group: &GroupKey, consumers: &[Consumer], shards:
             && read.iter().collect::<BTreeSet<_>>().len() == shards
     })
     .await;
-    let assignments = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
-    assert_eq!(assignments["invariantViolations"], json!([]), "{assignments}");
+    api.checked_assignments(group).await;
 }
 
 struct ConsumerTask {

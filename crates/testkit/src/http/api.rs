@@ -162,6 +162,23 @@ impl Api {
         response.parse()
     }
 
+    /// Fetches the status of the group's actor on this coordinator.
+    pub async fn actor_status(&self, group: &GroupKey) -> Value {
+        self.get(&format!("{}/actor", monitoring_path(group))).await.success()
+    }
+
+    /// Returns whether the group's expiry grace period has ended on this coordinator.
+    pub async fn expiry_enabled(&self, group: &GroupKey) -> bool {
+        self.actor_status(group).await["inService"] == true
+    }
+
+    /// Fetches the group's assignments, asserting that they violate no invariant.
+    pub async fn checked_assignments(&self, group: &GroupKey) -> Value {
+        let view = self.get(&format!("{}/assignments", monitoring_path(group))).await.success();
+        assert_eq!(view["invariantViolations"], json!([]), "{view}");
+        view
+    }
+
     /// Sums a metric over all label values. Returns 0 if it is absent.
     pub async fn metric(&self, name: &str) -> f64 {
         let text = String::from_utf8(self.get("/metrics").await.body).unwrap();
