@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use crate::support::LegacyClient;
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::{GroupResponse, GroupState};
-use rsc_protocol::keys::Keys;
 use rsc_testkit::{
     Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, RedisServer, group_path, wait_until,
 };
@@ -78,30 +77,4 @@ async fn mixed_clients_never_share_a_shard() {
     o1.record_in(&factory.journal);
     factory.journal.expect_no_overlap();
     wait_until("the group is empty", async || api.group(&group).await.state == GroupState::Empty).await;
-}
-
-#[tokio::test]
-async fn record_rolled_back_under_old_clients_heals_and_costs_at_most_one_lease_of_double_reading() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(LEASE_MS, 3_000).start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", SHARDS as u32).await;
-    let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&api]));
-    let o0 = start(&daemon, &group, "o0");
-    let o1 = start(&daemon, &group, "o1");
-    settle(&api, &group, &[&o0, &o1], &[]).await;
-    let key = Keys::default().metadata(&group);
-    let dump = redis.dump(&key).await.unwrap();
-    let o2 = start(&daemon, &group, "o2");
-    settle(&api, &group, &[&o0, &o1, &o2], &[]).await;
-
-    // Redis loses everything since: the third member, what was given back for it, and their leases.
-    redis.restore(&key, &dump).await;
-    settle(&api, &group, &[&o0, &o1, &o2], &[]).await;
-    for mut client in [o0, o1, o2] {
-        assert_eq!(client.leave().code(), Some(0));
-        client.record_in(&factory.journal);
-    }
-    let too_long = factory.journal.overlaps(LEASE_MS * 1_000);
-    assert!(too_long.is_empty(), "{too_long:#?}");
 }

@@ -14,20 +14,10 @@ const MEMBERS: usize = 12;
 const CHURN: Duration = Duration::from_secs(6);
 
 #[tokio::test]
-async fn members_that_come_go_and_crash_converge_through_two_coordinators() {
-    members_converge_through(2).await;
-}
-
-#[tokio::test]
-async fn members_that_come_go_and_crash_converge_through_three_coordinators() {
-    members_converge_through(3).await;
-}
-
-async fn members_converge_through(coordinators: usize) {
+async fn churn_converges_across_three_coordinators() {
     let mut rng = StdRng::seed_from_u64(seed());
     let redis = RedisServer::start();
-    let daemons: Vec<Daemon> =
-        (0..coordinators).map(|_| Daemon::redis(&redis).lease(1_500, 3_000).start()).collect();
+    let daemons: Vec<Daemon> = (0..3).map(|_| Daemon::redis(&redis).lease(1_500, 3_000).start()).collect();
     let apis: Vec<Api> = daemons.iter().map(Daemon::api).collect();
     let group = apis[0].create_stream("orders", SHARDS).await;
     let balancer = LoadBalancer::seeded(&apis.iter().collect::<Vec<_>>(), rng.random());

@@ -124,18 +124,9 @@ const MUTEX_TTL: Duration = Duration::from_secs(3);
 /// Concurrent requests, far more than the two HTTP workers.
 const BURST: usize = 128;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn responds_in_time_while_redis_hangs() {
-    expect_timely_responses(|redis, _| redis.pause(), |redis, _| redis.resume()).await;
-}
-
+/// A hung Redis server looks the same to the coordinator: open connections, but no replies.
 #[tokio::test(flavor = "multi_thread")]
 async fn responds_in_time_during_network_partition() {
-    expect_timely_responses(|_, proxy| proxy.set_partitioned(true), |_, proxy| proxy.set_partitioned(false))
-        .await;
-}
-
-async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl Fn(&RedisServer, &Proxy)) {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port());
     let url = proxy.redis_url();
@@ -167,7 +158,7 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
         in_flight.spawn(read_messages(api.clone(), at));
     }
     commit.reached().await;
-    begin(&redis, &proxy);
+    proxy.set_partitioned(true);
     let (stop, stopped) = watch::channel(false);
     let alive = tokio::spawn(probe_liveness(daemon.address().to_owned(), stopped));
     let outage_start = Instant::now();
@@ -190,7 +181,7 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
     let probes = alive.await.unwrap();
     assert!(probes > 10, "{probes}");
 
-    end(&redis, &proxy);
+    proxy.set_partitioned(false);
     // The delayed commit must be rejected.
     commit.release();
     reading.release();

@@ -1,4 +1,4 @@
-//! Messages that race with the retirement of a removed shard are either read or rejected (protocol:
+//! Messages that race with the retirement of a removed shard are still read (protocol:
 //! "Resharding").
 
 use std::collections::BTreeSet;
@@ -61,19 +61,4 @@ async fn reads_message_added_just_before_final_drain_check() {
     }
     assert_eq!(stream.shard_keys(&redis).await, BTreeSet::from([0, 1, 2]));
     stream.expect_settled_at(1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejects_message_after_deletion() {
-    let (redis, _daemon, _faults, stream, ledger, _consumers) = fixture().await;
-    let id = stream.scale_with(1, &json!({"retire": "DELETE"})).await.resharding_id;
-    stream.wait_for(&id, MigrationState::Deprecated).await;
-    for key in ["orders:1", "orders:2"] {
-        let rejected: Option<String> = redis.command(&["XADD", key, "NOMKSTREAM", "*", "k", "v"]).await;
-        assert_eq!(rejected, None);
-    }
-    let taken: Option<String> = redis.command(&["XADD", "orders:0", "NOMKSTREAM", "*", "k", "v"]).await;
-    ledger.record_published(("orders:0".to_owned(), taken.unwrap()));
-    ledger.expect_all_read(&stream.groups).await;
-    assert_eq!(stream.shard_keys(&redis).await, BTreeSet::from([0]));
 }

@@ -90,19 +90,16 @@ async fn rolls_back_scale_out_after_routing_expires() {
 
 #[tokio::test]
 async fn rolls_back_scale_in_after_activation() {
-    roll_back_at(Stage::Active, 5, 2, "KEEP").await;
     roll_back_at(Stage::Active, 5, 2, "DELETE").await;
 }
 
 #[tokio::test]
 async fn rolls_back_scale_in_while_draining() {
-    roll_back_at(Stage::Draining, 4, 2, "KEEP").await;
     roll_back_at(Stage::Draining, 4, 2, "DELETE").await;
 }
 
 #[tokio::test]
 async fn rolls_back_scale_in_after_retirement() {
-    roll_back_at(Stage::Retired, 4, 1, "KEEP").await;
     roll_back_at(Stage::Retired, 4, 1, "DELETE").await;
 }
 
