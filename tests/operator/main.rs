@@ -1,10 +1,5 @@
 //! Black-box tests of the HTTP API, the CLI and packaging, in one binary to limit link time.
-#![allow(
-    clippy::expect_used,
-    clippy::panic,
-    clippy::unwrap_used,
-    reason = "test helpers may panic"
-)]
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod api;
 mod cli;

@@ -4,6 +4,7 @@ mod lease;
 mod lifecycle;
 mod long_poll;
 mod network;
+mod outage;
 mod races;
 mod reading;
 mod redis_failures;

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{ErrorCode, GroupKey, Status};
+use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, RevokingState, Status};
 use rsc_testkit::{
-    Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, encode, group_path,
+    Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, Replay, encode, group_path,
     heartbeat_until_stable, monitoring_path, settle, wait_until,
 };
 use serde_json::{Value, json};
@@ -68,6 +69,11 @@ impl Fixture {
         self.snapshot().await["metadataVersion"].as_u64().unwrap()
     }
 
+    /// Returns the shards that each member owns, is granted or is draining, ordered by member id.
+    async fn stored_ownership(&self) -> Vec<BTreeSet<u32>> {
+        Replay::from_snapshot(&self.snapshot().await).ownership()
+    }
+
     async fn correction_active(&self) -> bool {
         self.snapshot().await["metadataCorrection"].is_object()
     }
@@ -100,6 +106,106 @@ async fn start_handoff(fixture: &Fixture) -> Vec<Member> {
     })
     .await;
     vec![a, b]
+}
+
+#[tokio::test]
+async fn repeats_sync_metadata_for_previous_version() {
+    let mut fixture = Fixture::start(4).await;
+    let mut members = start_handoff(&fixture).await;
+    let (dump, stored) = (fixture.dump().await, fixture.version().await);
+    members[0].finish_drains();
+    assert_eq!(members[0].heartbeat().await.metadata_version, stored + 1);
+    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
+
+    let lost = members[0].heartbeat_ignoring_response().await;
+    assert_eq!((lost.status, lost.metadata_version), (Status::SyncMetadata, stored));
+    let repeated = members[0].heartbeat().await;
+    assert_eq!(HeartbeatResponse { response_to: lost.response_to.clone(), ..repeated }, lost);
+    assert_eq!(fixture.version().await, stored, "the version is not raised to match the member");
+}
+
+#[tokio::test]
+async fn returns_revoke_pending_until_all_drains_finish() {
+    let mut fixture = Fixture::start(2).await;
+    let mut members = [fixture.member("a"), fixture.member("b")];
+    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
+    let dump = fixture.dump().await;
+    let targets = members.each_ref().map(|member| member.owned.clone());
+
+    // In the writes that will be lost, the members swap shards because `a` leaves and rejoins.
+    members[0].leave().await;
+    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members[1..]).await;
+    members[0].reset();
+    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
+    assert_eq!(members[0].owned, targets[1]);
+    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
+    for member in &mut members {
+        member.drains_slowly = true;
+        assert_eq!(member.heartbeat().await.status, Status::SyncMetadata);
+        assert_eq!((member.owned.len(), member.draining.len()), (0, 1));
+    }
+
+    // Even after the grace period, `b` waits for its own drain, and `a` waits for `b`.
+    members[0].finish_drains();
+    let started = Instant::now();
+    wait_until("the grace period has passed", async || {
+        for member in &mut members {
+            let response = member.heartbeat().await;
+            assert_eq!((response.status, assigned(&response)), (Status::RevokePending, BTreeSet::new()));
+        }
+        started.elapsed() > LEASE.mul_f64(1.2)
+    })
+    .await;
+
+    members[1].finish_drains();
+    members[1].heartbeat().await;
+    for (member, target) in members.iter_mut().zip(&targets) {
+        assert_eq!((member.heartbeat().await.status, &member.owned), (Status::Ok, target));
+    }
+}
+
+#[tokio::test]
+async fn accepts_only_revokes_that_match_stored_ownership() {
+    let mut fixture = Fixture::start(6).await;
+    let mut members = ["a", "b", "c"].map(|id| fixture.member(id));
+    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members[..2]).await;
+    // `a` and `b` each start draining one shard for `c`.
+    members[2].heartbeat().await;
+    for member in &mut members[..2] {
+        member.drains_slowly = true;
+        member.heartbeat().await;
+        member.heartbeat().await;
+    }
+    let dump = fixture.dump().await;
+    let before = fixture.stored_ownership().await;
+    assert_eq!(before.iter().map(BTreeSet::len).collect::<Vec<_>>(), [3, 3, 0]);
+    // The release by `a` and the grant to `c` are lost.
+    members[0].finish_drains();
+    for member in &mut members {
+        member.heartbeat().await;
+    }
+    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
+
+    // Each member reports REVOKED for every shard that it is not reading or draining.
+    let mut report_concurrently = async |expected: Status| {
+        for member in &mut members {
+            for shard in &(0..6).collect() - &member.owned {
+                member.draining.entry(shard).or_insert(RevokingState::Revoked);
+            }
+        }
+        for response in join_all(members.iter_mut().map(Member::heartbeat)).await {
+            assert_eq!(response.status, expected, "{response:?}");
+        }
+    };
+    report_concurrently(Status::SyncMetadata).await;
+    assert_eq!(fixture.stored_ownership().await, before, "reports from the lost version release nothing");
+    report_concurrently(Status::RevokePending).await;
+    let expected = [members[0].owned.clone(), before[1].clone(), BTreeSet::new()];
+    assert_eq!(expected[0].len(), 2);
+    assert_eq!(fixture.stored_ownership().await, expected, "only the revoke by the owner is accepted");
+
+    members[1].finish_drains();
+    fixture.expect_recovery(&mut members).await;
 }
 
 #[tokio::test]

@@ -59,6 +59,14 @@ impl Replay {
         replay
     }
 
+    /// Returns the shards of each active member, ordered by member id.
+    pub fn ownership(&self) -> Vec<BTreeSet<u32>> {
+        self.members
+            .values()
+            .map(|member| member.shards.iter().map(|&shard| shard as u32).collect())
+            .collect()
+    }
+
     /// Returns how often `transition` occurred.
     pub fn count(&self, transition: &str) -> usize {
         self.counts.get(transition).copied().unwrap_or(0)

@@ -134,7 +134,7 @@ impl MemberState {
     }
 
     /// Drops all shards and makes the next request a join.
-    pub(super) fn reset(&mut self) {
+    pub fn reset(&mut self) {
         self.owned.clear();
         self.draining.clear();
         self.epoch = 0;
