@@ -2,7 +2,7 @@
 //! that passes without it.
 #![expect(clippy::panic, reason = "test helpers may panic")]
 
-use rsc_core::fault::Mutant as CoreMutant;
+use rsc_core::mutants::Mutant as CoreMutant;
 use rsc_simulation::common::plan::FaultMix;
 use rsc_simulation::group::plan::Mutant::{Core, Model};
 use rsc_simulation::group::plan::{ClientMix, ModelMutant, Mutant, Plan};

@@ -1,7 +1,7 @@
 //! The inputs of a run: seed, clients, faults and mutant.
 
 use clap::ValueEnum;
-use rsc_core::fault::Mutant as CoreMutant;
+use rsc_core::mutants::Mutant as CoreMutant;
 
 use crate::common::plan::{FaultMix, RESHARDING_MUTANTS};
 

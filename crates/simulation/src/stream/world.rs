@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use rsc_core::migration::stream::DrainCheck;
+use rsc_core::resharding::DrainCheck;
 use rsc_core::{Command, Context, Loaded, decide, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Timestamp};

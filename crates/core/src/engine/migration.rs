@@ -1,0 +1,406 @@
+//! Applies migration steps to one group (protocol: "Resharding").
+//!
+//! Steps are idempotent. A step that is invalid in the current state is rejected without effect.
+
+use rsc_protocol::resharding::{MigrationState, RollbackNote};
+
+use super::error::{CommandError, StepError};
+use super::event::Transition;
+use super::txn::GroupTxn;
+use crate::config::millis;
+use crate::model::group::Group;
+use crate::model::migration::{Migration, MigrationSpec, MigrationStep};
+use crate::model::shard_set::ShardSet;
+
+/// The number of finished migrations a group retains.
+const MAX_FINISHED_MIGRATIONS: usize = 50;
+
+/// `Ok(true)` if the step changed the group, `Ok(false)` if it was already applied.
+type Applied = Result<bool, StepError>;
+
+/// Applies `step` of migration `id`.
+pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> Result<(), CommandError> {
+    let result = match step {
+        _ if txn.group.is_correcting() => Err(StepError::Correcting),
+        _ if txn.group.provisioning_pending => Err(StepError::GroupNotReady),
+        MigrationStep::Prepare { spec, catch_up } => {
+            check_running(&txn.group, spec, *catch_up)?;
+            prepare(txn, spec, *catch_up)
+        }
+        MigrationStep::Provisioned => provisioned(txn, id),
+        MigrationStep::Activate => activate(txn, id),
+        MigrationStep::BeginDrain => begin_drain(txn, id),
+        MigrationStep::Retire(shards) => retire(txn, id, shards),
+        MigrationStep::Reopen(shards) => reopen(txn, id, shards),
+        MigrationStep::BeginDelete => begin_delete(txn, id),
+        MigrationStep::Finish => finish(txn, id),
+        MigrationStep::Rollback { note, published, catch_up } => {
+            roll_back(txn, id, note, *published, *catch_up)
+        }
+        MigrationStep::RestoreCount => restore_count(txn, id),
+    };
+    let changed = result.map_err(|cause| CommandError::Step {
+        group: txn.group.key.clone(),
+        resharding_id: id.to_owned(),
+        step: step.name(),
+        cause: Box::new(cause),
+    })?;
+    if changed {
+        let (now, shard_count) = (txn.now, txn.group.shard_count);
+        if let Some(migration) = txn.group.migrations.get_mut(id) {
+            migration.updated_at = now;
+            let state = migration.state;
+            txn.emit(Transition::MigrationStep {
+                resharding_id: id.to_owned(),
+                step: step.name(),
+                state,
+                shard_count,
+            });
+        }
+        txn.bump_version();
+    }
+    Ok(())
+}
+
+fn find<'t>(txn: &'t GroupTxn<'_>, id: &str) -> Result<&'t Migration, StepError> {
+    txn.group.migration(id).ok_or(StepError::NotFound)
+}
+
+fn change(txn: &mut GroupTxn<'_>, id: &str, with: impl FnOnce(&mut Migration)) {
+    if let Some(migration) = txn.group.migrations.get_mut(id) {
+        with(migration);
+    }
+}
+
+/// Rejects `spec` if another migration is running, unless the group is catching up to a newer one.
+fn check_running(group: &Group, spec: &MigrationSpec, catch_up: bool) -> Result<(), CommandError> {
+    let Some(running) = group.active_migration() else { return Ok(()) };
+    if running.resharding_id == spec.resharding_id || (catch_up && is_older(running, spec)) {
+        return Ok(());
+    }
+    Err(CommandError::migration_running(group.key.stream_prefix(), running))
+}
+
+fn is_older(migration: &Migration, spec: &MigrationSpec) -> bool {
+    (migration.created_at, &migration.resharding_id) < (spec.created_at, &spec.resharding_id)
+}
+
+fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Applied {
+    let (id, now) = (&spec.resharding_id, txn.now);
+    let running = txn.group.active_migration();
+    if running.is_some_and(|running| running.resharding_id == *id) {
+        return Ok(false);
+    }
+    // If an older migration is still running, this group lost writes. Inherit its removed shards,
+    // including retired ones, whose final drain check has not run.
+    let draining = running.map(Migration::removed).unwrap_or_default();
+    if !catch_up && txn.group.migration(id).is_some() {
+        return Err(StepError::DuplicateId);
+    }
+    // The newest migration wins, so a delayed or backdated one must not replace it.
+    let newer = txn.group.migrations.values().find(|other| {
+        other.resharding_id != *id && !is_older(other, spec) && (!catch_up || !other.never_started())
+    });
+    if let Some(other) = newer {
+        return Err(StepError::NewerExists(other.resharding_id.clone()));
+    }
+    if let Some(other) = txn.group.active_resharding_id.clone() {
+        change(txn, &other, |running| {
+            running.state = MigrationState::Deprecated;
+            running.draining = Some(ShardSet::new());
+            running.retired = ShardSet::new();
+            running.updated_at = now;
+        });
+    }
+    let mut migration = Migration::new(spec, now);
+    let inherits_shards = !draining.is_empty();
+    migration.draining = Some(draining);
+    if let Some(former) = txn.group.migration(id) {
+        migration.deleting = former.deleting;
+        migration.unknown = former.unknown.clone();
+    }
+    txn.group.migrations.insert(id.clone(), migration);
+    txn.group.active_resharding_id = Some(id.clone());
+    prune_finished(txn);
+    if inherits_shards {
+        txn.change_shard_set();
+    }
+    Ok(true)
+}
+
+fn prune_finished(txn: &mut GroupTxn<'_>) {
+    let finished: Vec<String> = txn
+        .group
+        .migrations_by_age()
+        .into_iter()
+        .filter(|migration| migration.state.is_terminal())
+        .map(|migration| migration.resharding_id.clone())
+        .collect();
+    let beyond = finished.len().saturating_sub(MAX_FINISHED_MIGRATIONS);
+    for id in finished.into_iter().take(beyond) {
+        txn.group.migrations.remove(&id);
+    }
+}
+
+fn provisioned(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    if find(txn, id)?.provisioned {
+        return Ok(false);
+    }
+    change(txn, id, |migration| migration.provisioned = true);
+    Ok(true)
+}
+
+/// Sets the shard count. Shards above it stay in the read set until they are drained.
+fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32) -> Result<(), StepError> {
+    let migration = find(txn, id)?;
+    let max_count = migration.from_shard_count.max(migration.to_shard_count);
+    let mut draining = txn.group.read_set().to_set();
+    draining.extend(migration.retired.iter().chain(0..max_count));
+    let mut draining = draining.minus(&(0..count).into());
+    if mutant!(RemovedShardsNotDrained) {
+        draining = ShardSet::new();
+    }
+    let (now, cache_lease_ms) = (txn.now, txn.group.max_routing_cache_ttl_ms);
+    change(txn, id, |migration| {
+        migration.activated_at = Some(now);
+        migration.cache_lease_ms = cache_lease_ms;
+        migration.draining = Some(draining);
+        migration.draining_since = None;
+        migration.retired = ShardSet::new();
+    });
+    txn.group.shard_count = count;
+    txn.change_shard_set();
+    Ok(())
+}
+
+fn activate(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
+    match migration.state {
+        MigrationState::Preparing if !migration.provisioned && !mutant!(ActivatedUnprovisioned) => {
+            Err(StepError::NotProvisioned)
+        }
+        MigrationState::Preparing => {
+            set_count(txn, id, migration.to_shard_count)?;
+            change(txn, id, |migration| migration.state = MigrationState::Active);
+            Ok(true)
+        }
+        MigrationState::Active | MigrationState::Draining | MigrationState::Deprecated => Ok(false),
+        MigrationState::RollingBack | MigrationState::RolledBack => {
+            Err(StepError::WrongState(migration.state))
+        }
+    }
+}
+
+/// Checks that no producer can still use this group's previous shard count.
+fn require_routing_expired(txn: &GroupTxn<'_>, migration: &Migration) -> Result<(), StepError> {
+    if mutant!(CacheLeaseIgnored) {
+        return Ok(());
+    }
+    let activated_at = migration.activated_at.ok_or(StepError::WrongState(migration.state))?;
+    let wait_ms = migration.cache_lease_ms.saturating_add(txn.context.settings.publish_margin_ms);
+    let end = activated_at.plus(millis(wait_ms));
+    if end <= txn.now { Ok(()) } else { Err(StepError::RoutingLeasesActive(end)) }
+}
+
+fn begin_drain(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
+    match migration.state {
+        MigrationState::Active => {}
+        MigrationState::Draining | MigrationState::Deprecated => return Ok(false),
+        _ => return Err(StepError::WrongState(migration.state)),
+    }
+    require_routing_expired(txn, migration)?;
+    let now = txn.now;
+    change(txn, id, |migration| {
+        migration.state = MigrationState::Draining;
+        migration.draining_since = Some(now);
+    });
+    Ok(true)
+}
+
+/// Returns whether removed shards are being drained, going forward or after a rollback.
+fn is_draining(migration: &Migration) -> bool {
+    match migration.state {
+        MigrationState::Draining => true,
+        MigrationState::RollingBack => migration.count_restored,
+        _ => false,
+    }
+}
+
+fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
+    let migration = find(txn, id)?;
+    let count = txn.group.shard_count;
+    let retired: ShardSet =
+        migration.draining().iter().filter(|shard| *shard >= count && shards.contains(*shard)).collect();
+    if retired.is_empty() {
+        return Ok(false);
+    }
+    if !is_draining(migration) {
+        return Err(StepError::WrongState(migration.state));
+    }
+    require_routing_expired(txn, migration)?;
+    change(txn, id, |migration| {
+        migration.draining = Some(migration.draining().minus(&retired));
+        migration.retired.extend(retired.iter());
+    });
+    txn.change_shard_set();
+    Ok(true)
+}
+
+fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
+    let migration = find(txn, id)?;
+    let reads = txn.group.read_set().to_set();
+    let opened: ShardSet = shards.minus(&reads);
+    if opened.is_empty() {
+        return Ok(false);
+    }
+    let (state, is_running) = (
+        migration.state,
+        txn.group.active_resharding_id.as_deref() == Some(migration.resharding_id.as_str()),
+    );
+    if state.is_terminal() && !is_running {
+        if let Some(other) = txn.group.active_resharding_id.clone() {
+            return Err(StepError::OtherRunning(other));
+        }
+    } else if !is_draining(migration) && state != MigrationState::Active {
+        return Err(StepError::WrongState(migration.state));
+    }
+    let now = txn.now;
+    change(txn, id, |migration| {
+        migration.retired = migration.retired.minus(&opened);
+        let mut draining = migration.draining().clone();
+        draining.extend(opened.iter());
+        migration.draining = Some(draining);
+        migration.draining_since = migration.draining_since.or(Some(now));
+        migration.state = match migration.state {
+            MigrationState::Deprecated => MigrationState::Draining,
+            MigrationState::RolledBack => MigrationState::RollingBack,
+            other => other,
+        };
+    });
+    txn.group.active_resharding_id = Some(id.to_owned());
+    txn.change_shard_set();
+    Ok(true)
+}
+
+/// Checks that all removed shards are retired and released, and that `deprecatedAfter` has passed.
+fn require_fully_retired(txn: &GroupTxn<'_>, migration: &Migration) -> Result<(), StepError> {
+    if !migration.draining().is_empty() {
+        return Err(StepError::NotDrained(migration.draining().clone()));
+    }
+    let in_use = txn.group.shards_in_use(&migration.retired);
+    if !in_use.is_empty() {
+        return Err(StepError::NotReleased(in_use));
+    }
+    match migration.deprecated_after {
+        Some(at) if at > txn.now && !migration.state.is_rollback() => Err(StepError::TooEarly(at)),
+        _ => Ok(()),
+    }
+}
+
+fn begin_delete(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
+    if migration.deleting {
+        return Ok(false);
+    }
+    if !is_draining(migration) {
+        return Err(StepError::WrongState(migration.state));
+    }
+    require_routing_expired(txn, migration)?;
+    require_fully_retired(txn, migration)?;
+    change(txn, id, |migration| migration.deleting = true);
+    Ok(true)
+}
+
+fn finish(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
+    let ends_as = match migration.state {
+        MigrationState::Active if migration.removed().is_empty() => MigrationState::Deprecated,
+        MigrationState::Draining => MigrationState::Deprecated,
+        MigrationState::RollingBack if migration.count_restored => MigrationState::RolledBack,
+        MigrationState::Deprecated | MigrationState::RolledBack => return Ok(false),
+        _ => return Err(StepError::WrongState(migration.state)),
+    };
+    // Rolling back a scale-in removes no shards, so stale routing is harmless.
+    if !(ends_as == MigrationState::RolledBack && migration.removed().is_empty()) {
+        require_routing_expired(txn, migration)?;
+    }
+    require_fully_retired(txn, migration)?;
+    change(txn, id, |migration| migration.state = ends_as);
+    if txn.group.active_resharding_id.as_deref() == Some(id) {
+        txn.group.active_resharding_id = None;
+    }
+    Ok(true)
+}
+
+fn roll_back(
+    txn: &mut GroupTxn<'_>,
+    id: &str,
+    note: &RollbackNote,
+    published: bool,
+    catch_up: bool,
+) -> Applied {
+    let migration = find(txn, id)?;
+
+    match migration.state {
+        MigrationState::RollingBack => return Ok(false),
+        MigrationState::RolledBack if !published || migration.count_restored => return Ok(false),
+        _ if catch_up => {}
+        MigrationState::Deprecated => return Err(StepError::RollbackAfterFinish),
+        _ if migration.repairs => return Err(StepError::RollbackOfRepair),
+        _ if migration.deleting => return Err(StepError::RollbackAfterDelete),
+        _ => {}
+    }
+    // Once this group is provisioned, another group may have published the new count in a write
+    // that was lost. Shards inherited from an older migration also still need draining.
+    let never_published = migration.state == MigrationState::Preparing
+        && !published
+        && !migration.provisioned
+        && migration.draining().is_empty();
+    if never_published {
+        change(txn, id, |migration| {
+            migration.state = MigrationState::RolledBack;
+            migration.rollback = Some(note.clone());
+        });
+        if txn.group.active_resharding_id.as_deref() == Some(id) {
+            txn.group.active_resharding_id = None;
+        }
+        return Ok(true);
+    }
+    if let Some(other) = txn.group.active_resharding_id.as_deref()
+        && other != id
+    {
+        return Err(StepError::OtherRunning(other.to_owned()));
+    }
+    // Retired shards must be read again before producers route to them.
+    let max_count = migration.from_shard_count.max(migration.to_shard_count);
+    let mut draining = txn.group.read_set().to_set();
+    draining.extend(migration.retired.iter().chain(0..max_count));
+    let draining = draining.minus(&(0..txn.group.shard_count).into());
+    change(txn, id, |migration| {
+        migration.state = MigrationState::RollingBack;
+        migration.rollback = Some(note.clone());
+        migration.draining = Some(draining);
+        migration.retired = ShardSet::new();
+        migration.draining_since = None;
+    });
+    txn.group.active_resharding_id = Some(id.to_owned());
+    txn.change_shard_set();
+    Ok(true)
+}
+
+fn restore_count(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
+    let migration = find(txn, id)?;
+    match migration.state {
+        MigrationState::RollingBack if !migration.count_restored => {}
+        MigrationState::RollingBack | MigrationState::RolledBack => return Ok(false),
+        _ => return Err(StepError::WrongState(migration.state)),
+    }
+    set_count(txn, id, migration.from_shard_count)?;
+    let now = txn.now;
+    change(txn, id, |migration| {
+        migration.count_restored = true;
+        migration.draining_since = Some(now);
+    });
+    Ok(true)
+}
