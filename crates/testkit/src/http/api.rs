@@ -93,9 +93,10 @@ impl Response {
 impl Api {
     /// Creates a client with its own connection pool for `host:port`.
     pub fn new(address: &str) -> Self {
-        // reqwest needs a crypto provider if another crate enables its TLS support.
+        // reqwest needs a crypto provider even for plain HTTP.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder().timeout(DEADLINE).no_proxy().build().unwrap();
+        // Skip loading the system certificates, which is slow.
+let client = reqwest::Client::builder().tls_certs_only([]).timeout(DEADLINE).no_proxy().build().unwrap();
         Api { client, base: format!("http://{address}") }
     }
 
