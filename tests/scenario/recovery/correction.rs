@@ -127,16 +127,22 @@ async fn repeats_sync_metadata_for_previous_version() {
 #[tokio::test]
 async fn returns_revoke_pending_until_all_drains_finish() {
     let mut fixture = Fixture::start(2).await;
-    let mut members = [fixture.member("a"), fixture.member("b")];
+    let mut members = vec![fixture.member("a"), fixture.member("b")];
     heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
     let dump = fixture.dump().await;
-    let targets = members.each_ref().map(|member| member.owned.clone());
+    let targets = [members[0].owned.clone(), members[1].owned.clone()];
 
-    // In the writes that will be lost, the members swap shards because `a` leaves and rejoins.
-    members[0].leave().await;
-    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members[1..]).await;
-    members[0].reset();
-    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
+    // In the writes that will be lost, `a` and `b` swap shards: each owner in turn leaves, hands
+    // its shard to the standby, and rejoins as the next standby.
+    let mut standby = fixture.member("c");
+    for _ in 0..3 {
+        standby.reset();
+        standby.heartbeat().await;
+        members.push(standby);
+        standby = members.remove(0);
+        standby.leave().await;
+        heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
+    }
     assert_eq!(members[0].owned, targets[1]);
     fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
     for member in &mut members {

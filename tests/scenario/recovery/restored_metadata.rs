@@ -147,8 +147,8 @@ async fn dump_of_deleted_group_starts_correction() {
     heartbeat_until_stable(&api, &group, &mut members).await;
     let dump = redis.dump(&key).await.unwrap();
     let forced = json!({"requestedBy": "test", "reason": "test", "force": true});
-    api.delete(&group_path(&group), &forced).await.success();
     let deleted = Instant::now();
+    api.delete(&group_path(&group), &forced).await.success();
     assert!(redis.dump(&tombstone).await.is_some());
     api.create_group(&group, 4).await;
 

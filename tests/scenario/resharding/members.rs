@@ -42,7 +42,9 @@ async fn member_churn_loses_no_messages() {
         (5, "DELETE", false),
     ];
     for (round, (target, retire, roll_back)) in targets.into_iter().enumerate() {
-        let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
+        // Keep the migration from finishing before it is rolled back.
+let extra = json!({"retire": retire, "deprecatedAfter": roll_back.then_some("2100-01-01T00:00:00Z")});
+let id = stream.scale_with(target, &extra).await.resharding_id;
         if roll_back {
             stream.roll_back(&id).await;
         }
