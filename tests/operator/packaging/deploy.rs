@@ -2,21 +2,14 @@
 //! validates the PromQL.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use serde_json::Value;
+
+use super::{read, root};
 
 const RULES: &str = "deploy/prometheus/rules.yml";
 const TESTS: &str = "deploy/prometheus/rules_test.yml";
 const DASHBOARD: &str = "deploy/grafana/board.json";
-
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
-fn read(path: &str) -> String {
-    std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
-}
 
 /// Returns the value of each YAML line that starts with `key`, ignoring list dashes.
 fn values<'t>(text: &'t str, key: &'t str) -> impl Iterator<Item = &'t str> {

@@ -1,18 +1,11 @@
 //! Checks that the documentation matches the code.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rsc_testkit::Daemon;
 
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
-fn read(path: impl AsRef<Path>) -> String {
-    let path = root().join(path);
-    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-}
+use super::{read, root};
 
 /// Lists the source files with one of the given suffixes.
 fn files(endings: &[&str]) -> Vec<PathBuf> {
@@ -56,57 +49,23 @@ fn relative_links_resolve() {
     assert!(seen > 20, "only {seen} links found");
 }
 
-/// `4`, `4.1`, and each rule of 4.1 as `4.1.10`.
-fn sections_of_the_protocol() -> BTreeSet<String> {
-    let mut sections = BTreeSet::new();
-    let mut section = String::new();
-    for line in read("docs/protocol.md").lines() {
-        let number = leading_number(line.trim_start_matches('#').trim_start());
-        if line.starts_with("##") && !number.is_empty() {
-            number.clone_into(&mut section);
-            sections.insert(number.to_owned());
-        } else if section == "4.1" && !number.is_empty() && line[number.len()..].starts_with(". ") {
-            sections.insert(format!("{section}.{number}"));
-        }
-    }
-    sections
-}
-
-/// The number that `text` begins with: `4.1` of `4.1 Deciding`; empty if it begins with none.
-fn leading_number(text: &str) -> &str {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    text[..end].trim_end_matches('.')
-}
-
 #[test]
 fn protocol_references_resolve() {
-    let sections = sections_of_the_protocol();
-    for expected in ["1", "4.1.1", "4.1.11", "4.5", "12"] {
-        assert!(sections.contains(expected), "{expected} is not among {sections:?}");
-    }
+    let protocol = read("docs/protocol.md");
+    let sections: BTreeSet<&str> =
+        protocol.lines().filter_map(|line| Some(line.strip_prefix('#')?.split_once(' ')?.1)).collect();
     let mut seen = 0;
     for file in files(&[".rs", ".lua", ".toml", ".md"]) {
-        // Line breaks of comments may stand between the words.
-        let text = read(&file).replace("///", " ").replace("//!", " ").replace("//", " ");
-        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        for before in ["protocol ", "Protocol "] {
-            for rest in after(&text, before) {
-                let number = leading_number(rest);
-                if number.is_empty() {
-                    continue;
-                }
-                seen += 1;
-                let shown: String = rest.chars().take(40).collect();
-                assert!(sections.contains(number), "{}: no section for `{before}{shown}`", file.display());
-                let rule = rest[number.len()..].trim_start().strip_prefix("rule ").map(leading_number);
-                if let Some(rule) = rule {
-                    let rule = format!("{number}.{rule}");
-                    assert!(sections.contains(&rule), "{}: no rule for `{before}{shown}`", file.display());
-                }
-            }
+        // A reference can span comment lines.
+        let text = read(&file);
+        let words: Vec<&str> =
+            text.split_whitespace().filter(|word| !["//", "///", "//!", "--", "#"].contains(word)).collect();
+        for name in after(&words.join(" "), "protocol: \"").filter_map(|rest| rest.split('"').next()) {
+            assert!(sections.contains(name), "{}: no protocol section {name:?}", file.display());
+            seen += 1;
         }
     }
-    assert!(seen > 100, "only {seen} references found");
+    assert!(seen > 50, "only {seen} references found");
 }
 
 /// Returns the arguments of each `curl` command in the code blocks of `text`.

@@ -1,18 +1,14 @@
 //! Checks the daemon configuration in `deploy/kubernetes`. `scripts/check-kubernetes` validates the
 //! manifests themselves.
 
-use std::path::Path;
 use std::process::Command;
 
 use rsc_testkit::{Daemon, RedisServer};
 
+use super::{read, root};
+
 const BASE: &str = "deploy/kubernetes/base";
 const PAGE: &str = "deploy/kubernetes/README.md";
-
-fn read(path: &str) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    std::fs::read_to_string(root.join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
-}
 
 /// Parses the `RSC_*` variables of an env file or a kustomization.
 fn variables(text: &str) -> Vec<(String, String)> {
@@ -67,7 +63,7 @@ fn seconds(value: &toml::Value) -> u64 {
 
 #[test]
 fn overlays_are_valid_and_match_the_deployment() {
-    let entries = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/kubernetes/overlays"));
+    let entries = std::fs::read_dir(root().join("deploy/kubernetes/overlays"));
     let overlays: Vec<String> =
         entries.unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     assert_eq!(overlays.len(), 3, "{overlays:?}");
@@ -114,8 +110,7 @@ async fn pod_configuration_serves_probes_and_logins() {
 
 #[test]
 fn alerts_match_the_prometheus_rules() {
-    let output =
-        Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/kubernetes-alerts")).output();
+    let output = Command::new(root().join("scripts/kubernetes-alerts")).output();
     let generated = String::from_utf8(output.unwrap().stdout).unwrap();
     assert!(generated.matches("- alert: ").count() > 40);
     assert!(

@@ -1,14 +1,12 @@
 //! Release artifacts: the commit in the version string, manual pages and the systemd unit.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use tempfile::TempDir;
 
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
+use super::{read, root};
 
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
@@ -123,8 +121,8 @@ fn every_command_has_a_manual_page() {
 
 #[test]
 fn systemd_stop_timeout_covers_shutdown() {
-    let unit = std::fs::read_to_string(root().join("deploy/systemd/rsc.service")).unwrap();
-    let config = std::fs::read_to_string(root().join("config/rsc.toml")).unwrap();
+    let unit = read("deploy/systemd/rsc.service");
+    let config = read("config/rsc.toml");
     let seconds = |text: &str, key: &str| -> u64 {
         let line = text.lines().find_map(|line| line.strip_prefix(key)).unwrap();
         line.trim_matches(|c: char| !c.is_ascii_digit()).parse().unwrap()

@@ -43,8 +43,8 @@ async fn member_churn_loses_no_messages() {
     ];
     for (round, (target, retire, roll_back)) in targets.into_iter().enumerate() {
         // Keep the migration from finishing before it is rolled back.
-let extra = json!({"retire": retire, "deprecatedAfter": roll_back.then_some("2100-01-01T00:00:00Z")});
-let id = stream.scale_with(target, &extra).await.resharding_id;
+        let extra = json!({"retire": retire, "deprecatedAfter": roll_back.then_some("2100-01-01T00:00:00Z")});
+        let id = stream.scale_with(target, &extra).await.resharding_id;
         if roll_back {
             stream.roll_back(&id).await;
         }

@@ -96,7 +96,8 @@ impl Api {
         // reqwest needs a crypto provider even for plain HTTP.
         let _ = rustls::crypto::ring::default_provider().install_default();
         // Skip loading the system certificates, which is slow.
-let client = reqwest::Client::builder().tls_certs_only([]).timeout(DEADLINE).no_proxy().build().unwrap();
+        let client =
+            reqwest::Client::builder().tls_certs_only([]).timeout(DEADLINE).no_proxy().build().unwrap();
         Api { client, base: format!("http://{address}") }
     }
 

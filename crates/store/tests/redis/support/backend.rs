@@ -14,9 +14,9 @@ use rsc_store::{GroupStore, MemoryStore, RedisSettings, RedisStore};
 use rsc_testkit::RedisServer;
 
 /// A store, plus raw key access that bypasses it.
-pub struct Backend {
-    pub store: Arc<dyn GroupStore>,
-    pub keys: Keys,
+pub(crate) struct Backend {
+    pub(crate) store: Arc<dyn GroupStore>,
+    pub(crate) keys: Keys,
     raw: RawAccess,
 }
 
@@ -27,7 +27,7 @@ enum RawAccess {
 
 impl Backend {
     /// Creates a store on a new Redis server.
-    pub fn redis(mutex_ttl: Duration) -> Self {
+    pub(crate) fn redis(mutex_ttl: Duration) -> Self {
         let server = RedisServer::start();
         let mut settings = RedisSettings::new(server.url());
         settings.mutex_ttl = mutex_ttl;
@@ -38,14 +38,14 @@ impl Backend {
     }
 
     /// Creates an in-memory store that uses the system clock.
-    pub fn memory(mutex_ttl: Duration) -> Self {
+    pub(crate) fn memory(mutex_ttl: Duration) -> Self {
         let keys = Keys::default();
         let store = MemoryStore::new(keys.clone(), mutex_ttl);
         Backend { store: Arc::new(store.clone()), keys, raw: RawAccess::Memory(store) }
     }
 
     /// Returns the Redis server, or `None` for the in-memory backend.
-    pub fn server(&self) -> Option<&RedisServer> {
+    pub(crate) fn server(&self) -> Option<&RedisServer> {
         match &self.raw {
             RawAccess::Redis(server) => Some(server),
             RawAccess::Memory(_) => None,
@@ -53,7 +53,7 @@ impl Backend {
     }
 
     /// Replaces `key` with a hash.
-    pub fn put_hash(&self, key: &str, fields: &[(&str, &[u8])]) {
+    pub(crate) fn put_hash(&self, key: &str, fields: &[(&str, &[u8])]) {
         match &self.raw {
             RawAccess::Redis(server) => {
                 let mut connection = server.blocking_connection();
@@ -67,7 +67,7 @@ impl Backend {
         }
     }
 
-    pub fn put_string(&self, key: &str, text: &str) {
+    pub(crate) fn put_string(&self, key: &str, text: &str) {
         match &self.raw {
             RawAccess::Redis(server) => server.blocking_connection().set(key, text).unwrap(),
             RawAccess::Memory(store) => {
@@ -77,7 +77,7 @@ impl Backend {
     }
 
     /// Sets one field of a hash; `None` removes it.
-    pub fn put_field(&self, key: &str, name: &str, text: Option<&str>) {
+    pub(crate) fn put_field(&self, key: &str, name: &str, text: Option<&str>) {
         match &self.raw {
             RawAccess::Redis(server) => match text {
                 Some(text) => server.blocking_connection().hset(key, name, text).unwrap(),
@@ -93,7 +93,7 @@ impl Backend {
         }
     }
 
-    pub fn remove(&self, key: &str) {
+    pub(crate) fn remove(&self, key: &str) {
         match &self.raw {
             RawAccess::Redis(server) => server.blocking_connection().del(key).unwrap(),
             RawAccess::Memory(store) => {
@@ -102,7 +102,7 @@ impl Backend {
         }
     }
 
-    pub fn expire_in(&self, key: &str, ttl: Duration) {
+    pub(crate) fn expire_in(&self, key: &str, ttl: Duration) {
         let ttl_ms = i64::try_from(ttl.as_millis()).unwrap();
         match &self.raw {
             RawAccess::Redis(server) => server.blocking_connection().pexpire(key, ttl_ms).unwrap(),
@@ -110,7 +110,7 @@ impl Backend {
         }
     }
 
-    pub fn ttl_ms(&self, key: &str) -> Option<i64> {
+    pub(crate) fn ttl_ms(&self, key: &str) -> Option<i64> {
         match &self.raw {
             RawAccess::Redis(server) => {
                 let remaining: i64 = server.blocking_connection().pttl(key).unwrap();
@@ -121,7 +121,7 @@ impl Backend {
     }
 
     /// Returns the key's `TYPE`, which is `none` if it does not exist.
-    pub fn key_type(&self, key: &str) -> String {
+    pub(crate) fn key_type(&self, key: &str) -> String {
         match &self.raw {
             RawAccess::Redis(server) => server.try_query(&["TYPE", key]).unwrap(),
             RawAccess::Memory(store) => {
@@ -131,7 +131,7 @@ impl Backend {
     }
 
     /// Returns the fields of a hash; empty if the key does not exist.
-    pub fn hash(&self, key: &str) -> RawFields {
+    pub(crate) fn hash(&self, key: &str) -> RawFields {
         match &self.raw {
             RawAccess::Redis(server) => server.blocking_connection().hgetall(key).unwrap(),
             RawAccess::Memory(store) => {
@@ -141,12 +141,12 @@ impl Backend {
     }
 
     /// A field of a hash as text.
-    pub fn field(&self, key: &str, name: &str) -> Option<String> {
+    pub(crate) fn field(&self, key: &str, name: &str) -> Option<String> {
         self.hash(key).get(name).map(|bytes| String::from_utf8(bytes.clone()).unwrap())
     }
 
     /// The entries of a history, oldest first.
-    pub fn history(&self, key: &str) -> Vec<String> {
+    pub(crate) fn history(&self, key: &str) -> Vec<String> {
         match &self.raw {
             RawAccess::Redis(server) => {
                 let entries: StreamRangeReply = server.blocking_connection().xrange_all(key).unwrap();

@@ -1,9 +1,7 @@
 //! Helpers for the store tests.
 
-#![allow(dead_code, unreachable_pub)]
-
-pub mod backend;
-pub mod stores;
+pub(crate) mod backend;
+pub(crate) mod stores;
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -13,7 +11,10 @@ use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{GroupStore, LockResult, MutexToken, WriteOutcome};
 
 /// Polls `condition` until it holds. Panics after 20 seconds.
-pub async fn eventually<F: Future<Output = bool>>(description: &str, mut condition: impl FnMut() -> F) {
+pub(crate) async fn eventually<F: Future<Output = bool>>(
+    description: &str,
+    mut condition: impl FnMut() -> F,
+) {
     let started = Instant::now();
     while !condition().await {
         assert!(started.elapsed() < Duration::from_secs(20), "timed out waiting until {description}");
@@ -21,22 +22,22 @@ pub async fn eventually<F: Future<Output = bool>>(description: &str, mut conditi
     }
 }
 
-pub fn group(stream_prefix: &str) -> GroupKey {
+pub(crate) fn group(stream_prefix: &str) -> GroupKey {
     GroupKey::new(stream_prefix, "billing").unwrap()
 }
 
-pub fn token() -> MutexToken {
+pub(crate) fn token() -> MutexToken {
     MutexToken::generate("test")
 }
 
 /// Builds a write that replaces the snapshot.
-pub fn full_write(aggregate: &str, revision: u64) -> Write {
+pub(crate) fn full_write(aggregate: &str, revision: u64) -> Write {
     let kind = WriteKind::Full { snapshot: aggregate.to_owned(), revision };
     Write::new(kind, None, Timestamp::from_millis(1_700_000_000_000))
 }
 
 /// Builds a write that only renews leases, from `(member id, lease JSON)` pairs.
-pub fn lease_write(live: &[(&str, &str)]) -> Write {
+pub(crate) fn lease_write(live: &[(&str, &str)]) -> Write {
     Write {
         leases: live.iter().map(|(id, json)| ((*id).to_owned(), (*json).to_owned())).collect(),
         ..Write::new(WriteKind::LeaseOnly, None, Timestamp::from_millis(1_700_000_001_000))
@@ -45,7 +46,7 @@ pub fn lease_write(live: &[(&str, &str)]) -> Write {
 
 /// Asserts that the write was applied and returns the new version.
 #[track_caller]
-pub fn expect_applied(outcome: WriteOutcome) -> StoreVersion {
+pub(crate) fn expect_applied(outcome: WriteOutcome) -> StoreVersion {
     match outcome {
         WriteOutcome::Applied(version) => version,
         other => panic!("not applied: {other:?}"),
@@ -53,7 +54,7 @@ pub fn expect_applied(outcome: WriteOutcome) -> StoreVersion {
 }
 
 /// Creates a group at revision 1, releases its mutex and returns its version.
-pub async fn create_group(store: &dyn GroupStore, group: &GroupKey) -> StoreVersion {
+pub(crate) async fn create_group(store: &dyn GroupStore, group: &GroupKey) -> StoreVersion {
     let token = token();
     let version =
         expect_applied(store.create(group, &token, None, &full_write("{\"storeRevision\":1}", 1)).await);
@@ -62,7 +63,7 @@ pub async fn create_group(store: &dyn GroupStore, group: &GroupKey) -> StoreVers
 }
 
 /// Locks and loads the group. Panics if it is already locked.
-pub async fn lock_and_load(
+pub(crate) async fn lock_and_load(
     store: &dyn GroupStore,
     group: &GroupKey,
     cached: Option<&StoreVersion>,
@@ -74,7 +75,7 @@ pub async fn lock_and_load(
 }
 
 /// Checks whether the group mutex is free by briefly acquiring it.
-pub async fn is_unlocked(store: &dyn GroupStore, group: &GroupKey) -> bool {
+pub(crate) async fn is_unlocked(store: &dyn GroupStore, group: &GroupKey) -> bool {
     let token = token();
     let free =
         !matches!(store.lock_and_load(group, &token, None, None).await.unwrap(), LockResult::Busy { .. });

@@ -8,13 +8,13 @@ use rsc_store::{RedisSettings, RedisStore};
 use super::full_write;
 use rsc_testkit::RedisServer;
 
-pub const METADATA: &str = "redis-stream:coord:{orders:billing}:metadata";
-pub const MUTEX: &str = "redis-stream:coord:{orders:billing}:mutex";
-pub const HISTORY: &str = "redis-stream:coord:{orders:billing}:history";
-pub const TOMBSTONE: &str = "redis-stream:coord:{orders:billing}:tombstone";
+pub(crate) const METADATA: &str = "redis-stream:coord:{orders:billing}:metadata";
+pub(crate) const MUTEX: &str = "redis-stream:coord:{orders:billing}:mutex";
+pub(crate) const HISTORY: &str = "redis-stream:coord:{orders:billing}:history";
+pub(crate) const TOMBSTONE: &str = "redis-stream:coord:{orders:billing}:tombstone";
 
 /// Returns settings with one connection and generous timeouts.
-pub fn settings(url: String) -> RedisSettings {
+pub(crate) fn settings(url: String) -> RedisSettings {
     let mut settings = RedisSettings::new(url);
     settings.command_timeout = Duration::from_secs(20);
     settings.connection.connect_timeout = Duration::from_secs(20);
@@ -23,22 +23,22 @@ pub fn settings(url: String) -> RedisSettings {
     settings
 }
 
-pub fn store(url: String) -> RedisStore {
+pub(crate) fn store(url: String) -> RedisStore {
     RedisStore::new(&settings(url)).unwrap()
 }
 
-pub fn store_with_timeout(url: String, timeout: Duration) -> RedisStore {
+pub(crate) fn store_with_timeout(url: String, timeout: Duration) -> RedisStore {
     let mut settings = settings(url);
     settings.command_timeout = timeout;
     RedisStore::new(&settings).unwrap()
 }
 
-pub fn stored_fields(server: &RedisServer) -> RawFields {
+pub(crate) fn stored_fields(server: &RedisServer) -> RawFields {
     server.try_query(&["HGETALL", METADATA]).unwrap()
 }
 
 /// Builds a write that exercises every command of the commit script.
-pub fn largest_write(revision: u64) -> Write {
+pub(crate) fn largest_write(revision: u64) -> Write {
     let mut write = full_write("{\"full\":1}", revision);
     write.leases = (0..1500).map(|number| (format!("m{number}"), "{}".to_owned())).collect();
     write.removed_leases = vec!["gone".into()];
