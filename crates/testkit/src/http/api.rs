@@ -93,9 +93,11 @@ impl Response {
 impl Api {
     /// Creates a client with its own connection pool for `host:port`.
     pub fn new(address: &str) -> Self {
-        // reqwest needs a crypto provider if another crate enables its TLS support.
+        // reqwest needs a crypto provider even for plain HTTP.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder().timeout(DEADLINE).no_proxy().build().unwrap();
+        // Skip loading the system certificates, which is slow.
+        let client =
+            reqwest::Client::builder().tls_certs_only([]).timeout(DEADLINE).no_proxy().build().unwrap();
         Api { client, base: format!("http://{address}") }
     }
 
@@ -160,6 +162,23 @@ impl Api {
         let response = self.get(&group_path(group)).await;
         response.success();
         response.parse()
+    }
+
+    /// Fetches the status of the group's actor on this coordinator.
+    pub async fn actor_status(&self, group: &GroupKey) -> Value {
+        self.get(&format!("{}/actor", monitoring_path(group))).await.success()
+    }
+
+    /// Returns whether the group's expiry grace period has ended on this coordinator.
+    pub async fn expiry_enabled(&self, group: &GroupKey) -> bool {
+        self.actor_status(group).await["inService"] == true
+    }
+
+    /// Fetches the group's assignments, asserting that they violate no invariant.
+    pub async fn checked_assignments(&self, group: &GroupKey) -> Value {
+        let view = self.get(&format!("{}/assignments", monitoring_path(group))).await.success();
+        assert_eq!(view["invariantViolations"], json!([]), "{view}");
+        view
     }
 
     /// Sums a metric over all label values. Returns 0 if it is absent.
