@@ -16,28 +16,32 @@ use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, ShardRef, Time
 use rsc_store::{GroupStore, StoreError};
 use tokio::sync::Mutex;
 
-use crate::creation::{self, CreatePlan, check_reason};
-use crate::doubt::{self, Progress};
-use crate::former_readers::OrphanedLeases;
-use crate::gate::Shutdown;
-use crate::inbox::{Reply, Request, Response};
-use crate::listing::{self, GroupList, GroupOverview};
-use crate::meter;
-use crate::reads::{self, GroupSnapshot, Presence};
-use crate::refusal::CoordinatorError;
-use crate::registry::Registry;
-use crate::replication::ReplicationTracker;
+use crate::admin::create;
+use crate::admin::create::{CreatePlan, check_reason};
+use crate::config::CoordinatorSettings;
+use crate::dispatch::submit;
+use crate::error::CoordinatorError;
+use crate::handle::inbox::{Reply, Request, Response};
+use crate::handle::registry::Registry;
+use crate::handle::status::ActorStatus;
+use crate::health::access::AccessProblem;
+use crate::health::orphaned_leases::OrphanedLeases;
+use crate::health::replication::ReplicationTracker;
+use crate::health::write_errors::{Scope, WriteErrorTracker};
+use crate::metrics;
+use crate::query::group;
+use crate::query::group::{GroupSnapshot, Presence};
+use crate::query::list;
+use crate::query::list::{GroupList, GroupOverview};
+use crate::query::streams::StreamReader;
 use crate::resharding::{self, Resharder, ScaleOutcome};
-use crate::rights::AccessProblem;
-use crate::settings::CoordinatorSettings;
-use crate::shared::Services;
-use crate::status::ActorStatus;
-use crate::stream_reads::StreamReader;
-use crate::submit::submit;
-use crate::supervisor::{Supervisor, SupervisorLink};
-use crate::watchdog::{Watchdog, monitor_request_thread};
-use crate::workers::ArbiterPool;
-use crate::write_trouble::{Scope, WriteErrorTracker};
+use crate::runtime::arbiters::ArbiterPool;
+use crate::runtime::shutdown::Shutdown;
+use crate::runtime::timeout;
+use crate::runtime::timeout::Progress;
+use crate::runtime::watchdog::{Watchdog, monitor_request_thread};
+use crate::services::Services;
+use crate::supervisor::actor::{Supervisor, SupervisorLink};
 
 const PING_CACHE_TTL: Duration = Duration::from_millis(500);
 
@@ -83,7 +87,7 @@ impl Coordinator {
             replication: ReplicationTracker::default(),
             write_errors: WriteErrorTracker::default(),
             orphaned_leases: OrphanedLeases::default(),
-            access: crate::rights::AccessChecker::default(),
+            access: crate::health::access::AccessChecker::default(),
             started: now,
             #[cfg(test)]
             hooks: crate::tests::Hooks::default(),
@@ -161,7 +165,7 @@ impl Coordinator {
     /// A pause of the thread delays heartbeats, so it starts an expiry grace period (protocol:
     /// "Heartbeat processing"). Actor wake-ups from the thread are coalesced.
     pub fn register_request_thread(&self) {
-        crate::gathering::enable_on_this_thread();
+        crate::handle::inbox::coalesce::enable_on_this_thread();
         actix_rt::spawn(monitor_request_thread(Arc::clone(&self.services.watchdog)));
     }
 
@@ -175,8 +179,8 @@ impl Coordinator {
         request: CreateStreamRequest,
     ) -> Result<CreateStreamResponse, CoordinatorError> {
         let plan = CreatePlan::stream(&self.services, stream_prefix, request)?;
-        let groups = creation::create(&self.services, plan).await?;
-        Ok(creation::stream_response(stream_prefix, &groups))
+        let groups = create::create(&self.services, plan).await?;
+        Ok(create::stream_response(stream_prefix, &groups))
     }
 
     /// Creates a group, and its stream if this is the stream's first group.
@@ -189,8 +193,8 @@ impl Coordinator {
         request: CreateGroupRequest,
     ) -> Result<GroupResponse, CoordinatorError> {
         let plan = CreatePlan::group(&self.services, group, request)?;
-        let groups = creation::create(&self.services, plan).await?;
-        creation::group_response(&groups)
+        let groups = create::create(&self.services, plan).await?;
+        create::group_response(&groups)
     }
 
     /// Deletes a group and returns its final state.
@@ -244,10 +248,10 @@ impl Coordinator {
     /// Submits an admin request to the group actor. After a timeout the request may still be
     /// applied.
     async fn submit_admin(&self, group: &GroupKey, request: Request) -> Reply {
-        let in_doubt = doubt::of(&request, group);
-        let late = || Err(doubt::silent().in_doubt(in_doubt.as_deref()));
+        let in_doubt = timeout::of(&request, group);
+        let late = || Err(timeout::silent().in_doubt(in_doubt.as_deref()));
         let answer = submit(&self.services, group, request);
-        doubt::patiently(self.services.lease(), &Progress::new(), answer, late).await
+        timeout::patiently(self.services.lease(), &Progress::new(), answer, late).await
     }
 
     /// Changes the shard count of a stream in all of its groups (protocol: "Resharding").
@@ -304,7 +308,7 @@ impl Coordinator {
     /// # Errors
     /// `GROUP_NOT_FOUND`, `GROUP_METADATA_MISSING`, `GROUP_METADATA_CORRUPT`, `REDIS_UNAVAILABLE`.
     pub async fn group(&self, group: &GroupKey) -> Result<Group, CoordinatorError> {
-        reads::group(&self.services, group).await
+        group::group(&self.services, group).await
     }
 
     /// Reads a group's metadata and the context needed to interpret its deadlines.
@@ -312,7 +316,7 @@ impl Coordinator {
     /// # Errors
     /// Same as [`Coordinator::group`].
     pub async fn snapshot(&self, group: &GroupKey) -> Result<GroupSnapshot, CoordinatorError> {
-        reads::snapshot(&self.services, group).await
+        group::snapshot(&self.services, group).await
     }
 
     /// Summarizes a group. Missing or corrupt metadata is reported as an unhealthy group.
@@ -320,7 +324,7 @@ impl Coordinator {
     /// # Errors
     /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`.
     pub async fn group_summary(&self, group: &GroupKey) -> Result<GroupResponse, CoordinatorError> {
-        reads::group_summary(&self.services, group).await
+        group::group_summary(&self.services, group).await
     }
 
     /// Summarizes all groups.
@@ -328,7 +332,7 @@ impl Coordinator {
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn groups(&self) -> Result<GroupList, CoordinatorError> {
-        listing::groups(&self.services).await
+        list::groups(&self.services).await
     }
 
     /// Returns the metadata and actor status of all groups, including unhealthy ones.
@@ -336,7 +340,7 @@ impl Coordinator {
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn overviews(&self) -> Result<Vec<GroupOverview>, CoordinatorError> {
-        listing::overviews(&self.services).await
+        list::overviews(&self.services).await
     }
 
     /// Updates `known`, a map from index entry to group, to match the group index.
@@ -349,7 +353,7 @@ impl Coordinator {
         &self,
         known: &mut BTreeMap<String, GroupKey>,
     ) -> Result<(), CoordinatorError> {
-        listing::refresh_names(&self.services, known).await
+        list::refresh_names(&self.services, known).await
     }
 
     /// Returns up to `limit` history entries after the given ID for each group, oldest first.
@@ -361,7 +365,7 @@ impl Coordinator {
         groups: &[(GroupKey, EntryId)],
         limit: usize,
     ) -> Result<Vec<Vec<HistoryEntry>>, CoordinatorError> {
-        reads::history_since(&self.services, groups, limit).await
+        group::history_since(&self.services, groups, limit).await
     }
 
     /// Returns when a group was deleted, or `None` if it has no tombstone.
@@ -369,7 +373,7 @@ impl Coordinator {
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn deleted_at(&self, group: &GroupKey) -> Result<Option<Timestamp>, CoordinatorError> {
-        reads::deleted_at(&self.services, group).await
+        group::deleted_at(&self.services, group).await
     }
 
     /// Returns the store's current time.
@@ -387,7 +391,7 @@ impl Coordinator {
     /// Same as [`Coordinator::group`], plus `COORDINATOR_STATE_MUTEX_UNAVAILABLE` while the group
     /// is being created.
     pub async fn routing(&self, group: &GroupKey) -> Result<ProducerRouting, CoordinatorError> {
-        reads::routing(&self.services, group).await
+        group::routing(&self.services, group).await
     }
 
     /// Returns the status of the group's actor in this process.
@@ -399,7 +403,7 @@ impl Coordinator {
         if let Some(handle) = self.services.registry.get(group) {
             return Ok(handle.status.status(group, instance_id, handle.inbox.depth()));
         }
-        match reads::presence(&self.services, group).await? {
+        match group::presence(&self.services, group).await? {
             Presence::Healthy(..) => Ok(ActorStatus::not_running(group, instance_id)),
             Presence::Unhealthy(error) => Ok(ActorStatus {
                 error_code: Some(error.code),
@@ -456,7 +460,7 @@ impl Coordinator {
         if !self.services.shutdown.close() {
             return;
         }
-        meter::terminating();
+        metrics::terminating();
         tracing::info!("terminating; waiting for running transactions");
         self.services.supervisor.stop();
         self.services.resharding.stop();

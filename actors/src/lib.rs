@@ -46,62 +46,35 @@
 //! | `rsc_stream_read_total` | `question`: `offsets`, `consumption`, `messages`, `history`; `outcome`: `done`, `failed`, `overloaded` | monitoring reads of streams that went to the store |
 //! | `rsc_terminating` | | gauge: 1 once terminating |
 
-mod at_once;
-mod attempt;
-mod batch;
-mod blocked;
-mod claim;
+mod admin;
+mod config;
 mod coordinator;
-mod creation;
-mod deciding;
-mod deletion;
-mod doubt;
-mod former_readers;
-mod gate;
-mod gathering;
-mod give_back;
-mod group_actor;
-mod inbox;
-mod index;
-mod listing;
-mod memory;
-mod meter;
-mod provisioning;
-mod reads;
-mod redis_clock;
-mod refusal;
-mod registry;
-mod replication;
+mod dispatch;
+mod error;
+mod group;
+mod handle;
+mod health;
+mod metrics;
+mod query;
 mod resharding;
-mod rights;
-mod section;
-mod service_watch;
-mod settings;
-mod shared;
-mod status;
-mod stream_reads;
-mod streams;
-mod submit;
+mod runtime;
+mod services;
+mod storage;
 mod supervisor;
-mod turn;
-mod waits;
-mod watchdog;
-mod workers;
-mod write_trouble;
 
 #[cfg(test)]
 mod tests;
 
+pub use admin::create::{check_reason, check_request};
 pub use coordinator::Coordinator;
-pub use creation::{check_reason, check_request};
 /// The target of the spans that become traces; their level is `TRACE`.
 pub const TRACE_TARGET: &str = rsc_store::TRACE_TARGET;
 
-pub use listing::{GroupList, GroupOverview};
-pub use reads::GroupSnapshot;
-pub use refusal::CoordinatorError;
+pub use config::CoordinatorSettings;
+pub use error::CoordinatorError;
+pub use handle::status::ActorStatus;
+pub use health::access::AccessProblem;
+pub use query::group::GroupSnapshot;
+pub use query::list::{GroupList, GroupOverview};
+pub use query::streams::MessagesQuery;
 pub use resharding::ScaleOutcome;
-pub use rights::AccessProblem;
-pub use settings::CoordinatorSettings;
-pub use status::ActorStatus;
-pub use stream_reads::MessagesQuery;

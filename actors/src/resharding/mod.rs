@@ -2,11 +2,11 @@
 //! while a migration is on record; the stream's mutex lets one of them work at a time, and all they know is in the
 //! records. So it does not matter which instance began, nor how many die on the way.
 
-mod pass;
-mod plan;
-mod reads;
-mod requests;
-mod standstill;
+mod commands;
+mod dry_run;
+mod reconcile;
+mod stall;
+mod status;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,15 +16,15 @@ use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use tokio::sync::{Notify, Semaphore};
 
-use crate::refusal::CoordinatorError;
-use crate::shared::Services;
-use crate::streams;
-use pass::PassResult;
-use standstill::StallTracker;
+use crate::error::CoordinatorError;
+use crate::services::Services;
+use crate::storage::stream_lock;
+use reconcile::PassResult;
+use stall::StallTracker;
 
-pub(crate) use reads::{DrainCheckCache, drain_wait, migration, migrations};
-pub use requests::ScaleOutcome;
-pub(crate) use requests::{roll_back, scale};
+pub use commands::ScaleOutcome;
+pub(crate) use commands::{roll_back, scale};
+pub(crate) use status::{DrainCheckCache, drain_wait, migration, migrations};
 
 /// Streams that one process works on at a time.
 const MAX_CONCURRENT_STREAMS: usize = 4;
@@ -165,8 +165,8 @@ fn pause_until(services: &Services, pass: &PassResult) -> Duration {
 /// One look at a stream, and everything that can be done now; `None` while somebody else does it.
 async fn one_pass(services: &Arc<Services>, prefix: &str) -> Result<Option<PassResult>, CoordinatorError> {
     let Ok(_permit) = services.resharding.permits.acquire().await else { return Ok(None) };
-    let Some(token) = streams::try_lock(services, prefix).await? else { return Ok(None) };
-    let result = pass::reconcile(services, prefix, &token).await;
-    streams::unlock(services, prefix, token).await;
+    let Some(token) = stream_lock::try_lock(services, prefix).await? else { return Ok(None) };
+    let result = reconcile::reconcile(services, prefix, &token).await;
+    stream_lock::unlock(services, prefix, token).await;
     result.map(Some)
 }

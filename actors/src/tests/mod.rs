@@ -2,30 +2,14 @@
 //!
 //! Tests use a real `redis-server` where storage matters, and the memory store otherwise.
 
-mod actix_facts;
-mod at_once;
-mod batching;
-mod creation;
-mod deletion;
-mod doubt;
+mod admin;
 mod faults;
-mod health;
-mod idle;
-mod interrupted;
-mod left_mutex;
+mod group;
 mod member;
 mod metrics;
-mod outcomes;
-mod panics;
+mod query;
 mod redis_server;
-mod replication;
-mod resharding;
-mod service;
-mod stream_reads;
 mod supervisor;
-mod terminating;
-mod two_coordinators;
-mod waiting;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -37,7 +21,7 @@ use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRe
 use rsc_protocol::keys::Keys;
 use rsc_store::{GroupStore, MemoryStore};
 
-use crate::inbox::Work;
+use crate::handle::inbox::Work;
 use crate::{Coordinator, CoordinatorError, CoordinatorSettings};
 
 /// Generous, so that tests pass on a loaded machine.

@@ -1,0 +1,4 @@
+//! Admin operations that run outside a group actor.
+
+pub(crate) mod create;
+pub(crate) mod reserve;

@@ -1,0 +1,399 @@
+//! Reserves a new group's metadata key, then activates the group or rolls the reservation back.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use rsc_core::{Command, Group, LoadError, Loaded, LongPolls, StoreVersion, Tombstone, lifecycle, record};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_store::{MutexToken, MutexTokens, ReadResult, StoreError, WriteOutcome};
+use tokio::sync::oneshot;
+
+use crate::error::CoordinatorError;
+use crate::group::grace::ExpiryGrace;
+use crate::group::state::ActorState;
+use crate::group::txn::MAX_UNKNOWN_OUTCOME_RETRIES;
+use crate::group::txn::decide::{Decided, context, decide_on, log_transitions};
+use crate::group::txn::lock::Backoff;
+use crate::handle::inbox::{CloseReason, PushError, Request, Response};
+use crate::metrics;
+use crate::runtime::timeout;
+use crate::services::Services;
+use crate::storage::unlock::{HeldMutex, release};
+
+/// A newly written group whose mutex is still held, so members cannot join before its streams
+/// exist.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    pub(crate) group: Group,
+    pub(crate) token: MutexToken,
+    version: StoreVersion,
+    /// Redis time when the key was reserved.
+    now: Timestamp,
+    /// The tombstone of an earlier group with the same key.
+    tombstone: Option<Tombstone>,
+}
+
+/// Reservation attempts that got no reply. Any of them may have succeeded.
+#[derive(Default)]
+struct UnconfirmedAttempts {
+    tokens: Vec<MutexToken>,
+    /// A later read found the metadata written by one of the attempts.
+    one_succeeded: bool,
+}
+
+/// Reserves the metadata key of a group that does not exist yet.
+pub(crate) async fn reserve(
+    services: &Arc<Services>,
+    group: &GroupKey,
+    shard_count: u32,
+) -> Result<Reservation, CoordinatorError> {
+    let mut unconfirmed = UnconfirmedAttempts::default();
+    let result = try_reserve(services, group, shard_count, &mut unconfirmed).await;
+    if result.is_err() && !unconfirmed.tokens.is_empty() {
+        for token in unconfirmed.tokens {
+            unlock_group(services, group, token).await;
+        }
+        // Index the group only if its metadata is known to exist: an index entry without metadata
+        // is reported as data loss. Otherwise the actor checks once Redis is back.
+        if unconfirmed.one_succeeded
+            && let Err(error) = services.store.index_add(group).await
+        {
+            tracing::debug!(%group, %error, "failed to index group; the supervisor will retry");
+        }
+        defer_to_actor(services, group);
+        let in_doubt = timeout::creation(group.stream_prefix(), std::slice::from_ref(group));
+        return result.map_err(|error| error.in_doubt(Some(&in_doubt)));
+    }
+    if result.is_ok() {
+        timeout::report_progress();
+    }
+    result
+}
+
+/// Asks the group actor to complete a creation that this task cannot finish.
+fn defer_to_actor(services: &Arc<Services>, group: &GroupKey) {
+    services.registry.ensure(services, group).inbox.request_tick();
+}
+
+async fn try_reserve(
+    services: &Arc<Services>,
+    group: &GroupKey,
+    shard_count: u32,
+    unconfirmed: &mut UnconfirmedAttempts,
+) -> Result<Reservation, CoordinatorError> {
+    let deadline = Instant::now() + services.settings.mutex_acquire_timeout;
+    let metadata_token = Services::new_metadata_token();
+    let mut backoff = Backoff::new();
+    let mut unknown_outcomes = 0;
+    let mut tombstone_read = None;
+    loop {
+        // Use a new token per attempt, so a delayed attempt cannot be mistaken for a later one.
+        let token = MutexToken::generate(&services.settings.instance_id);
+        let (now, tombstone) = match inspect_key(services, group, &metadata_token).await? {
+            KeyState::Free { now, tombstone } => (now, tombstone),
+            // An unconfirmed attempt succeeded. It is usable only if it still holds the mutex.
+            KeyState::Ours { now, loaded } => {
+                unconfirmed.one_succeeded = true;
+                let Some(token) = renew_held_token(services, group, &unconfirmed.tokens).await else {
+                    return Err(CoordinatorError::busy(group));
+                };
+                let (group, version) = (loaded.group, loaded.store_version);
+                return add_to_index(
+                    services,
+                    Reservation { group, token, version, now, tombstone: tombstone_read },
+                )
+                .await;
+            }
+        };
+        tombstone_read.clone_from(&tombstone);
+        let timing = &services.settings.timing;
+        // A group lost with all Redis data has no tombstone, but its members may still be reading.
+        let lost_group =
+            services.orphaned_leases.remaining(group).filter(|_| tombstone.is_none()).map(|remaining| {
+                let remaining = i64::try_from(remaining.as_millis()).unwrap_or(i64::MAX);
+                Tombstone { reading_until: now.plus(remaining), ..Tombstone::default() }
+            });
+        let former = tombstone.as_ref().or(lost_group.as_ref());
+        let creation = lifecycle::create(group, shard_count, now, &metadata_token, former, timing);
+        match services.store.create(group, &token, tombstone.as_ref(), &creation.write).await {
+            WriteOutcome::Applied(version) => {
+                return add_to_index(
+                    services,
+                    Reservation { group: creation.group, token, version, now, tombstone },
+                )
+                .await;
+            }
+            // The key was created or locked concurrently, or the tombstone expired. Read it again.
+            WriteOutcome::Conflict(conflict) => {
+                tracing::debug!(%group, ?conflict, "conflict reserving metadata key");
+                if !backoff.wait(deadline).await {
+                    return Err(CoordinatorError::busy(group));
+                }
+            }
+            WriteOutcome::Unknown(error) => {
+                unknown_outcomes += 1;
+                unconfirmed.tokens.push(token);
+                tracing::warn!(%group, %error, "outcome of group creation unknown; reloading");
+                if unknown_outcomes > MAX_UNKNOWN_OUTCOME_RETRIES {
+                    return Err(CoordinatorError::store(&error));
+                }
+            }
+            WriteOutcome::NotApplied(error) => return Err(store_error(group, &error)),
+        }
+    }
+}
+
+/// Renews the mutex and returns the token that holds it, if that is one of `tokens`.
+async fn renew_held_token(
+    services: &Services,
+    group: &GroupKey,
+    tokens: &[MutexToken],
+) -> Option<MutexToken> {
+    for token in tokens.iter().rev() {
+        if matches!(services.store.extend_lock(group, token).await, Ok(true)) {
+            return Some(token.clone());
+        }
+    }
+    None
+}
+
+fn store_error(group: &GroupKey, error: &StoreError) -> CoordinatorError {
+    CoordinatorError::store_logged(error, "create a group", &group.hash_tag())
+}
+
+/// The state of the metadata key of a group being created.
+enum KeyState {
+    Free {
+        now: Timestamp,
+        tombstone: Option<Tombstone>,
+    },
+    /// The key was written by an earlier attempt of this creation.
+    Ours {
+        now: Timestamp,
+        loaded: Box<Loaded>,
+    },
+}
+
+async fn inspect_key(
+    services: &Services,
+    group: &GroupKey,
+    own_token: &str,
+) -> Result<KeyState, CoordinatorError> {
+    match services.store.read(group).await.map_err(|error| store_error(group, &error))? {
+        ReadResult::Missing { now, tombstone } => {
+            let was_deleted = tombstone.as_ref().is_some_and(|tombstone| tombstone.belongs_to(group));
+            if !was_deleted && should_exist(services, group).await? {
+                return Err(CoordinatorError::missing(group));
+            }
+            Ok(KeyState::Free { now, tombstone })
+        }
+        ReadResult::WrongType { found, .. } => {
+            Err(CoordinatorError::corrupt(group, &format!("the key holds a {found}, not a hash")))
+        }
+        ReadResult::Metadata { now, fields, .. } => {
+            match record::load(group, &fields, &services.settings.timing) {
+                Ok(loaded)
+                    if loaded.group.metadata_token == own_token && loaded.group.provisioning_pending =>
+                {
+                    Ok(KeyState::Ours { now, loaded: Box::new(loaded) })
+                }
+                Ok(_) => Err(CoordinatorError::new(
+                    ErrorCode::GroupAlreadyExists,
+                    format!("group {group} already exists"),
+                )),
+                Err(LoadError::Collision { stream_prefix, consumer_group }) => {
+                    let message = format!(
+                        "group {group} would have the same Redis key as group {consumer_group} of stream {stream_prefix}; choose another name"
+                    );
+                    Err(CoordinatorError::new(ErrorCode::GroupKeyCollision, message))
+                }
+                Err(error) => Err(CoordinatorError::corrupt(group, &error.to_string())),
+            }
+        }
+    }
+}
+
+/// Returns whether the group's metadata key should exist (protocol: "Group lifecycle").
+async fn should_exist(services: &Services, group: &GroupKey) -> Result<bool, CoordinatorError> {
+    if services.registry.is_known_to_exist(group) {
+        return Ok(true);
+    }
+    services.store.index_contains(group).await.map_err(|error| store_error(group, &error))
+}
+
+async fn load_stored(services: &Services, group: &GroupKey) -> Result<Option<Loaded>, CoordinatorError> {
+    match services.store.read(group).await.map_err(|error| store_error(group, &error))? {
+        ReadResult::Metadata { fields, .. } => {
+            Ok(record::load(group, &fields, &services.settings.timing).ok())
+        }
+        ReadResult::Missing { .. } | ReadResult::WrongType { .. } => Ok(None),
+    }
+}
+
+async fn add_to_index(
+    services: &Arc<Services>,
+    reservation: Reservation,
+) -> Result<Reservation, CoordinatorError> {
+    match services.store.index_add(&reservation.group.key).await {
+        Ok(()) => Ok(reservation),
+        Err(error) => {
+            let refusal = store_error(&reservation.group.key, &error);
+            Err(roll_back(services, vec![reservation], refusal).await)
+        }
+    }
+}
+
+/// Rolls back reservations, newest first, and returns `cause`.
+///
+/// A reservation that cannot be rolled back is completed by the group actor instead. The error is
+/// then marked as in doubt.
+pub(crate) async fn roll_back(
+    services: &Arc<Services>,
+    reservations: Vec<Reservation>,
+    cause: CoordinatorError,
+) -> CoordinatorError {
+    let prefix = reservations
+        .first()
+        .map(|reservation| reservation.group.key.stream_prefix().to_owned())
+        .unwrap_or_default();
+    let mut remaining = Vec::new();
+    for reservation in reservations.into_iter().rev() {
+        if !try_roll_back(services, &reservation).await {
+            let key = reservation.group.key;
+            unlock_group(services, &key, reservation.token).await;
+            defer_to_actor(services, &key);
+            remaining.push(key);
+        }
+    }
+    remaining.reverse();
+    let in_doubt = (!remaining.is_empty()).then(|| timeout::creation(&prefix, &remaining));
+    cause.in_doubt(in_doubt.as_deref())
+}
+
+/// Returns `true` if the reservation was definitely removed.
+async fn try_roll_back(services: &Arc<Services>, reservation: &Reservation) -> bool {
+    let group = &reservation.group.key;
+    // Restore the tombstone, with counters at least as high as this group's.
+    let tombstone = reservation.tombstone.as_ref().and_then(|_| {
+        lifecycle::delete(&reservation.group, &reservation.version, reservation.now, true).ok()
+    });
+    let store = &services.store;
+    let is_deleted = match store
+        .delete(group, &reservation.token, Some(&reservation.version), tombstone.as_ref())
+        .await
+    {
+        WriteOutcome::Applied(_) => true,
+        WriteOutcome::Conflict(conflict) => {
+            tracing::warn!(%group, ?conflict, "failed to roll back group creation; it will be completed");
+            false
+        }
+        // The reservation is not retried, so a missing key proves that the deletion succeeded.
+        WriteOutcome::Unknown(error) => {
+            let is_deleted = matches!(store.read(group).await, Ok(ReadResult::Missing { .. }));
+            if !is_deleted {
+                tracing::warn!(%group, %error, "rollback of group creation unconfirmed; it may be completed");
+            }
+            is_deleted
+        }
+        WriteOutcome::NotApplied(error) => {
+            tracing::warn!(%group, %error, "failed to roll back group creation; it will be completed");
+            false
+        }
+    };
+    if is_deleted {
+        metrics::lifecycle("create", "undone");
+        if let Err(error) = store.index_remove(group).await {
+            tracing::warn!(%group, %error, "failed to remove rolled-back group from index");
+        }
+    }
+    is_deleted
+}
+
+/// Marks the group as provisioned, releases its mutex and starts its actor.
+///
+/// On failure, the next actor that loads the group completes the creation.
+pub(crate) async fn activate(
+    services: &Arc<Services>,
+    reservation: Reservation,
+) -> Result<Group, CoordinatorError> {
+    let key = reservation.group.key.clone();
+    let activated = try_activate(services, reservation).await;
+    timeout::report_progress();
+    let is_deleted = matches!(&activated, Err(error) if error.code == ErrorCode::GroupNotFound);
+    let in_doubt = timeout::creation(key.stream_prefix(), std::slice::from_ref(&key));
+    activated.map_err(|error| error.in_doubt((!is_deleted).then_some(in_doubt.as_str())))
+}
+
+async fn try_activate(services: &Arc<Services>, reservation: Reservation) -> Result<Group, CoordinatorError> {
+    let Reservation { group, token, version, now, .. } = reservation;
+    let key = group.key.clone();
+    let loaded = Loaded::from_snapshot(group, version);
+    // The group has no members to expire or grant shards to, so a default state is enough.
+    let tokens = MutexTokens::new(&services.settings.instance_id);
+    let memory = ActorState::new(ExpiryGrace::new(services.lease(), Instant::now()), tokens);
+    let context = context(services, &memory, now);
+    let decision = decide_on(
+        services,
+        &loaded,
+        loaded.group.clone(),
+        &[Command::Provisioned],
+        &LongPolls::default(),
+        &context,
+        &mut Default::default(),
+    )
+    .map_err(|_| CoordinatorError::internal())?;
+    let Some(write) = decision.write.clone() else { return Err(CoordinatorError::internal()) };
+    match services.store.commit(&key, &token, &loaded.store_version, &write).await {
+        WriteOutcome::Applied(_) => {
+            services.registry.ensure(services, &key);
+            let (group, decided) = Decided::of(decision);
+            log_transitions(&key, &decided);
+            Ok(group)
+        }
+        // The mutex expired during provisioning.
+        WriteOutcome::Conflict(conflict) => {
+            tracing::debug!(group = %key, ?conflict, "conflict activating group; deferring to its actor");
+            activate_via_actor(services, &key).await
+        }
+        WriteOutcome::Unknown(error) => {
+            tracing::warn!(group = %key, %error, "outcome of group activation unknown; deferring to its actor");
+            unlock_group(services, &key, token).await;
+            activate_via_actor(services, &key).await
+        }
+        WriteOutcome::NotApplied(error) => {
+            unlock_group(services, &key, token).await;
+            defer_to_actor(services, &key);
+            Err(store_error(&key, &error))
+        }
+    }
+}
+
+/// Releases the mutex, which also fences any commit still in flight.
+async fn unlock_group(services: &Arc<Services>, group: &GroupKey, token: MutexToken) {
+    release(services, HeldMutex::Group(group.clone(), token)).await;
+}
+
+async fn activate_via_actor(services: &Arc<Services>, group: &GroupKey) -> Result<Group, CoordinatorError> {
+    let (reply, receiver) = oneshot::channel();
+    let handle = services.registry.ensure(services, group);
+    match handle.inbox.push(Request::Command(Command::Provisioned), reply) {
+        Ok(()) => {}
+        Err(PushError::Full) => {
+            return Err(CoordinatorError::overloaded(group, services.settings.mailbox_capacity));
+        }
+        Err(PushError::Closed(CloseReason::Terminating, ..)) => return Err(CoordinatorError::terminating()),
+        // The group was deleted concurrently.
+        Err(PushError::Closed(CloseReason::GroupAbsent, ..)) => {
+            return Err(CoordinatorError::not_found(group));
+        }
+    }
+    match receiver.await {
+        Ok(Ok(Response::Done)) => {}
+        Ok(Ok(_)) | Err(_) => return Err(CoordinatorError::internal()),
+        Ok(Err(error)) => return Err(error),
+    }
+    match load_stored(services, group).await? {
+        Some(loaded) => Ok(loaded.group),
+        None => Err(CoordinatorError::missing(group)),
+    }
+}

@@ -1,0 +1,212 @@
+//! The expiry grace period (protocol: "Heartbeat processing").
+//!
+//! Missing heartbeats can mean that the coordinator or Redis was unavailable, not that members
+//! failed. For one lease period after such an event, the actor keeps serving requests but suspends
+//! expiry, timeout fencing and pruning. A Redis clock jump also suspends new grants.
+
+use std::time::{Duration, Instant};
+
+use rsc_core::StoreVersion;
+use rsc_core::succession::is_successor;
+use rsc_protocol::Timestamp;
+
+use crate::group::clock::ClockJumpDetector;
+
+/// The event that started a grace period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GraceCause {
+    /// The actor's thread or a request thread was paused for more than a quarter of a lease.
+    ProcessPaused,
+    /// No transaction completed for half a lease, despite attempts.
+    NoProgress,
+    /// Redis time jumped forward.
+    ClockJumped,
+    /// The stored metadata is older than a version this actor has seen.
+    VersionRegressed,
+    /// The metadata key reappeared after being missing.
+    KeyRestored,
+    /// A metadata correction started less than one lease ago.
+    MetadataCorrection,
+}
+
+impl GraceCause {
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            GraceCause::ProcessPaused => "stalled",
+            GraceCause::NoProgress => "no_turn",
+            GraceCause::ClockJumped => "time_jumped",
+            GraceCause::VersionRegressed => "older_record",
+            GraceCause::KeyRestored => "key_came_back",
+            GraceCause::MetadataCorrection => "correction_round",
+        }
+    }
+}
+
+/// Tracks one actor's grace period. Reads no clock; callers pass in the time.
+///
+/// The `on_*` methods return a cause if the event starts or extends the grace period.
+#[derive(Clone, Debug)]
+pub(crate) struct ExpiryGrace {
+    lease: Duration,
+    expiry_resumes_at: Instant,
+    grants_resume_at: Instant,
+    /// The start of the first transaction since the last successful one.
+    trying_since: Option<Instant>,
+    /// The end of the latest process pause already handled.
+    last_pause: Option<Instant>,
+    /// The version and time of this actor's last commit.
+    own_commit: Option<(StoreVersion, Instant)>,
+    /// The latest stored version seen by this actor or polled by the supervisor.
+    last_seen: Option<StoreVersion>,
+    key_was_missing: bool,
+    clock: ClockJumpDetector,
+}
+
+impl ExpiryGrace {
+    /// Starts with a grace period, since members may have had no coordinator until now.
+    pub(crate) fn new(lease: Duration, now: Instant) -> Self {
+        ExpiryGrace {
+            lease,
+            expiry_resumes_at: now + lease,
+            grants_resume_at: now,
+            trying_since: None,
+            last_pause: None,
+            own_commit: None,
+            last_seen: None,
+            key_was_missing: false,
+            clock: ClockJumpDetector::new(lease, now),
+        }
+    }
+
+    fn suspend_expiry(&mut self, from: Instant, cause: GraceCause) -> GraceCause {
+        self.expiry_resumes_at = self.expiry_resumes_at.max(from + self.lease);
+        cause
+    }
+
+    pub(crate) fn on_txn_started(&mut self, now: Instant) {
+        self.trying_since.get_or_insert(now);
+    }
+
+    /// Called only for transactions that did not fail.
+    pub(crate) fn on_txn_finished(&mut self) {
+        self.trying_since = None;
+    }
+
+    /// Starts a grace period if reaching the store took half a lease or more.
+    pub(crate) fn on_store_reply(&mut self, now: Instant) -> Option<GraceCause> {
+        let tried = now.saturating_duration_since(self.trying_since?);
+        if tried < self.lease / 2 {
+            return None;
+        }
+        // Count this outage only once.
+        self.trying_since = Some(now);
+        Some(self.suspend_expiry(now, GraceCause::NoProgress))
+    }
+
+    /// Handles the end time of the latest pause reported by the watchdog.
+    pub(crate) fn on_process_pause(&mut self, ended: Option<Instant>) -> Option<GraceCause> {
+        let ended = ended.filter(|ended| self.last_pause.is_none_or(|known| known < *ended))?;
+        self.last_pause = Some(ended);
+        Some(self.suspend_expiry(ended, GraceCause::ProcessPaused))
+    }
+
+    /// Handles the Redis time returned by a round trip from `before` to `after`.
+    pub(crate) fn on_redis_time(
+        &mut self,
+        before: Instant,
+        after: Instant,
+        redis: Timestamp,
+    ) -> Option<GraceCause> {
+        if !self.clock.observe(before, after, redis) {
+            return None;
+        }
+        self.grants_resume_at = self.grants_resume_at.max(after + self.lease);
+        Some(self.suspend_expiry(after, GraceCause::ClockJumped))
+    }
+
+    /// Handles a loaded version. If it does not follow the last seen version, Redis lost writes.
+    pub(crate) fn on_loaded(&mut self, now: Instant, version: &StoreVersion) -> Option<GraceCause> {
+        let was_restored = std::mem::take(&mut self.key_was_missing);
+        if self.last_seen.as_ref().is_some_and(|last_seen| !is_successor(version, last_seen)) {
+            self.own_commit = None;
+            self.last_seen = Some(version.clone());
+            return Some(self.suspend_expiry(now, GraceCause::VersionRegressed));
+        }
+        self.observe_version(now, version);
+        was_restored.then(|| self.suspend_expiry(now, GraceCause::KeyRestored))
+    }
+
+    /// Handles a version polled by the supervisor. Ignores it if a newer one has been seen since.
+    pub(crate) fn on_polled(&mut self, at: Instant, version: &StoreVersion) {
+        if self.last_seen.as_ref().is_some_and(|last_seen| is_successor(version, last_seen)) {
+            self.observe_version(at, version);
+        }
+    }
+
+    pub(crate) fn is_last_seen(&self, version: &StoreVersion) -> bool {
+        self.last_seen.as_ref() == Some(version)
+    }
+
+    /// Extends the grace period while only another instance is writing to the group.
+    ///
+    /// Redis could lose that instance's lease renewals without this one noticing. Expiry therefore
+    /// waits one lease after the last observed write, plus one poll interval for unobserved ones.
+    fn observe_version(&mut self, at: Instant, version: &StoreVersion) {
+        let changed = self.last_seen.as_ref().is_some_and(|last_seen| last_seen != version);
+        let own = self.own_commit.as_ref();
+        let is_own = own.is_some_and(|(own, _)| own == version);
+        let is_idle = own.is_none_or(|(_, made)| at.saturating_duration_since(*made) > self.lease);
+        if changed && !is_own && is_idle {
+            self.expiry_resumes_at =
+                self.expiry_resumes_at.max(at + self.lease + version_poll_interval(self.lease));
+        }
+        self.last_seen = Some(version.clone());
+    }
+
+    /// Extends the grace period during the first lease of a metadata correction. Returns a cause
+    /// only if expiry was not already suspended.
+    pub(crate) fn on_recent_correction(&mut self, now: Instant) -> Option<GraceCause> {
+        let changed = self.may_expire(now);
+        let cause = self.suspend_expiry(now, GraceCause::MetadataCorrection);
+        changed.then_some(cause)
+    }
+
+    pub(crate) fn on_key_missing(&mut self) {
+        self.key_was_missing = true;
+    }
+
+    /// Forgets the versions seen, so that a recreated group does not look like a regression.
+    pub(crate) fn on_group_absent(&mut self) {
+        self.own_commit = None;
+        self.last_seen = None;
+        self.key_was_missing = false;
+    }
+
+    pub(crate) fn on_committed(&mut self, now: Instant, version: &StoreVersion) {
+        self.own_commit = Some((version.clone(), now));
+        self.last_seen = Some(version.clone());
+    }
+
+    /// Returns whether members may be expired, fenced for timeouts and pruned.
+    pub(crate) fn may_expire(&self, now: Instant) -> bool {
+        now >= self.expiry_resumes_at
+    }
+
+    /// Returns whether new shards may be granted.
+    pub(crate) fn may_grant(&self, now: Instant) -> bool {
+        now >= self.grants_resume_at
+    }
+
+    pub(crate) fn expiry_resumes_at(&self) -> Instant {
+        self.expiry_resumes_at
+    }
+}
+
+/// Returns how often the supervisor polls group versions. This bounds the span of writes that Redis
+/// can lose unnoticed.
+pub(crate) fn version_poll_interval(lease: Duration) -> Duration {
+    lease / 3
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,166 @@
+//! Parks heartbeat responses until the assignment changes (protocol: "Long polling").
+//!
+//! The engine decides when a parked heartbeat has a new response. This module keeps the reply
+//! channels and deadlines.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use rsc_core::waiting::max_wait_ms;
+use rsc_core::{Command, Group, ParkedHeartbeat, Settings};
+use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
+use tokio::sync::oneshot;
+use tracing::Span;
+
+use crate::error::TxnError;
+use crate::handle::inbox::{Envelope, Reply, Request, Response};
+use crate::metrics;
+
+/// Long polls may end this much early, so that close deadlines share one transaction.
+const DEADLINE_SLACK: Duration = Duration::from_millis(20);
+
+struct Caller {
+    reply: oneshot::Sender<Reply>,
+    span: Span,
+    deadline: Instant,
+}
+
+/// An actor's parked heartbeats, keyed by member ID.
+#[derive(Default)]
+pub(crate) struct LongPolls {
+    /// The requests and their last responses, for the engine to compare against.
+    pub(crate) parked: rsc_core::LongPolls,
+    callers: BTreeMap<String, Caller>,
+    deadlines: BTreeSet<(Instant, String)>,
+}
+
+impl LongPolls {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.callers.is_empty()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// Marks timed-out long polls for the next transaction, dropping those whose caller
+    /// disconnected.
+    pub(crate) fn mark_due(&mut self, now: Instant) {
+        let mut disconnected = Vec::new();
+        for (_, id) in self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now + DEADLINE_SLACK) {
+            match self.callers.get(id) {
+                Some(caller) if !caller.reply.is_closed() => self.parked.mark_due(id),
+                _ => disconnected.push(id.clone()),
+            }
+        }
+        for id in disconnected {
+            drop(self.take(&id));
+        }
+    }
+
+    /// Parks eligible heartbeats after a commit and returns the replies that are ready to send.
+    ///
+    /// `released` holds the responses to previously parked heartbeats. `group` is the committed
+    /// state.
+    pub(crate) fn settle(
+        &mut self,
+        replies: Vec<(Envelope, Reply)>,
+        released: Vec<HeartbeatResponse>,
+        group: &Group,
+        settings: &Settings,
+        capacity: usize,
+    ) -> Vec<(Envelope, Reply)> {
+        let mut ready: Vec<(Envelope, Reply)> = Vec::with_capacity(replies.len() + released.len());
+        for response in released {
+            if let Some(envelope) = self.take(&response.member_id) {
+                ready.push((envelope, Ok(Response::Heartbeat(Box::new(response)))));
+            }
+        }
+        let now = Instant::now();
+        for (envelope, reply) in replies {
+            match try_park(&envelope, &reply, group) {
+                Some(parked) if self.callers.len() < capacity => {
+                    let wait = parked.request.wait_ms.unwrap_or(0).min(max_wait_ms(settings));
+                    self.park(parked, envelope, now + Duration::from_millis(wait));
+                }
+                _ => ready.push((envelope, reply)),
+            }
+        }
+        self.parked.mark_checked(group);
+        ready
+    }
+
+    fn park(&mut self, parked: ParkedHeartbeat, envelope: Envelope, deadline: Instant) {
+        let id = parked.request.member_id.clone();
+        // Normally a no-op: applying this heartbeat released the member's previous one.
+        drop(self.take(&id));
+        self.parked.insert(parked);
+        self.deadlines.insert((deadline, id.clone()));
+        let Envelope { reply, span, .. } = envelope;
+        self.callers.insert(id, Caller { reply, span, deadline });
+        metrics::long_polls_started(1);
+    }
+
+    fn take(&mut self, id: &str) -> Option<Envelope> {
+        let parked = self.parked.remove(id);
+        let caller = self.callers.remove(id)?;
+        self.deadlines.remove(&(caller.deadline, id.to_owned()));
+        metrics::long_polls_ended(1);
+        let request = parked?.request;
+        let request =
+            Request::Command(Command::Heartbeat { path_member_id: request.member_id.clone(), request });
+        Some(Envelope { request, reply: caller.reply, span: caller.span })
+    }
+
+    /// Fails the timed-out long polls after their transaction failed.
+    pub(crate) fn fail_due(
+        &mut self,
+        failure: &TxnError,
+        group: &GroupKey,
+        settings: &Settings,
+    ) -> Vec<(Envelope, Reply)> {
+        let due: Vec<String> = self.parked.due().map(str::to_owned).collect();
+        let answer = |envelope: Envelope| {
+            let reply = failure.answer(&envelope.request, group, settings);
+            (envelope, reply)
+        };
+        due.iter().filter_map(|id| self.take(id)).map(answer).collect()
+    }
+
+    /// Removes all long polls. The caller must reply to them.
+    pub(crate) fn take_all(&mut self) -> Vec<Envelope> {
+        let all: Vec<String> = self.callers.keys().cloned().collect();
+        all.iter().filter_map(|id| self.take(id)).collect()
+    }
+}
+
+impl Drop for LongPolls {
+    fn drop(&mut self) {
+        metrics::long_polls_ended(self.callers.len());
+    }
+}
+
+impl std::fmt::Debug for LongPolls {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Waits").field("LongPolls", &self.callers.len()).finish_non_exhaustive()
+    }
+}
+
+fn try_park(envelope: &Envelope, reply: &Reply, group: &Group) -> Option<ParkedHeartbeat> {
+    let (Request::Command(Command::Heartbeat { request, .. }), Ok(Response::Heartbeat(response))) =
+        (&envelope.request, reply)
+    else {
+        return None;
+    };
+    ParkedHeartbeat::try_park(group, request, response)
+}
+
+/// What those are told of whom nothing more is known: to say again what they own.
+pub(crate) fn try_again(envelope: &Envelope, settings: &Settings, reason: &str) -> Reply {
+    match &envelope.request {
+        Request::Command(Command::Heartbeat { request, .. }) => Ok(Response::Heartbeat(Box::new(
+            rsc_core::view::response_without_group(request, Status::Retry, reason, settings),
+        ))),
+        _ => Err(crate::error::CoordinatorError::internal()),
+    }
+}

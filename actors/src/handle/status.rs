@@ -1,0 +1,165 @@
+//! The status that a group actor publishes for monitoring and supervision.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rsc_core::StoreVersion;
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use serde::Serialize;
+
+use crate::error::CoordinatorError;
+
+/// The status of a group's actor in this process. A "turn" is one transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ActorStatus {
+    /// The stream prefix.
+    pub stream_prefix: String,
+    /// The consumer group.
+    pub consumer_group: String,
+    /// The ID of this coordinator instance.
+    pub instance_id: String,
+    /// Whether this instance has started an actor for the group.
+    pub running: bool,
+    /// `IDLE`, `IN_TURN`, `UNHEALTHY` or `NOT_RUNNING`.
+    pub state: String,
+    /// The number of queued requests.
+    pub mailbox_depth: usize,
+    /// The cached `storeRevision`.
+    pub revision: Option<u64>,
+    /// The cached `liveRevision`.
+    pub live_revision: Option<u64>,
+    /// The cached `metadataVersion`.
+    pub metadata_version: Option<u64>,
+    /// When the last transaction ended, in estimated Redis time.
+    pub last_turn_at: Option<Timestamp>,
+    /// The duration of the last transaction, in milliseconds.
+    pub last_turn_ms: Option<u64>,
+    /// The number of requests in the last transaction.
+    pub last_batch_size: Option<usize>,
+    /// When the last maintenance tick ended.
+    pub last_tick_at: Option<Timestamp>,
+    /// When this actor last committed.
+    pub last_commit_at: Option<Timestamp>,
+    /// The number of transactions run.
+    pub turns: u64,
+    /// The number of commits rejected because of a concurrent change.
+    pub conflicts: u64,
+    /// The number of commits that got no reply.
+    pub unknown_outcomes: u64,
+    /// The number of restarts after a panic.
+    pub restarts: u64,
+    /// `false` during an expiry grace period, when requests are served but members are not expired.
+    pub in_service: bool,
+    /// How far Redis time is behind the group's last write, in milliseconds; `null` below one
+    /// second. No deadline passes until it catches up.
+    pub redis_time_behind_ms: Option<i64>,
+    /// Why the actor is `UNHEALTHY`.
+    pub error_code: Option<ErrorCode>,
+    /// A human-readable description of the error.
+    pub message: Option<String>,
+}
+
+/// The data behind [`ActorStatus`], updated after each transaction.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ActorStats {
+    /// The actor has loaded the group before.
+    pub(crate) exists: bool,
+    pub(crate) in_txn: bool,
+    pub(crate) version: Option<StoreVersion>,
+    /// The latest version polled by the supervisor since the last transaction, and when.
+    pub(crate) last_polled: Option<(std::time::Instant, StoreVersion)>,
+    pub(crate) redis_behind_ms: Option<i64>,
+    /// The group had active members after the last transaction.
+    pub(crate) has_members: bool,
+    pub(crate) metadata_version: Option<u64>,
+    pub(crate) last_txn_at: Option<Timestamp>,
+    pub(crate) last_txn_duration: Option<Duration>,
+    pub(crate) last_batch_size: Option<usize>,
+    pub(crate) last_tick_at: Option<Timestamp>,
+    pub(crate) last_commit_at: Option<Timestamp>,
+    pub(crate) txns: u64,
+    pub(crate) conflicts: u64,
+    pub(crate) unknown_outcomes: u64,
+    pub(crate) restarts: u64,
+    pub(crate) expiry_resumes_at: Option<std::time::Instant>,
+    /// When the actor started.
+    pub(crate) started: Option<std::time::Instant>,
+    pub(crate) error: Option<CoordinatorError>,
+    /// When a transaction last failed.
+    pub(crate) error_at: Option<std::time::Instant>,
+}
+
+/// Shared access to [`ActorStats`]. Survives actor restarts.
+#[derive(Debug, Default)]
+pub(crate) struct StatusCell(Mutex<ActorStats>);
+
+impl StatusCell {
+    pub(crate) fn stats(&self) -> MutexGuard<'_, ActorStats> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The status of a running actor.
+    pub(crate) fn status(&self, group: &GroupKey, instance_id: &str, mailbox_depth: usize) -> ActorStatus {
+        let stats = self.stats().clone();
+        let state = match (&stats.error, stats.in_txn) {
+            (Some(_), _) => "UNHEALTHY",
+            (None, true) => "IN_TURN",
+            (None, false) => "IDLE",
+        };
+        ActorStatus {
+            running: true,
+            state: state.to_owned(),
+            mailbox_depth,
+            revision: stats.version.as_ref().map(|version| version.revision),
+            live_revision: stats.version.as_ref().map(|version| version.live_revision),
+            metadata_version: stats.metadata_version,
+            last_turn_at: stats.last_txn_at,
+            last_turn_ms: stats
+                .last_txn_duration
+                .map(|took| u64::try_from(took.as_millis()).unwrap_or(u64::MAX)),
+            last_batch_size: stats.last_batch_size,
+            last_tick_at: stats.last_tick_at,
+            last_commit_at: stats.last_commit_at,
+            turns: stats.txns,
+            conflicts: stats.conflicts,
+            unknown_outcomes: stats.unknown_outcomes,
+            restarts: stats.restarts,
+            redis_time_behind_ms: stats.redis_behind_ms,
+            in_service: stats.expiry_resumes_at.is_some_and(|from| std::time::Instant::now() >= from),
+            error_code: stats.error.as_ref().map(|error| error.code),
+            message: stats.error.map(|error| error.message),
+            ..ActorStatus::not_running(group, instance_id)
+        }
+    }
+}
+
+impl ActorStatus {
+    /// The status of a group that has no actor in this process.
+    pub(crate) fn not_running(group: &GroupKey, instance_id: &str) -> Self {
+        ActorStatus {
+            stream_prefix: group.stream_prefix().to_owned(),
+            consumer_group: group.consumer_group().to_owned(),
+            instance_id: instance_id.to_owned(),
+            running: false,
+            state: "NOT_RUNNING".to_owned(),
+            mailbox_depth: 0,
+            revision: None,
+            live_revision: None,
+            metadata_version: None,
+            last_turn_at: None,
+            last_turn_ms: None,
+            last_batch_size: None,
+            last_tick_at: None,
+            last_commit_at: None,
+            turns: 0,
+            conflicts: 0,
+            unknown_outcomes: 0,
+            restarts: 0,
+            in_service: false,
+            redis_time_behind_ms: None,
+            error_code: None,
+            message: None,
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Checks for missing Redis ACL permissions and other conditions that block writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
+use rsc_protocol::GroupKey;
+use rsc_store::AccessCheck;
+use tokio::sync::Mutex;
+
+use crate::services::Services;
+
+const CACHE_TTL: Duration = Duration::from_secs(1);
+/// Short, because health requests wait for the check. The previous result is kept on timeout.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Successive checks rotate through the streams.
+const MAX_STREAMS_PER_CHECK: usize = 64;
+const MAX_GROUPS_PER_STREAM: usize = 4;
+
+/// How long a denied provisioning attempt is reported. Shorter than the `for` duration of the
+/// `RscDegraded` alert, so that one mistyped stream name does not fire it.
+const PROVISION_DENIAL_TTL: Duration = Duration::from_secs(90);
+const MAX_PROVISION_DENIALS: usize = 64;
+
+/// Runs access checks and caches the result.
+#[derive(Debug, Default)]
+pub(crate) struct AccessChecker {
+    last_check: Mutex<LastCheck>,
+    /// When provisioning was last denied, by group. These groups may not exist, so they would not
+    /// be checked otherwise.
+    provision_denials: std::sync::Mutex<BTreeMap<GroupKey, Instant>>,
+}
+
+/// A missing Redis permission, or another reason why Redis rejects writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccessProblem {
+    /// A description of the problem and how to fix it.
+    pub message: String,
+    /// `false` if the latest check failed, so this result is from an earlier one and may be stale.
+    pub is_current: bool,
+}
+
+#[derive(Debug, Default)]
+struct LastCheck {
+    at: Option<Instant>,
+    problem: Option<AccessProblem>,
+    /// Streams with missing permissions. Included in every check until they pass.
+    denied_streams: BTreeSet<String>,
+    /// The last stream of the previous batch.
+    cursor: Option<String>,
+}
+
+impl AccessChecker {
+    /// Returns the last known access problem, refreshing it if it is stale or `force_refresh` is
+    /// set.
+    pub(crate) async fn check(
+        &self,
+        services: &Services,
+        groups: &BTreeSet<GroupKey>,
+        force_refresh: bool,
+    ) -> Option<AccessProblem> {
+        let mut last_check = self.last_check.lock().await;
+        if !force_refresh
+            && last_check.at.is_some_and(|at| at.elapsed() < CACHE_TTL && !self.has_denial_since(at))
+        {
+            return last_check.problem.clone();
+        }
+        let started = Instant::now();
+        // Set this first so that a cancelled check is rate-limited too.
+        last_check.at = Some(started);
+        if let Some(problem) = &mut last_check.problem {
+            problem.is_current = false;
+        }
+        // Add locally known groups: the caller may have lacked permission to read the index.
+        let provision_denials = self.provision_denials();
+        let groups: BTreeSet<GroupKey> = groups
+            .iter()
+            .cloned()
+            .chain(services.registry.groups())
+            .chain(provision_denials.iter().cloned())
+            .collect();
+        last_check
+            .denied_streams
+            .extend(provision_denials.iter().map(|group| group.stream_prefix().to_owned()));
+        let streams = groups.iter().map(|group| group.stream_prefix().to_owned()).collect();
+        let batch = last_check.next_batch(&streams);
+        let sample: Vec<GroupKey> = batch
+            .iter()
+            .flat_map(|stream| {
+                let of_stream = groups.iter().filter(move |group| group.stream_prefix() == stream);
+                of_stream.take(MAX_GROUPS_PER_STREAM).cloned()
+            })
+            .collect();
+        let check = services.store.check_access(&sample, services.settings.provisioning_enabled);
+        match tokio::time::timeout(CHECK_TIMEOUT, check).await {
+            Ok(Ok(AccessCheck {
+                missing_permissions: missing,
+                write_error: no_writes,
+                all_masters_affected: is_everywhere,
+            })) => {
+                let is_denied = |stream: &String| {
+                    missing.iter().any(|missing| missing.stream_prefix.as_ref() == Some(stream))
+                };
+                self.clear_denials(|group| {
+                    let stream = group.stream_prefix().to_owned();
+                    batch.contains(&stream) && !is_denied(&stream)
+                });
+                last_check.denied_streams = batch.into_iter().filter(is_denied).collect();
+                // If only some masters reject writes, the affected groups report their own errors.
+                services.write_errors.set_global(no_writes.as_ref().filter(|_| is_everywhere));
+                if missing.is_empty() && no_writes.is_none() {
+                    services.write_errors.clear_before(started);
+                }
+                let others = match missing.len() {
+                    0 | 1 => String::new(),
+                    count => format!("; and {} more like this", count - 1),
+                };
+                let message = missing.first().map(|first| format!("{first}{others}")).or(no_writes);
+                last_check.problem = message.map(|message| AccessProblem { message, is_current: true });
+            }
+            Ok(Err(error)) => tracing::debug!(%error, "Redis access check failed"),
+            Err(_) => tracing::debug!("Redis access check timed out"),
+        }
+        last_check.at = Some(Instant::now());
+        last_check.problem.clone()
+    }
+}
+
+impl AccessChecker {
+    /// Remembers that Redis denied permission to create the group's streams.
+    pub(crate) fn record_provision_denial(&self, group: &GroupKey) {
+        let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        if provision_denials.len() < MAX_PROVISION_DENIALS {
+            provision_denials.insert(group.clone(), Instant::now());
+        }
+    }
+
+    fn has_denial_since(&self, at: Instant) -> bool {
+        let provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        provision_denials.values().any(|tried| *tried >= at)
+    }
+
+    fn provision_denials(&self) -> Vec<GroupKey> {
+        let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        provision_denials.retain(|_, tried| tried.elapsed() < PROVISION_DENIAL_TTL);
+        provision_denials.keys().cloned().collect()
+    }
+
+    fn clear_denials(&self, is_resolved: impl Fn(&GroupKey) -> bool) {
+        let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        provision_denials.retain(|group, _| !is_resolved(group));
+    }
+}
+
+impl LastCheck {
+    /// Returns the next streams in the rotation, plus those that were denied before.
+    fn next_batch(&mut self, streams: &BTreeSet<String>) -> BTreeSet<String> {
+        let cursor = self.cursor.as_ref();
+        let after = streams.iter().filter(|stream| cursor.is_none_or(|cursor| *stream > cursor));
+        let before = streams.iter().filter(|stream| cursor.is_some_and(|cursor| *stream <= cursor));
+        let next: Vec<String> = after.chain(before).take(MAX_STREAMS_PER_CHECK).cloned().collect();
+        self.cursor = next.last().cloned();
+        let mut batch: BTreeSet<String> = next.into_iter().collect();
+        batch.extend(
+            self.denied_streams
+                .iter()
+                .filter(|stream| streams.contains(*stream))
+                .take(MAX_STREAMS_PER_CHECK)
+                .cloned(),
+        );
+        batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rotates_through_streams_and_rechecks_denied_ones() {
+        let streams: BTreeSet<String> = (0..150).map(|number| format!("s{number:03}")).collect();
+        let mut last_check = LastCheck {
+            denied_streams: BTreeSet::from(["s001".to_owned(), "gone".to_owned()]),
+            ..LastCheck::default()
+        };
+        let mut seen = BTreeSet::new();
+        for _ in 0..3 {
+            let batch = last_check.next_batch(&streams);
+            assert!(batch.contains("s001") && !batch.contains("gone"), "{batch:?}");
+            assert!(batch.len() <= 2 * MAX_STREAMS_PER_CHECK);
+            seen.extend(batch);
+        }
+        assert_eq!(seen, streams);
+        assert!(last_check.next_batch(&BTreeSet::new()).is_empty());
+    }
+
+    #[test]
+    fn single_provision_denial_does_not_fire_alert() {
+        let rules = include_str!("../../../deploy/prometheus/rules.yml");
+        let rule = rules.split("- alert: ").find(|rule| rule.starts_with("RscDegraded\n")).unwrap();
+        let minutes =
+            rule.lines().find_map(|line| line.trim().strip_prefix("for: ")?.strip_suffix('m')).unwrap();
+        assert!(
+            PROVISION_DENIAL_TTL < Duration::from_secs(60 * minutes.parse::<u64>().unwrap()),
+            "{minutes} min"
+        );
+    }
+}

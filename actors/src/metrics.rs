@@ -1,0 +1,206 @@
+//! Records the crate's metrics.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use rsc_core::{DecisionStats, Violation};
+use rsc_protocol::Status;
+
+use crate::group::grace::GraceCause;
+use crate::handle::inbox::{Reply, Response};
+
+/// Cached handles for per-request metrics. The recorder must be installed before first use.
+struct HotPathMetrics {
+    queue_depth: Gauge,
+    heartbeats_ok: Counter,
+    txns_done: Counter,
+    commits_applied: Counter,
+    batch_commands: Histogram,
+    txn_seconds: Histogram,
+}
+
+static HOT: LazyLock<HotPathMetrics> = LazyLock::new(|| HotPathMetrics {
+    queue_depth: gauge!("rsc_actor_queue_depth"),
+    heartbeats_ok: counter!("rsc_heartbeat_total", "status" => Status::Ok.as_str()),
+    txns_done: counter!("rsc_turn_total", "outcome" => "done"),
+    commits_applied: counter!("rsc_turn_commit_total", "outcome" => "applied"),
+    batch_commands: histogram!("rsc_turn_batch_commands"),
+    txn_seconds: histogram!("rsc_turn_seconds"),
+});
+
+fn count(n: usize) -> u64 {
+    u64::try_from(n).unwrap_or(u64::MAX)
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a gauge is a float; a queue is far below 2^52")]
+fn float(n: usize) -> f64 {
+    n as f64
+}
+
+pub(crate) fn enqueued(requests: usize) {
+    HOT.queue_depth.increment(float(requests));
+}
+
+pub(crate) fn dequeued(requests: usize) {
+    HOT.queue_depth.decrement(float(requests));
+}
+
+pub(crate) fn long_polls_started(heartbeats: usize) {
+    gauge!("rsc_heartbeats_waiting").increment(float(heartbeats));
+}
+
+pub(crate) fn long_polls_ended(heartbeats: usize) {
+    gauge!("rsc_heartbeats_waiting").decrement(float(heartbeats));
+}
+
+pub(crate) fn replied(reply: &Reply) {
+    match reply {
+        Ok(Response::Heartbeat(response)) if response.status == Status::Ok => HOT.heartbeats_ok.increment(1),
+        Ok(Response::Heartbeat(response)) => {
+            counter!("rsc_heartbeat_total", "status" => response.status.as_str()).increment(1);
+        }
+        Ok(_) => {}
+        Err(error) => rejected(error.code.as_str()),
+    }
+}
+
+pub(crate) fn rejected(code: &'static str) {
+    counter!("rsc_refused_total", "code" => code).increment(1);
+}
+
+pub(crate) fn txn_finished(outcome: &'static str, batch: usize, elapsed: Duration) {
+    match outcome {
+        "done" => HOT.txns_done.increment(1),
+        _ => counter!("rsc_turn_total", "outcome" => outcome).increment(1),
+    }
+    HOT.batch_commands.record(float(batch));
+    HOT.txn_seconds.record(elapsed.as_secs_f64());
+}
+
+/// Counts a commit that too few replicas acknowledged.
+pub(crate) fn replica_shortfall() {
+    counter!("rsc_replica_shortfall_total").increment(1);
+}
+
+pub(crate) fn unreplicated_groups(groups: usize) {
+    gauge!("rsc_unreplicated_groups").set(float(groups));
+}
+
+/// Counts a commit attempt by outcome.
+pub(crate) fn committed(outcome: &'static str) {
+    match outcome {
+        "applied" => HOT.commits_applied.increment(1),
+        _ => counter!("rsc_turn_commit_total", "outcome" => outcome).increment(1),
+    }
+}
+
+/// Counts the effects of a committed decision.
+pub(crate) fn decided(counts: &DecisionStats) {
+    for (name, number) in [
+        ("rsc_evidence_of_loss_total", counts.evidence_of_loss),
+        ("rsc_progress_rows_dropped_total", counts.progress_rows_dropped),
+        ("rsc_ownership_violation_total", counts.ownership_violations),
+        ("rsc_rebalance_timeout_total", counts.rebalance_timeouts),
+        ("rsc_eviction_total", counts.evictions),
+        ("rsc_lease_expired_total", counts.leases_expired),
+        ("rsc_superseded_total", counts.superseded),
+        ("rsc_grant_total", counts.grants),
+        ("rsc_release_total", counts.releases),
+        ("rsc_hold_lifted_total", counts.holds_lifted),
+        ("rsc_correction_begun_total", counts.corrections_started - counts.corrections_restarted),
+        ("rsc_correction_begun_anew_total", counts.corrections_restarted),
+    ] {
+        if number > 0 {
+            counter!(name).increment(number);
+        }
+    }
+    let fenced = counts.ownership_violations + counts.rebalance_timeouts + counts.evictions;
+    if fenced > 0 {
+        counter!("rsc_fenced_total").increment(fenced);
+    }
+}
+
+pub(crate) fn invariant_violated(violation: &Violation) {
+    counter!("rsc_invariant_violation_total", "invariant" => violation.invariant).increment(1);
+}
+
+/// Counts an episode of Redis time being behind a group's last write.
+pub(crate) fn redis_time_behind() {
+    counter!("rsc_redis_time_behind_total").increment(1);
+}
+
+pub(crate) fn grace_period_started(cause: GraceCause) {
+    counter!("rsc_out_of_service_total", "cause" => cause.label()).increment(1);
+    if cause == GraceCause::VersionRegressed {
+        counter!("rsc_metadata_version_regression_total").increment(1);
+    }
+}
+
+/// Counts a metadata key found with a TTL.
+pub(crate) fn ttl_found() {
+    counter!("rsc_metadata_ttl_found_total").increment(1);
+}
+
+pub(crate) fn corrupt_load() {
+    counter!("rsc_metadata_corrupt_total").increment(1);
+}
+
+pub(crate) fn missing_load() {
+    counter!("rsc_metadata_missing_total").increment(1);
+}
+
+pub(crate) fn decide_panicked() {
+    counter!("rsc_decide_panic_total").increment(1);
+}
+
+/// Counts a group actor restarted after a panic.
+pub(crate) fn restarted() {
+    counter!("rsc_actor_restart_total").increment(1);
+}
+
+pub(crate) fn actors(number: usize) {
+    gauge!("rsc_actor_groups").set(float(number));
+}
+
+pub(crate) fn terminating() {
+    gauge!("rsc_terminating").set(1.0);
+}
+
+/// Returns the `outcome` label of a failed admin operation.
+pub(crate) fn error_outcome(error: &crate::error::CoordinatorError) -> &'static str {
+    if error.in_doubt.is_some() { "in_doubt" } else { "refused" }
+}
+
+/// Counts an admin operation by outcome.
+pub(crate) fn lifecycle(operation: &'static str, outcome: &'static str) {
+    counter!("rsc_lifecycle_total", "operation" => operation, "outcome" => outcome).increment(1);
+}
+
+pub(crate) fn provisioned(groups: usize, succeeded: bool) {
+    let outcome = if succeeded { "done" } else { "failed" };
+    counter!("rsc_provision_total", "outcome" => outcome).increment(count(groups));
+}
+
+pub(crate) fn index_refreshed(succeeded: bool) {
+    let outcome = if succeeded { "done" } else { "failed" };
+    counter!("rsc_index_refresh_total", "outcome" => outcome).increment(1);
+}
+
+pub(crate) fn migration_step(step: &'static str) {
+    counter!("rsc_migration_step_total", "step" => step).increment(1);
+}
+
+pub(crate) fn migration_pass(outcome: &'static str) {
+    counter!("rsc_migration_pass_total", "outcome" => outcome).increment(1);
+}
+
+/// Counts an attempt to delete a removed shard's key.
+pub(crate) fn shard_deleted(deleted: bool) {
+    let outcome = if deleted { "deleted" } else { "kept" };
+    counter!("rsc_shard_delete_total", "outcome" => outcome).increment(1);
+}
+
+pub(crate) fn stream_read(query: &'static str, outcome: &'static str) {
+    counter!("rsc_stream_read_total", "question" => query, "outcome" => outcome).increment(1);
+}

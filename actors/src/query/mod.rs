@@ -1,0 +1,7 @@
+//! Read-only queries. They go directly to the store and never lock or write.
+
+pub(crate) mod blocked;
+pub(crate) mod group;
+pub(crate) mod list;
+pub(crate) mod streams;
+pub(crate) mod views;

@@ -1,0 +1,263 @@
+//! Monitoring queries on Redis streams: offsets, pending messages, message contents and history.
+//!
+//! To keep dashboards from overloading Redis, results are cached for a second, identical queries
+//! share one read, and concurrency is limited.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use moka::future::Cache;
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::{
+    ConsumptionResponse, EntryId, HistoryEntry, HistoryResponse, Message, MessagesResponse, OffsetsResponse,
+    RecordOrder,
+};
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::{HistoryPage, MessagePage, MessageRange, ShardView, StoreError};
+use serde_json::Value;
+use tokio::sync::Semaphore;
+
+use crate::Coordinator;
+use crate::error::CoordinatorError;
+use crate::metrics;
+use crate::query::group;
+use crate::query::group::Presence;
+use crate::services::Services;
+use crate::storage::stream_lock;
+
+const MAX_CONCURRENT_READS: usize = 4;
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(1);
+const MAX_CACHED_GROUPS: u64 = 1_000;
+const MAX_CACHED_MESSAGES_KIB: u64 = 64 * 1024;
+/// The scan for unknown shards stops after this many consecutive indexes without a stream.
+const SCAN_WINDOW: u32 = 256;
+
+/// A group and its metadata version.
+type GroupVersion = (GroupKey, u64);
+/// Pending counts per consumer, by shard. `None` if the stream or consumer group does not exist.
+pub(super) type Pending = BTreeMap<u32, Option<Vec<(String, u64)>>>;
+
+/// Runs and caches the queries.
+pub(crate) struct StreamReader {
+    permits: Semaphore,
+    views: Cache<GroupVersion, Arc<BTreeMap<u32, ShardView>>>,
+    pending: Cache<GroupVersion, Arc<Pending>>,
+    messages: Cache<(String, u32, MessageRange), Arc<MessagePage>>,
+    histories: Cache<(GroupKey, Option<EntryId>, usize), Arc<HistoryPage>>,
+}
+
+impl Default for StreamReader {
+    fn default() -> Self {
+        fn group_cache<K, V>() -> Cache<K, V>
+        where
+            K: std::hash::Hash + Eq + Send + Sync + 'static,
+            V: Clone + Send + Sync + 'static,
+        {
+            Cache::builder().max_capacity(MAX_CACHED_GROUPS).time_to_live(CACHE_TTL).build()
+        }
+        let messages = Cache::builder()
+            .weigher(|_, page: &Arc<MessagePage>| kibibytes(page))
+            .max_capacity(MAX_CACHED_MESSAGES_KIB)
+            .time_to_live(CACHE_TTL)
+            .build();
+        StreamReader {
+            permits: Semaphore::new(MAX_CONCURRENT_READS),
+            views: group_cache(),
+            pending: group_cache(),
+            messages,
+            histories: group_cache(),
+        }
+    }
+}
+
+/// Estimates a page's memory use, including per-field overhead.
+fn kibibytes(page: &MessagePage) -> u32 {
+    let fields = page.messages.iter().flat_map(|message| &message.fields);
+    let bytes: usize = fields.map(|(name, value)| name.len() + value.len() + 64).sum();
+    u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX)
+}
+
+impl StreamReader {
+    /// Runs `read` under the concurrency limit.
+    async fn limited<T>(
+        &self,
+        query: &'static str,
+        group: &GroupKey,
+        read: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<Arc<T>, CoordinatorError> {
+        let Ok(Ok(_permit)) = tokio::time::timeout(PERMIT_TIMEOUT, self.permits.acquire()).await else {
+            metrics::stream_read(query, "overloaded");
+            let message = format!(
+                "timed out waiting behind {MAX_CONCURRENT_READS} other monitoring reads; try again later"
+            );
+            return Err(CoordinatorError::new(ErrorCode::CoordinatorOverloaded, message));
+        };
+        let result = read.await;
+        metrics::stream_read(query, if result.is_ok() { "done" } else { "failed" });
+        result.map(Arc::new).map_err(|error| CoordinatorError::store_logged(&error, query, &group.hash_tag()))
+    }
+}
+
+/// Selects a range of messages in one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessagesQuery {
+    /// The shard.
+    pub shard_index: u32,
+    /// The lowest id, inclusive.
+    pub lowest: EntryId,
+    /// The highest id, inclusive. The range is empty if it is below `lowest`.
+    pub highest: EntryId,
+    /// The order.
+    pub order: RecordOrder,
+    /// The maximum number of messages; at least 1.
+    pub limit: usize,
+}
+
+impl Coordinator {
+    /// Returns the read position and lag of each shard.
+    ///
+    /// # Errors
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
+    pub async fn offsets(&self, key: &GroupKey) -> Result<OffsetsResponse, CoordinatorError> {
+        let services = self.services();
+        let group = group::group(services, key).await?;
+        let cache = &services.stream_reads;
+        let fetch = cache.limited("offsets", key, inspect_shards(services, &group));
+        let views = cache.views.try_get_with((key.clone(), group.metadata_version), fetch).await;
+        let views = views.map_err(|error| (*error).clone())?;
+        let groups = match super::views::any_backlog(&views) {
+            // Only used to label consumer groups as coordinated, so errors are ignored.
+            true => stream_lock::load_stream_groups(services, key.stream_prefix()).await.unwrap_or_default(),
+            false => Vec::new(),
+        };
+        Ok(super::views::offsets(&group, &groups, &views))
+    }
+
+    /// Returns each member's progress, as reported by the member and by Redis.
+    ///
+    /// # Errors
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
+    pub async fn consumption(&self, key: &GroupKey) -> Result<ConsumptionResponse, CoordinatorError> {
+        let services = self.services();
+        let group = group::group(services, key).await?;
+        let cache = &services.stream_reads;
+        let shards = super::views::consumed_shards(&group);
+        let (prefix, name) = (key.stream_prefix(), key.consumer_group());
+        let fetch =
+            cache.limited("consumption", key, services.store.pending_by_consumer(prefix, name, &shards));
+        let pending = cache.pending.try_get_with((key.clone(), group.metadata_version), fetch).await;
+        let pending = pending.map_err(|error| (*error).clone())?;
+        Ok(super::views::consumption(&group, &pending))
+    }
+
+    /// Reads messages from one shard.
+    ///
+    /// # Errors
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`, and `NOT_FOUND` for a shard
+    /// that is neither in the metadata nor in Redis.
+    pub async fn messages(
+        &self,
+        key: &GroupKey,
+        query: &MessagesQuery,
+    ) -> Result<MessagesResponse, CoordinatorError> {
+        let services = self.services();
+        let group = group::group(services, key).await?;
+        let cache = &services.stream_reads;
+        let (prefix, shard) = (key.stream_prefix(), query.shard_index);
+        let newest_first = query.order == RecordOrder::Desc;
+        let (lowest, highest) = (query.lowest, query.highest);
+        let range = MessageRange { lowest, highest, newest_first, limit: query.limit };
+        let fetch = cache.limited("messages", key, services.store.messages(prefix, shard, &range));
+        let page = cache.messages.try_get_with((prefix.to_owned(), shard, range), fetch).await;
+        let page = page.map_err(|error| (*error).clone())?;
+        let is_stream = page.key_type.as_deref() == Some("stream");
+        if !is_stream && !super::views::known_shards(&group).contains(shard) {
+            let message = format!(
+                "stream {prefix} has no shard {shard}: it has {}; the offsets list current and removed shards",
+                rsc_protocol::pluralize(group.shard_count, "shard")
+            );
+            return Err(CoordinatorError::new(ErrorCode::NotFound, message));
+        }
+        Ok(messages_response(key, query, &page))
+    }
+
+    /// Returns up to `limit` history entries older than `before`, newest first.
+    ///
+    /// Works even if the group's metadata is missing or corrupt.
+    ///
+    /// # Errors
+    /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`, `COORDINATOR_OVERLOADED`.
+    pub async fn history(
+        &self,
+        key: &GroupKey,
+        before: Option<EntryId>,
+        limit: usize,
+    ) -> Result<HistoryResponse, CoordinatorError> {
+        let services = self.services();
+        if let Presence::Absent(_) = group::presence(services, key).await? {
+            return Err(CoordinatorError::not_found(key));
+        }
+        let cache = &services.stream_reads;
+        let fetch = cache.limited("history", key, services.store.history(key, before, limit));
+        let page = cache.histories.try_get_with((key.clone(), before, limit), fetch).await;
+        let page = page.map_err(|error| (*error).clone())?;
+        let entry = |(id, text): &(EntryId, String)| {
+            let entry = serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.clone()));
+            HistoryEntry { id: *id, entry }
+        };
+        Ok(HistoryResponse {
+            stream_prefix: key.stream_prefix().to_owned(),
+            consumer_group: key.consumer_group().to_owned(),
+            entries: page.entries.iter().map(entry).collect(),
+            next: page.entries.last().filter(|_| page.more).map(|(id, _)| *id),
+        })
+    }
+}
+
+/// Inspects the shards in the metadata, and scans for streams beyond them.
+///
+/// Such streams exist if Redis lost a scale-out (protocol: "Metadata correction") or an old
+/// migration was pruned.
+async fn inspect_shards(services: &Services, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
+    let key = &group.key;
+    let mut shards = super::views::known_shards(group);
+    let highest = shards.last();
+    let mut from = group.shard_count;
+    loop {
+        let to = from.saturating_add(SCAN_WINDOW);
+        let found = services.store.existing_streams(key.stream_prefix(), from..to).await?;
+        shards.extend(found.iter());
+        let is_beyond = highest.is_none_or(|highest| from > highest);
+        if (is_beyond && found.is_empty()) || to > services.settings.max_shard_count.max(highest.unwrap_or(0))
+        {
+            break;
+        }
+        from = to;
+    }
+    let unrouted: ShardSet = shards.iter().filter(|shard| *shard >= group.shard_count).collect();
+    services.store.shard_views(key.stream_prefix(), key.consumer_group(), &shards, &unrouted).await
+}
+
+fn messages_response(key: &GroupKey, query: &MessagesQuery, page: &MessagePage) -> MessagesResponse {
+    let last = page.messages.last().filter(|_| page.more);
+    MessagesResponse {
+        stream_prefix: key.stream_prefix().to_owned(),
+        consumer_group: key.consumer_group().to_owned(),
+        shard_index: query.shard_index,
+        stream_key: shard_key(key.stream_prefix(), query.shard_index),
+        exists: page.key_type.is_some(),
+        key_type: page.key_type.clone(),
+        order: query.order,
+        messages: page.messages.iter().map(to_api_message).collect(),
+        next: last.map(|message| format!("({}", message.id)),
+    }
+}
+
+fn to_api_message(message: &rsc_store::StreamMessage) -> Message {
+    let text = rsc_protocol::monitoring::FieldText;
+    let pair = |(name, value): &(Vec<u8>, Vec<u8>)| (text(name.clone()), text(value.clone()));
+    Message { id: message.id, fields: message.fields.iter().map(pair).collect() }
+}

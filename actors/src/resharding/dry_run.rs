@@ -1,0 +1,62 @@
+//! Dry runs of scale requests.
+
+use std::collections::BTreeMap;
+
+use rsc_core::migration::plan as planning;
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::ShardRef;
+use rsc_protocol::resharding::{ScalePlan, ScaleRequest};
+
+use super::commands::{check_no_correction, check_resumable, group_names, running_migration};
+use super::reconcile::check_drained;
+use super::status::unconsumed_groups;
+use crate::error::CoordinatorError;
+use crate::services::Services;
+
+/// Describes the effect of a scale request, and lists the preconditions that would reject it.
+pub(super) async fn plan(
+    services: &Services,
+    prefix: &str,
+    groups: &[Group],
+    target: u32,
+    request: &ScaleRequest,
+) -> Result<ScalePlan, CoordinatorError> {
+    let running = running_migration(groups);
+    let error = match running {
+        Some(running) => check_resumable(prefix, running, target, request),
+        None => check_no_correction(groups),
+    };
+    let continued = running.filter(|_| error.is_ok());
+    let from = match continued {
+        Some(running) => running.from_shard_count,
+        None => groups.first().map_or(0, |group| group.shard_count),
+    };
+    // Include shards that a rollback is still draining: consumers read them until they are empty.
+    let mut read = ShardSet::from(0..from);
+    if continued.is_none() {
+        read.extend(groups.iter().flat_map(|group| group.read_set().to_set().iter().collect::<Vec<_>>()));
+    }
+    let wanted = ShardSet::from(0..target);
+    let refs = |shards: ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
+    let to_drain = read.minus(&wanted);
+    let found = match to_drain.is_empty() {
+        true => BTreeMap::new(),
+        false => check_drained(services, prefix, &to_drain, groups).await?,
+    };
+    let lease = groups.iter().map(|group| group.max_routing_cache_ttl_ms).max().unwrap_or(0);
+    Ok(ScalePlan {
+        dry_run: true,
+        stream_prefix: prefix.to_owned(),
+        from_shard_count: from,
+        target_shard_count: target,
+        affected_consumer_groups: group_names(groups),
+        added_shards: refs(wanted.minus(&read)),
+        shards_to_drain: refs(to_drain),
+        keys_changing_shard: planning::share_of_keys_moved(from, target),
+        retire: request.retire.or(continued.map(|running| running.retire)).unwrap_or_default(),
+        producer_cache_wait_ms: lease.saturating_add(services.settings.timing.publish_margin_ms),
+        groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
+        held_up_by: unconsumed_groups(groups, &found),
+        refusals: error.err().into_iter().map(|error| error.message).collect(),
+    })
+}

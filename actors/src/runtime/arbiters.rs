@@ -1,0 +1,55 @@
+//! The fixed thread pool that runs actors and background tasks.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use actix::Arbiter;
+use actix_rt::ArbiterHandle;
+
+use crate::runtime::watchdog::{Watchdog, monitor_arbiter};
+
+/// A pool of actix arbiters (single-threaded runtimes). Dropping it stops them.
+pub(crate) struct ArbiterPool {
+    arbiters: Vec<Arbiter>,
+    next: AtomicUsize,
+}
+
+impl Drop for ArbiterPool {
+    fn drop(&mut self) {
+        for arbiter in &self.arbiters {
+            let _was_running = arbiter.stop();
+        }
+    }
+}
+
+impl ArbiterPool {
+    /// Starts `count` arbiters, at least one, monitored by `watchdog`. Requires a running actix
+    /// system.
+    pub(crate) fn start(count: usize, watchdog: &Arc<Watchdog>) -> Self {
+        let arbiters: Vec<Arbiter> = (0..count.max(1)).map(|_| Arbiter::new()).collect();
+        for (worker, arbiter) in arbiters.iter().enumerate() {
+            // Round trips dominate a transaction's cost, so avoid a thread switch for each.
+            arbiter.spawn_fn(rsc_store::use_thread_local_connections);
+            arbiter.spawn(monitor_arbiter(Arc::clone(watchdog), worker));
+        }
+        ArbiterPool { arbiters, next: AtomicUsize::new(0) }
+    }
+
+    /// Returns the next arbiter index, round robin.
+    pub(crate) fn next(&self) -> usize {
+        self.next.fetch_add(1, Ordering::Relaxed) % self.arbiters.len()
+    }
+
+    /// Returns the arbiter at `worker` modulo the pool size.
+    pub(crate) fn arbiter(&self, worker: usize) -> ArbiterHandle {
+        self.arbiters[worker % self.arbiters.len()].handle()
+    }
+
+    /// Runs a detached task on the next arbiter.
+    pub(crate) fn spawn<F>(&self, future: F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.arbiter(self.next()).spawn(future);
+    }
+}

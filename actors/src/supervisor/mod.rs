@@ -1,0 +1,3 @@
+//! The supervisor actor: starts group actors, restarts crashed ones and repairs the group index.
+
+pub(crate) mod actor;

@@ -1,0 +1,216 @@
+//! Starting, resuming and rolling back migrations.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_core::Group;
+use rsc_protocol::GroupKey;
+use rsc_protocol::resharding::{MigrationState, Retire, RollbackRequest, ScaleRequest};
+use rsc_store::{GroupStore, MemoryStore, ReadResult};
+
+use crate::tests::faults::{Fault, FaultyStore};
+use crate::tests::member::Member;
+use crate::tests::{
+    code, create, eventually, in_system, key, memory_store, orders, settings, start, stored_group,
+    stream_request, wait_until_idle,
+};
+use crate::{Coordinator, CoordinatorError, CoordinatorSettings, ScaleOutcome};
+
+/// Settings with short routing cache TTLs and frequent index refreshes.
+fn fast_settings(instance_id: &str) -> CoordinatorSettings {
+    let mut settings = settings(instance_id);
+    settings.timing.routing_cache_ttl_ms = 100;
+    settings.timing.publish_margin_ms = 100;
+    settings.index_refresh_interval = Duration::from_millis(100);
+    settings
+}
+
+fn scale_to(count: i64) -> ScaleRequest {
+    ScaleRequest {
+        target_shard_count: count,
+        requested_by: "test".into(),
+        reason: "a test".into(),
+        deprecated_after: None,
+        retire: None,
+        dry_run: false,
+    }
+}
+
+async fn scale(coordinator: &Coordinator, count: i64) -> Result<String, CoordinatorError> {
+    match coordinator.scale("orders", None, scale_to(count)).await? {
+        ScaleOutcome::Done(response) => Ok(response.resharding_id),
+        ScaleOutcome::Planned(plan) => panic!("unexpected dry run: {plan:?}"),
+    }
+}
+
+async fn two_groups(coordinator: &Coordinator, shards: i64) -> [GroupKey; 2] {
+    coordinator.create_stream("orders", stream_request(Some(shards), &["a", "b"])).await.unwrap();
+    [key("orders", "a"), key("orders", "b")]
+}
+
+fn state(group: &Group, id: &str) -> Option<MigrationState> {
+    group.migration(id).map(|migration| migration.state)
+}
+
+async fn wait_for_migration(
+    coordinator: &Coordinator,
+    groups: &[GroupKey],
+    id: &str,
+    count: u32,
+    expected: MigrationState,
+) {
+    for group in groups {
+        eventually(&format!("{group} has {count} shards"), || async {
+            let found = stored_group(coordinator, group).await;
+            state(&found, id) == Some(expected)
+                && found.shard_count == count
+                && found.active_resharding_id.is_none()
+        })
+        .await;
+    }
+}
+
+#[test]
+fn idle_peer_finishes_migration() {
+    in_system(async {
+        let store = memory_store();
+        let one = start(fast_settings("one"), &store);
+        let groups = two_groups(&one, 8).await;
+        let two = start(fast_settings("two"), &store);
+        for group in &groups {
+            eventually("the second instance has found the group", || async {
+                two.actor(group).await.is_ok_and(|actor| actor.turns > 0)
+            })
+            .await;
+        }
+        let id = scale(&one, 3).await.unwrap();
+        one.begin_termination();
+        one.stopped(Duration::from_secs(10)).await.unwrap();
+        for group in &groups {
+            assert!(
+                stored_group(&two, group).await.active_resharding_id.is_some(),
+                "the migration waits for routing caches to expire"
+            );
+        }
+        wait_for_migration(&two, &groups, &id, 3, MigrationState::Deprecated).await;
+    });
+}
+
+#[test]
+fn idle_peer_expires_members_that_joined_elsewhere() {
+    in_system(async {
+        let store = memory_store();
+        let mut timing = fast_settings("one");
+        timing.timing.member_lease_ttl_ms = 400;
+        let one = start(timing.clone(), &store);
+        create(&one, &orders(), 2).await;
+        timing.instance_id = "two".to_owned();
+        let two = start(timing.clone(), &store);
+        eventually("the second instance has loaded the group", || async {
+            two.actor(&orders()).await.is_ok_and(|actor| actor.turns > 0)
+        })
+        .await;
+        Member::new("m1").heartbeat_ok(&one, &orders()).await;
+        one.begin_termination();
+        one.stopped(Duration::from_secs(10)).await.unwrap();
+        // Read the store directly: a read through the coordinator would request a tick.
+        eventually("the silent member has expired", || async {
+            let ReadResult::Metadata { fields, .. } = store.read(&orders()).await.unwrap() else {
+                return false;
+            };
+            let found = rsc_core::load(&orders(), &fields, &timing.timing).unwrap();
+            found.group.live_members().next().is_none()
+        })
+        .await;
+    });
+}
+
+#[test]
+fn correction_in_one_group_blocks_migration_in_all() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(fast_settings("one"), &store);
+        let groups = two_groups(&coordinator, 4).await;
+        wait_until_idle(&coordinator, &groups[0]).await;
+        wait_until_idle(&coordinator, &groups[1]).await;
+        // A version ahead of the stored one starts a metadata correction in the second group.
+        let mut member = Member::new("m1");
+        member.heartbeat_ok(&coordinator, &groups[1]).await;
+        member.version += 5;
+        member.heartbeat(&coordinator, &groups[1]).await.unwrap();
+        assert!(stored_group(&coordinator, &groups[1]).await.metadata_correction.is_some());
+        assert_eq!(code(scale(&coordinator, 6).await), "METADATA_SYNC_IN_PROGRESS");
+        for group in &groups {
+            let found = stored_group(&coordinator, group).await;
+            assert_eq!((found.shard_count, found.migrations.len()), (4, 0), "{group} must be unchanged");
+        }
+    });
+}
+
+#[test]
+fn undoes_partially_prepared_migration() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(fast_settings("one"), &store);
+        let groups = two_groups(&coordinator, 4).await;
+        wait_until_idle(&coordinator, &groups[0]).await;
+        wait_until_idle(&coordinator, &groups[1]).await;
+        // The first group's commit passes, the second's does not.
+        store.fail_next("commit", Fault::Pass);
+        store.fail_next("commit", Fault::NotSent);
+        assert_eq!(code(scale(&coordinator, 6).await), "REDIS_UNAVAILABLE");
+        assert!(store.all_faults_fired());
+        eventually("no migration is active", || async {
+            let mut found = Vec::new();
+            for group in &groups {
+                found.push(stored_group(&coordinator, group).await);
+            }
+            found.iter().all(|group| group.active_resharding_id.is_none() && group.shard_count == 4)
+                && found[0].migrations.values().all(|migration| migration.state == MigrationState::RolledBack)
+                && found[1].migrations.is_empty()
+        })
+        .await;
+        let id = scale(&coordinator, 6).await.unwrap();
+        wait_for_migration(&coordinator, &groups, &id, 6, MigrationState::Deprecated).await;
+    });
+}
+
+#[test]
+fn scales_to_zero_rolls_back_and_scales_out() {
+    in_system(async {
+        let store: Arc<MemoryStore> = memory_store();
+        let coordinator = start(fast_settings("one"), &store);
+        let groups = two_groups(&coordinator, 4).await;
+        let mut member = Member::new("m1");
+        member.heartbeat_ok(&coordinator, &groups[0]).await;
+        member.heartbeat_ok(&coordinator, &groups[0]).await;
+        let id = scale(&coordinator, 0).await.unwrap();
+        assert_eq!(scale(&coordinator, 0).await.unwrap(), id, "the same migration is resumed");
+        assert_eq!(code(scale(&coordinator, 2).await), "ACTIVE_MIGRATION_EXISTS");
+        let deleting = ScaleRequest { retire: Some(Retire::Delete), ..scale_to(0) };
+        let rejected = coordinator.scale("orders", None, deleting).await.unwrap_err();
+        assert!(rejected.message.contains("is running with retire KEEP"), "{}", rejected.message);
+        eventually("the member has released all shards", async || {
+            member.heartbeat_ok(&coordinator, &groups[0]).await;
+            member.owned.is_empty()
+        })
+        .await;
+        wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::Deprecated).await;
+        let rollback = RollbackRequest { requested_by: "test".into(), reason: "a test".into() };
+        let rejected = coordinator.roll_back(&groups[1], &id, rollback.clone()).await;
+        assert_eq!(code(rejected), "ROLLBACK_NOT_ALLOWED");
+        let id = scale(&coordinator, 5).await.unwrap();
+        let row = coordinator.roll_back(&groups[1], &id, rollback.clone()).await.unwrap();
+        assert_eq!(row.state, MigrationState::RollingBack);
+        wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::RolledBack).await;
+        let again = coordinator.roll_back(&groups[0], &id, rollback.clone()).await.unwrap();
+        assert_eq!(again.state, MigrationState::RolledBack, "rollback is idempotent");
+        assert_eq!(
+            code(coordinator.roll_back(&groups[0], "reshard-x", rollback).await),
+            "MIGRATION_NOT_FOUND"
+        );
+        let id = scale(&coordinator, 4).await.unwrap();
+        wait_for_migration(&coordinator, &groups, &id, 4, MigrationState::Deprecated).await;
+        assert_eq!(scale(&coordinator, 4).await.unwrap(), "noop");
+    });
+}

@@ -1,0 +1,102 @@
+//! An idle group makes no store calls until a deadline is due.
+
+use std::time::Duration;
+
+use crate::tests::faults::FaultyStore;
+use crate::tests::member::Member;
+use crate::tests::{
+    create, eventually, in_system, long_lease, memory_store, orders, settings, start, stored_group,
+    wait_until_idle,
+};
+
+/// Waits for the supervisor's first index read, so that it is not counted against the group.
+async fn wait_for_index_refresh(store: &FaultyStore) {
+    eventually("the index was read", || async { store.calls("index") == 1 }).await;
+}
+
+/// Sleeps for eight tick intervals.
+async fn sleep_many_ticks() {
+    for _ in 0..20 {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[test]
+fn empty_group_makes_no_store_calls() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let mut settings = settings("a");
+        // Keep the startup grace period short, so that it cannot be what suppresses ticks.
+        settings.timing.member_lease_ttl_ms = 200;
+        let coordinator = start(settings, &store);
+        wait_for_index_refresh(&store).await;
+        create(&coordinator, &orders(), 4).await;
+        let mut unknown_member = Member::new("unknown");
+        unknown_member.epoch = 7;
+        unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
+        wait_until_idle(&coordinator, &orders()).await;
+        let before = store.all_calls();
+        sleep_many_ticks().await;
+        assert_eq!(store.all_calls(), before);
+    });
+}
+
+#[test]
+fn does_not_tick_before_first_lease_expiry() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
+        wait_for_index_refresh(&store).await;
+        create(&coordinator, &orders(), 4).await;
+        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        wait_until_idle(&coordinator, &orders()).await;
+        let before = store.all_calls();
+        sleep_many_ticks().await;
+        assert_eq!(store.all_calls(), before, "the lease ends in ten minutes");
+    });
+}
+
+#[test]
+fn tick_expires_member_then_goes_idle() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let mut settings = settings("a");
+        settings.timing.member_lease_ttl_ms = 400;
+        let coordinator = start(settings, &store);
+        wait_for_index_refresh(&store).await;
+        create(&coordinator, &orders(), 4).await;
+        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        wait_until_idle(&coordinator, &orders()).await;
+        let entered = store.calls("enter");
+        eventually("the silent member is expired", || async {
+            coordinator.actor(&orders()).await.unwrap().last_tick_at.is_some()
+        })
+        .await;
+        assert_eq!(stored_group(&coordinator, &orders()).await.live_members().count(), 0);
+        assert!(store.calls("enter") - entered <= 2, "one tick, or two if the first came a moment early");
+        wait_until_idle(&coordinator, &orders()).await;
+        let before = store.all_calls();
+        sleep_many_ticks().await;
+        assert_eq!(store.all_calls(), before, "the retention ends in a minute");
+    });
+}
+
+#[test]
+fn unknown_groups_start_no_actors() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
+        for n in 0..200 {
+            let group = crate::tests::key("unknown", &format!("g{n}"));
+            let response = Member::new("m1").heartbeat(&coordinator, &group).await.unwrap();
+            assert_eq!(response.status, rsc_protocol::Status::UnknownMemberId);
+            assert_eq!(response.metadata_version, 0);
+            assert_eq!(crate::tests::code(coordinator.group(&group).await), "GROUP_NOT_FOUND");
+            assert_eq!(crate::tests::code(coordinator.actor(&group).await), "GROUP_NOT_FOUND");
+            let deleted = coordinator.delete_group(&group, crate::tests::delete_request(true)).await;
+            assert_eq!(crate::tests::code(deleted), "GROUP_NOT_FOUND");
+        }
+        assert!(coordinator.services().registry.groups().is_empty());
+        assert_eq!(store.calls("enter"), 0);
+    });
+}

@@ -1,0 +1,266 @@
+//! Missing, corrupt and colliding metadata.
+
+use rsc_protocol::Status;
+use rsc_protocol::keys::Keys;
+
+use crate::tests::member::Member;
+use crate::tests::redis_server::RedisServer;
+use crate::tests::{
+    code, create, delete_request, eventually, group_request, in_system, key, long_lease, metrics, orders,
+    settings, start, stored_group, wait_until_idle,
+};
+
+#[test]
+fn missing_key_fails_closed_and_restore_expires_no_members() {
+    in_system(async {
+        metrics::install_recorder();
+        let restored = metrics::counter("rsc_out_of_service_total cause=key_came_back");
+        let server = RedisServer::start();
+        let mut settings = settings("a");
+        // Long enough for the test to finish within the grace period after the restore.
+        settings.timing.member_lease_ttl_ms = 3_000;
+        let lease = std::time::Duration::from_millis(3_000);
+        let coordinator = start(settings, &server.store());
+        create(&coordinator, &orders(), 4).await;
+        let mut member = Member::new("m1");
+        member.heartbeat_ok(&coordinator, &orders()).await;
+        member.heartbeat_ok(&coordinator, &orders()).await;
+        eventually("the instance is in service", async || {
+            member.heartbeat_ok(&coordinator, &orders()).await;
+            coordinator.actor(&orders()).await.unwrap().in_service
+        })
+        .await;
+
+        let dump = server.take_metadata(&orders());
+        assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
+        let mut newcomer = Member::new("m2");
+        assert_eq!(code(newcomer.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
+        assert_eq!(code(coordinator.routing(&orders()).await), "GROUP_METADATA_MISSING");
+        let created = coordinator.create_group(&orders(), group_request(None)).await;
+        assert_eq!(code(created), "GROUP_METADATA_MISSING");
+        let summary = coordinator.group_summary(&orders()).await.unwrap();
+        assert!(!summary.healthy);
+        let status = coordinator.actor(&orders()).await.unwrap();
+        assert_eq!(status.state, "UNHEALTHY");
+        assert_eq!(status.error_code.map(rsc_protocol::ErrorCode::as_str), Some("GROUP_METADATA_MISSING"));
+        assert_eq!(coordinator.groups().await.unwrap().missing, [Keys::default().metadata(&orders())]);
+        assert!(!server.exists(&Keys::default().metadata(&orders())), "nothing is rebuilt");
+
+        // The lease runs out while the key is gone.
+        let lease_end = std::time::Instant::now() + lease;
+        eventually("the lease is over", || async { std::time::Instant::now() > lease_end }).await;
+        server.restore_metadata(&orders(), &dump);
+        let other = Member::new("m3").heartbeat(&coordinator, &orders()).await.unwrap();
+        assert_eq!(other.status, Status::Ok);
+        let group = stored_group(&coordinator, &orders()).await;
+        assert!(group.members["m1"].is_live(), "expiry is suspended");
+        assert!(metrics::counter("rsc_out_of_service_total cause=key_came_back") > restored);
+        member.heartbeat_ok(&coordinator, &orders()).await;
+        let status = coordinator.actor(&orders()).await.unwrap();
+        assert_eq!((status.error_code, status.in_service), (None, false));
+    });
+}
+
+#[test]
+fn flushed_group_is_missing_for_instance_that_served_it() {
+    in_system(async {
+        let server = RedisServer::start();
+        let (serving, fresh) =
+            (start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store()));
+        create(&serving, &orders(), 4).await;
+        let mut member = Member::new("m1");
+        member.heartbeat_ok(&serving, &orders()).await;
+        wait_until_idle(&serving, &orders()).await;
+        let _: () = server.run(redis::cmd("FLUSHALL").arg("SYNC"));
+        assert_eq!(code(member.clone().heartbeat(&serving, &orders()).await), "GROUP_METADATA_MISSING");
+        let created = serving.create_group(&orders(), group_request(None)).await;
+        assert_eq!(code(created), "GROUP_METADATA_MISSING");
+        // The operator recovers by deleting and recreating the group.
+        let deleted = serving.delete_group(&orders(), delete_request(false)).await.unwrap();
+        assert!(!deleted.healthy);
+        assert_eq!(deleted.metadata_version, member.version, "the last cached version");
+        create(&serving, &orders(), 4).await;
+        assert!(
+            stored_group(&serving, &orders()).await.metadata_version > member.version,
+            "versions increase"
+        );
+        let response = member.heartbeat(&fresh, &orders()).await.unwrap();
+        assert_eq!(response.status, Status::UnknownMemberId);
+    });
+}
+
+#[test]
+fn flushed_group_is_listed_as_unhealthy() {
+    in_system(async {
+        let server = RedisServer::start();
+        let coordinator = start(long_lease("a"), &server.store());
+        create(&coordinator, &orders(), 4).await;
+        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        let _: String = server.run(&redis::cmd("FLUSHALL"));
+        let list = coordinator.groups().await.unwrap();
+        assert_eq!(list.groups.len(), 1, "{list:?}");
+        assert!(!list.groups[0].healthy);
+        assert_eq!(list.groups[0].error_code, Some(rsc_protocol::ErrorCode::GroupMetadataMissing));
+    });
+}
+
+#[test]
+fn corrupt_metadata_is_reported_and_never_overwritten() {
+    in_system(async {
+        let server = RedisServer::start();
+        let coordinator = start(long_lease("a"), &server.store());
+        create(&coordinator, &orders(), 4).await;
+        let mut member = Member::new("m1");
+        member.heartbeat_ok(&coordinator, &orders()).await;
+        let metadata = Keys::default().metadata(&orders());
+        let dump: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
+        let set = |field: &str, value: &str| {
+            let _: i64 = server.run(redis::cmd("HSET").arg(&metadata).arg(field).arg(value));
+        };
+        for (field, value) in
+            [("aggregate", "{"), ("schemaVersion", "2"), ("revision", "77"), ("layoutVersion", "9")]
+        {
+            set(field, value);
+            set("writeId", "external");
+            let before: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
+            let rejected = member.heartbeat(&coordinator, &orders()).await.unwrap_err();
+            assert_eq!(rejected.code.as_str(), "GROUP_METADATA_CORRUPT", "{field}");
+            let summary = coordinator.group_summary(&orders()).await.unwrap();
+            assert!(!summary.healthy && summary.message.is_some(), "{field}");
+            let rejected = coordinator.delete_group(&orders(), delete_request(false)).await.unwrap_err();
+            assert_eq!(rejected.code.as_str(), "GROUP_METADATA_CORRUPT", "{field}");
+            assert!(rejected.message.contains("force"), "{}", rejected.message);
+            let list = coordinator.groups().await.unwrap();
+            assert!(!list.groups[0].healthy, "{field}");
+            assert_eq!(server.run::<Vec<u8>>(redis::cmd("DUMP").arg(&metadata)), before, "{field}");
+            server.restore_metadata(&orders(), &dump);
+            // After the first iteration, the restore is a rollback and starts a metadata
+            // correction.
+            let response = member.heartbeat(&coordinator, &orders()).await.unwrap();
+            assert!(matches!(response.status, Status::Ok | Status::RevokePending), "{field}: {response:?}");
+            let healthy = coordinator.actor(&orders()).await.unwrap();
+            assert_eq!(healthy.error_code, None, "a healthy load clears it: {field}");
+        }
+    });
+}
+
+#[test]
+fn wrong_key_type_requires_forced_deletion() {
+    in_system(async {
+        let server = RedisServer::start();
+        let coordinator = start(long_lease("a"), &server.store());
+        create(&coordinator, &orders(), 4).await;
+        let mut member = Member::new("m1");
+        member.heartbeat_ok(&coordinator, &orders()).await;
+        let metadata = Keys::default().metadata(&orders());
+        let _: () = server.run(redis::cmd("SET").arg(&metadata).arg("text"));
+        assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_CORRUPT");
+        let rejected = coordinator.delete_group(&orders(), delete_request(false)).await;
+        assert_eq!(code(rejected), "GROUP_METADATA_CORRUPT");
+        coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
+        assert!(!server.exists(&metadata));
+        create(&coordinator, &orders(), 4).await;
+        assert!(stored_group(&coordinator, &orders()).await.metadata_version > member.version);
+    });
+}
+
+#[test]
+fn colliding_name_is_not_found() {
+    in_system(async {
+        let server = RedisServer::start();
+        let coordinator = start(long_lease("a"), &server.store());
+        let (owner, shadow) = (key("a:b", "c"), key("a", "b:c"));
+        create(&coordinator, &owner, 4).await;
+        let created = coordinator.create_group(&shadow, group_request(None)).await;
+        assert_eq!(code(created), "GROUP_KEY_COLLISION");
+        let response = Member::new("m1").heartbeat(&coordinator, &shadow).await.unwrap();
+        assert_eq!(response.status, Status::UnknownMemberId);
+        assert_eq!(code(coordinator.group_summary(&shadow).await), "GROUP_NOT_FOUND");
+        assert_eq!(code(coordinator.routing(&shadow).await), "GROUP_NOT_FOUND");
+        let deleted = coordinator.delete_group(&shadow, delete_request(true)).await;
+        assert_eq!(code(deleted), "GROUP_NOT_FOUND");
+        Member::new("m1").heartbeat_ok(&coordinator, &owner).await;
+        // After the owner is deleted, the other name can use the key, with higher versions.
+        let reached = stored_group(&coordinator, &owner).await;
+        coordinator.delete_group(&owner, delete_request(true)).await.unwrap();
+        create(&coordinator, &shadow, 4).await;
+        assert!(stored_group(&coordinator, &shadow).await.metadata_version > reached.metadata_version);
+        let response = Member::new("m1").heartbeat(&coordinator, &owner).await.unwrap();
+        assert_eq!(response.status, Status::UnknownMemberId);
+    });
+}
+
+#[test]
+fn removes_ttl_from_metadata_key() {
+    in_system(async {
+        let server = RedisServer::start();
+        let coordinator = start(long_lease("a"), &server.store());
+        create(&coordinator, &orders(), 4).await;
+        let metadata = Keys::default().metadata(&orders());
+        let ttl = || server.run::<i64>(redis::cmd("PTTL").arg(&metadata));
+        let _: i64 = server.run(redis::cmd("EXPIRE").arg(&metadata).arg(1_000));
+        assert!(ttl() > 0);
+        let mut unknown_member = Member::new("unknown");
+        unknown_member.epoch = 9;
+        let response = unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
+        assert_eq!(response.status, Status::UnknownMemberId);
+        assert_eq!(ttl(), -1);
+        stored_group(&coordinator, &orders()).await;
+        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        let _: i64 = server.run(redis::cmd("EXPIRE").arg(&metadata).arg(1_000));
+        Member::new("m2").heartbeat_ok(&coordinator, &orders()).await;
+        assert_eq!(ttl(), -1);
+    });
+}
+
+#[test]
+fn reads_never_take_the_mutex_and_never_write() {
+    in_system(async {
+        let server = RedisServer::start();
+        let store = crate::tests::faults::FaultyStore::new(server.store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 4).await;
+        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        wait_until_idle(&coordinator, &orders()).await;
+        let metadata = Keys::default().metadata(&orders());
+        let mutex = Keys::default().mutex(&orders());
+        let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
+        let before: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
+        let (entered, committed) = (store.calls("enter"), store.calls("commit"));
+        coordinator.group(&orders()).await.unwrap();
+        coordinator.group_summary(&orders()).await.unwrap();
+        let routing = coordinator.routing(&orders()).await.unwrap();
+        assert_eq!((routing.shard_count, routing.routing_cache_ttl_ms), (4, 30_000));
+        assert_eq!(coordinator.groups().await.unwrap().groups.len(), 1);
+        coordinator.actor(&orders()).await.unwrap();
+        assert_eq!((store.calls("enter"), store.calls("commit")), (entered, committed));
+        assert_eq!(server.run::<Vec<u8>>(redis::cmd("DUMP").arg(&metadata)), before);
+    });
+}
+
+#[test]
+fn invariant_violation_is_counted_but_not_fatal() {
+    in_system(async {
+        metrics::install_recorder();
+        let violations = || metrics::counter("rsc_invariant_violation_total invariant=one-holder");
+        let before = violations();
+        let server = RedisServer::start();
+        let coordinator = start(long_lease("a"), &server.store());
+        create(&coordinator, &orders(), 4).await;
+        for id in ["m1", "m2"] {
+            Member::new(id).heartbeat_ok(&coordinator, &orders()).await;
+        }
+        assert_eq!(violations(), before);
+        let metadata = Keys::default().metadata(&orders());
+        let text: String = server.run(redis::cmd("HGET").arg(&metadata).arg("aggregate"));
+        let mut aggregate: serde_json::Value = serde_json::from_str(&text).unwrap();
+        for id in ["m1", "m2"] {
+            aggregate["members"][id]["currentAssignment"] = serde_json::json!([{"shardIndex": 0}]);
+        }
+        let change = [("aggregate", aggregate.to_string()), ("writeId", "a repair gone wrong".to_owned())];
+        let _: i64 = server.run(redis::cmd("HSET").arg(&metadata).arg(&change));
+        Member::new("m3").heartbeat_ok(&coordinator, &orders()).await;
+        assert!(violations() > before);
+        assert_eq!(coordinator.group(&orders()).await.unwrap().live_members().count(), 3);
+    });
+}

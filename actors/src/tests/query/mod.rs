@@ -1,0 +1,4 @@
+//! Read-only queries and health reporting.
+
+mod health;
+mod streams;

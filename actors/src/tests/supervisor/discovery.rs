@@ -1,0 +1,204 @@
+//! Group discovery and index repair.
+
+use std::time::Duration;
+
+use rsc_protocol::Status;
+use rsc_protocol::keys::Keys;
+
+use crate::tests::faults::FaultyStore;
+use crate::tests::member::Member;
+use crate::tests::redis_server::RedisServer;
+use crate::tests::{
+    code, create, delete_request, eventually, in_system, long_lease, orders, settings, start, stored_group,
+};
+use crate::{Coordinator, CoordinatorSettings};
+
+fn refreshing(mut settings: CoordinatorSettings) -> CoordinatorSettings {
+    settings.index_refresh_interval = Duration::from_millis(30);
+    settings
+}
+
+fn short_lease(instance: &str) -> CoordinatorSettings {
+    let mut settings = refreshing(settings(instance));
+    settings.timing.member_lease_ttl_ms = 600;
+    settings
+}
+
+async fn has_actor(coordinator: &Coordinator) -> bool {
+    coordinator.services().registry.contains(&orders())
+}
+
+async fn wait_for_refreshes(store: &FaultyStore, further: usize) {
+    let before = store.calls("index");
+    eventually("the index is refreshed", || async { store.calls("index") >= before + further }).await;
+}
+
+fn in_index(server: &RedisServer) -> bool {
+    let keys = Keys::default();
+    server.run(redis::cmd("SISMEMBER").arg(keys.groups()).arg(keys.metadata(&orders())))
+}
+
+#[test]
+fn follows_creation_and_deletion_by_peer() {
+    in_system(async {
+        let server = RedisServer::start();
+        let (one, other) =
+            (start(long_lease("a"), &server.store()), start(refreshing(long_lease("b")), &server.store()));
+        create(&one, &orders(), 4).await;
+        eventually("it is found", || has_actor(&other)).await;
+        one.delete_group(&orders(), delete_request(true)).await.unwrap();
+        eventually("the actor stops", async || !has_actor(&other).await).await;
+    });
+}
+
+#[test]
+fn expires_members_of_dead_peer() {
+    in_system(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let dying = start(short_lease("a"), &store);
+        create(&dying, &orders(), 4).await;
+        Member::new("m1").heartbeat_ok(&dying, &orders()).await;
+        let survivor = start(short_lease("b"), &server.store());
+        eventually("it is found", || has_actor(&survivor)).await;
+        store.set_disconnected(true);
+        // Read through a third instance, so that the reads do not wake the survivor.
+        let observer = start(long_lease("c"), &server.store());
+        eventually("the member is expired", || async {
+            stored_group(&observer, &orders()).await.live_members().count() == 0
+        })
+        .await;
+        assert_eq!(stored_group(&observer, &orders()).await.members.len(), 1);
+    });
+}
+
+#[test]
+fn read_of_overdue_group_triggers_expiry() {
+    in_system(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let dying = start(short_lease("a"), &store);
+        create(&dying, &orders(), 4).await;
+        let survivor = start(short_lease("b"), &server.store());
+        eventually("it has seen the empty group", || async {
+            survivor.actor(&orders()).await.unwrap().turns == 1
+        })
+        .await;
+        Member::new("m1").heartbeat_ok(&dying, &orders()).await;
+        store.set_disconnected(true);
+        eventually("the member is expired", || async {
+            stored_group(&survivor, &orders()).await.live_members().count() == 0
+        })
+        .await;
+    });
+}
+
+#[test]
+fn reports_dangling_index_entries() {
+    in_system(async {
+        let server = RedisServer::start();
+        let keys = Keys::default();
+        let dangling = [keys.metadata(&orders()), "nonsense".to_owned(), String::new()];
+        for entry in &dangling {
+            let _: i64 = server.run(redis::cmd("SADD").arg(keys.groups()).arg(entry));
+        }
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(refreshing(long_lease("a")), &store);
+        wait_for_refreshes(&store, 3).await;
+        assert!(!has_actor(&coordinator).await);
+        let list = coordinator.groups().await.unwrap();
+        assert!(list.groups.is_empty());
+        // Malformed entries are listed too.
+        let mut sorted = dangling.to_vec();
+        sorted.sort();
+        assert_eq!(list.missing, sorted);
+        // An indexed group without metadata fails closed until an operator deletes it.
+        let mut member = Member::new("m1");
+        assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
+        coordinator.delete_group(&orders(), delete_request(false)).await.unwrap();
+        create(&coordinator, &orders(), 4).await;
+        member.heartbeat_ok(&coordinator, &orders()).await;
+    });
+}
+
+#[test]
+fn serves_and_reindexes_unindexed_group() {
+    in_system(async {
+        let server = RedisServer::start();
+        let one = start(long_lease("a"), &server.store());
+        create(&one, &orders(), 4).await;
+        let _: i64 = server.run(redis::cmd("DEL").arg(Keys::default().groups()));
+        let other = start(refreshing(long_lease("b")), &server.store());
+        Member::new("m1").heartbeat_ok(&other, &orders()).await;
+        eventually("it is in the index again", || async { in_index(&server) }).await;
+    });
+}
+
+#[test]
+fn removes_deleted_group_from_index() {
+    in_system(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let one = start(long_lease("a"), &store);
+        create(&one, &orders(), 4).await;
+        store.fail_next("index_remove", crate::tests::faults::Fault::NotSent);
+        one.delete_group(&orders(), delete_request(false)).await.unwrap();
+        assert!(in_index(&server));
+        let response = Member::new("m1").heartbeat(&one, &orders()).await.unwrap();
+        assert_eq!(response.status, Status::UnknownMemberId, "the tombstone overrides the index");
+        let _other = start(refreshing(long_lease("b")), &server.store());
+        eventually("the entry is removed", || async { !in_index(&server) }).await;
+    });
+}
+
+#[test]
+fn keeps_actor_after_redis_is_flushed() {
+    in_system(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(refreshing(long_lease("a")), &store);
+        create(&coordinator, &orders(), 4).await;
+        let mut member = Member::new("m1");
+        member.heartbeat_ok(&coordinator, &orders()).await;
+        let _: () = server.run(redis::cmd("FLUSHALL").arg("SYNC"));
+        wait_for_refreshes(&store, 3).await;
+        assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
+        wait_for_refreshes(&store, 3).await;
+        assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
+    });
+}
+
+#[test]
+fn starts_while_redis_is_unavailable() {
+    in_system(async {
+        let server = RedisServer::start();
+        let one = start(long_lease("a"), &server.store());
+        create(&one, &orders(), 4).await;
+        let store = FaultyStore::new(server.store());
+        store.set_disconnected(true);
+        let coordinator = start(refreshing(long_lease("b")), &store);
+        assert_eq!(code(coordinator.ready().await), "REDIS_UNAVAILABLE");
+        assert_eq!(code(Member::new("m1").heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
+        assert_eq!(code(coordinator.groups().await), "REDIS_UNAVAILABLE");
+        wait_for_refreshes(&store, 2).await;
+        store.set_disconnected(false);
+        eventually("it is ready", || async { coordinator.ready().await.is_ok() }).await;
+        eventually("the group is found", || has_actor(&coordinator)).await;
+        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+    });
+}
+
+#[test]
+fn caches_readiness_ping() {
+    in_system(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(long_lease("a"), &store);
+        let started = std::time::Instant::now();
+        for _ in 0..50 {
+            coordinator.ready().await.unwrap();
+        }
+        let allowed = 1 + usize::try_from(started.elapsed().as_millis() / 500).unwrap();
+        assert!(store.calls("ping") <= allowed);
+    });
+}

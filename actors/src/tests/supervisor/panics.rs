@@ -1,0 +1,126 @@
+//! Panic isolation and actor restarts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::future::join_all;
+use rsc_core::Command;
+use rsc_protocol::Status;
+
+use crate::Coordinator;
+use crate::handle::inbox::{Request, Work};
+use crate::tests::faults::FaultyStore;
+use crate::tests::member::Member;
+use crate::tests::{
+    code, create, eventually, in_system, long_lease, memory_store, orders, start, stored_group,
+};
+
+fn is_from(command: &Command, id: &str) -> bool {
+    matches!(command, Command::Heartbeat { request, .. } if request.member_id == id)
+}
+
+fn heartbeat(
+    coordinator: &Coordinator,
+    id: &str,
+) -> tokio::task::JoinHandle<Result<rsc_protocol::HeartbeatResponse, crate::CoordinatorError>> {
+    let (coordinator, mut member) = (coordinator.clone(), Member::new(id));
+    tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &orders()).await })
+}
+
+/// Queues four heartbeats behind a running transaction.
+async fn four_in_one_batch(
+    coordinator: &Coordinator,
+    store: &FaultyStore,
+) -> Vec<tokio::task::JoinHandle<Result<rsc_protocol::HeartbeatResponse, crate::CoordinatorError>>> {
+    store.block("commit");
+    let before = store.calls("commit");
+    let mut heartbeats = vec![heartbeat(coordinator, "first")];
+    eventually("a turn is under way", || async { store.calls("commit") > before }).await;
+    for id in ["one", "poison", "two", "three"] {
+        heartbeats.push(heartbeat(coordinator, id));
+    }
+    let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
+    eventually("four wait", || async { depth().await == 4 }).await;
+    store.unblock("commit");
+    heartbeats
+}
+
+#[test]
+fn engine_panic_fails_only_the_offending_command() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 8).await;
+        coordinator.services().hooks.set_before_decision(|commands| {
+            assert!(!commands.iter().any(|command| is_from(command, "poison")), "on purpose");
+        });
+        let heartbeats = four_in_one_batch(&coordinator, &store).await;
+        let responses: Vec<_> = join_all(heartbeats).await.into_iter().map(Result::unwrap).collect();
+        for at in [0, 1, 3, 4] {
+            assert_eq!(responses[at].as_ref().unwrap().status, Status::Ok, "response {at}");
+        }
+        assert_eq!(code(responses[2].clone()), "INTERNAL_ERROR");
+        let group = stored_group(&coordinator, &orders()).await;
+        assert_eq!(group.members.keys().collect::<Vec<_>>(), ["first", "one", "three", "two"]);
+        assert_eq!(coordinator.actor(&orders()).await.unwrap().restarts, 0, "the actor did not crash");
+    });
+}
+
+#[test]
+fn crashed_actor_fails_its_batch_and_restarts() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 8).await;
+        let crashed = AtomicBool::new(false);
+        coordinator.services().hooks.set_before_txn(move |work| {
+            let Work::Batch(batch) = work else { return };
+            let poisoned = batch.iter().any(
+                |envelope| matches!(&envelope.request, Request::Command(command) if is_from(command, "poison")),
+            );
+            assert!(!poisoned || crashed.swap(true, Ordering::SeqCst), "on purpose");
+        });
+        let heartbeats = four_in_one_batch(&coordinator, &store).await;
+        let responses: Vec<_> = join_all(heartbeats).await.into_iter().map(Result::unwrap).collect();
+        assert_eq!(responses[0].as_ref().unwrap().status, Status::Ok);
+        for response in &responses[1..] {
+            assert_eq!(code(response.clone()), "INTERNAL_ERROR", "part of the crashed batch");
+        }
+        for id in ["one", "poison", "two", "three"] {
+            assert_eq!(heartbeat(&coordinator, id).await.unwrap().unwrap().status, Status::Ok);
+        }
+        let status = coordinator.actor(&orders()).await.unwrap();
+        assert_eq!(status.restarts, 1);
+        assert_eq!(stored_group(&coordinator, &orders()).await.live_members().count(), 5);
+    });
+}
+
+#[test]
+fn restarted_actor_serves_queued_requests() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 8).await;
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        let held = std::sync::Mutex::new(held);
+        let started = Arc::new(AtomicBool::new(false));
+        let has_begun = started.clone();
+        coordinator.services().hooks.set_before_txn(move |_| {
+            if !started.swap(true, Ordering::SeqCst) {
+                // Block the actor's thread until the other requests are queued.
+                let _released = held.lock().unwrap().recv();
+                panic!("on purpose");
+            }
+        });
+        let lost = heartbeat(&coordinator, "lost");
+        eventually("the transaction starts", || async { has_begun.load(Ordering::SeqCst) }).await;
+        let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
+        let waiting: Vec<_> = ["one", "two"].map(|id| heartbeat(&coordinator, id)).into_iter().collect();
+        eventually("two wait", || async { depth().await == 2 }).await;
+        release.send(()).unwrap();
+        assert_eq!(code(lost.await.unwrap()), "INTERNAL_ERROR");
+        for response in join_all(waiting).await {
+            assert_eq!(response.unwrap().unwrap().status, Status::Ok);
+        }
+    });
+}
