@@ -1,16 +1,16 @@
 //! Model checks one handoff between two members with two shards and at most one rollback, using the
 //! production engine and consumer state machine.
-#![expect(clippy::expect_used, reason = "a test's helpers may fail the test")]
+#![expect(clippy::expect_used, reason = "test helpers may panic")]
 
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-use rsc_client::decision::{
+use rsc_client::state::{
     Action as Wish, ConsumerState, Event, Identity, Settings as ClientSettings, ShardState,
 };
-use rsc_core::validate::validate_transition;
 use rsc_core::{
     Command, Context, Group, RawFields, Reply, Settings, StoreVersion, decide, is_successor, lifecycle, load,
+    validate_transition,
 };
 use rsc_protocol::{CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, Timestamp};
 use stateright::{Checker, Model, Property};
@@ -109,7 +109,7 @@ impl World {
     fn store(&self, state: &mut State, write: &rsc_core::Write) {
         state.history.push(state.fields.clone());
         state.writes += 1;
-        let before = rsc_core::record::read_version(&state.fields).unwrap_or_default();
+        let before = rsc_core::read_version(&state.fields).unwrap_or_default();
         state.own = write.apply(&mut state.fields, &before, &format!("w{}", state.writes));
     }
 
@@ -288,8 +288,8 @@ impl Model for World {
                 self.txn(&mut state, command, Some(client));
             }
             Step::Receive(client) => {
-                let answer = state.clients[client].response.take()?;
-                Self::apply_effects(&mut state, client, Event::Response(answer));
+                let response = state.clients[client].response.take()?;
+                Self::apply_effects(&mut state, client, Event::Response(response));
             }
             Step::Drained(client, shard) => {
                 Self::apply_effects(&mut state, client, Event::Drain { shard, in_flight: 0 });
@@ -353,7 +353,7 @@ fn handoff_is_safe_with_one_rollback() {
 
 #[test]
 fn model_catches_mutants() {
-    use rsc_core::fault::{Mutant, activate};
+    use rsc_core::mutants::{Mutant, activate};
     // Search on this thread, because mutants are thread-local.
     let found = |mutant: Mutant, steps: i64| {
         activate(Some(mutant));

@@ -4,25 +4,21 @@
     clippy::panic,
     clippy::unwrap_used,
     dead_code,
-    reason = "the helpers of a test fail like the test"
+    reason = "test helpers may panic"
 )]
 
-mod at_once;
-mod behaviour;
 mod cluster;
 mod connection;
-mod drain;
-mod drain_long;
+mod contract;
+mod drain_check;
+mod fast_path;
 mod metrics;
-mod outcomes;
 mod permissions;
-#[path = "../../../../tests/support/redis_topologies/mod.rs"]
-mod redis_topologies;
+mod preflight;
 mod scripts;
 mod sentinel;
-mod start_check;
+mod shard_deletion;
 mod stream_reads;
-#[path = "../suite/mod.rs"]
 mod suite;
-#[path = "../support/mod.rs"]
 mod support;
+mod write_outcomes;

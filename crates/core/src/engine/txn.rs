@@ -1,0 +1,154 @@
+//! The working state of one batch of commands.
+
+use std::collections::BTreeSet;
+
+use rsc_protocol::Timestamp;
+
+use super::command::Context;
+use super::event::{DecisionStats, Transition};
+use crate::model::group::Group;
+use crate::model::member::Member;
+use crate::model::member_map::{MemberIds, Targets};
+use crate::model::warning::Anomaly;
+
+/// A group being modified, with tracking of the changes to persist.
+pub(crate) struct GroupTxn<'c> {
+    pub(crate) group: Group,
+    pub(crate) context: &'c Context,
+    /// `context.now`, clamped to the group's last write.
+    pub(crate) now: Timestamp,
+    /// The metadata version before this transaction: the newest a client can have seen.
+    pub(crate) stored_version: u64,
+    pub(crate) stored_token: String,
+    pub(crate) metadata_changed: bool,
+    pub(crate) version_bumped: bool,
+    pub(crate) membership_changed: bool,
+    /// Every command is a heartbeat.
+    pub(crate) only_heartbeats: bool,
+    /// The former targets of members that rejoin in this transaction.
+    pub(crate) returning: Targets,
+    pub(crate) touched: MemberIds,
+    pub(crate) removed: Vec<String>,
+    pub(crate) transitions: Vec<Transition>,
+    /// Members that again omitted their grants, after the history already showed this once.
+    pub(crate) still_unconfirmed: BTreeSet<String>,
+    pub(crate) anomalies: Vec<Anomaly>,
+    pub(crate) stats: DecisionStats,
+}
+
+impl<'c> GroupTxn<'c> {
+    pub(crate) fn new(group: Group, context: &'c Context) -> Self {
+        GroupTxn {
+            now: context.now.max(group.updated_at),
+            stored_version: group.metadata_version,
+            stored_token: group.metadata_token.clone(),
+            group,
+            context,
+            metadata_changed: false,
+            version_bumped: false,
+            membership_changed: false,
+            only_heartbeats: false,
+            returning: Targets::default(),
+            touched: MemberIds::default(),
+            removed: Vec::new(),
+            transitions: Vec::new(),
+            still_unconfirmed: BTreeSet::new(),
+            anomalies: Vec::new(),
+            stats: DecisionStats::default(),
+        }
+    }
+
+    /// Marks a client-visible change. The version increases once per transaction.
+    pub(crate) fn bump_version(&mut self) {
+        self.metadata_changed = true;
+        if !self.version_bumped {
+            self.version_bumped = true;
+            self.group.metadata_version += 1;
+            self.group.metadata_token.clone_from(&self.context.metadata_token);
+        }
+    }
+
+    /// Marks a change of the read set, which has the same effects as a membership change.
+    pub(crate) fn change_shard_set(&mut self) {
+        self.change_membership();
+    }
+
+    /// Schedules a reassignment and returns the new group epoch.
+    pub(crate) fn change_membership(&mut self) -> u64 {
+        self.membership_changed = true;
+        self.group.group_epoch += 1;
+        self.bump_version();
+        self.group.group_epoch
+    }
+
+    /// Returns whether the caller guarantees valid targets and no passed deadline.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.context.idle_until.is_some_and(|until| self.now < until)
+    }
+
+    /// Returns whether the targets and all members outside `touched` are known to be unchanged.
+    pub(crate) fn only_touched_members_changed(&self) -> bool {
+        self.is_idle() && self.only_heartbeats && !self.membership_changed
+    }
+
+    pub(crate) fn member(&self, id: &str) -> Option<&Member> {
+        self.group.members.get(id)
+    }
+
+    /// Borrows a member to change only its lease state.
+    pub(crate) fn touch(&mut self, id: &str) -> Option<&mut Member> {
+        let member = self.group.members.get_mut(id)?;
+        if !self.touched.contains(id) {
+            self.touched.insert(id.to_owned());
+        }
+        Some(member)
+    }
+
+    /// Borrows a member to change any of its fields.
+    pub(crate) fn change(&mut self, id: &str) -> Option<&mut Member> {
+        self.metadata_changed = true;
+        self.touch(id)
+    }
+
+    pub(crate) fn is_owned_by_another(&self, id: &str, shard: u32) -> bool {
+        self.group.live_members().any(|(other, member)| {
+            let owns = if mutant!(GrantIgnoresGranted) {
+                member.current.contains(shard) || member.revoking.contains_key(&shard)
+            } else {
+                member.owns(shard)
+            };
+            owns && other != id
+        })
+    }
+
+    /// Drops repeated release/grant event pairs, which would otherwise flood the history.
+    ///
+    /// Returns false if those were the only events.
+    pub(crate) fn drop_repeated_regrants(&mut self) -> bool {
+        let all = self.transitions.len();
+        for id in std::mem::take(&mut self.still_unconfirmed) {
+            let shards_of = |select: fn(&Transition) -> Option<(&String, &String)>| {
+                let mut found = self.transitions.iter().filter_map(select).filter(|(of, _)| **of == id);
+                found.next().map(|(_, shards)| shards.clone())
+            };
+            let released = shards_of(|one| match one {
+                Transition::Released { member_id, shards } => Some((member_id, shards)),
+                _ => None,
+            });
+            let granted = shards_of(|one| match one {
+                Transition::Granted { member_id, shards } => Some((member_id, shards)),
+                _ => None,
+            });
+            if released == granted {
+                self.transitions.retain(|one| {
+                    !matches!(one, Transition::Released { member_id, .. } | Transition::Granted { member_id, .. } if *member_id == id)
+                });
+            }
+        }
+        all == self.transitions.len() || !self.transitions.is_empty()
+    }
+
+    pub(crate) fn emit(&mut self, transition: Transition) {
+        self.transitions.push(transition);
+    }
+}

@@ -1,0 +1,10 @@
+//! The state of a group, and queries on it. The rules that change it are in `engine`.
+
+pub(crate) mod deadlines;
+pub(crate) mod group;
+pub(crate) mod member;
+pub(crate) mod member_map;
+pub(crate) mod migration;
+pub(crate) mod shard_set;
+pub(crate) mod tombstone;
+pub(crate) mod warning;

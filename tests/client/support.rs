@@ -1,0 +1,187 @@
+//! Helpers for running the client library's consumer in the test process.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rsc_client::consumer::{BoxError, Consumer, ConsumerBuilder, Message, Shard};
+use rsc_testkit::{Daemon, RedisServer, wait_until};
+
+/// A callback or handler invocation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ConsumerEvent {
+    Assigned { member: String, shard: u32, fencing: u64 },
+    Revoked { member: String, shard: u32 },
+    Lost { member: String, shard: u32 },
+    Delivered { member: String, stream: String, id: String, number: u64, deliveries: u64 },
+}
+
+/// Consumer events in order of occurrence. Clones share state.
+#[derive(Clone, Default)]
+pub(crate) struct EventLog(Arc<Mutex<Vec<ConsumerEvent>>>);
+
+impl EventLog {
+    pub(crate) fn push(&self, event: ConsumerEvent) {
+        self.0.lock().unwrap().push(event);
+    }
+
+    pub(crate) fn all(&self) -> Vec<ConsumerEvent> {
+        self.0.lock().unwrap().clone()
+    }
+
+    pub(crate) fn record_delivery(&self, message: &Message) {
+        self.push(ConsumerEvent::Delivered {
+            member: message.member_id().to_owned(),
+            stream: message.stream_key().to_owned(),
+            id: message.id().to_owned(),
+            number: message.text("number").map_or(0, |number| number.parse().unwrap_or_default()),
+            deliveries: message.delivery_count(),
+        });
+    }
+
+    /// Returns the `number` field of each delivered message, in order.
+    pub(crate) fn numbers(&self) -> Vec<u64> {
+        let number = |event: ConsumerEvent| match event {
+            ConsumerEvent::Delivered { number, .. } => Some(number),
+            _ => None,
+        };
+        self.all().into_iter().filter_map(number).collect()
+    }
+
+    /// Assigned, revoked and lost shards, in order: `+3`, `-3`, `!3`.
+    pub(crate) fn shard_events(&self) -> Vec<String> {
+        let shard = |event: ConsumerEvent| match event {
+            ConsumerEvent::Assigned { shard, .. } => Some(format!("+{shard}")),
+            ConsumerEvent::Revoked { shard, .. } => Some(format!("-{shard}")),
+            ConsumerEvent::Lost { shard, .. } => Some(format!("!{shard}")),
+            ConsumerEvent::Delivered { .. } => None,
+        };
+        self.all().into_iter().filter_map(shard).collect()
+    }
+
+    pub(crate) async fn wait_for_messages(&self, count: usize) {
+        wait_until(&format!("{count} messages are delivered"), async || self.numbers().len() >= count).await;
+    }
+}
+
+/// Configures a consumer of `orders:g` that retries quickly and records its callbacks in `log`.
+pub(crate) fn consumer_builder(
+    daemon: &Daemon,
+    redis: &RedisServer,
+    log: &EventLog,
+    id: &str,
+) -> ConsumerBuilder {
+    consumer_builder_at(daemon.url(), redis, log, id)
+}
+
+/// Like [`consumer_builder`], with an explicit coordinator URL.
+pub(crate) fn consumer_builder_at(
+    coordinator: String,
+    redis: &RedisServer,
+    log: &EventLog,
+    id: &str,
+) -> ConsumerBuilder {
+    let callback = |make: fn(&Shard) -> ConsumerEvent| {
+        let log = log.clone();
+        move |shard: Shard| {
+            log.push(make(&shard));
+            async {}
+        }
+    };
+    Consumer::builder()
+        .coordinator(coordinator)
+        .redis(redis.url())
+        .stream("orders")
+        .group("g")
+        .member_id(id)
+        .retry_backoff(Duration::from_millis(50))
+        .on_assigned(callback(|shard| ConsumerEvent::Assigned {
+            member: shard.member_id().to_owned(),
+            shard: shard.index(),
+            fencing: shard.fencing_token().unwrap_or_default(),
+        }))
+        .on_revoked(callback(|shard| ConsumerEvent::Revoked {
+            member: shard.member_id().to_owned(),
+            shard: shard.index(),
+        }))
+        .on_lost(callback(|shard| ConsumerEvent::Lost {
+            member: shard.member_id().to_owned(),
+            shard: shard.index(),
+        }))
+}
+
+/// Returns a handler that records each message in `log`.
+pub(crate) fn recording_handler(
+    log: &EventLog,
+) -> impl Fn(Message) -> std::future::Ready<Result<(), BoxError>> + Send + Sync + 'static {
+    let log = log.clone();
+    move |message| {
+        log.record_delivery(&message);
+        std::future::ready(Ok(()))
+    }
+}
+
+/// Waits for `count` more successful heartbeats of the consumer's first member.
+pub(crate) async fn wait_for_heartbeats(consumer: &Consumer, count: usize) {
+    let age = || async { consumer.health().await.members[0].since_heartbeat.unwrap_or(Duration::MAX) };
+    for _ in 0..count {
+        let mut oldest = age().await;
+        wait_until("a heartbeat succeeds", async || {
+            let age = age().await;
+            let is_new = age < oldest;
+            oldest = oldest.max(age);
+            is_new
+        })
+        .await;
+    }
+}
+
+/// Waits until each of the consumer's members owns exactly one of the `shards` shards.
+pub(crate) async fn wait_for_one_shard_each(consumer: &Consumer, shards: usize) {
+    wait_until("each member has a shard", async || {
+        let owned = consumer.health().await.shards;
+        let members: BTreeSet<&str> = owned.iter().map(|shard| shard.member_id.as_str()).collect();
+        let indexes: BTreeSet<u32> = consumer.owned_shards().into_iter().collect();
+        owned.len() == shards && members.len() == shards && indexes.len() == shards
+    })
+    .await;
+}
+
+/// Appends a message with the given `number` field and returns its id.
+pub(crate) async fn add_message(redis: &RedisServer, shard: u32, number: u64) -> String {
+    redis.command(&["XADD", &format!("orders:{shard}"), "*", "number", &number.to_string()]).await
+}
+
+/// Appends one message per number, round-robin across the shards.
+pub(crate) async fn add_messages(redis: &RedisServer, shards: u32, numbers: std::ops::Range<u64>) {
+    let mut connection = redis.connection().await;
+    let all: Vec<u64> = numbers.collect();
+    for chunk in all.chunks(1_000) {
+        let mut pipeline = ::redis::pipe();
+        for number in chunk {
+            let shard = number % u64::from(shards);
+            pipeline.cmd("XADD").arg(format!("orders:{shard}")).arg("*").arg("number").arg(number).ignore();
+        }
+        pipeline.query_async::<()>(&mut connection).await.unwrap();
+    }
+}
+
+/// Waits until none of the first `shards` shards has pending entries.
+pub(crate) async fn wait_until_acked(redis: &RedisServer, shards: u32) {
+    wait_until("everything is acknowledged", async || {
+        for shard in 0..shards {
+            if !pending_entries(redis, shard).await.is_empty() {
+                return false;
+            }
+        }
+        true
+    })
+    .await;
+}
+
+/// Returns the id, consumer and delivery count of each pending entry.
+pub(crate) async fn pending_entries(redis: &RedisServer, shard: u32) -> Vec<(String, String, u64)> {
+    let rows: Vec<(String, String, u64, u64)> =
+        redis.command(&["XPENDING", &format!("orders:{shard}"), "g", "-", "+", "1000"]).await;
+    rows.into_iter().map(|(id, consumer, _, count)| (id, consumer, count)).collect()
+}
